@@ -100,7 +100,10 @@ pub fn run(command: &CacheCommand) -> CommandResult {
             incomplete: Cell::new(false),
         };
         let done = match &command.task {
-            CacheAction::List => caches.list(output).await,
+            CacheAction::List => {
+                let state = caches.request(Method::GET, "?detail=true").await?;
+                Ok(output.print(&state, 0, || format_cache_list(&state)))
+            }
             CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
                 let fetch =
@@ -181,10 +184,8 @@ impl CacheClient<'_> {
         }
     }
 
-    async fn delete(&self, path: &str, image: &str) -> Result<(), CommandError> {
-        self.send_image_request(Method::DELETE, path, image)
-            .await
-            .map(drop)
+    async fn delete(&self, path: &str, image: &str) -> Result<String, CommandError> {
+        self.send_image_request(Method::DELETE, path, image).await
     }
 
     /// Sends a cache request for an image given by name or ID, and returns the image's ID.
@@ -215,11 +216,6 @@ impl CacheClient<'_> {
         Ok(output.print(&response, 0, || nodes.map(format_explanation).collect()))
     }
 
-    async fn list(&self, output: Output) -> CommandResult {
-        let state = self.request(Method::GET, "?detail=true").await?;
-        Ok(output.print(&state, 0, || format_cache_list(&state)))
-    }
-
     /// Shows the progress of a fetch until it finishes.
     async fn wait_for_fetch(&self, image: &str) -> Result<(), CommandError> {
         let is_this_image = |row: &&Value| row["image_id"] == image;
@@ -227,8 +223,8 @@ impl CacheClient<'_> {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
             if let Some(failed) = items(&state["failed_images"]).find(is_this_image) {
-                let (node, cause) = (text(&failed["node"]), text(&failed["message"]));
-                return Ok(Some(Err(format!("{node}: {cause}"))));
+                let node = text(&failed["node"]);
+                return Ok(Some(Err(format!("{node}: {}", text(&failed["message"])))));
             }
             if !items(&state["queued_images"]).any(|id| id == image) {
                 let is_cached = items(&state["cached_images"]).any(|row| is_this_image(&row));
@@ -249,12 +245,10 @@ impl CacheClient<'_> {
 fn format_explanation(report: &Value) -> String {
     let field = |key: &str| escape_inline(text(&report[key]));
     let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
+    let missed = report["missed"].as_u64();
     if let Some(cached_chunks) = report["held"].as_u64() {
-        lines += &format!(
-            ", {}",
-            describe_cache_hits(cached_chunks, report["missed"].as_u64())
-        );
-    } else if let Some(missed) = report["missed"].as_u64() {
+        lines += &format!(", {}", describe_cache_hits(cached_chunks, missed));
+    } else if let Some(missed) = missed {
         // Older nodes report only the number of misses.
         lines += &format!(", chunk misses: {missed}");
     }
@@ -300,13 +294,7 @@ fn format_cache_list(state: &Value) -> String {
     }
     for row in items(&state["failed_images"]) {
         let state = format!("failed: {}", text(&row["message"]));
-        let cells = [
-            text(&row["image_id"]),
-            state.as_str(),
-            "",
-            "",
-            text(&row["node"]),
-        ];
+        let cells = [text(&row["image_id"]), &state, "", "", text(&row["node"])];
         rows.push(cells.map(str::to_owned).to_vec());
     }
     columns_with_header("ID STATE CHUNKS HITS NODES", rows)

@@ -45,10 +45,8 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     let request = match &command.action {
         Action::List => "GET /holds".to_owned(),
         Action::End { image } => {
-            format!(
-                "POST /holds/{}/end",
-                utf8_percent_encode(image, NON_ALPHANUMERIC)
-            )
+            let image = utf8_percent_encode(image, NON_ALPHANUMERIC);
+            format!("POST /holds/{image}/end")
         }
     };
     let notice = WaitNotice::start(format!(
@@ -56,15 +54,14 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     ));
     let (status, response) = admin.call(&request, ADMIN_TIMEOUT + admin.registry_timeout)?;
     drop(notice);
-    let error = || text(&response["error"]).to_owned();
+    let error = text(&response["error"]);
     match status {
         200 => {}
         404 if response["error"].is_null() => {
-            let message = "the node runs a version that cannot list or end holds";
-            return Err(CommandError::Failed(message.to_owned()));
+            return Err("the node runs a version that cannot list or end holds".into());
         }
-        400 => return Err(CommandError::Usage(error())),
-        _ => return Err(CommandError::Failed(error())),
+        400 => return Err(CommandError::Usage(error.to_owned())),
+        _ => return Err(error.into()),
     }
     let table = || match command.action {
         Action::List => columns_with_header(

@@ -11,6 +11,7 @@ use glimpse_client::{ClientSetupError, transfer::TransferError};
 use glimpse_config::{ConfigError, cloud::Cloud};
 use glimpse_text::{
     messages::reword,
+    section::dotted,
     terminal::{escape_inline, escape_output},
 };
 use serde::Serialize;
@@ -103,11 +104,11 @@ impl From<ClientSetupError> for CommandError {
 
 /// Runs `work` on each item and prints each result, as the `done` label or as "failed". A failure does not stop the
 /// other items, but makes the exit code 1.
-pub(crate) async fn run_and_report_each<E: Display>(
+pub(crate) async fn run_and_report_each<T, E: Display>(
     items: &[String],
     done: &'static str,
     output: Output,
-    work: impl AsyncFn(&str) -> Result<(), E>,
+    work: impl AsyncFn(&str) -> Result<T, E>,
 ) -> CommandResult {
     #[derive(Serialize)]
     struct Line<'a> {
@@ -119,7 +120,7 @@ pub(crate) async fn run_and_report_each<E: Display>(
     let mut lines = Vec::new();
     for asked in items {
         let (result, cause) = match work(asked).await {
-            Ok(()) => (done, String::new()),
+            Ok(_) => (done, String::new()),
             Err(cause) => ("failed", cause.to_string()),
         };
         lines.push(Line {
@@ -170,12 +171,7 @@ fn flatten_json(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
-                let name = if prefix.is_empty() {
-                    key.clone()
-                } else {
-                    format!("{prefix}.{key}")
-                };
-                flatten_json(&name, value, rows);
+                flatten_json(&dotted(prefix, key), value, rows);
             }
         }
         Value::Array(items) => {

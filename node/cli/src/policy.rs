@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
-    output::{CommandError, CommandResult, Output},
+    output::{CommandError, CommandResult},
 };
 
 /// The subcommands of `glimpse policy`.
@@ -89,7 +89,7 @@ struct ListedRule<'a> {
 }
 
 /// The output of `check -o json`.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Report {
     ok: bool,
     problems: Vec<String>,
@@ -108,20 +108,9 @@ struct ExplainOutput<'a> {
 /// Runs `glimpse policy`.
 pub fn run(command: &PolicyCommand) -> CommandResult {
     match command {
-        PolicyCommand::List(common) => Ok(print_policy_rules(
-            &load_policy_rules(&common.config, None)?,
-            common.output(),
-        )),
-        PolicyCommand::Check { file, common } => Ok(print_policy_problems(
-            load_policy_rules(&common.config, file.as_ref()),
-            common.output(),
-        )),
-        PolicyCommand::Explain { rule, args, common } => explain_rule(
-            &load_policy_rules(&common.config, None)?,
-            rule,
-            args,
-            common.output(),
-        ),
+        PolicyCommand::List(common) => print_policy_rules(common),
+        PolicyCommand::Check { file, common } => Ok(print_policy_problems(file.as_ref(), common)),
+        PolicyCommand::Explain { rule, args, common } => explain_rule(rule, args, common),
     }
 }
 
@@ -142,7 +131,8 @@ fn load_policy_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rule
     rules.map_err(|cause| CommandError::Usage(escape_inline(&cause)))
 }
 
-fn print_policy_rules(rules: &Rules, output: Output) -> ExitCode {
+fn print_policy_rules(common: &ConfigAndOutput) -> CommandResult {
+    let rules = load_policy_rules(&common.config, None)?;
     let rows: Vec<ListedRule<'_>> = rules
         .iter()
         .map(|rule| ListedRule {
@@ -155,28 +145,23 @@ fn print_policy_rules(rules: &Rules, output: Output) -> ExitCode {
         let (name, from) = (escape_inline(row.name), escape_inline(row.from));
         format!("{name}: {:?}\n    # {from}\n", row.rule)
     };
-    output.print(&rows, 0, || rows.iter().map(entry).collect())
+    let table = || rows.iter().map(entry).collect();
+    Ok(common.output().print(&rows, 0, table))
 }
 
-fn print_policy_problems(rules: Result<Rules, CommandError>, output: Output) -> ExitCode {
-    let (problems, warnings) = match rules {
-        Ok(rules) => (Vec::new(), rules.warnings().to_vec()),
-        Err(error) => (
-            error.to_string().lines().map(str::to_owned).collect(),
-            Vec::new(),
-        ),
-    };
-    let code = match (problems.is_empty(), warnings.is_empty()) {
+fn print_policy_problems(file: Option<&PathBuf>, common: &ConfigAndOutput) -> ExitCode {
+    let mut report = Report::default();
+    match load_policy_rules(&common.config, file) {
+        Ok(rules) => report.warnings = rules.warnings().to_vec(),
+        Err(error) => report.problems = error.to_string().lines().map(str::to_owned).collect(),
+    }
+    let code = match (report.problems.is_empty(), report.warnings.is_empty()) {
         (false, _) => EXIT_USAGE,
         (true, false) => 1,
         (true, true) => 0,
     };
-    let report = Report {
-        ok: code == 0,
-        problems,
-        warnings,
-    };
-    output.print(&report, code, || {
+    report.ok = code == 0;
+    common.output().print(&report, code, || {
         let mut text = String::new();
         for (kind, lines) in [("error  ", &report.problems), ("warning", &report.warnings)] {
             for line in lines {
@@ -190,7 +175,9 @@ fn print_policy_problems(rules: Result<Rules, CommandError>, output: Output) -> 
     })
 }
 
-fn explain_rule(rules: &Rules, name: &str, args: &ExplainArgs, output: Output) -> CommandResult {
+fn explain_rule(name: &str, args: &ExplainArgs, common: &ConfigAndOutput) -> CommandResult {
+    let rules = load_policy_rules(&common.config, None)?;
+    let output = common.output();
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();
     let mut context = Context {
         user_id: args.user.clone(),

@@ -32,17 +32,7 @@ enum TaskAction {
     #[command(after_help = "Examples:\n  \
         glimpse task list --status failure\n  \
         glimpse task list --image debian-13")]
-    List {
-        /// Only tasks of this image (name or ID)
-        #[arg(long)]
-        image: Option<String>,
-        /// Only tasks with this status: pending, processing, success or failure
-        #[arg(long)]
-        status: Option<String>,
-        /// Maximum number of tasks to list
-        #[arg(long, value_name = "COUNT")]
-        limit: Option<usize>,
-    },
+    List(TaskFilter),
     /// Show a task
     #[command(after_help = "Example:\n  glimpse task show 9d1c5a3e-2b7f-4c68-8e40-5f6a7b8c9d0e")]
     Show {
@@ -58,15 +48,25 @@ enum TaskAction {
     },
 }
 
+#[derive(Debug, Args)]
+struct TaskFilter {
+    /// Only tasks of this image (name or ID)
+    #[arg(long)]
+    image: Option<String>,
+    /// Only tasks with this status: pending, processing, success or failure
+    #[arg(long)]
+    status: Option<String>,
+    /// Maximum number of tasks to list
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<usize>,
+}
+
 /// Runs `glimpse task`.
 pub fn run(command: &TaskCommand) -> CommandResult {
-    let (server, output) = (&command.server, command.server.output());
+    let server = &command.server;
+    let output = server.output();
     server.with_client(async |client| match &command.task {
-        TaskAction::List {
-            image,
-            status,
-            limit,
-        } => list_tasks(client, image.as_deref(), status.as_deref(), *limit, output).await,
+        TaskAction::List(filter) => list_tasks(client, filter, output).await,
         TaskAction::Show { task } => {
             let path = format!("/v2/tasks/{}", escape(task));
             Ok(show(&client.get(&path).await?, output))
@@ -74,22 +74,17 @@ pub fn run(command: &TaskCommand) -> CommandResult {
         TaskAction::Cancel { tasks } => {
             let cancel = async |task: &str| {
                 let path = format!("/v2/tasks/{}/actions/cancel", escape(task));
-                client.change(Method::POST, &path, None).await.map(drop)
+                client.change(Method::POST, &path, None).await
             };
             run_and_report_each(tasks, "cancelled", output, cancel).await
         }
     })
 }
 
-async fn list_tasks(
-    client: &Client,
-    image: Option<&str>,
-    status: Option<&str>,
-    limit: Option<usize>,
-    output: Output,
-) -> CommandResult {
-    let limit = limit.unwrap_or(usize::MAX);
-    let tasks = match image {
+async fn list_tasks(client: &Client, filter: &TaskFilter, output: Output) -> CommandResult {
+    let status = filter.status.as_deref();
+    let limit = filter.limit.unwrap_or(usize::MAX);
+    let tasks = match &filter.image {
         Some(image) => {
             let image = image::find(client, image).await?;
             let mut tasks = image_tasks(client, image::id(&image)).await?;
@@ -144,5 +139,5 @@ pub(crate) async fn wait_for_task(
         bar.set_message(escape_inline(text(&current["message"])));
         Ok(has_ended(&current).then_some(Ok(current)))
     });
-    Ok(followed.await?.map_err(str::to_owned)?)
+    Ok(followed.await??)
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::{
     admin::AdminOptions,
     json::{items, text, u64_or_zero},
-    output::{CommandError, CommandResult, columns_with_header},
+    output::{CommandResult, columns_with_header},
     progress::WaitNotice,
 };
 
@@ -29,16 +29,12 @@ pub fn run(options: &AdminOptions) -> CommandResult {
     ));
     let (status, report) = admin.call("GET /usage", TIMEOUT)?;
     drop(notice);
-    let message = match status {
-        200 => {
-            return Ok(options
-                .output()
-                .print(&report, 0, || format_usage_report(&report)));
-        }
-        404 => "this is an edge, or a node whose version does not report usage",
-        _ => text(&report["error"]),
-    };
-    Err(CommandError::Failed(message.to_owned()))
+    let table = || format_usage_report(&report);
+    match status {
+        200 => Ok(options.output().print(&report, 0, table)),
+        404 => Err("this is an edge, or a node whose version does not report usage".into()),
+        _ => Err(text(&report["error"]).into()),
+    }
 }
 
 fn format_usage_report(report: &Value) -> String {

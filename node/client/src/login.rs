@@ -161,13 +161,11 @@ impl Keystone {
     pub(crate) async fn fetch_token_and_catalog(
         &self,
     ) -> Result<(HeaderValue, Value), ClientSetupError> {
-        let (method, path) = match &self.request {
-            Some(_) => (Method::POST, "/auth/tokens"),
-            None => (Method::GET, "/auth/catalog"),
+        let (method, url) = match &self.request {
+            Some(_) => (Method::POST, format!("{}/auth/tokens", self.url)),
+            None => (Method::GET, format!("{}/auth/catalog", self.url)),
         };
-        let mut request = self
-            .transport
-            .request(method, &format!("{}{path}", self.url));
+        let mut request = self.transport.request(method, &url);
         if let Some(body) = &self.request {
             request = request.json(body);
         } else if let Some(token) = &self.supplied_token {

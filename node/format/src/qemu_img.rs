@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::{io::AsyncReadExt, process::Command};
 
 /// CPU time limit for `qemu-img info`.
-const INFO_CPU_SECONDS: u64 = 2;
+const INFO_CPU_TIME: Duration = Duration::from_secs(2);
 /// Memory limit for `qemu-img info`.
 const INFO_MEMORY_BYTES: u64 = 1 << 30;
 /// Maximum number of bytes read from the standard output of `qemu-img`.
@@ -56,14 +56,6 @@ impl InspectedImage {
     }
 }
 
-/// Resource limits for one run of `qemu-img`.
-struct ResourceLimits {
-    memory: u64,
-    seconds: u64,
-    file: u64,
-    wall: Duration,
-}
-
 impl QemuImg<'_> {
     /// Checks `file`, whose declared disk format is `format`.
     pub async fn inspect(
@@ -72,16 +64,15 @@ impl QemuImg<'_> {
         format: &str,
         vmdk_allowed: &[String],
     ) -> Result<InspectedImage, String> {
-        let limits = ResourceLimits {
+        let limited = Self {
             memory: INFO_MEMORY_BYTES,
-            seconds: INFO_CPU_SECONDS,
-            file: 0,
-            wall: self.timeout,
+            cpu_time: INFO_CPU_TIME,
+            ..*self
         };
         let input = format!("file:{}", file.display());
         let format = qemu_format_name(format);
         let args = ["info", "--output=json", "-f", format, &input];
-        let json = run_qemu_img(self.program, self.folder, &limits, &args).await;
+        let json = run_qemu_img(&limited, &args, 0).await;
         let json = json.map_err(|error| error.to_string())?;
         let info: Value =
             serde_json::from_slice(&json).map_err(|_| "The image cannot be inspected.")?;
@@ -105,7 +96,7 @@ impl QemuImg<'_> {
             "qcow2",
             &image.input,
         ];
-        let json = run_qemu_img(self.program, self.folder, &self.limits(0), &args).await;
+        let json = run_qemu_img(self, &args, 0).await;
         let json = json.map_err(|error| error.to_string())?;
         let sizes: Value = serde_json::from_slice(&json).unwrap_or_default();
         let required = sizes["required"].as_u64();
@@ -119,7 +110,6 @@ impl QemuImg<'_> {
         target: &str,
         output: &Path,
     ) -> Result<(), String> {
-        let limits = self.limits(image.max_output());
         let output = format!("file:{}", output.display());
         let args = [
             "convert",
@@ -130,19 +120,8 @@ impl QemuImg<'_> {
             &image.input,
             &output,
         ];
-        run_qemu_img(self.program, self.folder, &limits, &args)
-            .await
-            .map(drop)
-            .map_err(|error| error.to_string())
-    }
-
-    fn limits(&self, max_file_bytes: u64) -> ResourceLimits {
-        ResourceLimits {
-            memory: self.memory,
-            seconds: self.cpu_time.as_secs().max(1),
-            file: max_file_bytes,
-            wall: self.timeout,
-        }
+        let converted = run_qemu_img(self, &args, image.max_output()).await;
+        converted.map(drop).map_err(|error| error.to_string())
     }
 }
 
@@ -186,23 +165,22 @@ fn validate_qemu_img_info(
 
 /// Runs `qemu-img` under the given resource limits and returns its standard output.
 async fn run_qemu_img(
-    program: &str,
-    folder: &Path,
-    limits: &ResourceLimits,
+    qemu: &QemuImg<'_>,
     args: &[&str],
+    max_file_bytes: u64,
 ) -> anyhow::Result<Vec<u8>> {
     let mut command = Command::new("/bin/sh");
     command
         .args(["-c", ULIMIT_SCRIPT, "sh"])
-        .arg((limits.memory / 1024).to_string())
-        .arg(limits.seconds.to_string())
-        .arg(limits.file.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
-        .arg(program)
+        .arg((qemu.memory / 1024).to_string())
+        .arg(qemu.cpu_time.as_secs().max(1).to_string())
+        .arg(max_file_bytes.div_ceil(ULIMIT_BLOCK_BYTES).to_string())
+        .arg(qemu.program)
         .args(args)
-        .current_dir(folder)
+        .current_dir(qemu.folder)
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
-        .env("TMPDIR", folder)
+        .env("TMPDIR", qemu.folder)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -218,7 +196,7 @@ async fn run_qemu_img(
         }
         (child.wait().await, output)
     };
-    let Ok((exit_status, output)) = tokio::time::timeout(limits.wall, work).await else {
+    let Ok((exit_status, output)) = tokio::time::timeout(qemu.timeout, work).await else {
         bail!("The conversion took too long.");
     };
     match exit_status {

@@ -22,21 +22,16 @@ const METADATA_ENTRIES: usize = 32;
 const ENTRY: usize = 32;
 const MAX_ENTRIES: usize = 2047;
 /// GUID 8B7CA206-4790-4B9A-B8FE-575F050F886E.
-pub(crate) const METADATA_REGION: [u8; 16] = [
-    0x06, 0xa2, 0x7c, 0x8b, 0x90, 0x47, 0x9a, 0x4b, 0xb8, 0xfe, 0x57, 0x5f, 0x05, 0x0f, 0x88, 0x6e,
-];
+pub(crate) const METADATA_REGION: [u8; 16] =
+    0x06a2_7c8b_9047_9a4b_b8fe_575f_050f_886e_u128.to_be_bytes();
 /// GUID 2FA54224-CD1B-4876-B211-5DBED83BF4B8.
-pub(crate) const VIRTUAL_DISK_SIZE: [u8; 16] = [
-    0x24, 0x42, 0xa5, 0x2f, 0x1b, 0xcd, 0x76, 0x48, 0xb2, 0x11, 0x5d, 0xbe, 0xd8, 0x3b, 0xf4, 0xb8,
-];
+pub(crate) const VIRTUAL_DISK_SIZE: [u8; 16] =
+    0x2442_a52f_1bcd_7648_b211_5dbe_d83b_f4b8_u128.to_be_bytes();
 /// GUID CAA16737-FA36-4D43-B3B6-33F0AA44E76B.
-pub(crate) const FILE_PARAMETERS: [u8; 16] = [
-    0x37, 0x67, 0xa1, 0xca, 0x36, 0xfa, 0x43, 0x4d, 0xb3, 0xb6, 0x33, 0xf0, 0xaa, 0x44, 0xe7, 0x6b,
-];
+pub(crate) const FILE_PARAMETERS: [u8; 16] =
+    0x3767_a1ca_36fa_434d_b3b6_33f0_aa44_e76b_u128.to_be_bytes();
 /// GUID A8D35F2D-B30B-454D-ABF7-D3D84834AB0C.
-const PARENT_LOCATOR: [u8; 16] = [
-    0x2d, 0x5f, 0xd3, 0xa8, 0x0b, 0xb3, 0x4d, 0x45, 0xab, 0xf7, 0xd3, 0xd8, 0x48, 0x34, 0xab, 0x0c,
-];
+const PARENT_LOCATOR: [u8; 16] = 0x2d5f_d3a8_0bb3_4d45_abf7_d3d8_4834_ab0c_u128.to_be_bytes();
 /// The flag that marks a disk with a parent, in the second 32-bit word of the file parameters item.
 const HAS_PARENT: u32 = 0b10;
 

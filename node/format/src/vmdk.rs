@@ -33,6 +33,7 @@ const AT_END: u64 = u64::MAX;
 const FOOTER_LENGTH: usize = 3 * 512;
 const MARKER_FOOTER: u32 = 3;
 const MARKER_END: u32 = 0;
+const STANDALONE: &str = "a descriptor without its data is not allowed";
 
 enum Vmdk {
     /// Capturing the first sector, which decides the next state.
@@ -85,21 +86,19 @@ impl Detector for Vmdk {
                     header.capture(at, piece);
                     let data = header.data();
                     if data.starts_with(MAGIC_ESX) {
-                        return reject_with(descriptor_violation(
-                            "ESX sparse files are not allowed",
-                        ));
+                        return Step::Match(reject_descriptor("ESX sparse files are not allowed"));
                     }
                     if !header.is_complete() {
                         return Step::NeedMore;
                     }
                     if !data.starts_with(MAGIC) {
                         if text::starts_like_descriptor(data) {
-                            return reject_with(standalone_descriptor_violation());
+                            return Step::Match(reject_descriptor(STANDALONE));
                         }
                         let mut word = KeywordScanner::new();
                         match word.scan(0, data) {
                             ScanResult::Found => {
-                                return reject_with(standalone_descriptor_violation());
+                                return Step::Match(reject_descriptor(STANDALONE));
                             }
                             ScanResult::Ended => return Step::NoMatch,
                             ScanResult::NeedMore => *self = Self::Text(word),
@@ -108,13 +107,13 @@ impl Detector for Vmdk {
                     }
                     match SparseVmdk::new(data, std::mem::take(types)) {
                         Ok(sparse) => *self = Self::Sparse(sparse),
-                        Err(violation) => return reject_with(violation),
+                        Err(reason) => return Step::Match(reject_descriptor(reason)),
                     }
                 }
                 Self::Text(word) => {
                     return match word.scan(at, piece) {
                         ScanResult::NeedMore => Step::NeedMore,
-                        ScanResult::Found => reject_with(standalone_descriptor_violation()),
+                        ScanResult::Found => Step::Match(reject_descriptor(STANDALONE)),
                         ScanResult::Ended => Step::NoMatch,
                     };
                 }
@@ -132,7 +131,7 @@ impl Detector for Vmdk {
                 let data = header.data();
                 (text::starts_like_descriptor(data)
                     || KeywordScanner::new().scan(0, data) == ScanResult::Found)
-                    .then(|| Detection::rejected(standalone_descriptor_violation()))
+                    .then(|| reject_descriptor(STANDALONE))
             }
             Self::Text(_) => None,
             Self::Sparse(sparse) => Some(sparse.finish()),
@@ -151,20 +150,8 @@ impl Detector for Vmdk {
     }
 }
 
-fn reject_with(violation: Violation) -> Step {
-    Step::Match(Detection::rejected(violation))
-}
-
-fn standalone_descriptor_violation() -> Violation {
-    descriptor_violation("a descriptor without its data is not allowed")
-}
-
-fn descriptor_violation(reason: &'static str) -> Violation {
-    Violation::new("descriptor", reason)
-}
-
-fn footer_violation(reason: &'static str) -> Violation {
-    Violation::new("footer", reason)
+fn reject_descriptor(reason: &'static str) -> Detection {
+    Detection::rejected(Violation::new("descriptor", reason))
 }
 
 impl SparseHeader {
@@ -181,26 +168,21 @@ impl SparseHeader {
 }
 
 impl SparseVmdk {
-    fn new(sector: &[u8], types: Vec<String>) -> Result<Self, Violation> {
-        let header = SparseHeader::parse(sector)
-            .ok_or_else(|| descriptor_violation("the header is truncated"))?;
+    fn new(sector: &[u8], types: Vec<String>) -> Result<Self, &'static str> {
+        let header = SparseHeader::parse(sector).ok_or("the header is truncated")?;
         if !matches!(header.version, 1..=3) {
-            return Err(descriptor_violation("its version is not 1, 2 or 3"));
+            return Err("its version is not 1, 2 or 3");
         }
         if header.capacity == 0 || header.capacity.checked_mul(SECTOR).is_none() {
-            return Err(descriptor_violation("its capacity is invalid"));
+            return Err("its capacity is invalid");
         }
         if header.descriptor_offset != 1 {
-            return Err(descriptor_violation(
-                "its descriptor is not in the second sector",
-            ));
+            return Err("its descriptor is not in the second sector");
         }
         let length = header.descriptor_sectors.checked_mul(SECTOR);
         let length = length.and_then(|length| usize::try_from(length).ok());
         let Some(length) = length.filter(|length| (1..=MAX_REGION).contains(length)) else {
-            return Err(descriptor_violation(
-                "its descriptor is empty, or 1 MiB or larger",
-            ));
+            return Err("its descriptor is empty, or 1 MiB or larger");
         };
         Ok(Self {
             header,
@@ -222,8 +204,8 @@ impl SparseVmdk {
             if !self.descriptor.is_complete() {
                 return Step::NeedMore;
             }
-            if let Err(violation) = check_descriptor(self.descriptor.data(), &self.types) {
-                return reject_with(violation);
+            if let Err(reason) = check_descriptor(self.descriptor.data(), &self.types) {
+                return Step::Match(reject_descriptor(reason));
             }
             self.descriptor_is_safe = true;
             self.descriptor = Region::new(SECTOR, 0);
@@ -247,40 +229,40 @@ impl SparseVmdk {
             Some(None) => Detection::truncated(),
             // The file ends within a sector. QEMU would look for the footer at a different offset, so reject the file.
             Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Detection::truncated(),
-            Some(Some(tail)) => self
-                .detection()
-                .with_check(check_footer(&self.header, tail)),
+            Some(Some(tail)) => {
+                let checked = check_footer(&self.header, tail);
+                let checked = checked.map_err(|reason| Violation::new("footer", reason));
+                self.detection().with_check(checked)
+            }
         }
     }
 }
 
 /// Validates the footer, which a VMDK reader uses in place of the header. The two must therefore agree.
-fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), Violation> {
-    let invalid = || footer_violation("it is invalid");
-    let (marker, rest) = tail.split_at_checked(512).ok_or_else(invalid)?;
-    let (sector, end) = rest.split_at_checked(512).ok_or_else(invalid)?;
-    let found = SparseHeader::parse(sector).ok_or_else(invalid)?;
+fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), &'static str> {
+    let invalid = "it is invalid";
+    let (marker, rest) = tail.split_at_checked(512).ok_or(invalid)?;
+    let (sector, end) = rest.split_at_checked(512).ok_or(invalid)?;
+    let found = SparseHeader::parse(sector).ok_or(invalid)?;
     if !sector.starts_with(MAGIC) && !is_vmdk_marker_sector(marker, MARKER_FOOTER) {
-        return Err(footer_violation(
-            "it is truncated: at least the end of its footer is missing",
-        ));
+        return Err("it is truncated: at least the end of its footer is missing");
     }
     if found.grain_directory == AT_END {
-        return Err(footer_violation("it points to another footer"));
+        return Err("it points to another footer");
     }
     let same = SparseHeader {
         grain_directory: header.grain_directory,
         ..found
     };
     if same != *header {
-        return Err(footer_violation("it differs from the header"));
+        return Err("it differs from the header");
     }
     if !is_vmdk_marker_sector(marker, MARKER_FOOTER) {
-        return Err(footer_violation("its marker is invalid"));
+        return Err("its marker is invalid");
     }
     // In the end-of-stream marker, the first field (the value) must also be 0.
     if !is_vmdk_marker_sector(end, MARKER_END) || bytes_at(end, 0) != Some([0; 8]) {
-        return Err(footer_violation("the end-of-stream marker is invalid"));
+        return Err("the end-of-stream marker is invalid");
     }
     Ok(())
 }
@@ -319,34 +301,32 @@ fn ascii_lowercase(text: &[u8]) -> Option<String> {
 }
 
 /// Validates a descriptor. Every line must be of a kind that is known to be harmless.
-fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
+fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), &'static str> {
     // A descriptor ends at the first NUL.
     let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {
-        return Err(descriptor_violation("it does not end with a NUL"));
+        return Err("it does not end with a NUL");
     }
-    let text = ascii_lowercase(text).ok_or_else(|| descriptor_violation("it is not ASCII"))?;
+    let text = ascii_lowercase(text).ok_or("it is not ASCII")?;
     let mut kinds = text.split("createtype").skip(1);
     let kind = match (kinds.next(), kinds.next()) {
         (Some(rest), None) => rest
             .strip_prefix("=\"")
             .and_then(|rest| rest.split_once('"')),
-        (Some(_), Some(_)) => return Err(descriptor_violation("it has more than one createType")),
+        (Some(_), Some(_)) => return Err("it has more than one createType"),
         (None, _) => None,
     };
     let Some((kind, _)) = kind else {
-        return Err(descriptor_violation("it has no createType"));
+        return Err("it has no createType");
     };
     if !VMDK_TYPES.iter().any(|it| it.eq_ignore_ascii_case(kind)) {
-        return Err(descriptor_violation("its createType is not allowed"));
+        return Err("its createType is not allowed");
     }
     if !types.iter().any(|allowed| allowed == kind) {
-        return Err(descriptor_violation(
-            "its createType is not allowed by image_format.vmdk_allowed_types",
-        ));
+        return Err("its createType is not allowed by image_format.vmdk_allowed_types");
     }
     if text.contains("parentfilenamehint") {
-        return Err(descriptor_violation("it refers to a parent disk"));
+        return Err("it refers to a parent disk");
     }
     let mut extents = 0;
     for line in text.split('\n').map(str::trim_ascii) {
@@ -361,15 +341,15 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), Violation> {
         }
         let access = line.split(' ').next().unwrap_or_default();
         if !matches!(access, "rw" | "rdonly" | "noaccess") {
-            return Err(descriptor_violation("it has an unrecognized line"));
+            return Err("it has an unrecognized line");
         }
         if line.contains('/') {
-            return Err(descriptor_violation("an extent refers to a path"));
+            return Err("an extent refers to a path");
         }
         extents += 1;
     }
     match extents {
-        0 => Err(descriptor_violation("it has no extent")),
+        0 => Err("it has no extent"),
         _ => Ok(()),
     }
 }

@@ -205,18 +205,12 @@ pub fn check_quotas(
     quotas: impl Into<Quotas>,
 ) -> Result<(), AttributeError> {
     let quotas = quotas.into();
-    let added_property = after
-        .properties
-        .keys()
-        .any(|key| before.is_none_or(|before| !before.properties.contains_key(key)));
-    let added_tag = after
-        .tags
-        .iter()
-        .any(|tag| before.is_none_or(|before| !before.tags.contains(tag)));
-    if added_property {
+    let is_new_key = |key: &String| before.is_none_or(|old| !old.properties.contains_key(key));
+    let is_new_tag = |tag: &String| before.is_none_or(|old| !old.tags.contains(tag));
+    if after.properties.keys().any(is_new_key) {
         check_count_quota("properties", after.properties.len(), quotas.properties)?;
     }
-    if added_tag {
+    if after.tags.iter().any(is_new_tag) {
         check_count_quota("tags", after.tags.len(), quotas.tags)?;
     }
     check_property_sizes(before, after, quotas)
@@ -235,13 +229,21 @@ fn check_property_sizes(
         total = total.saturating_add(key.len()).saturating_add(length);
         if before.is_none_or(|before| before.properties.get(key) != Some(value)) {
             changed = true;
-            let what = || format!("custom property {key}");
-            check_size_limit(what, length, quotas.property_bytes)?;
+            if length > quotas.property_bytes {
+                return Err(AttributeError::Length {
+                    what: format!("custom property {key}"),
+                    attempted: length,
+                    limit: quotas.property_bytes,
+                });
+            }
         }
     }
-    if changed {
-        let what = || "all custom properties".to_owned();
-        check_size_limit(what, total, quotas.total_property_bytes)?;
+    if changed && total > quotas.total_property_bytes {
+        return Err(AttributeError::Length {
+            what: "all custom properties".to_owned(),
+            attempted: total,
+            limit: quotas.total_property_bytes,
+        });
     }
     Ok(())
 }
@@ -257,21 +259,6 @@ pub fn check_locations(
     } else {
         Ok(())
     }
-}
-
-fn check_size_limit(
-    what: impl FnOnce() -> String,
-    attempted: usize,
-    limit: usize,
-) -> Result<(), AttributeError> {
-    if attempted <= limit {
-        return Ok(());
-    }
-    Err(AttributeError::Length {
-        what: what(),
-        attempted,
-        limit,
-    })
 }
 
 fn check_count_quota(

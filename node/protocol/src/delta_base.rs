@@ -154,9 +154,7 @@ impl BaseOffer {
     pub fn from_query(query: &str) -> Result<Option<Self>, BadOffer> {
         let parameter = |name: &str| {
             let mut pairs = form_urlencoded::parse(query.as_bytes());
-            pairs
-                .find(|(key, _)| key == name)
-                .map(|(_, value)| value.into_owned())
+            pairs.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
         };
         let Some(image) = parameter("base") else {
             return Ok(None);

@@ -286,12 +286,9 @@ struct Sorting<'q> {
 impl Sorting<'_> {
     /// Returns the complete sort order, with `created_at` and `id` as tie-breakers.
     fn finish(self) -> Result<Vec<(SortKey, Direction)>, BadQuery> {
-        let Self {
-            both,
-            mut keys,
-            mut directions,
-        } = self;
-        if let Some(both) = both {
+        let mut keys = self.keys;
+        let mut directions = self.directions;
+        if let Some(both) = self.both {
             if !keys.is_empty() || !directions.is_empty() {
                 return Err(BadQuery::SortMixed);
             }
@@ -365,12 +362,9 @@ impl Filters {
         let filter = parse_filter(name, value)?;
         match self.named.iter_mut().find(|(known, _)| known == name) {
             Some((_, earlier)) => *earlier = filter,
-            None => {
-                self.named.push((name.to_owned(), filter));
-                self.check_filter_count()?;
-            }
+            None => self.named.push((name.to_owned(), filter)),
         }
-        Ok(())
+        self.check_filter_count()
     }
 
     fn add_tag(&mut self, tag: &str) -> Result<(), BadQuery> {
@@ -394,18 +388,15 @@ impl Filters {
 
 /// Parses one filter. Returns `None` if it matches every image.
 fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
+    let bound = || parse_integer(value).ok_or(BadQuery::Range);
     if let Some(column) = name.strip_suffix("_min") {
-        return range_filter(
-            column,
-            parse_integer(value).ok_or(BadQuery::Range)?,
-            i128::MAX,
-        )
-        .map(Some);
+        return range_filter(column, bound()?, i128::MAX).map(Some);
     }
     if let Some(column) = name.strip_suffix("_max") {
-        return range_filter(column, 0, parse_integer(value).ok_or(BadQuery::Range)?).map(Some);
+        return range_filter(column, 0, bound()?).map(Some);
     }
     let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
+    let formats = |column| parse_in_or_eq_filter(value, |all| case_insensitive_filter(column, all));
     let equals = |column| match parse_integer(value).map(u64::try_from) {
         Some(Ok(number)) => Filter::Number(column, number, number),
         _ => Filter::Nothing,
@@ -415,12 +406,8 @@ fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
             parse_in_or_eq_filter(value, |values| Filter::Text(TextColumn::Name, values))?
         }
         "name" => Filter::Text(TextColumn::Name, vec![value.to_owned()]),
-        "disk_format" => parse_in_or_eq_filter(value, |values| {
-            case_insensitive_filter(TextColumn::DiskFormat, values)
-        })?,
-        "container_format" => parse_in_or_eq_filter(value, |values| {
-            case_insensitive_filter(TextColumn::ContainerFormat, values)
-        })?,
+        "disk_format" => formats(TextColumn::DiskFormat)?,
+        "container_format" => formats(TextColumn::ContainerFormat)?,
         "id" => parse_in_or_eq_filter(value, |values| {
             Filter::Id(values.iter().filter_map(|id| id.parse().ok()).collect())
         })?,

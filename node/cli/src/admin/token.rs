@@ -49,27 +49,22 @@ impl TokenSource {
         let named = named.filter(|path| path.is_absolute() && path.ends_with(FILE_NAME));
         let mut failure = None;
         for path in named.into_iter().chain(configured.as_deref()) {
-            match AdminToken::read_regular_file(path) {
+            let reason = match AdminToken::read_regular_file(path) {
                 Ok(token) if refusal.proves_server_knows_token(&token) => return Ok(token),
-                Ok(_) => {
-                    failure.get_or_insert_with(|| {
-                        format!(
-                            "the server did not prove that it uses the admin token {}, so the token was not sent. If \
-                             the file has changed, restart the node. Through a tunnel or a proxy, use --token-file",
-                            path.display()
-                        )
-                    });
-                }
-                Err(cause) if cause.kind() == ErrorKind::PermissionDenied && failure.is_none() => {
-                    failure = Some(describe_read_error(path, &cause));
+                Ok(_) => format!(
+                    "the server did not prove that it uses the admin token {}, so the token was not sent. If \
+                     the file has changed, restart the node. Through a tunnel or a proxy, use --token-file",
+                    path.display()
+                ),
+                Err(cause) if cause.kind() == ErrorKind::PermissionDenied => {
+                    describe_read_error(path, &cause)
                 }
                 Err(cause) => {
                     let advice = "Run this command on the node's machine, or use --token-file";
-                    failure.get_or_insert_with(|| {
-                        format!("{}. {advice}", describe_read_error(path, &cause))
-                    });
+                    format!("{}. {advice}", describe_read_error(path, &cause))
                 }
-            }
+            };
+            failure.get_or_insert(reason);
         }
         let missing = || "the server requires a token; use --token-file".to_owned();
         Err(failure.unwrap_or_else(missing).into())

@@ -86,11 +86,8 @@ impl Catalog {
 
     fn parse(text: &str, path: &Path) -> Result<Self> {
         let file: CatalogFile = toml::from_str(text).map_err(|error| {
-            anyhow!(
-                error
-                    .to_string()
-                    .replace("expected u32", "expected a whole number")
-            )
+            let message = error.to_string();
+            anyhow!(message.replace("expected u32", "expected a whole number"))
         })?;
         ensure!(
             !file.images.is_empty(),

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use super::{
     file::Entry,
     upstream::{Build, public_url},
-    versions::{CHECKSUM, ENTRY, TAG, delete, image_path, list_candidates},
+    versions::{CHECKSUM, ENTRY, TAG, delete, list_candidates},
 };
 use crate::{
-    image::{id, request_import},
+    image::{find::image_path, id, request_import},
     json::text,
     output::{CommandError, append_cause},
     progress::{WaitNotice, poll_until_done},
@@ -99,9 +99,9 @@ async fn fill_and_verify(
 async fn wait_until_active(client: &Client, candidate: &Value) -> Result<Value, CommandError> {
     let ended = poll_until_done(async |bar| {
         let Some(image) = client.find(&image_path(candidate)).await? else {
-            return Ok(Some(Err(CommandError::from(
-                "the image was deleted during its import",
-            ))));
+            return Ok(Some(Err(
+                "the image was deleted during its import".to_owned()
+            )));
         };
         if image["status"] == "active" {
             return Ok(Some(Ok(image)));
@@ -113,14 +113,9 @@ async fn wait_until_active(client: &Client, candidate: &Value) -> Result<Value, 
         // Old releases of Glance do not show an image's tasks.
         let has_failed = task["status"] == "failure"
             || (task.is_null() && !text(&image["os_glance_failed_import"]).is_empty());
-        Ok(has_failed.then(|| {
-            Err(CommandError::Failed(append_cause(
-                "the import failed",
-                message,
-            )))
-        }))
+        Ok(has_failed.then(|| Err(append_cause("the import failed", message))))
     });
-    ended.await?
+    Ok(ended.await??)
 }
 
 /// Returns whether the image's data has the checksum. A successful import does not prove that, because Glance and older

@@ -74,7 +74,8 @@ enum CatalogTask {
         /// Show what would be done, and change nothing
         #[arg(long)]
         dry_run: bool,
-        /// Delete versions past `keep` that have been hidden for 30 days, if no region's Nova has a server that uses them
+        /// Delete versions past `keep` that have been hidden for 30 days, if no region's Nova has a server that uses
+        /// them
         #[arg(long)]
         prune: bool,
     },

@@ -1,5 +1,5 @@
-//! Asks the Nova of every region whether a server uses an image. Download counts cannot tell, because Nova's image cache
-//! and RBD clones use an image without downloading it.
+//! Asks the Nova of every region whether a server uses an image. Download counts cannot tell, because Nova's image
+//! cache and RBD clones use an image without downloading it.
 
 use glimpse_client::{Client, Login, header_text};
 use glimpse_config::cloud::{self, Cloud};
@@ -70,9 +70,5 @@ async fn list(nova: &Client, path: &str, key: &str) -> Result<Vec<Value>, Comman
     let body = response.json()?;
     let has_version = header_text(&response.headers, VERSION_HEADER) == Some(MICROVERSION);
     let items = body[key].as_array().filter(|_| has_version).cloned();
-    items.ok_or_else(|| {
-        CommandError::Failed(format!(
-            "the response is not that of the API {MICROVERSION}"
-        ))
-    })
+    items.ok_or_else(|| format!("the response is not that of the API {MICROVERSION}").into())
 }

@@ -1,4 +1,5 @@
-//! Asks a distribution's server for its newest build. These requests use neither the cloud's token nor its TLS settings.
+//! Asks a distribution's server for its newest build. These requests use neither the cloud's token nor its TLS
+//! settings.
 
 use std::time::Duration;
 

@@ -12,7 +12,11 @@ use http::{HeaderMap, header};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
-use crate::{image::id, json::text, output::CommandError};
+use crate::{
+    image::{PATCH_TYPE, find::image_path, id},
+    json::text,
+    output::CommandError,
+};
 
 /// The tag of the catalog's images. A server's snapshot inherits properties, but no tags.
 pub(super) const TAG: &str = "managed_by_glimpse";
@@ -104,10 +108,6 @@ async fn list(client: &Client, name: &str, filter: &str) -> Result<Vec<Value>, C
     Ok(images)
 }
 
-pub(super) fn image_path(image: &Value) -> String {
-    format!("/v2/images/{}", id(image))
-}
-
 /// Sets the fields of an image in one request, and returns the new record. Null removes a property.
 pub(super) async fn update(
     client: &Client,
@@ -125,37 +125,30 @@ pub(super) async fn update(
             }
         })
         .collect();
+    let path = image_path(image);
     let condition = require_unchanged(client, image).await?;
     let with = |request: RequestBuilder| {
         request
             .headers(condition.clone())
-            .header(
-                header::CONTENT_TYPE,
-                "application/openstack-images-v2.1-json-patch",
-            )
+            .header(header::CONTENT_TYPE, PATCH_TYPE)
             .body(patch.to_string())
     };
-    Ok(client
-        .call(Method::PATCH, &image_path(image), with)
-        .await?
-        .json()?)
+    Ok(client.call(Method::PATCH, &path, with).await?.json()?)
 }
 
 pub(super) async fn delete(client: &Client, image: &Value) -> Result<(), CommandError> {
+    let path = image_path(image);
     let condition = require_unchanged(client, image).await?;
     let with = |request: RequestBuilder| request.headers(condition.clone());
-    let response = client
-        .call(Method::DELETE, &image_path(image), with)
-        .await?;
+    let response = client.call(Method::DELETE, &path, with).await?;
     Ok(response.require_success()?)
 }
 
 /// Fails if the image has been published or hidden since it was read. Returns the `If-Match` header that extends this
 /// check to the next request, or no header for Glance, which has no entity tags.
 async fn require_unchanged(client: &Client, image: &Value) -> Result<HeaderMap, CommandError> {
-    let response = client
-        .call(Method::GET, &image_path(image), |request| request)
-        .await?;
+    let path = image_path(image);
+    let response = client.call(Method::GET, &path, |request| request).await?;
     let latest = response.json()?;
     if [SERIAL, "os_hidden", "visibility"]
         .into_iter()

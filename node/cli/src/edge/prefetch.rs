@@ -25,8 +25,7 @@ use crate::{
     image::id,
     json::{text, u64_or_zero},
     output::{
-        CommandError, CommandResult, Output, append_cause, columns_with_header, print, print_json,
-        print_message,
+        CommandError, CommandResult, Output, append_cause, columns_with_header, print_message,
     },
     progress,
 };
@@ -264,10 +263,7 @@ async fn prefetch_image(
 /// Prints the results, and returns exit code 1 if any prefetch failed.
 fn print_prefetch_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> ExitCode {
     let code = u8::from(outcomes.iter().any(|outcome| outcome.result == FAILED));
-    if output == Output::Json {
-        return print_json(&outcomes, code);
-    }
-    if outcomes.is_empty() {
+    if outcomes.is_empty() && output == Output::Table {
         print_message("no image matches");
     }
     let rows = outcomes.iter().map(|it| {
@@ -283,8 +279,8 @@ fn print_prefetch_outcomes(outcomes: &[PrefetchOutcome], output: Output) -> Exit
             append_cause(result, &it.cause),
         ]
     });
-    let table = columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);
-    print(&table, code)
+    let table = || columns_with_header("EDGE IMAGE NAME SIZE RESULT", rows);
+    output.print(&outcomes, code, table)
 }
 
 fn parse_start_time(text: &str, now: Timestamp) -> anyhow::Result<Timestamp> {

@@ -18,17 +18,16 @@ pub(crate) fn is_edge_status(status: &Value) -> bool {
 /// been served.
 pub(crate) fn add_hit_ratio(status: &mut Value) {
     if let Some(edge) = status.get_mut("edge").filter(|edge| edge.is_object()) {
-        let (hit, served) = (
-            u64_or_zero(&edge["hit_bytes"]),
-            u64_or_zero(&edge["served_bytes"]),
-        );
+        let hit = u64_or_zero(&edge["hit_bytes"]);
+        let served = u64_or_zero(&edge["served_bytes"]);
         edge["hit_ratio"] = (served > 0).then(|| hit as f64 / served as f64).into();
     }
 }
 
 pub(crate) fn format_edge_status(status: &Value) -> String {
     let edge = &status["edge"];
-    let (link, site) = (&edge["link"], &edge["site"]);
+    let link = &edge["link"];
+    let site = &edge["site"];
     let mut rows = Vec::new();
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
     row("name", text(&status["name"]).to_owned());
@@ -63,10 +62,8 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         row("peer", format_server_health(peer));
     }
     if items(&site["peers"]).next().is_some() {
-        let (received, sent) = (
-            json_byte_size(&site["received_bytes"]),
-            json_byte_size(&site["sent_bytes"]),
-        );
+        let received = json_byte_size(&site["received_bytes"]);
+        let sent = json_byte_size(&site["sent_bytes"]);
         row("site", format!("{received} received, {sent} sent"));
     }
     row("served", json_byte_size(&edge["served_bytes"]).to_string());
@@ -76,10 +73,8 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
     row("saved", json_byte_size(&edge["saved_bytes"]).to_string());
     row("images", u64_or_zero(&edge["images"]).to_string());
     row("authorizations", u64_or_zero(&edge["rights"]).to_string());
-    let (held, known) = (
-        u64_or_zero(&edge["boot_sets_held"]),
-        u64_or_zero(&edge["boot_sets"]),
-    );
+    let held = u64_or_zero(&edge["boot_sets_held"]);
+    let known = u64_or_zero(&edge["boot_sets"]);
     row("boot sets", format!("{held} of {known} cached"));
     row("cache audit", format_audit_progress(&edge["cache_audit"]));
     row(
@@ -87,10 +82,8 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
     );
     for transfer in items(&edge["transfers"]) {
-        let (held, size) = (
-            json_byte_size(&transfer["held_bytes"]),
-            json_byte_size(&transfer["size"]),
-        );
+        let held = json_byte_size(&transfer["held_bytes"]);
+        let size = json_byte_size(&transfer["size"]);
         let image = text(&transfer["image"]);
         row("transfer", format!("{image}: {held} of {size}"));
     }
@@ -98,7 +91,8 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         row(name, value);
     }
     for warning in items(&status["warnings"]) {
-        let (key, message) = (text(&warning["key"]), text(&warning["message"]));
+        let key = text(&warning["key"]);
+        let message = text(&warning["message"]);
         row("warning", format!("{key}: {message}"));
     }
     format_columns(&rows)
@@ -109,10 +103,8 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
     if !nova.is_object() {
         return Vec::new();
     }
-    let (used, budget) = (
-        json_byte_size(&nova["disk_bytes"]),
-        json_byte_size(&nova["budget_bytes"]),
-    );
+    let used = json_byte_size(&nova["disk_bytes"]);
+    let budget = json_byte_size(&nova["budget_bytes"]);
     let mount = if nova["mounted"] == true {
         "mounted"
     } else {

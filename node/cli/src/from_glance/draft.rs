@@ -29,7 +29,7 @@ impl Severity {
 }
 
 /// The conversion report by category, for JSON output.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct Report<'a> {
     lost: Vec<ReportEntry<'a>>,
     dropped: Vec<ReportEntry<'a>>,
@@ -236,13 +236,9 @@ impl Draft {
     /// Builds the configuration as a TOML table.
     fn to_table(&self) -> Table {
         let mut table = nest_dotted_keys(&self.keys);
-        let stores = self
-            .stores
-            .iter()
-            .map(|store| nest_dotted_keys(&store.keys));
-        let stores: Vec<Value> = stores.map(Value::Table).collect();
-        if !stores.is_empty() {
-            table.insert("stores".to_owned(), Value::Array(stores));
+        if !self.stores.is_empty() {
+            let stores = self.stores.iter().map(|it| nest_dotted_keys(&it.keys));
+            table.insert("stores".to_owned(), Vec::from_iter(stores).into());
         }
         table
     }
@@ -270,26 +266,21 @@ impl Draft {
 
     /// Returns the entries of the report by category.
     pub(super) fn report(&self) -> Report<'_> {
-        Report {
-            lost: self.report_entries(Severity::Lost),
-            dropped: self.report_entries(Severity::Dropped),
-            note: self.report_entries(Severity::Note),
+        let mut report = Report::default();
+        for (severity, source, message) in &self.report {
+            let entries = match severity {
+                Severity::Lost => &mut report.lost,
+                Severity::Dropped => &mut report.dropped,
+                Severity::Note => &mut report.note,
+            };
+            entries.push(ReportEntry { source, message });
         }
-    }
-
-    fn report_entries(&self, wanted: Severity) -> Vec<ReportEntry<'_>> {
-        self.report
-            .iter()
-            .filter(|(severity, ..)| *severity == wanted)
-            .map(|(_, source, message)| ReportEntry { source, message })
-            .collect()
+        report
     }
 
     /// Returns true if an omitted option changes the node's behaviour.
     pub(super) fn has_lost_options(&self) -> bool {
-        self.report
-            .iter()
-            .any(|(severity, ..)| *severity == Severity::Lost)
+        !self.report().lost.is_empty()
     }
 }
 
@@ -338,17 +329,11 @@ fn nest_dotted_keys(keys: &Keys) -> Table {
 }
 
 fn insert_dotted_key(table: &mut Table, key: &str, value: Value) {
-    match key.split_once('.') {
-        None => {
-            table.insert(key.to_owned(), value);
-        }
-        Some((first, rest)) => {
-            let below = table
-                .entry(first)
-                .or_insert_with(|| Value::Table(Table::new()));
-            if let Value::Table(below) = below {
-                insert_dotted_key(below, rest, value);
-            }
-        }
+    let Some((first, rest)) = key.split_once('.') else {
+        table.insert(key.to_owned(), value);
+        return;
+    };
+    if let Value::Table(below) = table.entry(first).or_insert(Value::Table(Table::new())) {
+        insert_dotted_key(below, rest, value);
     }
 }

@@ -24,9 +24,10 @@ pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
     let Some(driver) = driver else {
         return;
     };
+    let driver_label = option_label(GROUP, "driver");
     let Some((source, url)) = used else {
         let why = "no transport_url names a broker; set notifications.amqp.transport_url";
-        return draft.report_lost_option(option_label(GROUP, "driver"), why);
+        return draft.report_lost_option(driver_label, why);
     };
     let (url, query) = url.split_once('?').unwrap_or((url.as_str(), ""));
     // A '?' before the '@' is part of a password, which must not be reported as the name of an option.
@@ -34,11 +35,7 @@ pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
         apply_transport_url_query(query, options);
     }
     draft.set("notifications.amqp.transport_url", url, &source);
-    draft.set(
-        "notifications.amqp.driver",
-        driver,
-        &option_label(GROUP, "driver"),
-    );
+    draft.set("notifications.amqp.driver", driver, &driver_label);
     if options.is_true(RABBIT, "ssl") && options.get_non_empty(RABBIT, "ssl_ca_file").is_none() {
         let source = option_label(RABBIT, "ssl");
         draft.set("notifications.amqp.insecure", true, &source);

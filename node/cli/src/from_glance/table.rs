@@ -218,11 +218,9 @@ static ROWS: LazyLock<Vec<OptionRow>> = LazyLock::new(|| {
         ("keystone_authtoken", LOGIN_OPTIONS, Combined),
         ("keystone_authtoken", REMOVED_AUTHTOKEN_OPTIONS, Removed),
     ] {
-        rows.extend(
-            names
-                .split(' ')
-                .map(|name| row(group, name, "", conversion)),
-        );
+        for name in names.split(' ') {
+            rows.push(row(group, name, "", conversion));
+        }
     }
     rows
 });

@@ -16,7 +16,7 @@ use crate::{
     output::{CommandError, CommandResult, Output, run_and_report_each},
 };
 
-const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
+pub(crate) const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
 
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
@@ -156,9 +156,9 @@ impl ImageNames {
         output: Output,
     ) -> CommandResult {
         let changes = [patch_replace_op(name, &value.into())];
-        let set = async |image: &str| -> Result<(), CommandError> {
+        let set = async |image: &str| -> Result<Value, CommandError> {
             let image = find(client, image).await?;
-            patch_image(client, &image, &changes).await.map(drop)
+            patch_image(client, &image, &changes).await
         };
         run_and_report_each(&self.images, done, output, set).await
     }
@@ -172,11 +172,9 @@ impl ImageNames {
         output: Output,
     ) -> CommandResult {
         let request = async |image: &str| {
-            let path = format!(
-                "{}/actions/{action}",
-                image_path(&find(client, image).await?)
-            );
-            client.change(Method::POST, &path, None).await.map(drop)
+            let image = find(client, image).await?;
+            let path = format!("{}/actions/{action}", image_path(&image));
+            client.change(Method::POST, &path, None).await
         };
         run_and_report_each(&self.images, done, output, request).await
     }

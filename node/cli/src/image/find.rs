@@ -58,11 +58,8 @@ pub(super) async fn find_image_in_scopes(
         }
     }
     let missing = format!("there is no image {image}");
-    if is_id
-        || !image
-            .chars()
-            .all(|symbol| symbol.is_ascii_hexdigit() || symbol == '-')
-    {
+    let is_id_char = |symbol: char| symbol.is_ascii_hexdigit() || symbol == '-';
+    if is_id || !image.chars().all(is_id_char) {
         return Err(missing.into());
     }
     if image.len() < MIN_PREFIX_LENGTH {
@@ -136,6 +133,6 @@ pub fn id(image: &Value) -> &str {
 }
 
 /// Returns the API path of an image record.
-pub(super) fn image_path(image: &Value) -> String {
+pub(crate) fn image_path(image: &Value) -> String {
     format!("/v2/images/{}", id(image))
 }

@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, id},
+    find::{find, id, image_path},
     upload,
 };
 use crate::{
@@ -110,7 +110,7 @@ pub(super) async fn wait_for_import(
 impl Import {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         let image = find(client, &self.image).await?;
-        let path = format!("/v2/images/{}", id(&image));
+        let path = image_path(&image);
         if let Some(file) = &self.file {
             upload::stage_file(client, &image, file).await?;
         }

@@ -168,7 +168,7 @@ impl ListFilter {
         } else {
             limit
         };
-        let mut page = self.first_page(client, size).await?;
+        let page = self.first_page(client, size).await?;
         let coverage = page.last_use.clone();
         let mut images = Vec::new();
         let collect = |image: Value| {

@@ -32,10 +32,7 @@ impl ShareArgs {
         }
         let add = async |project: &str| {
             let body = json!({"member": project});
-            client
-                .change(Method::POST, &path, Some(&body))
-                .await
-                .map(drop)
+            client.change(Method::POST, &path, Some(&body)).await
         };
         run_and_report_each(&self.projects, "shared", server.output(), add).await
     }
@@ -56,7 +53,7 @@ impl ShareArgs {
         let path = members_path(&find(client, &self.image).await?)?;
         let remove = async |project: &str| {
             let member = format!("{path}/{}", escape(project));
-            client.change(Method::DELETE, &member, None).await.map(drop)
+            client.change(Method::DELETE, &member, None).await
         };
         run_and_report_each(&self.projects, "unshared", output, remove).await
     }
@@ -91,10 +88,7 @@ impl MembershipArgs {
         let body = json!({"status": status});
         let update = async |project: &str| {
             let member = format!("{path}/{}", escape(project));
-            client
-                .change(Method::PUT, &member, Some(&body))
-                .await
-                .map(drop)
+            client.change(Method::PUT, &member, Some(&body)).await
         };
         run_and_report_each(&[project], status, output, update).await
     }

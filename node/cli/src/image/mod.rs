@@ -28,6 +28,7 @@ use crate::{
     output::{CommandError, CommandResult, run_and_report_each, show},
 };
 
+pub(crate) use change::PATCH_TYPE;
 pub use find::{find, id};
 pub(crate) use import::request_import;
 
@@ -145,7 +146,8 @@ enum ImageAction {
 
 /// Runs `glimpse image`.
 pub fn run(command: &ImageCommand) -> CommandResult {
-    let (server, output) = (&command.server, command.server.output());
+    let server = &command.server;
+    let output = server.output();
     server.with_client(async |client| match &command.task {
         ImageAction::List(filter) => list::list_images(client, filter, output).await,
         ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
@@ -193,12 +195,11 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         }
         ImageAction::Deleted => list::list_deleted_images(client, output).await,
         ImageAction::Restore { images } => {
-            let restore = async |image: &str| {
-                let id: ImageId = image
-                    .parse()
-                    .map_err(|_| "not a valid image ID".to_owned())?;
+            let restore = async |image: &str| -> Result<(), CommandError> {
+                let id: ImageId = image.parse().map_err(|_| "not a valid image ID")?;
                 let path = format!("/v2/images/{id}/actions/restore");
-                client.change(Method::POST, &path, None).await.map(drop)
+                client.change(Method::POST, &path, None).await?;
+                Ok(())
             };
             run_and_report_each(images, "restored", output, restore).await
         }

@@ -3,7 +3,7 @@
 use clap::Args;
 use glimpse_client::Client;
 use reqwest::Method;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::list::parse_pair;
 use crate::output::CommandError;
@@ -48,33 +48,24 @@ impl NewImageArgs {
         name: Option<&str>,
         format: Option<&str>,
     ) -> Result<Value, CommandError> {
-        let mut body = Map::new();
-        let mut put = |name: &str, value: Value| drop(body.insert(name.to_owned(), value));
+        let mut body = json!({});
         for (name, value) in &self.properties {
-            put(name, value.as_str().into());
+            body[name] = json!(value);
         }
-        put("container_format", self.container_format.as_str().into());
         for (name, value) in [
-            ("name", self.name.as_deref().or(name)),
-            ("disk_format", self.disk_format.as_deref().or(format)),
-            ("visibility", self.visibility.as_deref()),
+            ("container_format", json!(self.container_format)),
+            ("name", json!(self.name.as_deref().or(name))),
+            ("disk_format", json!(self.disk_format.as_deref().or(format))),
+            ("visibility", json!(self.visibility)),
+            ("min_disk", json!(self.min_disk)),
+            ("min_ram", json!(self.min_ram)),
+            ("tags", json!((!self.tags.is_empty()).then_some(&self.tags))),
+            ("protected", json!(self.protected.then_some(true))),
         ] {
-            if let Some(value) = value {
-                put(name, value.into());
+            if !value.is_null() {
+                body[name] = value;
             }
         }
-        for (name, value) in [("min_disk", self.min_disk), ("min_ram", self.min_ram)] {
-            if let Some(value) = value {
-                put(name, value.into());
-            }
-        }
-        if !self.tags.is_empty() {
-            put("tags", self.tags.as_slice().into());
-        }
-        if self.protected {
-            put("protected", true.into());
-        }
-        let body = Value::Object(body);
         let created = client.change(Method::POST, "/v2/images", Some(&body)).await;
         Ok(created?)
     }

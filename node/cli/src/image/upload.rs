@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     data::{RetryArgs, verify_hashes},
-    find::{find, id},
+    find::{find, id, image_path},
     record::NewImageArgs,
     resume::ResumableSender,
     source::{UploadSource, is_stdin, open_input, with_store_header},
@@ -42,25 +42,23 @@ impl Upload {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
         let (file, size) = open_input(&self.file).await?;
-        let mut state_file = match &self.image {
-            None => self
-                .resume_key(client)
-                .and_then(|key| UploadStateFile::open(&key)),
-            Some(_) => None,
-        };
-        let image = match &self.image {
-            Some(image) => find(client, image).await?,
-            None => match image_of_earlier_run(client, state_file.as_mut()).await? {
+        let mut state_file = None;
+        let image = if let Some(image) = &self.image {
+            find(client, image).await?
+        } else {
+            let key = self.resume_key(client);
+            state_file = key.as_deref().and_then(UploadStateFile::open);
+            match image_of_earlier_run(client, state_file.as_mut()).await? {
                 Some(image) => image,
                 None => self.create_image(client).await?,
-            },
+            }
         };
         let mut source = UploadSource::new(file, size, &image)?;
         let sent = self
             .send_data(client, &image, &mut source, &mut state_file)
             .await;
         source.bar.finish_and_clear();
-        let path = format!("/v2/images/{}", id(&image));
+        let path = image_path(&image);
         let verified = match sent {
             Ok(()) => {
                 let image = client.get(&path).await;
@@ -110,7 +108,7 @@ impl Upload {
         source: &mut UploadSource,
         state_file: &mut Option<UploadStateFile>,
     ) -> Result<(), TransferError> {
-        let path = format!("/v2/images/{}", id(image));
+        let path = image_path(image);
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if state_file.is_some() && image["status"] == "active" {

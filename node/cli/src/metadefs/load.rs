@@ -29,10 +29,8 @@ pub(super) async fn load_namespace_files(
         let (namespace, result) = match read_namespace_file(&file) {
             Ok(body) => {
                 let name = text(&body["namespace"]).to_owned();
-                (
-                    name.clone(),
-                    load_namespace(client, &name, body, existing).await,
-                )
+                let result = load_namespace(client, &name, body, existing).await;
+                (name, result)
             }
             Err(cause) => (String::new(), Err(cause)),
         };

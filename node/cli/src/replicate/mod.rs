@@ -13,7 +13,7 @@ use std::{
 use clap::{Args, Subcommand};
 use glimpse_client::{
     replicate::{
-        copier::TransferLimits,
+        copier::{Copier, TransferLimits},
         dump::VerifyMode,
         endpoint::Endpoint,
         plan::CopyOptions,
@@ -186,13 +186,19 @@ pub struct UploadArgs {
 }
 
 impl UploadArgs {
-    fn transfer_limits(&self, known_chunks: usize) -> TransferLimits {
-        TransferLimits {
+    fn create_copier(&self, target: Endpoint, copy_args: &CopyArgs, known_chunks: usize) -> Copier {
+        let options = CopyOptions {
+            owner: copy_args.owner.clone(),
+            without_data: copy_args.metadata_only,
+            unchecked_signatures: copy_args.unchecked_signatures,
+        };
+        let limits = TransferLimits {
             rate: self.pace.rate.unwrap_or_default(),
             max_known_chunks: known_chunks,
             resumable_size: self.resumable_size,
             uses_block_deltas: true,
-        }
+        };
+        Copier::new(target, options, &limits)
     }
 }
 
@@ -256,16 +262,6 @@ impl CommonArgs {
             is_dry_run: pace.dry_run,
             retry_for: Duration::from_secs(self.retry_for),
             on_retry: print_notice,
-        }
-    }
-}
-
-impl CopyArgs {
-    fn copy_options(&self) -> CopyOptions {
-        CopyOptions {
-            owner: self.owner.clone(),
-            without_data: self.metadata_only,
-            unchecked_signatures: self.unchecked_signatures,
         }
     }
 }

@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, path::Path, pin::pin, process::ExitCode, time::
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_client::replicate::{
-    copier::Copier,
     dump::{Dump, VerifyMode},
     endpoint::Endpoint,
     meter::Meter,
@@ -58,14 +57,8 @@ pub(super) async fn livecopy(
     chunks: usize,
     common: &CommonArgs,
 ) -> CommandResult {
-    let (lines, transferred_bytes, _) =
-        sync_sites(sites, copy_args, uploads, chunks, common).await?;
-    Ok(print_replication_report(
-        lines,
-        transferred_bytes,
-        common,
-        is_failure,
-    ))
+    let (lines, bytes, _) = sync_sites(sites, copy_args, uploads, chunks, common).await?;
+    Ok(print_replication_report(lines, bytes, common, is_failure))
 }
 
 pub(super) async fn dump_site(
@@ -87,12 +80,8 @@ pub(super) async fn dump_site(
             .await
     };
     let lines = sync_images_concurrently(images, Some(&source), &meter, common, sync).await;
-    Ok(print_replication_report(
-        lines,
-        meter.transferred(),
-        common,
-        is_failure,
-    ))
+    let bytes = meter.transferred();
+    Ok(print_replication_report(lines, bytes, common, is_failure))
 }
 
 pub(super) async fn load_dump_into_site(
@@ -108,11 +97,7 @@ pub(super) async fn load_dump_into_site(
     lines.retain(|line| common.filter.may_match(&line.id));
     let target = common.connect(target).await?;
     let at_target = list_site_images(&target, "target", common).await?;
-    let copier = Copier::new(
-        target,
-        copy_args.copy_options(),
-        &uploads.transfer_limits(0),
-    );
+    let copier = uploads.create_copier(target, copy_args, 0);
     let sync = async |mut image: Record| {
         image.members = image.members.filter(|_| common.members);
         let existing = at_target.get(&image.id).cloned();
@@ -120,12 +105,8 @@ pub(super) async fn load_dump_into_site(
         copier.sync_image(&dump, &image, existing, options).await
     };
     lines.extend(sync_images_concurrently(images, None, &copier.meter, common, sync).await);
-    Ok(print_replication_report(
-        lines,
-        copier.meter.transferred(),
-        common,
-        is_failure,
-    ))
+    let bytes = copier.meter.transferred();
+    Ok(print_replication_report(lines, bytes, common, is_failure))
 }
 
 /// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
@@ -146,8 +127,7 @@ async fn sync_sites(
         .partition(|(id, _)| at_source.contains_key(id));
     let mut images = Vec::from_iter(at_source.into_values());
     images.retain(|image| common.filter.matches(image));
-    let limits = uploads.transfer_limits(chunks);
-    let copier = Copier::new(target, copy_args.copy_options(), &limits);
+    let copier = uploads.create_copier(target, copy_args, chunks);
     let sync = async |image: Record| {
         let existing = at_target.get(&image.id).cloned();
         let options = common.run_options(&uploads.pace);
@@ -161,12 +141,9 @@ async fn selected_images(
     source: &Endpoint,
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
-    let images = list_site_images(source, "source", common)
-        .await?
-        .into_values();
-    Ok(images
-        .filter(|image| common.filter.matches(image))
-        .collect())
+    let mut images = list_site_images(source, "source", common).await?;
+    images.retain(|_, image| common.filter.matches(image));
+    Ok(images.into_values().collect())
 }
 
 async fn list_site_images(

@@ -191,14 +191,12 @@ impl Delta<'_> {
     /// read a chunk from such an image, so the image is deleted or damaged, and later deltas must refer to other
     /// images.
     pub(super) fn forget_unreadable_images(&self, refusal: &str) {
-        let holder = |entry: &DeltaEntry| match entry {
-            DeltaEntry::Reference(_, holder) => Some(holder.image),
-            DeltaEntry::Zeros
-            | DeltaEntry::Inline(_)
-            | DeltaEntry::Raw(_)
-            | DeltaEntry::Frame(..) => None,
-        };
-        let mut named: HashSet<ImageId> = self.entries.iter().filter_map(holder).collect();
+        let mut named = HashSet::new();
+        for entry in &self.entries {
+            if let DeltaEntry::Reference(_, holder) = entry {
+                named.insert(holder.image);
+            }
+        }
         named.retain(|image| refusal.contains(&image.to_string()));
         if !named.is_empty() {
             let mut state = self.catalog.state.lock();

@@ -130,7 +130,8 @@ impl Copier {
         done: &mut Vec<Step>,
         retries: &mut RetryState,
     ) -> Result<Option<CopyConflict>, TransferError> {
-        let (wanted, options) = (transfer.image, transfer.options);
+        let wanted = transfer.image;
+        let options = transfer.options;
         loop {
             let mut existing = match last_seen.take() {
                 Some(existing) => existing,
@@ -139,9 +140,7 @@ impl Copier {
             if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
                 existing.members = self.target.members(existing).await?;
             }
-            let upload_offset = self
-                .resume_offset(wanted, existing.as_ref(), options)
-                .await?;
+            let upload_offset = self.resume_offset(transfer, existing.as_ref()).await?;
             if let Some(at) = upload_offset {
                 retries.record_offset(at);
                 existing = existing.as_ref().map(Record::as_queued);
@@ -174,11 +173,11 @@ impl Copier {
     /// does not ask, because asking makes the target abort any request that is still writing to the upload.
     async fn resume_offset(
         &self,
-        wanted: &Record,
+        transfer: &Transfer<'_>,
         existing: Option<&Record>,
-        options: RunOptions,
     ) -> Result<Option<u64>, TransferError> {
-        let may_resume = !options.is_dry_run
+        let wanted = transfer.image;
+        let may_resume = !transfer.options.is_dry_run
             && existing.is_some_and(|existing| can_resume_upload(wanted, existing, &self.options));
         match wanted.size().filter(|_| may_resume) {
             Some(size) => self.target.resumable_offset(wanted.id, size).await,
@@ -194,7 +193,6 @@ impl Copier {
         upload_offset: Option<u64>,
     ) -> Result<(), TransferError> {
         let target = &self.target;
-        let wanted = transfer.image;
         let id = transfer.image.id;
         match step {
             Step::Create(attributes) => target.create_image(id, attributes).await,
@@ -204,7 +202,7 @@ impl Copier {
             Step::Reactivate => target.run_image_action(id, "reactivate").await,
             Step::Members => {
                 let present = existing.and_then(|image| image.members).unwrap_or_default();
-                let members = wanted.members.clone().unwrap_or_default();
+                let members = transfer.image.members.clone().unwrap_or_default();
                 target.set_members(id, &present, &members).await
             }
         }

@@ -82,14 +82,9 @@ impl Dump {
     /// Returns the dump's complete images, and a report line for each incomplete or unreadable one.
     pub async fn list(&self) -> Result<(Vec<Record>, Vec<ImageReport>), TransferError> {
         let mut ids = BTreeSet::new();
-        let mut entries = fs::read_dir(&self.0)
-            .await
-            .map_err(io_error_with_path(&self.0))?;
-        while let Some(entry) = entries
-            .next_entry()
-            .await
-            .map_err(io_error_with_path(&self.0))?
-        {
+        let failed = io_error_with_path(&self.0);
+        let mut entries = fs::read_dir(&self.0).await.map_err(failed)?;
+        while let Some(entry) = entries.next_entry().await.map_err(failed)? {
             let path = entry.path();
             let stem = path.file_stem().and_then(|stem| stem.to_str());
             ids.extend(stem.and_then(|stem| stem.parse::<ImageId>().ok()));
@@ -167,15 +162,12 @@ impl Dump {
         mode: VerifyMode,
     ) -> Result<bool, TransferError> {
         let path = self.path(image.id, "data");
+        let failed = io_error_with_path(&path);
         let mut file = match File::open(&path).await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(false),
-            opened => opened.map_err(io_error_with_path(&path))?,
+            opened => opened.map_err(failed)?,
         };
-        let size = file
-            .metadata()
-            .await
-            .map_err(io_error_with_path(&path))?
-            .len();
+        let size = file.metadata().await.map_err(failed)?.len();
         let size_matches = image.size().is_none_or(|expected| expected == size);
         if !size_matches || mode == VerifyMode::Size {
             return Ok(size_matches);
@@ -202,11 +194,9 @@ impl Dump {
         let text = serde_json::to_vec_pretty(image).map_err(|cause| file_error(&new, cause))?;
         let mut open = File::options();
         open.write(true).create(true).truncate(true);
-        let opened = open.mode(FILE_MODE).open(&new).await;
-        let mut file = opened.map_err(io_error_with_path(&new))?;
-        file.write_all(&text)
-            .await
-            .map_err(io_error_with_path(&new))?;
+        let failed = io_error_with_path(&new);
+        let mut file = open.mode(FILE_MODE).open(&new).await.map_err(failed)?;
+        file.write_all(&text).await.map_err(failed)?;
         self.rename_durably(file, &new, &self.path(image.id, "json"))
             .await
     }
@@ -224,11 +214,11 @@ impl Dump {
         drop(fs::rename(&data, &part).await);
         let mut options = File::options();
         options.read(true).append(true).create(true);
-        let opened = options.mode(FILE_MODE).open(&part).await;
-        let mut file = opened.map_err(io_error_with_path(&part))?;
+        let failed = io_error_with_path(&part);
+        let mut file = options.mode(FILE_MODE).open(&part).await.map_err(failed)?;
         if image.size().is_none() {
             // Without a known size there is no way to tell whether the file is complete, so start over.
-            file.set_len(0).await.map_err(io_error_with_path(&part))?;
+            file.set_len(0).await.map_err(failed)?;
         }
         let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
         let resume_offset = hashes.offset;
@@ -236,11 +226,9 @@ impl Dump {
             let mut pieces = source.read(image, resume_offset, None).await?;
             while let Some(piece) = pieces.try_next().await? {
                 meter.throttle(piece.len()).await;
-                file.write_all(&piece)
-                    .await
-                    .map_err(io_error_with_path(&part))?;
+                file.write_all(&piece).await.map_err(failed)?;
                 // Flush so that no write is still in flight when a retry reads the file.
-                file.flush().await.map_err(io_error_with_path(&part))?;
+                file.flush().await.map_err(failed)?;
                 let hashed = hashes.update(&piece).await;
                 hashed.map_err(TransferError::Refused)?;
                 retries.record_offset(hashes.offset);
@@ -254,9 +242,7 @@ impl Dump {
             None => hashes.verify(&image.image).await,
         };
         if let Err(cause) = verified {
-            fs::remove_file(&part)
-                .await
-                .map_err(io_error_with_path(&part))?;
+            fs::remove_file(&part).await.map_err(failed)?;
             // If the download was resumed, the bytes from the earlier attempt may have caused the mismatch. They are
             // now deleted, so report a retryable error.
             return Err(if resume_offset > 0 {
@@ -316,21 +302,16 @@ impl Source for Dump {
         _end: Option<u64>,
     ) -> Result<DataStream, TransferError> {
         let path = self.path(image.id, "data");
-        let mut file = File::open(&path).await.map_err(io_error_with_path(&path))?;
-        let size = file
-            .metadata()
-            .await
-            .map_err(io_error_with_path(&path))?
-            .len();
+        let failed = |cause: io::Error| file_error(&path, cause);
+        let mut file = File::open(&path).await.map_err(failed)?;
+        let size = file.metadata().await.map_err(failed)?.len();
         if image.size().is_some_and(|expected| expected != size) {
             return Err(file_error(
                 &path,
                 "the file size differs from the image size",
             ));
         }
-        file.seek(SeekFrom::Start(start))
-            .await
-            .map_err(io_error_with_path(&path))?;
+        file.seek(SeekFrom::Start(start)).await.map_err(failed)?;
         let pieces = stream::try_unfold((file, path), |(mut file, path)| async move {
             let piece = read_piece(&mut file)
                 .await

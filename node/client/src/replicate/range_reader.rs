@@ -4,11 +4,7 @@
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
-use super::{
-    DataStream, Source,
-    record::Record,
-    retry::{RetryState, RunOptions},
-};
+use super::{DataStream, Source, record::Record, retry::RetryState, send::Transfer};
 use crate::transfer::TransferError;
 
 pub(super) struct RangeReader<'a> {
@@ -25,17 +21,12 @@ pub(super) struct RangeReader<'a> {
 
 impl<'a> RangeReader<'a> {
     /// Creates a reader that starts at offset `at`. Data from `end` onwards is not needed.
-    pub(super) fn new(
-        source: &'a dyn Source,
-        image: &'a Record,
-        options: RunOptions,
-        at: u64,
-        end: Option<u64>,
-    ) -> Self {
+    pub(super) fn new(transfer: &Transfer<'a>, at: u64, end: Option<u64>) -> Self {
+        let image = transfer.image;
         Self {
-            source,
+            source: transfer.source,
             image,
-            retries: RetryState::new(options, format!("reading image {}", image.id)),
+            retries: RetryState::new(transfer.options, format!("reading image {}", image.id)),
             offset: at,
             end,
             pieces: None,

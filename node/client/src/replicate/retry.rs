@@ -45,16 +45,13 @@ impl RetryState {
     /// Waits before the next attempt, or returns the error if there will be no further attempt.
     pub async fn wait_for_retry(&mut self, error: TransferError) -> Result<(), TransferError> {
         let retry_for = self.options.retry_for;
-        let on_retry = self.options.on_retry;
         if let TransferError::Cut(cause) = &error
             && !retry_for.is_zero()
             && *cause != self.last_reported
         {
-            let subject = &self.subject;
             let seconds = retry_for.as_secs();
-            on_retry(&format!(
-                "{subject}: {cause}; retrying for up to {seconds} s"
-            ));
+            let message = format!("{}: {cause}; retrying for up to {seconds} s", self.subject);
+            (self.options.on_retry)(&message);
             self.last_reported.clone_from(cause);
         }
         self.attempts.wait_for_retry(error).await

@@ -82,11 +82,8 @@ impl Transfer<'_> {
             request = request.header(header::CONTENT_LENGTH, size);
         }
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
-        check_upload_response(
-            self.send_streaming_request(request, body, self.write_whole(&out))
-                .await?,
-        )
-        .await
+        let writing = self.write_whole(&out);
+        check_upload_response(self.send_streaming_request(request, body, writing).await?).await
     }
 
     /// Uploads the data as a delta, which includes only the chunks that the target lacks and refers to the others. The
@@ -142,7 +139,7 @@ impl Transfer<'_> {
 
     async fn write_whole(&self, out: &BodySender) -> Result<(), TransferError> {
         let mut hashes = Hashes::start(&self.image.image).map_err(TransferError::Refused)?;
-        let mut pieces = self.range_reader(0, None);
+        let mut pieces = RangeReader::new(self, 0, None);
         let size = self.image.size();
         let mut last = Bytes::new();
         while let Some(piece) = pieces.next(u64::MAX).await? {
@@ -181,7 +178,7 @@ impl Transfer<'_> {
         if raw_bytes > 0 {
             self.enqueue_piece(out, Some(DeltaEntry::Raw(raw_bytes).encode()))
                 .await?;
-            let mut pieces = self.range_reader(from, raw_end);
+            let mut pieces = RangeReader::new(self, from, raw_end);
             self.copy_bytes(&mut pieces, out, raw_bytes).await?;
         }
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
@@ -190,7 +187,7 @@ impl Transfer<'_> {
             if is_missing && let BaseUse::Against(base) = self.delta_base_use() {
                 self.write_block_deltas(out, run, index, base).await?;
             } else if is_missing {
-                let mut pieces = self.range_reader(offset(index), Some(offset(end)));
+                let mut pieces = RangeReader::new(self, offset(index), Some(offset(end)));
                 for (entry, index) in run.iter().zip(index..) {
                     self.enqueue_piece(out, Some(entry.encode())).await?;
                     let length = chunk_len(size, index).into();
@@ -230,17 +227,13 @@ impl Transfer<'_> {
                     let start = chunk_offset(index);
                     let length = u64::from(chunk_len(size, index));
                     self.enqueue_piece(out, Some(entry.encode())).await?;
-                    let mut pieces = self.range_reader(start, Some(start + length));
+                    let mut pieces = RangeReader::new(self, start, Some(start + length));
                     self.copy_bytes(&mut pieces, out, length).await?;
                 }
                 index += 1;
             }
         }
         Ok(())
-    }
-
-    fn range_reader(&self, at: u64, end: Option<u64>) -> RangeReader<'_> {
-        RangeReader::new(self.source, self.image, self.options, at, end)
     }
 
     /// Sends `left` bytes from the source.

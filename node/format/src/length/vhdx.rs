@@ -49,12 +49,8 @@ fn read_magic(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> 
         return None;
     }
     walk.require_table(REGION_TABLE, 16, 0..1, |walk, _, header| {
-        walk.require_table(
-            REGION_TABLE + 16,
-            32,
-            0..le32(header, 8)?,
-            read_vhdx_region_entry,
-        );
+        let regions = le32(header, 8)?;
+        walk.require_table(REGION_TABLE + 16, 32, 0..regions, read_vhdx_region_entry);
         None
     });
     Some(HEADER_SECTION)

@@ -112,6 +112,11 @@ impl<T: Send + 'static> HashThread<T> {
             })?;
         Ok(Self { pieces, result })
     }
+
+    async fn send_piece(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
+        let sent = self.pieces.send(piece.clone()).await;
+        sent.map_err(|_| HashThreadDied)
+    }
 }
 
 /// Returns a thread body that computes one digest.
@@ -151,7 +156,7 @@ impl ImageHashers {
 
     /// Sends the next buffer of image data to the hash threads, waiting if their queue is full.
     pub async fn update(&self, piece: &Bytes) -> Result<(), HashThreadDied> {
-        send_to_hash_thread(&self.0.pieces, piece).await
+        self.0.send_piece(piece).await
     }
 
     /// Ends the input and returns the MD5 digest and the configured hash.
@@ -160,13 +165,6 @@ impl ImageHashers {
         drop(pieces);
         result.await.ok().flatten().ok_or(HashThreadDied)
     }
-}
-
-async fn send_to_hash_thread(
-    hasher: &mpsc::Sender<Bytes>,
-    piece: &Bytes,
-) -> Result<(), HashThreadDied> {
-    hasher.send(piece.clone()).await.map_err(|_| HashThreadDied)
 }
 
 /// The hashing threads of one upload.
@@ -221,9 +219,9 @@ impl Hashers {
             pair.update(piece).await?;
         }
         if let Some(signed) = &self.signed {
-            send_to_hash_thread(&signed.pieces, piece).await?;
+            signed.send_piece(piece).await?;
         }
-        send_to_hash_thread(&self.manifest.pieces, piece).await
+        self.manifest.send_piece(piece).await
     }
 
     /// Ends the input and waits for the digests.
