@@ -62,12 +62,9 @@ impl ClusterCa {
 
     /// Parses the CA, which is from the data directory `root`.
     pub(crate) fn parse_authority(&self, root: &Path) -> Result<Authority, MembersError> {
-        Authority::from_pem(&self.0, &self.0).map_err(|cause| {
-            unusable_ca_error(
-                root,
-                &format!("{cause}; copy this file from another member"),
-            )
-        })
+        let remedy = "copy this file from another member";
+        Authority::from_pem(&self.0, &self.0)
+            .map_err(|cause| unusable_ca_error(root, &format!("{cause}; {remedy}")))
     }
 }
 
@@ -101,8 +98,7 @@ impl Credentials {
             return Ok(None);
         };
         let authority = ca.parse_authority(root)?;
-        let issued = Self::issue_certificate(config, ca, authority);
-        issued
+        Self::issue_certificate(config, ca, authority)
             .map(Some)
             .map_err(|cause| unusable_ca_error(root, &cause))
     }

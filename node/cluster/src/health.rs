@@ -105,12 +105,9 @@ impl Quorum {
     /// Returns the problem if unreachable voters have used up the margin. One or two voters never have a margin, which
     /// is no problem while all are reachable.
     fn problem(self) -> Option<ClusterProblem> {
-        let Self {
-            voters,
-            reachable,
-            margin,
-        } = self;
-        let (state, remedy) = match margin {
+        let voters = self.voters;
+        let reachable = self.reachable;
+        let (state, remedy) = match self.margin {
             ..0 => (
                 "is lost",
                 "start the unreachable voters or repair the network; if they are lost for good, see docs/backup.md",

@@ -49,10 +49,9 @@ impl MessageReader {
     /// Returns the next message as a list of buffers, or `None` at the end of the body. Fails if the message is longer
     /// than `max_bytes` bytes.
     pub async fn next(&mut self, max_bytes: usize) -> io::Result<Option<Vec<Bytes>>> {
-        loop {
-            let Some(length) = self.read_length().await? else {
-                return Ok(None);
-            };
+        while self.fill_buffer().await? {
+            let prefix = self.read_exact(size_of::<u32>()).await?.concat();
+            let length = prefix.as_slice().get_u32_le() as usize;
             if length > max_bytes {
                 return Err(io::ErrorKind::InvalidData.into());
             }
@@ -60,19 +59,12 @@ impl MessageReader {
                 return self.read_exact(length).await.map(Some);
             }
         }
+        Ok(None)
     }
 
     /// Reads the end of the body, and fails if another message follows. The connection can be reused only after this.
     pub async fn end(mut self) -> io::Result<()> {
         self.next(0).await.map(drop)
-    }
-
-    async fn read_length(&mut self) -> io::Result<Option<usize>> {
-        if !self.fill_buffer().await? {
-            return Ok(None);
-        }
-        let prefix = self.read_exact(size_of::<u32>()).await?.concat();
-        Ok(Some(prefix.as_slice().get_u32_le() as usize))
     }
 
     /// Reads exactly `length` bytes.

@@ -124,9 +124,9 @@ fn decode_reason_header(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Probes a peer for as long as it is a member.
-pub(crate) async fn probe_periodically(raft_id: u64, cluster: Arc<Cluster>) {
+pub(crate) async fn probe_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
     while cluster.members.get(raft_id).is_some() {
-        probe_peer(&cluster, raft_id).await;
+        probe_peer(cluster, raft_id).await;
         sleep(INTERVAL).await;
     }
     cluster.probes.0.lock().remove(&raft_id);
@@ -136,14 +136,10 @@ async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     let sent_at = Instant::now();
     let committed = cluster.status().committed;
     let answer = timeout(cluster.config.timeout, send_probe_request(cluster, raft_id)).await;
-    let (headers, error) = match answer {
-        Ok(Ok(headers)) => (headers, None),
-        Ok(Err(error)) => (HeaderMap::new(), Some(error.to_string())),
-        Err(_) => (
-            HeaderMap::new(),
-            Some("no response within cluster.timeout".to_owned()),
-        ),
-    };
+    let answer =
+        answer.unwrap_or_else(|_| Err(io::Error::other("no response within cluster.timeout")));
+    let error = answer.as_ref().err().map(ToString::to_string);
+    let headers = answer.unwrap_or_default();
     let applied = glimpse_http::fields::integer(&headers, &APPLIED_HEADER);
     let mut probes = cluster.probes.0.lock();
     let before = probes.get(&raft_id);

@@ -58,14 +58,10 @@ impl PeerQueues {
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
                 tokio::spawn(ended.run_until_cancelled_owned(async move {
                     tokio::join!(
-                        send_queued_messages(raft_id, Arc::clone(&cluster), first),
-                        send_queued_messages(raft_id, Arc::clone(&cluster), waiting),
-                        snapshots::send_queued_snapshots(
-                            raft_id,
-                            Arc::clone(&cluster),
-                            snapshot_receiver
-                        ),
-                        probes::probe_periodically(raft_id, Arc::clone(&cluster)),
+                        send_queued_messages(raft_id, &cluster, first),
+                        send_queued_messages(raft_id, &cluster, waiting),
+                        snapshots::send_queued_snapshots(raft_id, &cluster, snapshot_receiver),
+                        probes::probe_periodically(raft_id, &cluster),
                     )
                 }));
                 Queues {
@@ -98,7 +94,7 @@ impl Transport for PeerQueues {
 /// Sends queued messages to a member, reconnecting with backoff, until the queue is closed.
 async fn send_queued_messages(
     raft_id: u64,
-    cluster: Arc<Cluster>,
+    cluster: &Arc<Cluster>,
     mut queue: mpsc::Receiver<Message>,
 ) {
     let mut delays = RECONNECT_BACKOFF.build();
@@ -106,22 +102,19 @@ async fn send_queued_messages(
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
-        let opening = connect_to_member(&peer, &cluster, ConnectionPurpose::Send);
+        let opening = connect_to_member(&peer, cluster, ConnectionPurpose::Send);
         let opened = timeout(cluster.config.timeout, opening).await;
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
                 (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
-                match write_message_batches(stream, &mut queue).await {
-                    Ok(()) => return,
-                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                        let error = "the peer closed the connection";
-                        tracing::info!(peer.name, %error, "lost the connection to a peer");
-                    }
-                    Err(error) => {
-                        tracing::info!(peer.name, %error, "lost the connection to a peer");
-                    }
+                let Err(mut error) = write_message_batches(stream, &mut queue).await else {
+                    return;
+                };
+                if error.kind() == io::ErrorKind::UnexpectedEof {
+                    error = io::Error::other("the peer closed the connection");
                 }
+                tracing::info!(peer.name, %error, "lost the connection to a peer");
             }
             // Log only when the error changes.
             Err(error) if error.to_string() != last_error => {

@@ -88,7 +88,7 @@ impl SnapshotReceiver {
 /// Sends the snapshots that Raft queues for `node`, one after another.
 pub(crate) async fn send_queued_snapshots(
     node: u64,
-    cluster: Arc<Cluster>,
+    cluster: &Arc<Cluster>,
     mut queue: mpsc::Receiver<Message>,
 ) {
     while let Some(message) = queue.recv().await {
@@ -96,7 +96,7 @@ pub(crate) async fn send_queued_snapshots(
         let begun = Instant::now();
         tracing::info!(peer.id = node, "sending a snapshot of the registry");
         for attempt in 1..=MAX_ATTEMPTS {
-            match send_snapshot(node, &cluster, &id, &message).await {
+            match send_snapshot(node, cluster, &id, &message).await {
                 Ok(()) => {
                     let took_ms = begun.elapsed().as_millis() as u64;
                     tracing::info!(peer.id = node, took_ms, "sent a snapshot of the registry");
@@ -271,8 +271,8 @@ impl Cluster {
 }
 
 impl SnapshotReceiver {
-    /// Writes the request body to the receive file. `block_timeout` is the timeout for each block, because the sender may
-    /// disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
+    /// Writes the request body to the receive file. `block_timeout` is the timeout for each block, because the sender
+    /// may disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
     /// aborts the transfer.
     async fn write_body(
         &self,

@@ -101,29 +101,21 @@ impl OnePass {
     }
 
     /// Returns the MD5 and SHA-512 digests.
-    pub fn finish(self) -> ([u8; 16], [u8; 64]) {
-        let Self {
-            mut md5,
-            mut sha512,
-            buffered: rest,
-            length,
-            ..
-        } = self;
+    pub fn finish(mut self) -> ([u8; 16], [u8; 64]) {
         let padded = |block: usize, bits: &[u8]| {
-            let mut last = rest.clone();
+            let mut last = self.buffered.clone();
             last.push(0x80);
-            last.resize(
-                (last.len() + bits.len()).next_multiple_of(block) - bits.len(),
-                0,
-            );
+            let padded_len = (last.len() + bits.len()).next_multiple_of(block);
+            last.resize(padded_len - bits.len(), 0);
             last.extend_from_slice(bits);
             last
         };
-        let last = padded(64, &length.wrapping_mul(8).to_le_bytes());
-        md5::block_api::compress(&mut md5, last.as_chunks().0);
-        let last = padded(128, &(u128::from(length) * 8).to_be_bytes());
-        sha2::block_api::compress512(&mut sha512, last.as_chunks().0);
-        (cast(md5.map(u32::to_le)), cast(sha512.map(u64::to_be)))
+        let last = padded(64, &self.length.wrapping_mul(8).to_le_bytes());
+        md5::block_api::compress(&mut self.md5, last.as_chunks().0);
+        let last = padded(128, &(u128::from(self.length) * 8).to_be_bytes());
+        sha2::block_api::compress512(&mut self.sha512, last.as_chunks().0);
+        let md5 = cast(self.md5.map(u32::to_le));
+        (md5, cast(self.sha512.map(u64::to_be)))
     }
 
     fn hash_blocks(&mut self, blocks: &[[u8; BLOCK]]) {

@@ -198,11 +198,7 @@ impl AccessLogEntry {
         if let Some(image) = self.image {
             span.set_text("image.id", image);
         }
-        if let Some((cache, _)) = self
-            .chunks
-            .as_ref()
-            .and_then(|chunks| chunks.worst_outcome())
-        {
+        if let Some((cache, _)) = self.chunks.as_deref().and_then(ChunkUse::worst_outcome) {
             span.set_text("cache", cache);
         }
         if outcome == "broken" {
@@ -230,10 +226,7 @@ impl Drop for AccessLogEntry {
             client: self.client.as_ref().map(Client::address_text),
             project: self.caller.as_ref().and_then(|caller| caller.project_id()),
             image: self.image,
-            cache: self
-                .chunks
-                .as_ref()
-                .and_then(|chunks| chunks.worst_outcome()),
+            cache: self.chunks.as_deref().and_then(ChunkUse::worst_outcome),
             trace: self.span.trace_id(),
         });
     }

@@ -83,12 +83,9 @@ impl Slots {
     pub fn has_free(&self, project: Option<&str>) -> bool {
         let free = self.free.available_permits();
         let is_at_limit = || {
-            let running = self
-                .projects
-                .lock()
-                .get(project.unwrap_or_default())
-                .copied();
-            running.is_some_and(|running| running >= self.per_project)
+            let projects = self.projects.lock();
+            let running = projects.get(project.unwrap_or_default());
+            running.is_some_and(|running| *running >= self.per_project)
         };
         let may_be_at_limit = (1..=self.limit.saturating_sub(free)).contains(&self.per_project);
         free > 0 && !(may_be_at_limit && is_at_limit())

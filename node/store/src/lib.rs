@@ -131,6 +131,15 @@ pub struct Attempt {
     pub id: String,
 }
 
+impl Attempt {
+    fn new(key: &str, id: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            id: id.to_owned(),
+        }
+    }
+}
+
 /// A repository of image data.
 #[async_trait]
 pub trait Store: Send + Sync + 'static {
@@ -190,8 +199,8 @@ pub trait Store: Send + Sync + 'static {
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
         self.has_clones(url).await
     }
-    /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or its
-    /// file system cannot do that.
+    /// Makes the object at `url` available under `key` too, without copying its bytes. `Unsupported` if the driver or
+    /// its file system cannot do that.
     async fn link(&self, _url: &str, _key: &str) -> Result<()> {
         Err(StoreError::Unsupported("linking objects"))
     }

@@ -24,10 +24,7 @@ pub(crate) fn strict_rejection_reason(certificate: &Certificate) -> Option<&'sta
     let constraints = fields.get_extension::<BasicConstraints>();
     if fields.version() == Version::V1 {
         Some("uses X.509 version 1")
-    } else if matches!(
-        constraints,
-        Ok(Some((_, BasicConstraints { ca: true, .. })))
-    ) {
+    } else if let Ok(Some((_, BasicConstraints { ca: true, .. }))) = constraints {
         Some("is marked as a CA")
     } else if lacks_alt_names(fields) {
         Some("has no subjectAltName")

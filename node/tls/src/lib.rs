@@ -1,6 +1,7 @@
 //! TLS settings of the clients that connect to other services: which servers they trust, and their own certificate.
 //!
-//! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of rustls.
+//! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of
+//! rustls.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.

@@ -120,17 +120,15 @@ impl ServerCertVerifier for Verifier {
         verify_tls12_signature(message, der, signed, &self.algorithms).or_else(|error| {
             let mut schemes = self.algorithms.mapping.iter();
             let scheme = schemes.find(|(scheme, _)| *scheme == signed.scheme);
-            let is_valid = x509_v1_public_key(der)
-                .zip(scheme)
-                .is_some_and(|(key, scheme)| {
-                    let mut algorithms = scheme.1.iter();
-                    algorithms.any(|it| {
-                        lenient::is_valid_signature(*it, &key, message, signed.signature())
-                    })
-                });
-            is_valid
-                .then(HandshakeSignatureValid::assertion)
-                .ok_or(error)
+            if let Some((_, algorithms)) = scheme
+                && let Some(key) = x509_v1_public_key(der)
+                && algorithms
+                    .iter()
+                    .any(|it| lenient::is_valid_signature(*it, &key, message, signed.signature()))
+            {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
+            Err(error)
         })
     }
 

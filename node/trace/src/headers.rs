@@ -87,11 +87,8 @@ pub fn inject(headers: &mut HeaderMap) {
 
 /// Replaces the trace context in `headers`.
 fn write_trace_headers(context: &SpanContext, headers: &mut HeaderMap) {
-    let (trace_id, span_id) = (context.trace_id(), context.span_id());
-    let parent = format!(
-        "00-{trace_id}-{span_id}-0{}",
-        u8::from(context.is_sampled())
-    );
+    let flag = u8::from(context.is_sampled());
+    let parent = format!("00-{}-{}-0{flag}", context.trace_id(), context.span_id());
     for (name, text) in [
         (TRACEPARENT, parent),
         (TRACESTATE, context.trace_state().header()),

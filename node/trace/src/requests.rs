@@ -55,11 +55,8 @@ impl Span {
             return Self::default();
         };
         let parent = remote.with_state(request.headers());
-        let mut span = Self::start(
-            peer_span_name(request).into(),
-            SpanKind::Server,
-            Some(&parent),
-        );
+        let name = peer_span_name(request);
+        let mut span = Self::start(name.into(), SpanKind::Server, Some(&parent));
         span.set_text("http.request.method", method_name(request.method()));
         span
     }
@@ -129,9 +126,6 @@ fn method_name(method: &Method) -> &'static str {
 fn peer_span_name<B>(request: &Request<B>) -> String {
     let mut segments = request.uri().path().split('/');
     let resource = segments.find(|segment| !matches!(*segment, "" | "v1" | "v2"));
-    format!(
-        "peer {} /{:.32}",
-        method_name(request.method()),
-        resource.unwrap_or_default()
-    )
+    let method = method_name(request.method());
+    format!("peer {method} /{:.32}", resource.unwrap_or_default())
 }

@@ -17,7 +17,7 @@ use axum::{
     routing::get,
 };
 use glimpse_cache::{CHUNK_SIZE, Cache};
-use http::{HeaderName, HeaderValue, StatusCode, Uri, header::HOST, uri::Authority};
+use http::{HeaderValue, StatusCode, Uri, header::HOST, uri::Authority};
 use serde_json::{Value, json};
 use tower_http::compression::CompressionLayer;
 
@@ -123,7 +123,6 @@ fn is_fixed_address(host: &HeaderValue) -> bool {
 
 fn with_security_headers(mut response: Response) -> Response {
     for (name, value) in HEADERS {
-        let name = HeaderName::from_static(name);
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }

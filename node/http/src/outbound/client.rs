@@ -125,11 +125,8 @@ impl Outbound {
         limit: Duration,
     ) -> Result<(), FetchError> {
         let url = self.filter.url(url)?;
-        let request = self
-            .client_for_scheme(url.scheme())?
-            .post(url)
-            .headers(headers);
-        let sending = request.body(body).timeout(limit).send();
+        let request = self.client_for_scheme(url.scheme())?.post(url);
+        let sending = request.headers(headers).body(body).timeout(limit).send();
         let mut response = sending.await.map_err(FetchError::no_response)?;
         let mut received = 0;
         while received <= MAX_POST_RESPONSE_BYTES
@@ -145,10 +142,8 @@ impl Outbound {
         let url = self.filter.url(url)?;
         // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
         // resolves.
-        let Some(host) = url
-            .domain()
-            .filter(|_| self.proxy_for_scheme(url.scheme()).is_empty())
-        else {
+        let is_direct = self.proxy_for_scheme(url.scheme()).is_empty();
+        let Some(host) = url.domain().filter(|_| is_direct) else {
             return Ok(());
         };
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
@@ -258,14 +253,10 @@ impl Outbound {
                 .send();
             let response_deadline =
                 Instant::now() + self.config.connect_timeout + self.config.idle_timeout;
-            let response = match timeout_at(deadline.min(response_deadline), request).await {
-                Ok(Ok(response)) => response,
-                Ok(Err(error)) => return Err(FetchError::no_response(error)),
-                Err(_) => {
-                    let cause = "timed out waiting for a response".to_owned();
-                    return Err(FetchError::Unreachable(cause));
-                }
-            };
+            let response = timeout_at(deadline.min(response_deadline), request)
+                .await
+                .map_err(|_| FetchError::Unreachable("timed out waiting for a response".into()))?
+                .map_err(FetchError::no_response)?;
             let max_delay = self.config.max_retry_after;
             self.retry_after.record_delay(&url, &response, max_delay);
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
@@ -292,9 +283,7 @@ impl Outbound {
         };
         let to = response.headers().get(header::LOCATION);
         let to = to.and_then(|value| value.to_str().ok());
-        let Some(to) = to.filter(|_| followed) else {
-            return Err(FetchError::Redirects);
-        };
+        let to = to.filter(|_| followed).ok_or(FetchError::Redirects)?;
         // Give an absolute redirect URL to the filter exactly as the server wrote it, because parsing would normalize
         // host spellings that the filter must reject. A relative redirect must stay on the same host.
         let first = to.split(['/', '?', '#']).next().unwrap_or_default();

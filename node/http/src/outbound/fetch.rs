@@ -53,9 +53,13 @@ impl FetchSource {
     /// with `Retry-After`.
     async fn send_first_request(
         &self,
-        headers: HeaderMap,
+        range: Option<&Range<u64>>,
         deadline: Instant,
     ) -> Result<Response, FetchError> {
+        let mut headers = self.headers.clone();
+        if let Some(range) = range {
+            headers.insert(header::RANGE, range_header(range.start, Some(range.end)));
+        }
         let max_retries = self.outbound.config.resumes as usize;
         let mut delays = RETRY_DELAYS.with_max_times(max_retries).build();
         loop {
@@ -109,11 +113,7 @@ impl Fetch {
         cap: u64,
     ) -> Result<Self, FetchError> {
         let deadline = Instant::now() + source.outbound.config.timeout;
-        let mut first = source.headers.clone();
-        if let Some(range) = &range {
-            first.insert(header::RANGE, range_header(range.start, Some(range.end)));
-        }
-        let response = source.send_first_request(first, deadline).await?;
+        let response = source.send_first_request(range.as_ref(), deadline).await?;
         let at = range.as_ref().map_or(0, |range| range.start);
         let (head, skip) = validate_range_response(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
@@ -160,11 +160,7 @@ impl Fetch {
         sleep_within_deadline(backoff_delay(self.restarts), self.deadline).await;
         self.restarts += 1;
         self.needs_restart = false;
-        let headers = self.source.headers.clone();
-        let response = self
-            .source
-            .send_first_request(headers, self.deadline)
-            .await?;
+        let response = self.source.send_first_request(None, self.deadline).await?;
         let (head, _) = validate_range_response(&response, 0, None)?;
         if head.size.is_some_and(|size| size > self.max_bytes) {
             return Err(FetchError::TooLarge(self.max_bytes));
@@ -386,12 +382,9 @@ fn validate_range_response(
     match (response.status(), range) {
         (StatusCode::PARTIAL_CONTENT, Some(range)) => {
             let value = headers.get(header::CONTENT_RANGE);
-            let parsed = value
-                .and_then(|value| value.to_str().ok())
-                .and_then(parse_content_range);
-            let Some((first, last, total)) = parsed else {
-                return Err(FetchError::BadAnswer("no Content-Range"));
-            };
+            let (first, last, total) = value
+                .and_then(|value| parse_content_range(value.to_str().ok()?))
+                .ok_or(FetchError::BadAnswer("no Content-Range"))?;
             let end = total.map_or(range.end, |total| total.min(range.end));
             let is_as_requested = first == at
                 && (last.checked_add(1) == Some(end) || range.end == u64::MAX && total.is_none())

@@ -45,26 +45,18 @@ impl UrlFilter {
         let raw = RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
         let rules = &self.0;
         let scheme = url.scheme();
-        if !matches!(scheme, "http" | "https")
-            || !passes_allow_and_deny_lists(
-                &rules.allowed_schemes,
-                &rules.disallowed_schemes,
-                scheme,
-            )
-        {
+        let is_allowed =
+            passes_allow_and_deny_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme);
+        if !is_allowed || !matches!(scheme, "http" | "https") {
             return Err(UrlRejected("scheme"));
         }
         if let Some(port) = raw.port {
-            let port = port
+            let port: u16 = port
                 .parse()
                 .map_err(|_| UrlRejected("the port is invalid"))?;
-            if url.port_or_known_default() != Some(port)
-                || !passes_allow_and_deny_lists(
-                    &rules.allowed_ports,
-                    &rules.disallowed_ports,
-                    &port,
-                )
-            {
+            let is_allowed =
+                passes_allow_and_deny_lists(&rules.allowed_ports, &rules.disallowed_ports, &port);
+            if !is_allowed || url.port_or_known_default() != Some(port) {
                 return Err(UrlRejected("port"));
             }
         }
@@ -198,16 +190,13 @@ impl<'a> RawAuthority<'a> {
             return None;
         }
         let (_, rest) = text.split_once("://")?;
-        let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
-        let authority = rest.get(..end)?;
+        let authority = rest.split(['/', '?', '#']).next()?;
         let (before, host) = authority.rsplit_once('@').unwrap_or(("", authority));
         if before.contains('@') {
             return None;
         }
-        let port_at = match host.rfind(']') {
-            Some(bracket) => host.get(bracket..)?.find(':').map(|at| bracket + at),
-            None => host.find(':'),
-        };
+        let bracket = host.rfind(']').unwrap_or(0);
+        let port_at = host.get(bracket..)?.find(':').map(|at| bracket + at);
         let (host, port) = match port_at {
             Some(at) => (host.get(..at)?, host.get(at + 1..)),
             None => (host, None),

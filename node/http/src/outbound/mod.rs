@@ -3,8 +3,8 @@
 //!
 //! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
 //! `http` store. Its filter checks each URL as it is written ([`UrlFilter::url`]) and the addresses that are actually
-//! connected to ([`UrlFilter::addresses`]), for the first request and after every redirect. A proxy resolves names itself,
-//! so only explicitly configured proxies are used, never those from the environment.
+//! connected to ([`UrlFilter::addresses`]), for the first request and after every redirect. A proxy resolves names
+//! itself, so only explicitly configured proxies are used, never those from the environment.
 
 mod client;
 mod dns;

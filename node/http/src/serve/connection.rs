@@ -34,7 +34,7 @@ use tokio_rustls::TlsAcceptor;
 use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 
 use super::{
-    Client, Counters, LOCAL, Service, Settings, Tls,
+    Client, Counters, LOCAL, Server, Service, Settings, Tls,
     peers::{PeerLimiter, PeerPermit},
     prepared::{Offer, Offers},
     proxy::{self, HeaderError},
@@ -97,6 +97,7 @@ pub(super) enum Admission {
 /// The state that all connections of a listener share.
 pub(super) struct ListenerState<S> {
     address: SocketAddr,
+    proxies: Vec<Network>,
     peers: PeerLimiter,
     rejector: Mutex<ConnectionRejector>,
     http: http1::Builder,
@@ -111,14 +112,8 @@ pub(super) struct ListenerState<S> {
 }
 
 impl<S: Service> ListenerState<S> {
-    pub(super) fn new(
-        address: SocketAddr,
-        settings: &Settings,
-        service: S,
-        counters: Counters,
-        mappings: Mappings,
-        tls: Option<Tls>,
-    ) -> Self {
+    pub(super) fn new(server: &Server, service: S, mappings: Mappings) -> Self {
+        let settings = &server.settings;
         let mut http = http1::Builder::new();
         // Use vectored writes, so that hyper never copies body bytes into its own buffer.
         http.writev(true)
@@ -127,14 +122,15 @@ impl<S: Service> ListenerState<S> {
             .max_header_size(settings.header_bytes)
             .max_buf_size(settings.header_bytes.max(READ_BUFFER));
         Self {
-            address,
+            address: server.address,
+            proxies: server.proxies.clone(),
             peers: PeerLimiter::new(settings.connections_per_peer),
             rejector: Mutex::default(),
             http,
             service,
-            counters,
+            counters: server.counters.clone(),
             mappings,
-            tls,
+            tls: server.tls.clone(),
             settings: settings.clone(),
             draining: Arc::default(),
             drain: Notify::new(),
@@ -154,12 +150,8 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Admits a connection from `peer`, or returns `None` if that client is at its limit.
-    pub(super) fn admit_connection(
-        &self,
-        peer: SocketAddr,
-        proxies: &[Network],
-    ) -> Option<Admission> {
-        if peer != LOCAL && proxies.iter().any(|network| network.contains(peer.ip())) {
+    pub(super) fn admit_connection(&self, peer: SocketAddr) -> Option<Admission> {
+        if peer != LOCAL && self.proxies.iter().any(|proxy| proxy.contains(peer.ip())) {
             return Some(Admission::Proxied);
         }
         self.peers.try_acquire(peer.ip()).map(Admission::Direct)

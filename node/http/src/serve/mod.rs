@@ -252,18 +252,9 @@ impl Server {
         mappings: Mappings,
         stop: CancellationToken,
     ) -> DrainOutcome {
-        let Self {
-            listener,
-            socket,
-            address,
-            settings,
-            counters,
-            tls,
-            proxies,
-        } = self;
-        let serving =
-            ListenerState::new(address, &settings, service, counters.clone(), mappings, tls);
-        let serving = Arc::new(serving);
+        let serving = Arc::new(ListenerState::new(&self, service, mappings));
+        let settings = self.settings;
+        let counters = self.counters;
         let mut connections = JoinSet::new();
         let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
         let mut closing = false;
@@ -281,11 +272,12 @@ impl Server {
                 Some(ended) = connections.join_next() => {
                     record_connection_end(&counters, &mut bad_request_log, ended);
                 }
-                accepted = accept_connection(&listener, socket.as_ref(), closing), if accepted_while_closing < BACKLOG => match accepted {
+                accepted = accept_connection(&self.listener, self.socket.as_ref(), closing),
+                    if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         accepted_while_closing += u32::from(closing);
                         let admission = (connections.len() < settings.connections)
-                            .then(|| serving.admit_connection(peer, &proxies))
+                            .then(|| serving.admit_connection(peer))
                             .flatten();
                         let Some(admission) = admission else {
                             serving.reject_connection(stream, peer, peer.ip());
@@ -311,7 +303,7 @@ impl Server {
                 () = std::future::ready(()), if closing => break,
             }
         }
-        drop((listener, socket));
+        drop((self.listener, self.socket));
         serving.start_draining();
         let deadline = Instant::now() + settings.drain_timeout;
         while !connections.is_empty() {

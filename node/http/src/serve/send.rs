@@ -109,14 +109,10 @@ pub(super) fn send_slices(
                 let (memory, after) = rest.split_at(end.unwrap_or(rest.len()));
                 rest = after;
                 // `MSG_MORE` holds the headers back until the first bytes of the body follow.
-                let more = if rest.is_empty() {
-                    SendFlags::empty()
-                } else {
-                    SendFlags::MORE
-                };
+                let mut flags = SendFlags::NOSIGNAL;
+                flags.set(SendFlags::MORE, !rest.is_empty());
                 let wanted = memory.iter().map(|slice| slice.len()).sum();
                 let mut nothing = SendAncillaryBuffer::default();
-                let flags = SendFlags::NOSIGNAL | more;
                 let result = sendmsg(&socket, memory, &mut nothing, flags);
                 (wanted, result.map_err(io::Error::from))
             }

@@ -83,13 +83,8 @@ impl CountedStream {
     ) -> Self {
         let client = Client::new(peer, Arc::default());
         let write_timeout = (peer == LOCAL).then_some(slow_client_timeout);
-        Self::new(
-            Stream::Plain(stream),
-            counters,
-            client,
-            mappings,
-            write_timeout,
-        )
+        let stream = Stream::Plain(stream);
+        Self::new(stream, counters, client, mappings, write_timeout)
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -198,27 +193,23 @@ impl AsyncWrite for CountedStream {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let Self {
-            stream,
-            mappings,
-            blocked_since,
-            ..
-        } = &mut *self;
-        let mut write = || match stream {
+        let this = &mut *self;
+        let mappings = &this.mappings;
+        let mut write = || match &mut this.stream {
             Stream::Plain(stream) if send::has_file_backed_slices(mappings, slices) => {
                 poll_send(stream, mappings, context, slices)
             }
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             Stream::Tls(stream) => send::poll_copy(Pin::new(stream), mappings, context, slices),
         };
-        let result = match blocked_since {
+        let result = match this.blocked_since {
             Some(since) if since.elapsed() > PAGE_OUT_THRESHOLD => run_blocking(&mut write),
             _ => write(),
         };
         let Poll::Ready(result) = result else {
             return self.poll_write_timeout(context);
         };
-        *blocked_since = None;
+        self.blocked_since = None;
         self.write_timer = None;
         self.record_sent(result)
     }

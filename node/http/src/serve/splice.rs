@@ -48,10 +48,7 @@ pub(super) fn send_file_range(
     mut offset: u64,
     len: usize,
 ) -> io::Result<usize> {
-    let pipe = match len {
-        0..=MAX_SENDFILE_BYTES => None,
-        _ => PIPE.take(),
-    };
+    let pipe = (len > MAX_SENDFILE_BYTES).then(|| PIPE.take()).flatten();
     let Some(pipe) = pipe else {
         return Ok(rustix::fs::sendfile(socket, file, Some(&mut offset), len)?);
     };

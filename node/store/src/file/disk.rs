@@ -93,7 +93,7 @@ pub enum Lock {
 
 /// A directory on the real file system.
 pub(super) struct RealDisk {
-    root: PathBuf,
+    pub(super) root: PathBuf,
     /// The mode with which files are created, subject to the umask.
     pub(super) file_mode: u32,
 }
@@ -107,10 +107,6 @@ impl RealDisk {
             root: root.or_else(|_| std::path::absolute(path))?,
             file_mode: 0o666,
         })
-    }
-
-    pub(super) fn root(&self) -> &Path {
-        &self.root
     }
 }
 
@@ -240,10 +236,7 @@ impl Disk for RealDisk {
 
     fn list(&self) -> io::Result<Entries> {
         let entries = fs::read_dir(&self.root)?.filter_map(|entry| {
-            let read = entry.and_then(|entry| {
-                let metadata = entry.metadata()?;
-                Ok((entry.file_name(), metadata))
-            });
+            let read = entry.and_then(|entry| Ok((entry.file_name(), entry.metadata()?)));
             match read {
                 Ok((name, metadata)) => Some(Ok(Entry {
                     // A name that is not UTF-8 cannot be an object key.
@@ -332,12 +325,11 @@ impl File for RealFile {
         if self.is_direct() && offset.is_multiple_of(DIRECT_ALIGNMENT as u64) {
             match self.read_direct(offset, len) {
                 // The device needs stricter alignment than ours, so fall back to buffered I/O.
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {
-                    self.disable_direct_io()?;
-                }
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => {}
                 other => return other,
             }
-        } else if self.is_direct() {
+        }
+        if self.is_direct() {
             self.disable_direct_io()?;
         }
         let mut at = offset;

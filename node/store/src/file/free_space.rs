@@ -64,12 +64,11 @@ impl FreeSpace {
         self.keep_free > 0
     }
 
-    /// Like [`Self::require_space_for`] for data that a client has only announced. The cache keeps its space until the data arrives.
+    /// Like [`Self::require_space_for`] for data that a client has only announced. The cache keeps its space until the
+    /// data arrives.
     pub(super) fn check_announced(&self, size: u64) -> io::Result<()> {
-        let lacking = self
-            .keep_free
-            .saturating_add(size)
-            .saturating_sub(self.disk.free()?);
+        let needed = self.keep_free.saturating_add(size);
+        let lacking = needed.saturating_sub(self.disk.free()?);
         if lacking == 0 || lacking <= reclaim_space(&self.path, 0) {
             return Ok(());
         }

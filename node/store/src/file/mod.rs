@@ -84,14 +84,11 @@ impl FileStore {
             // Another user could open a new file before its mode is set. The owner needs write access until then.
             disk.file_mode = mode | 0o600;
         }
-        let real = disk.root().to_owned();
+        let real = disk.root.clone();
         let store = Self::build(config, [path, real], Arc::new(disk));
         // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.
-        drop(
-            store
-                .free_space
-                .warn_if_full(store.free_space.require_space_for(0)),
-        );
+        let checked = store.free_space.require_space_for(0);
+        drop(store.free_space.warn_if_full(checked));
         Ok(store)
     }
 

@@ -51,14 +51,12 @@ impl TempFileGuard {
 
     /// Returns the guard if `result` is `Ok`. Otherwise removes the file immediately and returns the error.
     fn remove_on_error(self, result: io::Result<()>) -> io::Result<Self> {
-        match result {
-            Ok(()) => Ok(self),
-            Err(error) => {
-                // Report the original error, not one from the cleanup.
-                let _ = self.remove();
-                Err(error)
-            }
+        if let Err(error) = result {
+            // Report the original error, not one from the cleanup.
+            let _ = self.remove();
+            return Err(error);
         }
+        Ok(self)
     }
 }
 

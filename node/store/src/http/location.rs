@@ -11,23 +11,18 @@ const MAX_URL_BYTES: usize = 255;
 
 /// Fails with `BadLocation` if `url` is not a valid location.
 pub(super) fn validate_url(url: &str) -> Result<()> {
-    let bad = Err(StoreError::BadLocation);
-    let Some((scheme, rest)) = url.split_once("://") else {
-        return bad;
-    };
-    let known = ["http", "https"]
-        .iter()
-        .any(|known| scheme.eq_ignore_ascii_case(known));
+    let (scheme, rest) = url.split_once("://").ok_or(StoreError::BadLocation)?;
+    let known = scheme.eq_ignore_ascii_case("http") || scheme.eq_ignore_ascii_case("https");
     let is_allowed =
         |byte: u8| byte.is_ascii_alphanumeric() || b"-._~:/?#[]@!$&'()*+,=%".contains(&byte);
     if !known || url.len() > MAX_URL_BYTES || !rest.bytes().all(is_allowed) {
-        return bad;
+        return Err(StoreError::BadLocation);
     }
     let path = rest.split(['?', '#']).next().unwrap_or_default();
     let (host, path) = path.split_once('/').unwrap_or((path, ""));
     let is_parent = |segment: &str| segment.to_ascii_lowercase().replace("%2e", ".") == "..";
     if host.is_empty() || host.starts_with(':') || path.split('/').any(is_parent) {
-        return bad;
+        return Err(StoreError::BadLocation);
     }
     Ok(())
 }

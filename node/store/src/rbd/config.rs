@@ -1,9 +1,6 @@
 //! Configuration of the `rbd` driver.
 
-use crate::{
-    key::is_valid_name,
-    remote::{Problem, collect_config_problems},
-};
+use crate::{key::is_valid_name, remote::Problem};
 
 glimpse_text::section! {
     /// The `[stores.rbd]` section of the configuration.
@@ -25,16 +22,16 @@ impl Config {
     /// until they are installed.
     pub fn problems(&self) -> Vec<Problem> {
         let name = "must be a valid name";
-        collect_config_problems([
-            (!is_valid_name(&self.pool), ("pool", name)),
-            (
-                !self.data_pool.is_empty() && !is_valid_name(&self.data_pool),
-                ("data_pool", name),
-            ),
-            (
-                self.user.starts_with("client."),
-                ("user", "must not include the prefix \"client.\""),
-            ),
-        ])
+        let mut problems = Vec::new();
+        if !is_valid_name(&self.pool) {
+            problems.push(("pool", name));
+        }
+        if !self.data_pool.is_empty() && !is_valid_name(&self.data_pool) {
+            problems.push(("data_pool", name));
+        }
+        if self.user.starts_with("client.") {
+            problems.push(("user", "must not include the prefix \"client.\""));
+        }
+        problems
     }
 }

@@ -591,8 +591,8 @@ struct PendingCall<M> {
 ///
 /// # Safety
 ///
-/// `call` must be the box that [`Image::start_async_io`] created for this completion, and this function must be called only once
-/// with it.
+/// `call` must be the box that [`Image::start_async_io`] created for this completion, and this function must be called
+/// only once with it.
 unsafe extern "C" fn on_completion<M>(completion: Handle, call: *mut c_void) {
     // SAFETY: the caller passes the box for this completion exactly once. A completion may be released by its own
     // callback.

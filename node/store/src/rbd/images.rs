@@ -44,11 +44,9 @@ pub(super) fn find_unfinished_upload(
     key: &str,
 ) -> io::Result<Option<Attempt>> {
     let Some(image) = ignore_missing(pool.open_read_only(key, None))? else {
-        let key = key.to_owned();
-        let id = String::new();
-        let remains = ignore_missing(pool.require_image_name_exists(&key))?.is_some()
-            || pool.list_image_names()?.contains(&key);
-        return Ok(remains.then_some(Attempt { key, id }));
+        let remains = ignore_missing(pool.require_image_name_exists(key))?.is_some()
+            || pool.list_image_names()?.iter().any(|name| name == key);
+        return Ok(remains.then(|| Attempt::new(key, "")));
     };
     if image.has_snapshot(SNAPSHOT)? {
         return Ok(None);
@@ -59,9 +57,8 @@ pub(super) fn find_unfinished_upload(
         None => image.size()? == 0,
         mark => mark::is_own_mark(mark.as_deref(), owner, key),
     };
-    let key = key.to_owned();
     let id = image.id()?;
-    Ok(is_own.then_some(Attempt { key, id }))
+    Ok(is_own.then(|| Attempt::new(key, &id)))
 }
 
 /// Removes the image that an upload created, finished or not. Leaves a later image with the same name alone.

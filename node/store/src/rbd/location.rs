@@ -41,17 +41,13 @@ impl Location {
     }
 
     pub(super) fn url(&self, config: &Config) -> String {
-        let (pool, image) = (encode_name(&config.pool), encode_name(&self.image));
-        match &self.fsid_and_snapshot {
-            Some((fsid, snapshot)) => {
-                format!(
-                    "rbd://{}/{pool}/{image}/{}",
-                    encode_name(fsid),
-                    encode_name(snapshot)
-                )
-            }
-            None => format!("rbd://{image}"),
-        }
+        let image = encode_name(&self.image);
+        let Some((fsid, snapshot)) = &self.fsid_and_snapshot else {
+            return format!("rbd://{image}");
+        };
+        let fsid = encode_name(fsid);
+        let pool = encode_name(&config.pool);
+        format!("rbd://{fsid}/{pool}/{image}/{}", encode_name(snapshot))
     }
 
     pub(super) fn is_in_cluster(&self, cluster: &str) -> bool {

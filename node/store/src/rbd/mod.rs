@@ -93,12 +93,8 @@ impl RbdStore {
     }
 
     async fn list_keys(&self) -> Result<Vec<String>> {
-        let mut names = self
-            .0
-            .get_or_connect()
-            .await?
-            .run_blocking(|pool| pool.list_image_names())
-            .await?;
+        let session = self.0.get_or_connect().await?;
+        let mut names = session.run_blocking(|pool| pool.list_image_names()).await?;
         names.retain(|name| is_valid_key(name));
         Ok(names)
     }
@@ -134,10 +130,8 @@ impl Store for RbdStore {
 
     fn locate(&self, url: &str) -> Option<Located> {
         let location = Location::parse(&self.0.config, url).ok()?;
-        let is_in_cluster = self
-            .0
-            .fsid()
-            .is_none_or(|fsid| location.is_in_cluster(fsid));
+        let fsid = self.0.fsid();
+        let is_in_cluster = fsid.is_none_or(|fsid| location.is_in_cluster(fsid));
         is_in_cluster.then(|| Located {
             url: location.url(&self.0.config),
             name: Some(location.image),

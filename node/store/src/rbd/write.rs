@@ -176,10 +176,8 @@ fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Ima
     pool.ensure_trash()?;
     pool.create_image(key, order, &client.config.data_pool)?;
     let marked = pool.open_writable(key).and_then(|image| {
-        image.set_metadata(
-            MARK_KEY,
-            &mark::new_ownership_mark(&client.settings.owner, key),
-        )?;
+        let mark = mark::new_ownership_mark(&client.settings.owner, key);
+        image.set_metadata(MARK_KEY, &mark)?;
         let id = image.id()?;
         Ok((image, id))
     });

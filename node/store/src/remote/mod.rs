@@ -65,14 +65,6 @@ impl Default for Settings {
 /// A key of a driver's configuration, and what is wrong with it.
 pub type Problem = (&'static str, &'static str);
 
-/// Returns the problems whose condition is true.
-pub(crate) fn collect_config_problems(
-    all: impl IntoIterator<Item = (bool, Problem)>,
-) -> Vec<Problem> {
-    let found = all.into_iter().filter(|(applies, _)| *applies);
-    found.map(|(_, problem)| problem).collect()
-}
-
 /// Reads a file of credentials without blocking the runtime.
 pub(crate) async fn read_credentials_file(path: &str) -> std::io::Result<String> {
     let path = path.to_owned();

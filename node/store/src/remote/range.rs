@@ -17,8 +17,8 @@ pub(crate) fn with_range_header(request: Request, range: &Range<u64>) -> Request
     request.header("range", format!("bytes={}-{}", range.start, range.end - 1))
 }
 
-/// Validates a successful response to [`with_range_header`] and streams exactly the requested bytes. If `etag` is given, the response
-/// must be for that version of the object.
+/// Validates a successful response to [`with_range_header`] and streams exactly the requested bytes. If `etag` is
+/// given, the response must be for that version of the object.
 pub(crate) fn stream_range(
     response: Response,
     range: &Range<u64>,

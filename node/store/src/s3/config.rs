@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Secret,
-    remote::{Problem, collect_config_problems, http_client::is_valid_endpoint_url},
+    remote::{Problem, http_client::is_valid_endpoint_url},
 };
 
 glimpse_text::section! {
@@ -56,26 +56,26 @@ impl Config {
         let plain = "must contain only letters, digits, '-', '_' and '.'";
         let has_key = !self.access_key.is_empty();
         let has_file = !self.credentials_file.is_empty();
-        collect_config_problems([
-            (
-                !is_valid_endpoint_url(&self.endpoint),
-                ("endpoint", "must be http(s)://host[:port]"),
-            ),
-            (!is_plain(&self.bucket), ("bucket", plain)),
-            (!is_plain(&self.region), ("region", plain)),
-            (
-                has_key == self.secret_key.is_empty(),
-                ("secret_key", "and access_key must be set together"),
-            ),
-            (
-                has_key && has_file,
-                ("credentials_file", "cannot be set together with access_key"),
-            ),
-            (
-                has_file && std::fs::File::open(&self.credentials_file).is_err(),
-                ("credentials_file", "cannot be read"),
-            ),
-        ])
+        let mut problems = Vec::new();
+        if !is_valid_endpoint_url(&self.endpoint) {
+            problems.push(("endpoint", "must be http(s)://host[:port]"));
+        }
+        if !is_plain(&self.bucket) {
+            problems.push(("bucket", plain));
+        }
+        if !is_plain(&self.region) {
+            problems.push(("region", plain));
+        }
+        if has_key == self.secret_key.is_empty() {
+            problems.push(("secret_key", "and access_key must be set together"));
+        }
+        if has_key && has_file {
+            problems.push(("credentials_file", "cannot be set together with access_key"));
+        }
+        if has_file && std::fs::File::open(&self.credentials_file).is_err() {
+            problems.push(("credentials_file", "cannot be read"));
+        }
+        problems
     }
 
     /// Returns the URL of the bucket.

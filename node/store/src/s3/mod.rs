@@ -59,10 +59,7 @@ impl S3Store {
     }
 
     fn url(&self, key: &str) -> Result<String> {
-        Ok(location::s3_location_url(
-            &self.config,
-            key::validate_key(key)?,
-        ))
+        key::validate_key(key).map(|key| location::s3_location_url(&self.config, key))
     }
 
     async fn read(&self, url: &str, range: Range<u64>, etag: Option<&str>) -> Result<Pieces> {

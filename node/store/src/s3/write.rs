@@ -97,9 +97,8 @@ impl UploadProtocol for S3Store {
         }
         let request = Request::new(Method::POST, [key]).query("uploads", "");
         let request = request.header(MARK_HEADER, mark);
-        let Begun { upload_id: id } = self.client.request_xml(&request).await?;
-        let key = key.to_owned();
-        Ok(Attempt { key, id })
+        let Begun { upload_id } = self.client.request_xml(&request).await?;
+        Ok(Attempt::new(key, &upload_id))
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {

@@ -87,9 +87,8 @@ impl Authenticator<'_> {
         let (project, user) = self.config.user.split_once(':').unwrap_or_default();
         let credentials = json!({"username": user, "password": self.key});
         let auth = json!({"tenantName": project, "passwordCredentials": credentials});
-        let (_, body) = self
-            .post_auth_request(&["tokens"], &json!({"auth": auth}))
-            .await?;
+        let request = json!({"auth": auth});
+        let (_, body) = self.post_auth_request(&["tokens"], &request).await?;
         let (token, catalog) = (&body["access"]["token"], &body["access"]["serviceCatalog"]);
         let field = format!("{}URL", self.config.interface);
         let endpoints = self.endpoint_filter().endpoints(catalog);
@@ -101,12 +100,10 @@ impl Authenticator<'_> {
     async fn login_v3(&self) -> Result<Login> {
         let config = self.config;
         let (project, user) = config.user.split_once(':').unwrap_or_default();
-        let user = domain_scoped_reference(user, &config.user_domain_id, &config.user_domain_name);
-        let project = domain_scoped_reference(
-            project,
-            &config.project_domain_id,
-            &config.project_domain_name,
-        );
+        let domain = domain_by_name_or_id(&config.user_domain_name, &config.user_domain_id);
+        let user = Reference::Name(user, domain);
+        let domain = domain_by_name_or_id(&config.project_domain_name, &config.project_domain_id);
+        let project = Reference::Name(project, domain);
         let (identity, scope) = match config.application_credential_id.as_str() {
             "" => (
                 Identity::Password(user, &self.key),
@@ -200,16 +197,11 @@ impl Authenticator<'_> {
     }
 }
 
-/// Builds a Keystone reference to the user or project `name`. Its domain is `domain_name` if that is set, and otherwise
-/// `domain_id`, which always has a default.
-fn domain_scoped_reference<'a>(
-    name: &'a str,
-    domain_id: &'a str,
-    domain_name: &'a str,
-) -> Reference<'a> {
-    match domain_name {
-        "" => Reference::Name(name, Domain::Id(domain_id)),
-        _ => Reference::Name(name, Domain::Name(domain_name)),
+/// Refers to a domain by `name` if that is set, and otherwise by `id`, which always has a default.
+fn domain_by_name_or_id<'a>(name: &'a str, id: &'a str) -> Domain<'a> {
+    match name {
+        "" => Domain::Id(id),
+        _ => Domain::Name(name),
     }
 }
 

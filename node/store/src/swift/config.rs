@@ -4,7 +4,7 @@ use super::location::is_project_id;
 use crate::{
     Secret,
     key::is_valid_name,
-    remote::{Problem, collect_config_problems, http_client::is_valid_endpoint_url},
+    remote::{Problem, http_client::is_valid_endpoint_url},
 };
 
 glimpse_text::section! {
@@ -84,62 +84,55 @@ impl Config {
         let is_application = !self.application_credential_id.is_empty();
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
         let is_interface = matches!(self.interface.as_str(), "public" | "internal" | "admin");
-        collect_config_problems([
-            (!is_valid_name(&self.reference), ("reference", name)),
-            (!is_valid_name(&self.container), ("container", name)),
-            (!is_valid_endpoint_url(&self.auth_url), ("auth_url", url)),
-            (
-                !self.endpoint.is_empty() && !is_valid_endpoint_url(&self.endpoint),
-                ("endpoint", url),
-            ),
-            (
-                !(1..=3).contains(&self.auth_version),
-                ("auth_version", "must be 1, 2 or 3"),
-            ),
-            (
-                !has_user && !is_application,
-                ("user", "must be project:user"),
-            ),
-            (
-                is_application && self.auth_version != 3,
-                ("application_credential_id", "needs auth_version 3"),
-            ),
-            (
-                has_file != self.key.is_empty(),
-                ("key", "or key_file must be set, but not both"),
-            ),
-            (
-                has_file && std::fs::File::open(&self.key_file).is_err(),
-                ("key_file", "cannot be read"),
-            ),
-            (
-                !is_interface,
-                ("interface", "must be public, internal or admin"),
-            ),
-            (
-                self.multiple_containers_seed > 32,
-                ("multiple_containers_seed", "must be at most 32"),
-            ),
-            (
-                self.multi_tenant && self.auth_version != 3,
-                ("multi_tenant", "needs auth_version 3"),
-            ),
-            (
-                self.multi_tenant && self.use_trusts && is_application,
-                ("use_trusts", "needs a user, not an application credential"),
-            ),
-            (
-                self.max_leftovers == 0,
-                ("max_leftovers", "must be at least 1"),
-            ),
-            (
-                self.trust_roles.is_empty(),
-                ("trust_roles", "must name a role"),
-            ),
-            (
-                !self.admin_tenants.iter().all(|id| is_project_id(id)),
-                ("admin_tenants", "must be project IDs"),
-            ),
-        ])
+        let mut problems = Vec::new();
+        if !is_valid_name(&self.reference) {
+            problems.push(("reference", name));
+        }
+        if !is_valid_name(&self.container) {
+            problems.push(("container", name));
+        }
+        if !is_valid_endpoint_url(&self.auth_url) {
+            problems.push(("auth_url", url));
+        }
+        if !self.endpoint.is_empty() && !is_valid_endpoint_url(&self.endpoint) {
+            problems.push(("endpoint", url));
+        }
+        if !(1..=3).contains(&self.auth_version) {
+            problems.push(("auth_version", "must be 1, 2 or 3"));
+        }
+        if !has_user && !is_application {
+            problems.push(("user", "must be project:user"));
+        }
+        if is_application && self.auth_version != 3 {
+            problems.push(("application_credential_id", "needs auth_version 3"));
+        }
+        if has_file != self.key.is_empty() {
+            problems.push(("key", "or key_file must be set, but not both"));
+        }
+        if has_file && std::fs::File::open(&self.key_file).is_err() {
+            problems.push(("key_file", "cannot be read"));
+        }
+        if !is_interface {
+            problems.push(("interface", "must be public, internal or admin"));
+        }
+        if self.multiple_containers_seed > 32 {
+            problems.push(("multiple_containers_seed", "must be at most 32"));
+        }
+        if self.multi_tenant && self.auth_version != 3 {
+            problems.push(("multi_tenant", "needs auth_version 3"));
+        }
+        if self.multi_tenant && self.use_trusts && is_application {
+            problems.push(("use_trusts", "needs a user, not an application credential"));
+        }
+        if self.max_leftovers == 0 {
+            problems.push(("max_leftovers", "must be at least 1"));
+        }
+        if self.trust_roles.is_empty() {
+            problems.push(("trust_roles", "must name a role"));
+        }
+        if !self.admin_tenants.iter().all(|id| is_project_id(id)) {
+            problems.push(("admin_tenants", "must be project IDs"));
+        }
+        problems
     }
 }

@@ -50,9 +50,7 @@ pub(super) fn strip_segment_number(name: &str) -> Option<&str> {
 pub(super) fn parse_segment_name(name: &str) -> Option<Attempt> {
     let (key, id) = strip_segment_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let key = key.to_owned();
-    let id = id.to_owned();
-    (is_valid_key(&key) && is_nonce).then_some(Attempt { key, id })
+    (is_valid_key(key) && is_nonce).then(|| Attempt::new(key, id))
 }
 
 impl SwiftStore {

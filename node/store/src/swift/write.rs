@@ -72,10 +72,8 @@ impl SwiftStore {
         let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment_object(attempt, number));
         let first = self.segment_object(attempt, 1);
         let put = |manifest: &Object, segment: &Object| {
-            with_static_manifest_body(
-                manifest.request(Method::PUT),
-                vec![json!({"path": segment.path()})],
-            )
+            let entries = vec![json!({"path": segment.path()})];
+            with_static_manifest_body(manifest.request(Method::PUT), entries)
         };
         self.account.send(&put(&inner, &first)).await?;
         self.account.send(&put(&outer, &inner)).await?;
@@ -190,9 +188,7 @@ impl UploadProtocol for SwiftStore {
 
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
         self.require_container(key).await?;
-        let key = key.to_owned();
-        let id = mark::extract_nonce(mark).to_owned();
-        Ok(Attempt { key, id })
+        Ok(Attempt::new(key, mark::extract_nonce(mark)))
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {

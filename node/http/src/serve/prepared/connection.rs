@@ -172,11 +172,7 @@ impl PreparedConnection<'_> {
         io.head.clear();
         self.response.write_head(&mut io.head, parts);
         let [first, second] = parts.body;
-        let mut slices = [
-            IoSlice::new(&io.head),
-            IoSlice::new(first),
-            IoSlice::new(second),
-        ];
+        let mut slices = [&io.head[..], &first[..], &second[..]].map(IoSlice::new);
         // An empty slice after one that is sent from a file would cost a system call.
         let mut rest = &mut slices[..if second.is_empty() { 2 } else { 3 }];
         while !rest.is_empty() {

@@ -63,13 +63,9 @@ impl SwiftStore {
             }];
             return Ok(Layout { etag, segments });
         };
-        Layout::from_segments(etag, self.fetch_own_segments(object, &manifest).await?).ok_or_else(
-            || {
-                StoreError::Damaged(
-                    "its manifest refers to segments that do not belong to it".to_owned(),
-                )
-            },
-        )
+        let segments = self.fetch_own_segments(object, &manifest).await?;
+        let reason = "its manifest refers to segments that do not belong to it";
+        Layout::from_segments(etag, segments).ok_or_else(|| StoreError::Damaged(reason.to_owned()))
     }
 
     /// Returns the manifest's segments that are in the object's container and named after the object.

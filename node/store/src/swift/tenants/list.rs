@@ -93,10 +93,7 @@ impl TenantStore {
         if ids.is_empty() && store.head_newest(&object).await.optional()?.is_none() {
             ids.push(String::new());
         }
-        let attempt = |id| Attempt {
-            key: key.to_owned(),
-            id: format!("{project}/{id}"),
-        };
+        let attempt = |id| Attempt::new(key, &format!("{project}/{id}"));
         Ok(ids.into_iter().map(attempt).collect())
     }
 }

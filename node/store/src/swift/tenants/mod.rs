@@ -143,12 +143,9 @@ impl Store for TenantStore {
     }
 
     fn urls(&self, key: &str) -> Result<Vec<String>> {
+        let config = &self.base_store.config;
         Ok(vec![match self.account_urls.get() {
-            Some(urls) => urls.url(
-                &self.base_store.config,
-                &self.owning_project(urls, key)?,
-                key,
-            ),
+            Some(urls) => urls.url(config, &self.owning_project(urls, key)?, key),
             None => format!("{PLACEHOLDER_URL_PREFIX}{}", key::validate_key(key)?),
         }])
     }
@@ -209,10 +206,8 @@ impl Store for TenantStore {
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
         let (project, id) = attempt.id.split_once('/').ok_or(StoreError::BadLocation)?;
-        let key = attempt.key.clone();
-        let id = id.to_owned();
         let store = self.store_for_project(project).await?;
-        store.discard(&Attempt { key, id }).await
+        store.discard(&Attempt::new(&attempt.key, id)).await
     }
 }
 

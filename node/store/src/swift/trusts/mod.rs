@@ -104,17 +104,14 @@ impl Trusts {
         match &*listed {
             _ if !self.service_client.config.use_trusts => Ok(()),
             Some((began, outcome)) if *began > requested_at => outcome.clone(),
-            _ => listed
-                .insert((Instant::now(), self.reload_from_keystone().await))
-                .1
-                .clone(),
+            _ => {
+                let began = Instant::now();
+                let all = keystone::list_trusts(&self.service_client).await;
+                let outcome = all.map(|all| self.replace_known_trusts(began, all));
+                *listed = Some((began, outcome.clone()));
+                outcome
+            }
         }
-    }
-
-    async fn reload_from_keystone(&self) -> Result<()> {
-        let began = Instant::now();
-        self.replace_known_trusts(began, keystone::list_trusts(&self.service_client).await?);
-        Ok(())
     }
 
     /// Replaces the known trusts with `all`, which was requested from Keystone at `began`. Keeps trusts learned since.
