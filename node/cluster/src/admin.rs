@@ -488,9 +488,11 @@ async fn request_local_node(config: &Config, question: AdminRequest) -> Result<R
         relayed: false,
     };
     // If the node listens on all addresses, connect over loopback.
-    let address = listen
-        .replace("0.0.0.0:", "127.0.0.1:")
-        .replace("[::]:", "[::1]:");
+    let address = match listen.rsplit_once(':') {
+        Some(("0.0.0.0", port)) => format!("127.0.0.1:{port}"),
+        Some(("[::]", port)) => format!("[::1]:{port}"),
+        _ => listen.to_owned(),
+    };
     request_node(config, &config.node.name, &address, wants).await
 }
 
