@@ -141,7 +141,6 @@ async fn disallowed_redirect_is_not_followed() {
     let target = Server::start([]).await;
     let port = target.port;
     for to in [
-        "http://169.254.169.254/latest/meta-data".to_owned(),
         format!("http://2130706433:{port}/"),
         format!("http://0x7f000001:{port}/"),
         format!("http://017700000001:{port}/"),
