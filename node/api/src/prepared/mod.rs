@@ -147,7 +147,7 @@ impl Candidate {
             let client = entry.client.as_ref()?;
             let etag = headers.get(header::ETAG)?;
             let ranges = CachedRanges::new(&app.plane, image, etag, project, client.address())?;
-            Content::Ranges(ranges)
+            Content::Ranges(ranges.with_local_file())
         } else {
             if length > MAX_RECORD_BYTES as u64 {
                 return None;

@@ -272,7 +272,11 @@ pub(crate) async fn download_with_grant(
     let mut response = match delivery.requested_range(&request)? {
         None => delivery.not_modified(),
         Some(wanted) => {
-            let range = download.select(&wanted);
+            let mut range = download.select(&wanted);
+            // Only requests from the API listener have a client. Any other caller might read the body itself.
+            if options.client.is_some() {
+                range.allow_local_file();
+            }
             let status = if context.read_only {
                 None
             } else {

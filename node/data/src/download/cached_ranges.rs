@@ -59,12 +59,21 @@ impl CachedRanges {
             project: project.map(Arc::from),
             client: Some(client),
         };
-        let reader = ImageReader::new(plane, image, Arc::downgrade(&known), reader);
         Some(Self {
-            file: reader.find_local_file(&known).as_ref().map(Arc::downgrade),
-            reader,
+            reader: ImageReader::new(plane, image, Arc::downgrade(&known), reader),
+            file: None,
             length: known.manifest.length(),
         })
+    }
+
+    /// Lets [`Self::read`] return slices of a store's mapped file. They must then go unread to a listener that has the
+    /// cache's mappings, because reading a slice of a truncated file raises SIGBUS.
+    #[doc(hidden)]
+    pub fn with_local_file(mut self) -> Self {
+        let known = self.reader.digests.upgrade();
+        let file = known.and_then(|known| self.reader.find_local_file(&known));
+        self.file = file.as_ref().map(Arc::downgrade);
+        self
     }
 
     /// Returns the size of the image data in bytes.

@@ -2,8 +2,11 @@
 //! the cache would be no faster.
 //!
 //! The files stay open between downloads, so that their chunks stay verified. Whatever a file cannot provide is read
-//! through the cache, which reports the damage and tries the other locations. Only responses that go straight to a
-//! socket use these files, because the process must not read their mapped bytes.
+//! through the cache, which reports the damage and tries the other locations.
+//!
+//! The process must not read the mapped bytes, because that raises SIGBUS once the file is truncated. So only the API
+//! listener gets them. It speaks only HTTP/1, compresses only JSON, and makes hyper queue even small buffers without
+//! copying. Its socket passes the slices to the kernel or, for TLS, reads their file with pread.
 
 use std::{
     collections::HashSet,

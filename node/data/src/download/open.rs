@@ -134,6 +134,7 @@ impl<'a> Download<'a> {
             locations: Arc::new(locations.wanted_by(reader)),
             bytes,
             is_part,
+            may_use_local_file: false,
             slot: self.slot,
         }
     }
@@ -152,10 +153,18 @@ pub struct DownloadRange<'a> {
     pub bytes: Range<u64>,
     /// Whether the client sent a range request.
     is_part: bool,
+    may_use_local_file: bool,
     slot: Slot,
 }
 
 impl DownloadRange<'_> {
+    /// Lets the body yield slices of a store's mapped file. It must then go unread to a listener that has the cache's
+    /// mappings, because reading a slice of a truncated file raises SIGBUS.
+    #[doc(hidden)]
+    pub fn allow_local_file(&mut self) {
+        self.may_use_local_file = true;
+    }
+
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so that
     /// an immediate failure can still be reported with an HTTP status.
     pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
@@ -182,8 +191,10 @@ impl DownloadRange<'_> {
             locations: self.locations,
         };
         let file = match &reader.digests {
-            ChunkDigests::Known(known) => reader.open_local_file(known).await,
-            ChunkDigests::Coming(_) => None,
+            ChunkDigests::Known(known) if self.may_use_local_file => {
+                reader.open_local_file(known).await
+            }
+            ChunkDigests::Known(_) | ChunkDigests::Coming(_) => None,
         };
         let body = reader
             .start_body(self.bytes, self.is_part, file, chunks, self.slot)
