@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Origin, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Origin, Setup, TestCertificate, eventually, random_bytes};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -163,6 +163,45 @@ async fn changing_the_file_aborts_a_running_download() {
         assert!(download.read_to_end().await.len() < data.len());
         node.client().show(&id).await.expect(200);
     }
+}
+
+/// Empties an image's file while the node waits to send slices of its mapping. Reading those would kill the node.
+async fn assert_node_survives_truncation(node: &Node, client: &Client) {
+    let data = random_bytes(32 * MIB, 1);
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_cache_is_empty(node).await;
+    let request = client.call("GET", &format!("/v2/images/{id}/file"));
+    let download = request.header("accept-encoding", "gzip").open().await;
+    assert_eq!(download.status(), 200);
+    eventually("the node waits for the client", async || {
+        let sent = node.metric("http_sent_bytes_total").await;
+        (node.metric("http_sent_bytes_total").await == sent).then_some(())
+    })
+    .await;
+    stored_file(node, &id).set_len(0).unwrap();
+    assert!(download.bytes().await.is_err());
+    client.range(&id, "bytes=0-9").await.expect(503);
+    client.show(&id).await.expect(200);
+}
+
+#[tokio::test]
+async fn node_survives_file_truncation_during_tls_download() {
+    let setup = setup().set("api.gzip", true);
+    let certificate = TestCertificate::generate();
+    let (cert, key) = certificate.write(setup.folder());
+    let setup = setup
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .set("api.tls.key", key.to_str().unwrap());
+    let node = setup.start().await;
+    let client = Client::with_tls(&format!("https://{}", node.address()), &certificate, None);
+    assert_node_survives_truncation(&node, &client).await;
+}
+
+#[tokio::test]
+async fn node_survives_file_truncation_without_sendfile() {
+    let node = setup().set("cache.sendfile", false).start().await;
+    assert_node_survives_truncation(&node, &node.client()).await;
 }
 
 #[tokio::test]
