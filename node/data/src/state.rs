@@ -98,7 +98,7 @@ impl DataState {
             copy_test: OnceLock::new(),
             checks: ReadLimiter::new(config.max_fills),
             recents: RecentDownloads::new(config.explained_downloads),
-            local_files: LocalFiles::default(),
+            local_files: LocalFiles::new(),
             outages: Outages::new(config.outage_pause),
             runs: MultiChunkReads::default(),
             trails: SequentialReadDetector::default(),

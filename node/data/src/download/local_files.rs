@@ -16,7 +16,9 @@ use std::{
 
 use glimpse_cache::{Cause, ChunkName, Found, Keep, LocalFile, ManifestName};
 use glimpse_config::StoreConfig;
+use glimpse_registry::image::ImageId;
 use glimpse_store::layers::{Layer as _, Operation};
+use moka::sync::Cache;
 use parking_lot::{Mutex, Once};
 use tokio::{
     task::spawn_blocking,
@@ -35,8 +37,13 @@ const MAX_MAPPED_BYTES: u64 = 256 << 30;
 /// How often deleted and changed files are closed. A deleted file keeps its disk space until then.
 const CLOSE_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How long an image is read through the cache after its file could not be opened.
+const OPEN_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Maximum number of images in that backoff.
+const MAX_FAILED_OPENS: u64 = 1024;
+
 /// The store files that are open for serving in place.
-#[derive(Default)]
 pub(crate) struct LocalFiles {
     /// The names of the stores whose files are served in place.
     stores: OnceLock<HashSet<String>>,
@@ -44,6 +51,8 @@ pub(crate) struct LocalFiles {
     open: Arc<Mutex<Vec<OpenFile>>>,
     /// Held while a file is opened, so that concurrent downloads share it.
     opening: Arc<tokio::sync::Mutex<()>>,
+    /// The images whose file recently failed to open. Otherwise each of their cache hits would queue for `opening`.
+    failed_opens: Cache<ImageId, ()>,
     start_closing: Once,
 }
 
@@ -78,6 +87,17 @@ pub(crate) fn is_served_in_place(plane: &DataPlane, store: &str) -> bool {
 }
 
 impl LocalFiles {
+    pub(crate) fn new() -> Self {
+        let failed_opens = Cache::builder().max_capacity(MAX_FAILED_OPENS);
+        Self {
+            stores: OnceLock::new(),
+            open: Arc::default(),
+            opening: Arc::default(),
+            failed_opens: failed_opens.time_to_live(OPEN_BACKOFF).build(),
+            start_closing: Once::new(),
+        }
+    }
+
     fn find(&self, manifest: ManifestName, url: &str) -> Option<Arc<LocalFile>> {
         let mut open = self.open.lock();
         let newest = open
@@ -154,13 +174,21 @@ impl<D> ImageReader<D> {
     pub(super) async fn open_local_file(&self, known: &LoadedManifest) -> Option<Arc<LocalFile>> {
         let location = self.in_place_location(known)?;
         let plane = &self.plane;
-        if let Some(file) = plane.data.local_files.find(known.name, &location.url) {
+        let files = &plane.data.local_files;
+        if let Some(file) = files.find(known.name, &location.url) {
             return Some(file);
+        }
+        if files.failed_opens.contains_key(&self.locations.image) {
+            return None;
         }
         // The future is boxed, so that it does not enlarge the future of every download.
         let time_limit = plane.config.cache.fill_timeout;
         let opened = Box::pin(timeout(time_limit, open_file(plane, location, known)));
-        opened.await.ok()?
+        let file = opened.await.ok().flatten();
+        if file.is_none() {
+            files.failed_opens.insert(self.locations.image, ());
+        }
+        file
     }
 
     /// Verifies a chunk in the image's file. Returns it with the name of its supplier, as for a cache fill.
