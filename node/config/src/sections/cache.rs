@@ -46,7 +46,8 @@ glimpse_text::section! {
         /// failing.
         pub large_image_size: u64 = 256 << 20, with "values::size";
         /// Leave uploads above `large_image_size` in the disk tier, evicting only chunks read at most once. Costs a
-        /// copy and a disk write, and needs `limits.upload_window` of at least 4MiB. Edges ignore it.
+        /// copy and a disk write, and needs `limits.upload_window` of at least 4MiB. Ignored by edges, and for stores
+        /// that are served in place or have `cache` "none" or "trust".
         pub warm_uploads: bool = false;
         /// Maximum concurrent chunk reads per store (fewer while it is saturated or failing), and disk tier
         /// verifications. Ranges precede full downloads, then prefetches. Projects and their clients take turns.

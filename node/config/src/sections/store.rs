@@ -29,9 +29,10 @@ glimpse_text::section! {
         /// Read priority. The highest is tried first.
         pub weight: i64 = 0;
         /// What the disk tier keeps; other data uses the memory tier. "auto": everything, but local files only if
-        /// reread, above `cache.large_image_size`, or when memory is full. "pool": everything, for disks slower than
-        /// the cache's. "none": nothing, leaving only `cache.overflow_memory` while all memory is being sent. "trust":
-        /// nothing, and files are sent unverified, for file systems that verify data.
+        /// reread, above `cache.large_image_size`, or when memory is full. Downloads send such large files in place
+        /// instead, if they are on the cache's file system. "pool": everything, for disks slower than the cache's.
+        /// "none": nothing, leaving only `cache.overflow_memory` while all memory is being sent. "trust": nothing, and
+        /// files are sent unverified, for file systems that verify data.
         pub cache: StoreCache = StoreCache::Auto;
         /// file, rbd: leave holes for runs of zeros.
         pub thin_provisioning: bool = false;
