@@ -16,7 +16,7 @@ use glimpse_protocol::{
     delta_base::MIN_NEW_CHUNKS,
 };
 use glimpse_registry::image::Image;
-use tokio::time::timeout;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use self::table::Key;
 pub use self::table::{BaseIndexes, BaseStatus};
@@ -116,12 +116,8 @@ async fn share_enough_blocks(
     image: &Arc<Image>,
     base: &Arc<Image>,
 ) -> Option<bool> {
-    let image = ImageReader::open(plane, image, Reader::BACKGROUND)
-        .await
-        .ok()?;
-    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
-        .await
-        .ok()?;
+    let image = open_background_reader(plane, image).await?;
+    let base = open_background_reader(plane, base).await?;
     let mut new = distinct_chunks(&image);
     let mut old = distinct_chunks(&base);
     let index_bytes = old
@@ -147,10 +143,13 @@ async fn share_enough_blocks(
     Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
+async fn open_background_reader(plane: &Arc<DataPlane>, image: &Arc<Image>) -> Option<ImageReader> {
+    let opened = ImageReader::open(plane, image, Reader::BACKGROUND).await;
+    opened.ok()
+}
+
 async fn build_block_index(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
-    let base = ImageReader::open(plane, base, Reader::BACKGROUND)
-        .await
-        .ok()?;
+    let base = open_background_reader(plane, base).await?;
     index_chunks(&base, distinct_chunks(&base)).await
 }
 
@@ -166,9 +165,7 @@ async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<Bl
     while let Some(read) = reads.next().await {
         blocks.extend(read?);
     }
-    tokio::task::spawn_blocking(move || BlockIndex::new(blocks))
-        .await
-        .ok()
+    spawn_blocking(move || BlockIndex::new(blocks)).await.ok()
 }
 
 async fn hash_chunk_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>> {
@@ -177,5 +174,5 @@ async fn hash_chunk_blocks(reader: ImageReader, index: u32) -> Option<Vec<Block>
         [only] => blocks_of(index, only),
         several => blocks_of(index, &several.concat()),
     };
-    tokio::task::spawn_blocking(hash).await.ok()
+    spawn_blocking(hash).await.ok()
 }

@@ -1,8 +1,8 @@
 //! The image data path of a node: uploads, downloads, and the stores and peers that they use. It makes no decision
 //! about who may do what.
 //!
-//! [`plane::DataPlane`] holds the components, and [`services::Services`] adds authentication, policy and metrics for the
-//! API and the workers. An upload enters through [`upload::run`], and a download through
+//! [`plane::DataPlane`] holds the components, and [`services::Services`] adds authentication, policy and metrics for
+//! the API and the workers. An upload enters through [`upload::run`], and a download through
 //! [`services::Services::open_download`].
 //!
 //! - `upload` inspects, hashes and stores incoming data, and holds staged data and incomplete resumable uploads.

@@ -17,7 +17,7 @@ pub struct LogThrottle(Cache<(ImageId, &'static str), ()>);
 
 impl Default for LogThrottle {
     fn default() -> Self {
-        // Set no capacity, because an evicted event would be logged again too early. `Self::first` limits the size.
+        // Set no capacity, because an evicted event would be logged again too early. `should_log` limits the size.
         Self(Cache::builder().time_to_live(MIN_INTERVAL).build())
     }
 }

@@ -198,11 +198,8 @@ fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> anyhow::Res
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
         !path.exists() && absolute(path).is_ok_and(was_used)
     };
-    match store
-        .weighted_directories()
-        .map(|(path, _)| path)
-        .find(is_lost)
-    {
+    let mut directories = store.weighted_directories().map(|(path, _)| path);
+    match directories.find(is_lost) {
         Some(path) if !known.contains_key(&store.name) => {
             let dir = path.to_owned();
             Err(NotOurs::Unmarked { dir }.into())

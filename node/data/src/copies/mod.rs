@@ -1,7 +1,7 @@
 //! Keeps an image on several nodes, in a file store whose directory is per node.
 //!
-//! `roster` describes the nodes, and `policy` and `requirements` say how many of them must hold an image. The replicator
-//! uses the same three modules to restore missing copies later. `proof` guards every removal of a copy.
+//! `roster` describes the nodes, and `policy` and `requirements` say how many of them must hold an image. The
+//! replicator uses the same three modules to restore missing copies later. `proof` guards every removal of a copy.
 //!
 //! The other modules make the first copies while an upload or import arrives:
 //!

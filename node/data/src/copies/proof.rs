@@ -1,7 +1,7 @@
 //! Proves that an image keeps a whole copy when it gives up another.
 //!
-//! `cluster remove`, the deletion from one store, the replicator and the reaper all call [`prove_whole_copy`] first. The
-//! image's record is never proof enough, because a copy can be lost long before an auditor notices.
+//! `cluster remove`, the deletion from one store, the replicator and the reaper all call [`prove_whole_copy`] first.
+//! The image's record is never proof enough, because a copy can be lost long before an auditor notices.
 
 use std::sync::Arc;
 
@@ -31,8 +31,8 @@ pub enum Unproven {
     Unknown(String),
 }
 
-/// Returns `Ok` as soon as one of `copies` survives `loss` and passes `check`. Copies that are marked as defective do not
-/// count.
+/// Returns `Ok` as soon as one of `copies` survives `loss` and passes `check`. Copies that are marked as defective do
+/// not count.
 ///
 /// `check` is [`check_size`] where a caller waits, and reads the data where a worker has the time. It fails with
 /// `NotFound` or `Damaged` for a copy that is certainly not whole.

@@ -72,8 +72,9 @@ impl IncomingCopy {
         F: Future<Output = Result<StoredCopy, CommitFailure>>,
     {
         let request = &self.request;
+        let finished = &self.locks.finished;
         let key = (request.store.clone(), request.image, request.writer);
-        if let Some(stored) = self.locks.finished.lock().get(&key) {
+        if let Some(stored) = finished.lock().get(&key) {
             let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
             return drop(respond.send((ALREADY_STORED, reply).into_response()));
         }
@@ -100,13 +101,10 @@ impl IncomingCopy {
         match written {
             Ok(stored) => {
                 let manifest = stored.manifest;
-                self.locks
-                    .finished
-                    .lock()
-                    .insert(key.clone(), stored.clone());
+                finished.lock().insert(key.clone(), stored.clone());
                 drop(reply.send(Ok(stored)));
                 let outcome = self.wait_for_upload_end().await;
-                self.locks.finished.lock().remove(&key);
+                finished.lock().remove(&key);
                 let is_unwanted = match outcome {
                     Some(UploadState::Failed) => true,
                     Some(UploadState::Recorded) => self.is_superseded(manifest),

@@ -228,8 +228,8 @@ impl Roster {
         names
     }
 
-    /// Reorders nodes so that each zone comes once before any zone comes again. Otherwise the order is kept. A node that
-    /// names no zone is a zone of its own.
+    /// Reorders nodes so that each zone comes once before any zone comes again. Otherwise the order is kept. A node
+    /// that names no zone is a zone of its own.
     pub fn spread_over_zones(&self, nodes: &mut [&str]) {
         let mut seen = BTreeMap::<&str, usize>::new();
         let earlier_in_zone =

@@ -95,7 +95,8 @@ impl PeerCopies {
     }
 
     /// Waits until enough peers have a durable copy, and returns the location that lists all copies. `data` describes
-    /// this node's finished object. A peer that has failed is replaced by another, which gets the data from that object.
+    /// this node's finished object. A peer that has failed is replaced by another, which gets the data from that
+    /// object.
     pub async fn complete(mut self, data: &UploadedData) -> Result<Location, TransferError> {
         let mut copies = vec![data.location.clone()];
         for (peer, reply) in std::mem::take(&mut self.receiving) {

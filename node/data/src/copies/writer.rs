@@ -36,20 +36,19 @@ use crate::{
     upload::pipeline::{self, PreReservedQuota, Received, TransferError, UploadLimits},
 };
 
-/// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock while
-/// it writes, and while it removes its object without checking the registry. It could otherwise remove the copy of a
-/// later upload.
+/// Locks the image's key against copies from peers, if `store` can get any. A caller of [`open`] must hold the lock
+/// while it writes, and while it removes its object without checking the registry. It could otherwise remove the copy
+/// of a later upload.
 pub async fn lock(
     plane: &DataPlane,
     store: &NamedStore,
     image: ImageId,
 ) -> Result<Option<OwnedMutexGuard<()>>, StoreError> {
-    match store.elsewhere {
-        Some(_) => lock_key(&plane.data.copy_locks, &store.name, image)
-            .await
-            .map(Some),
-        None => Ok(None),
+    if store.elsewhere.is_none() {
+        return Ok(None);
     }
+    let locks = &plane.data.copy_locks;
+    Ok(Some(lock_key(locks, &store.name, image).await?))
 }
 
 /// Plans the copies under the configured policy. Building the policy clones the placement rules, so a store without
@@ -121,11 +120,8 @@ pub async fn check_peers(
     let Some((plan, clustered)) = plan.zip(store.elsewhere.as_ref()) else {
         return Ok(());
     };
-    let url = store
-        .own()
-        .urls(&image.id.to_string())?
-        .pop()
-        .unwrap_or_default();
+    let key = image.id.to_string();
+    let url = store.own().urls(&key)?.pop().unwrap_or_default();
     let mut missing = plan.needed;
     let mut causes = Vec::new();
     for peer in &plan.peers {

@@ -1,5 +1,6 @@
 //! The entry point for downloads. [`Services::open_download`] takes a permit and finds the manifest. The caller then
-//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's job.
+//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's
+//! job.
 
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
@@ -59,15 +60,12 @@ impl Services {
         let slot = download_slot(self, options.context)?;
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
+        let plane = &self.plane;
         let names = if options.is_plain_get {
-            manifests
-                .digests_for_full_download(image, &self.plane)
-                .await
+            manifests.digests_for_full_download(image, plane).await
         } else {
-            manifests
-                .get_or_build(image, &self.plane)
-                .await
-                .map(ChunkDigests::Known)
+            let known = manifests.get_or_build(image, plane).await;
+            known.map(ChunkDigests::Known)
         };
         let names = names.inspect_err(|error| {
             if matches!(error, ManifestError::Away) {
@@ -165,8 +163,8 @@ impl DownloadRange<'_> {
         self.may_use_local_file = true;
     }
 
-    /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so that
-    /// an immediate failure can still be reported with an HTTP status.
+    /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
+    /// that an immediate failure can still be reported with an HTTP status.
     pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
         let services = self.services;
         let event = services

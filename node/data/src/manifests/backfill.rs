@@ -10,17 +10,14 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_cache::CHUNK_SIZE;
 use glimpse_format::Inspector;
 use glimpse_protocol::hashes::{Algorithm, Hashers};
-use glimpse_registry::{
-    command::ImageData,
-    image::{Image, ManifestRef},
-};
+use glimpse_registry::{command::ImageData, image::Image};
 use glimpse_store::StoreError;
 
-use super::pass::{
-    choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest,
+use super::{
+    loaded::compute_manifest_reference,
+    pass::{choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest},
 };
 use crate::{
     download::locations::{Locations, ReadLocation},
@@ -131,11 +128,7 @@ impl HashBackfill {
         let mut data = ImageData::from_image(&current);
         if data.manifest.is_none() {
             save_manifest(plane, &current, &digests.manifest).await;
-            data.manifest = Some(ManifestRef {
-                name: digests.manifest.encode().0.0,
-                length,
-                chunk_size: CHUNK_SIZE,
-            });
+            data.manifest = Some(compute_manifest_reference(&digests.manifest));
         }
         if plane.config.locations.do_secure_hash {
             data.checksum.get_or_insert(digests.md5);

@@ -7,20 +7,16 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use glimpse_cache::CHUNK_SIZE;
 use glimpse_format::{FormatError, LengthCheck, VIRTUAL_DISK_FORMATS};
 use glimpse_http::outbound::{UrlRejected, redact_url};
 use glimpse_protocol::hashes::{Algorithm, Digests};
 use glimpse_registry::{
-    Error as RegistryError, View,
-    command::ImageData,
-    image::{Image, ManifestRef},
-    outcome::Rejection,
+    Error as RegistryError, View, command::ImageData, image::Image, outcome::Rejection,
     task::Source,
 };
 use glimpse_store::StoreError;
 
-use super::ManifestError;
+use super::loaded::{ManifestError, compute_manifest_reference};
 use crate::{plane::DataPlane, stores::named::NamedStore};
 
 /// Maximum number of attempts to update a record that is being changed concurrently.
@@ -122,12 +118,7 @@ pub(crate) async fn record_manifest(
 ) -> Result<(), ManifestError> {
     let failed =
         |error: RegistryError| ManifestError::Task(format!("cannot record the manifest: {error}"));
-    let (name, _) = digests.manifest.encode();
-    let reference = ManifestRef {
-        name: name.0,
-        length: digests.manifest.length(),
-        chunk_size: CHUNK_SIZE,
-    };
+    let reference = compute_manifest_reference(&digests.manifest);
     let size_and_hashes = |image: &Image| {
         let hash = (image.os_hash_algo.clone(), image.os_hash_value.clone());
         (image.size, image.checksum.clone(), hash)

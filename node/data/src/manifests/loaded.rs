@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use glimpse_cache::{Manifest, ManifestName};
+use glimpse_cache::{CHUNK_SIZE, Manifest, ManifestName};
 use glimpse_protocol::etag::etag;
+use glimpse_registry::image::ManifestRef;
 use http::HeaderValue;
 
 /// A decoded manifest, ready for serving requests.
@@ -24,6 +25,15 @@ impl LoadedManifest {
             manifest,
             etag: etag(name),
         })
+    }
+}
+
+/// Returns what an image's record says about its manifest.
+pub(super) fn compute_manifest_reference(manifest: &Manifest) -> ManifestRef {
+    ManifestRef {
+        name: manifest.encode().0.0,
+        length: manifest.length(),
+        chunk_size: CHUNK_SIZE,
     }
 }
 

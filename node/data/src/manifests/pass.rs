@@ -76,13 +76,8 @@ impl ManifestPass {
         };
         let _share = if reference.is_none() && plane.config.auth.has_project_shares() {
             let owner = image.attributes.owner.as_deref();
-            manifests
-                .rebuilds
-                .first_read_shares
-                .for_project(owner)
-                .acquire_owned()
-                .await
-                .ok()
+            let share = manifests.rebuilds.first_read_shares.for_project(owner);
+            share.acquire_owned().await.ok()
         } else {
             None
         };

@@ -69,11 +69,8 @@ impl PassProgress {
     pub async fn outcome(&self) -> Result<Arc<LoadedManifest>, ManifestError> {
         let mut state = self.state.subscribe();
         let ended = state.wait_for(|state| state.outcome.is_some()).await;
-        let state = ended.map_err(|_| stopped_error())?;
-        state
-            .outcome
-            .clone()
-            .unwrap_or_else(|| Err(stopped_error()))
+        let outcome = ended.ok().and_then(|state| state.outcome.clone());
+        outcome.unwrap_or_else(|| Err(stopped_error()))
     }
 
     /// Publishes the digest of the chunk at `index`, which has `len` bytes. A retry from another location starts again

@@ -124,14 +124,11 @@ impl PassGuard<'_> {
 impl Drop for PassGuard<'_> {
     fn drop(&mut self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
-        let mut table = rebuilds.table.lock();
-        if let Some(row) = table
-            .get_mut(&self.key)
-            .filter(|row| self.is_own_entry(row))
+        if let Some(row) = rebuilds.table.lock().get_mut(&self.key)
+            && self.is_own_entry(row)
         {
             row.failed_at = Some(Instant::now());
         }
-        drop(table);
         let died =
             ManifestError::Task("the task that computes the manifest ended unexpectedly".into());
         self.pass.progress.publish_outcome(Err(died));
@@ -181,10 +178,7 @@ impl ManifestCache {
     ) -> Result<ChunkDigests, ManifestError> {
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if image.manifest.is_some() || hashed {
-            return self
-                .get_or_build(image, plane)
-                .await
-                .map(ChunkDigests::Known);
+            return Ok(ChunkDigests::Known(self.get_or_build(image, plane).await?));
         }
         let reading = self.rebuilds.join_or_start(plane, image)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.

@@ -5,8 +5,8 @@
 //! is kept in memory only.
 //!
 //! Any user can name any key in their own image, so a key is deleted only if it belongs to the image's project. The key
-//! manager reveals only whether a key belongs to the caller's project (see `delete_key_with_token`), so the caller must be in the
-//! image's project. The service account is used only on behalf of a caller who could have deleted the key.
+//! manager reveals only whether a key belongs to the caller's project (see `delete_key_with_token`), so the caller must
+//! be in the image's project. The service account is used only on behalf of a caller who could have deleted the key.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -111,7 +111,8 @@ pub async fn queue_key_deletion(
         remove_pending_deletion(services, image.id).await?;
         return Ok(Some(to_delete));
     }
-    let (registry, tokens) = (&services.registry, &services.key_manager.tokens);
+    let registry = &services.registry;
+    let tokens = &services.key_manager.tokens;
     let pending = PendingKeyDeletion {
         right: DeletePermission::check(services, secret, caller, token).await,
         secret: secret.to_string(),
@@ -125,10 +126,8 @@ pub async fn queue_key_deletion(
     let _guard = tokens.record_lock.lock().await;
     if may_queue_key_deletion(services, image)? {
         let note = serde_json::to_string(&pending).ok();
-        match registry
-            .put_note(&key_deletion_note_key(image.id), note)
-            .await
-        {
+        let key = key_deletion_note_key(image.id);
+        match registry.put_note(&key, note).await {
             Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
             Err(Error::Rejected(Rejection::NodeTooOld)) => {}
             Err(error) => return Err(error),
@@ -166,10 +165,8 @@ impl KeyToDelete {
             return;
         };
         let defer = || {
-            if !matches!(
-                services.registry.has_note(&key_deletion_note_key(image)),
-                Ok(true)
-            ) {
+            let key = key_deletion_note_key(image);
+            if !matches!(services.registry.has_note(&key), Ok(true)) {
                 tracing::warn!(
                     image.id = %image,
                     %secret,
@@ -225,15 +222,11 @@ impl PendingKeyDeletion {
         let deleted = async {
             // Without a valid user token there is no service catalog to find the key manager in. So a missing endpoint,
             // like a refusal, leads to an attempt with the service account.
-            let refusal =
-                match delete_key_with_token(services, secret, manager.tokens.get(image).as_ref())
-                    .await
-                {
-                    Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => {
-                        error
-                    }
-                    other => return other,
-                };
+            let token = manager.tokens.get(image);
+            let refusal = match delete_key_with_token(services, secret, token.as_ref()).await {
+                Err(error @ (key_manager::Error::Refused | key_manager::Error::Nowhere)) => error,
+                other => return other,
+            };
             let Some(own) = manager.own_token().await? else {
                 return Err(refusal);
             };
@@ -295,11 +288,9 @@ pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKey
 
 /// Removes the image's pending key deletion and its token, if there is one.
 pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
-    if services.registry.has_note(&key_deletion_note_key(image))? {
-        services
-            .registry
-            .put_note(&key_deletion_note_key(image), None)
-            .await?;
+    let key = key_deletion_note_key(image);
+    if services.registry.has_note(&key)? {
+        services.registry.put_note(&key, None).await?;
         services.key_manager.tokens.by_image.lock().remove(&image);
     }
     Ok(())

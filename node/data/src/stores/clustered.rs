@@ -98,8 +98,8 @@ pub struct ClusteredFileStore {
 }
 
 impl ClusteredFileStore {
-    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and `peer_timeout`
-    /// is the additional time allowed to reach a peer.
+    /// Wraps `own`, this node's local store. `timeout` limits each disk operation, here and on peers, and
+    /// `peer_timeout` is the additional time allowed to reach a peer.
     pub fn new(
         name: &str,
         own: Arc<dyn Store>,
@@ -198,10 +198,8 @@ impl ClusteredFileStore {
         let peers = self.cluster.peers(None);
         let peer = peers.iter().find(|peer| peer.name == node);
         let peer = peer.ok_or_else(|| StoreError::unavailable("the node is not a member"))?;
-        is_found(
-            self.send_request(peer.raft_id, Method::HEAD, "stored-keys", key, None)
-                .await,
-        )
+        let sent = self.send_request(peer.raft_id, Method::HEAD, "stored-keys", key, None);
+        is_found(sent.await)
     }
 
     /// Deletes the objects under `key` on all reachable peers. Any that cannot be deleted become orphans there.

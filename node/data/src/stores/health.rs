@@ -47,12 +47,11 @@ pub async fn watch(named: NamedStore) {
         ..
     } = named;
     loop {
-        let failure = match probe(store.as_ref(), health.timeout).await {
-            Ok(()) => fence::ensure_not_fenced(store.as_ref(), &health.cluster_id)
-                .await
-                .err(),
-            Err(error) => Some(error),
+        let check = async {
+            probe(store.as_ref(), health.timeout).await?;
+            fence::ensure_not_fenced(store.as_ref(), &health.cluster_id).await
         };
+        let failure = check.await.err();
         if failure.is_none() {
             health.reached.get_or_init(|| ());
         }

@@ -95,8 +95,8 @@ pub async fn quarantine_object(
     Ok(true)
 }
 
-/// Links or copies the object to its quarantine key, and returns that key. The key depends on the content, so a retry on the
-/// same day makes no second copy.
+/// Links or copies the object to its quarantine key, and returns that key. The key depends on the content, so a retry
+/// on the same day makes no second copy.
 async fn copy_to_quarantine(
     store: &dyn Store,
     url: &str,

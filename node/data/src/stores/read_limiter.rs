@@ -113,7 +113,8 @@ struct ReadPolicy {
     /// Counts the permits granted to waiters, to decide when a lower priority class gets its turn.
     grants: usize,
     limit: AdaptiveLimit,
-    /// Moving average of the time to get a chunk, including the wait for a permit. See [`ReadLimiter::average_latency`].
+    /// Moving average of the time to get a chunk, including the wait for a permit. See
+    /// [`ReadLimiter::average_latency`].
     average_latency: Option<Duration>,
 }
 

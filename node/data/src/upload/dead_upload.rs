@@ -72,13 +72,8 @@ pub async fn clean_up_upload(
     // Lock the image: of two concurrent cleanups, the slower could delete what the next upload writes under the key.
     // The lock is per image, so that a hung store does not delay other cleanups.
     let _guard = plane.data.cleanup_locks.lock(dead.image).await;
-    condemn_and_abort(
-        &plane.registry,
-        dead,
-        until,
-        remove_upload_data(plane, dead),
-    )
-    .await
+    let remove = remove_upload_data(plane, dead);
+    condemn_and_abort(&plane.registry, dead, until, remove).await
 }
 
 async fn remove_upload_data(plane: &DataPlane, dead: &DeadUpload) -> Result<(), StoreError> {

@@ -132,11 +132,9 @@ impl UploadLease {
     }
 
     async fn extend_reservation(&self, total: u64) -> Result<(), TransferError> {
-        let extended = self
-            .registry()
-            .extend_upload(self.id, self.upload, total, self.quota)
-            .await;
-        match extended {
+        let registry = self.registry();
+        let extended = registry.extend_upload(self.id, self.upload, total, self.quota);
+        match extended.await {
             Ok(()) => {
                 self.reserved.store(total, Ordering::Relaxed);
                 Ok(())

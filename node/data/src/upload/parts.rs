@@ -13,7 +13,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use anyhow::{anyhow, bail};
@@ -202,10 +202,8 @@ impl ResumableUploads {
             // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
             let file = dir.join(image.to_string());
             if fs::metadata(&file).is_ok_and(|file| file.len() >= state.offset) {
-                space.count(
-                    &staging_reservation_key(image),
-                    state.length.unwrap_or(state.offset),
-                );
+                let bytes = state.length.unwrap_or(state.offset);
+                space.count(&staging_reservation_key(image), bytes);
                 open.insert(image, ResumableUpload::new(image, state));
             } else {
                 tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
@@ -367,7 +365,8 @@ impl ResumableUploads {
         Ok(is_intact)
     }
 
-    /// Records an upload's outcome and deletes its data. The upload counts as open until [`ResumableUploads::forget`] is called.
+    /// Records an upload's outcome and deletes its data. The upload counts as open until [`ResumableUploads::forget`]
+    /// is called.
     pub async fn end(
         &self,
         part: &ResumableUpload,
@@ -537,7 +536,7 @@ fn read_state_file(dir: &Path, image: ImageId) -> Option<ResumableState> {
 /// Returns a file's name and whether it was last modified more than `max_age` ago.
 fn file_name_and_staleness(entry: &fs::DirEntry, max_age: Duration) -> (String, bool) {
     let changed = entry.metadata().and_then(|found| found.modified()).ok();
-    let age = changed.and_then(|at| SystemTime::now().duration_since(at).ok());
+    let age = changed.and_then(|at| at.elapsed().ok());
     let name = entry.file_name().to_string_lossy().into_owned();
     (name, age.is_some_and(|age| age > max_age))
 }

@@ -393,7 +393,8 @@ impl AppendTask {
     ) -> Result<BodyEnd, TransferError> {
         let plane = &self.plane;
         let image = self.upload.image;
-        let (parts, limits) = (&plane.staging.parts, &plane.config.limits);
+        let parts = &plane.staging.parts;
+        let limits = &plane.config.limits;
         // Hashes and signature are checked later, when the complete data is copied to its store.
         let bounds = UploadLimits::from_config(&plane.config, state.length);
         let begun = state.offset;

@@ -143,8 +143,7 @@ impl UploadTask {
         };
         if self.job.in_parts {
             let image = &self.job.image;
-            let quota = allowed.bytes;
-            self.lease = Arc::new(self.lease.with_owner_limits(image, quota, None));
+            self.lease = Arc::new(self.lease.with_owner_limits(image, allowed.bytes, None));
             return Ok(self.lease.renew().await?);
         }
         let begun = self

@@ -1,5 +1,5 @@
-//! `GET /usage/{incarnation}-{version}` on the peer port: a node's free space, and the uses that it has learned of since
-//! the caller last asked.
+//! `GET /usage/{incarnation}-{version}` on the peer port: a node's free space, and the uses that it has learned of
+//! since the caller last asked.
 
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
 
@@ -69,12 +69,8 @@ async fn fetch_peer_usage(
 ) -> (String, Option<Capacities>) {
     let tracker = &plane.data.last_use;
     let raft_id = peer.raft_id;
-    let (incarnation, version) = tracker
-        .cursors
-        .lock()
-        .get(&raft_id)
-        .copied()
-        .unwrap_or_default();
+    let cursor = tracker.cursors.lock().get(&raft_id).copied();
+    let (incarnation, version) = cursor.unwrap_or_default();
     let path = format!("/usage/{incarnation}-{version}");
     let (name, report) = fetch_report_with_timeout::<PeerUsage>(cluster, peer, &path).await;
     match &report {

@@ -176,11 +176,8 @@ impl UseTracker {
             .iter()
             .filter(|(_, (_, entered))| *entered > version);
         let changed = Vec::from_iter(changed.map(|(id, (time, _))| (*id, *time)));
-        let UseTable {
-            began,
-            missed_until,
-            ..
-        } = *table;
+        let began = table.began;
+        let missed_until = table.missed_until;
         // Formatting is slow, and downloads wait for the lock.
         drop(table);
         let images = changed.iter().map(|(id, time)| (id.to_string(), *time));

@@ -96,6 +96,7 @@ impl UseQuery {
             view,
             query: &query,
             tracker,
+            is_wanted: &is_wanted,
             cutoff,
             is_sorted_by_use: self.order.is_some(),
             deadline: self
@@ -106,7 +107,7 @@ impl UseQuery {
             examined: 0,
         };
         let Some(direction) = self.order else {
-            page.add_in_query_order(query.marker, &is_wanted)?;
+            page.add_in_query_order(query.marker)?;
             return Ok(page.found);
         };
 
@@ -114,14 +115,14 @@ impl UseQuery {
         let never_used_marker = query.marker.filter(|_| position.is_none());
         if direction == Direction::Ascending {
             if position.is_none() {
-                page.add_in_query_order(never_used_marker, &is_wanted)?;
+                page.add_in_query_order(never_used_marker)?;
             }
-            page.add_in_order_of_use(position, direction, &is_wanted)?;
+            page.add_in_order_of_use(position, direction)?;
         } else {
             if never_used_marker.is_none() {
-                page.add_in_order_of_use(position, direction, &is_wanted)?;
+                page.add_in_order_of_use(position, direction)?;
             }
-            page.add_in_query_order(never_used_marker, &is_wanted)?;
+            page.add_in_query_order(never_used_marker)?;
         }
         Ok(page.found)
     }
@@ -131,6 +132,7 @@ struct FilteredPage<'a> {
     view: &'a View,
     query: &'a ListQuery,
     tracker: &'a UseTracker,
+    is_wanted: &'a dyn Fn(&Image) -> bool,
     /// Images that were used after this time do not match.
     cutoff: Option<Timestamp>,
     is_sorted_by_use: bool,
@@ -148,11 +150,11 @@ impl FilteredPage<'_> {
             || self.found.resume_after.is_some()
     }
 
-    fn add(&mut self, batch: Vec<Arc<Image>>, is_wanted: &dyn Fn(&Image) -> bool) {
+    fn add(&mut self, batch: Vec<Arc<Image>>) {
         let last = batch.last().map(|image| image.id);
         self.examined += batch.len();
         for image in batch {
-            if !self.has_ended() && is_wanted(&image) {
+            if !self.has_ended() && (self.is_wanted)(&image) {
                 self.weight += image.weight();
                 self.found.images.push(image);
             }
@@ -166,11 +168,7 @@ impl FilteredPage<'_> {
         }
     }
 
-    fn add_in_query_order(
-        &mut self,
-        marker: Option<ImageId>,
-        is_wanted: &dyn Fn(&Image) -> bool,
-    ) -> Result<()> {
+    fn add_in_query_order(&mut self, marker: Option<ImageId>) -> Result<()> {
         let mut query = ListQuery {
             marker,
             limit: self.query.limit.max(BATCH),
@@ -184,7 +182,7 @@ impl FilteredPage<'_> {
                 // Used images have another place in that order, so they cannot be the next marker either.
                 batch.retain(|image| self.tracker.get(image).is_none());
             }
-            self.add(batch, is_wanted);
+            self.add(batch);
         }
         Ok(())
     }
@@ -193,7 +191,6 @@ impl FilteredPage<'_> {
         &mut self,
         mut after: Option<LastUse>,
         direction: Direction,
-        is_wanted: &dyn Fn(&Image) -> bool,
     ) -> Result<()> {
         while !self.has_ended() {
             let mut uses = self.tracker.list_after(after, direction, BATCH);
@@ -218,7 +215,7 @@ impl FilteredPage<'_> {
             // An image that is used during the listing comes up a second time.
             batch.retain(|image| self.found.images.iter().all(|seen| seen.id != image.id));
             batch.sort_by_cached_key(|image| uses.iter().position(|(_, id)| *id == image.id));
-            self.add(batch, is_wanted);
+            self.add(batch);
         }
         Ok(())
     }

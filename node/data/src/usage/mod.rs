@@ -58,8 +58,7 @@ async fn report_usage_periodically(services: &Arc<Services>) {
         drop(spawn_blocking(move || view.copy_totals()).await);
     }
     loop {
-        let interval = services.config.cache.accounts_interval;
-        sleep(interval).await;
+        sleep(services.config.cache.accounts_interval).await;
         if let Err(error) = space::report(services).await {
             tracing::warn!(%error, "cannot measure the used space");
         }

@@ -106,12 +106,8 @@ fn build_usage_report(
             let holders = totals.keys().filter(|(name, _)| name == store);
             let holders = holders.filter_map(|(_, node)| node.as_ref());
             for node in BTreeSet::from_iter(nodes.keys().chain(holders)) {
-                report.nodes.push(SpaceRow::new(
-                    &totals,
-                    store,
-                    Some(node.as_str()),
-                    capacity_on(node),
-                ));
+                let row = SpaceRow::new(&totals, store, Some(node.as_str()), capacity_on(node));
+                report.nodes.push(row);
             }
             nodes.keys().try_fold(Capacity::default(), |sum, node| {
                 Some(sum.plus(capacity_on(node)?))
@@ -127,7 +123,8 @@ fn build_usage_report(
         report.stores.push(row);
     }
 
-    let mut history = services.data.last_use.history.lock();
+    let tracker = &services.data.last_use;
+    let mut history = tracker.history.lock();
     let now = unix_seconds(services.registry.clock());
     history.expire(now);
     for row in report.stores.iter_mut().chain(&mut report.nodes) {
@@ -138,12 +135,7 @@ fn build_usage_report(
             .free_bytes
             .and_then(|free| forecast::forecast_full_time(now, free, growth));
     }
-    services
-        .data
-        .last_use
-        .latest_report
-        .lock()
-        .clone_from(&report);
+    tracker.latest_report.lock().clone_from(&report);
     Ok(report)
 }
 
