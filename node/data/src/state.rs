@@ -19,8 +19,8 @@ use crate::{
     copies::locks::CopyLocks,
     counters::Counters,
     download::{
-        local_files::LocalFiles, outages::Outages, recents::RecentDownloads, runs::MultiChunkReads,
-        sequential::SequentialReadDetector,
+        local_files::table::LocalFiles, outages::Outages, recents::RecentDownloads,
+        runs::MultiChunkReads, sequential::SequentialReadDetector,
     },
     imports::ImportJobs,
     log_throttle::LogThrottle,
