@@ -1,5 +1,6 @@
 //! The entry point for downloads. [`Services::open_download`] takes a permit and finds the manifest. The caller then
-//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's job.
+//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's
+//! job.
 
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
@@ -59,15 +60,12 @@ impl Services {
         let slot = download_slot(self, options.context)?;
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
+        let plane = &self.plane;
         let names = if options.is_plain_get {
-            manifests
-                .digests_for_full_download(image, &self.plane)
-                .await
+            manifests.digests_for_full_download(image, plane).await
         } else {
-            manifests
-                .get_or_build(image, &self.plane)
-                .await
-                .map(ChunkDigests::Known)
+            let known = manifests.get_or_build(image, plane).await;
+            known.map(ChunkDigests::Known)
         };
         let names = names.inspect_err(|error| {
             if matches!(error, ManifestError::Away) {
@@ -134,6 +132,7 @@ impl<'a> Download<'a> {
             locations: Arc::new(locations.wanted_by(reader)),
             bytes,
             is_part,
+            may_use_local_file: false,
             slot: self.slot,
         }
     }
@@ -152,12 +151,20 @@ pub struct DownloadRange<'a> {
     pub bytes: Range<u64>,
     /// Whether the client sent a range request.
     is_part: bool,
+    may_use_local_file: bool,
     slot: Slot,
 }
 
 impl DownloadRange<'_> {
-    /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so that
-    /// an immediate failure can still be reported with an HTTP status.
+    /// Lets the body yield slices of a store's mapped file. It must then go unread to a listener that has the cache's
+    /// mappings, because reading a slice of a truncated file raises SIGBUS.
+    #[doc(hidden)]
+    pub fn allow_local_file(&mut self) {
+        self.may_use_local_file = true;
+    }
+
+    /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
+    /// that an immediate failure can still be reported with an HTTP status.
     pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
         let services = self.services;
         let event = services
@@ -182,8 +189,10 @@ impl DownloadRange<'_> {
             locations: self.locations,
         };
         let file = match &reader.digests {
-            ChunkDigests::Known(known) => reader.open_local_file(known).await,
-            ChunkDigests::Coming(_) => None,
+            ChunkDigests::Known(known) if self.may_use_local_file => {
+                reader.open_local_file(known).await
+            }
+            ChunkDigests::Known(_) | ChunkDigests::Coming(_) => None,
         };
         let body = reader
             .start_body(self.bytes, self.is_part, file, chunks, self.slot)
