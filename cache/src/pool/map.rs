@@ -26,6 +26,7 @@ use std::{
 };
 
 use memmap2::{Advice, MmapOptions, MmapRaw};
+use parking_lot::Mutex;
 use rustix::{
     fs::{Advice as FileAdvice, FallocateFlags, MemfdFlags, fadvise, memfd_create},
     io::{Errno, pwritev},
@@ -59,6 +60,9 @@ struct Segment {
     direct: Option<File>,
     /// Whether this is the memory tier's segment, whose mapping is writable.
     is_memory: bool,
+    /// Held during a buffered write. The kernel also allows only one at a time for each file, but its waiters spin,
+    /// which can cost as much CPU time as the writes.
+    write_lock: Mutex<()>,
     shared: SegmentContext,
 }
 
@@ -125,6 +129,7 @@ pub(super) fn open_segment(
             file: Arc::new(file),
             direct: direct.and_then(Result::ok),
             is_memory: false,
+            write_lock: Mutex::default(),
             shared: shared.clone(),
         });
         let file = Arc::clone(&segment.file);
@@ -159,6 +164,7 @@ pub(super) fn create_memory_segment(slots: u32) -> io::Result<(Vec<SlotHandle>, 
         file: Arc::new(file),
         direct: None,
         is_memory: true,
+        write_lock: Mutex::default(),
         shared,
     });
     // SAFETY: the range is exactly this live mapping. The call locks its pages as they are first used and changes no
@@ -283,10 +289,16 @@ impl SlotHandle {
     /// disk fails.
     pub(super) fn fault_in_pages(&self, len: u32) -> io::Result<()> {
         let len = (len as usize).min(SLOT_BYTES);
-        let advise = |advice| self.segment.map.advise_range(advice, self.offset(), len);
+        let map = &self.segment.map;
         // `WillNeed` reads the whole range at once. `PopulateRead` alone would read one readahead window at a time.
-        let _ = advise(Advice::WillNeed);
-        match advise(Advice::PopulateRead) {
+        let _ = map.advise_range(Advice::WillNeed, self.offset(), len);
+        self.map_pages(len)
+    }
+
+    /// Enters the pages of the first `len` bytes (at most a slot) into the page table.
+    fn map_pages(&self, len: usize) -> io::Result<()> {
+        let map = &self.segment.map;
+        match map.advise_range(Advice::PopulateRead, self.offset(), len) {
             // Kernels before 5.14 do not support `PopulateRead`.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(()),
             other => other,
@@ -407,6 +419,7 @@ impl SlotHandle {
         let pieces = pieces.filter(|piece| !piece.is_empty());
         let mut slices: Vec<_> = pieces.map(IoSlice::new).collect();
         let mut rest = slices.as_mut_slice();
+        let writing = self.segment.write_lock.lock();
         while !rest.is_empty() {
             match pwritev(&*self.segment.file, rest, offset) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -418,7 +431,8 @@ impl SlotHandle {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.fault_in_pages(len)
+        drop(writing);
+        self.map_pages(len as usize)
     }
 
     /// Returns the first `len` bytes (at most a slot) for writing in place, if the slot is in the memory tier and its
