@@ -252,6 +252,7 @@ impl ChunkBody {
         let stream = Arc::clone(self.sequential_stream());
         let began = Instant::now();
         let run_end = self.multi_chunk_read_end(index).unwrap_or(offset);
+        self.request_next_run(index, run_end);
         let fetch = async move {
             let chunk = reader.digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
@@ -291,6 +292,26 @@ impl ChunkBody {
     /// that one request can cover them all. Faster clients get longer spans. Returns `None` if no such chunks are known
     /// or the store does not benefit from long ranges.
     fn multi_chunk_read_end(&self, index: u32) -> Option<u64> {
+        let run_limit = (index + 1).checked_next_multiple_of(runs::MAX_RUN_CHUNKS)?;
+        let for_speed = 4 * self.sequential_stream().window_size().saturating_sub(1);
+        self.missing_chunks_end(index, for_speed.min((run_limit - index - 1) as usize))
+    }
+
+    /// Sends the following store request early, if the chunk at `index` begins one of full length that ends at `run_end`.
+    fn request_next_run(&self, index: u32, run_end: u64) {
+        if run_end == chunk_offset(index) + runs::MAX_RUN_BYTES
+            && let Some(first) = self.reader.locations.iter().next()
+            && runs::allows_early_requests(&self.reader.plane.config, first)
+            && let Some(end) = self.missing_chunks_end(index, 2 * runs::MAX_RUN_CHUNKS as usize - 1)
+        {
+            let runs = &self.reader.plane.data.runs;
+            runs.request_early(&first.store, &first.url, run_end..end);
+        }
+    }
+
+    /// Returns the end offset of at most `max_chunks` consecutive chunks after `index` that this node must read from a
+    /// store that benefits from long ranges.
+    fn missing_chunks_end(&self, index: u32, max_chunks: usize) -> Option<u64> {
         let first = self.reader.locations.iter().next()?;
         let (ChunkDigests::Known(known), true) =
             (&self.reader.digests, first.store.capabilities().long_ranges)
@@ -309,9 +330,8 @@ impl ChunkBody {
             }
             ChunkRef::Data(_) | ChunkRef::Zero => false,
         };
-        let run_limit = (index + 1).checked_next_multiple_of(runs::MAX_RUN_CHUNKS)?;
-        let last = (index + 1..self.end.min(run_limit))
-            .take(4 * self.sequential_stream().window_size().saturating_sub(1))
+        let last = (index + 1..self.end)
+            .take(max_chunks)
             .take_while(is_to_read)
             .last()?;
         Some(chunk_offset(last) + u64::from(self.reader.digests.chunk_len(last)))

@@ -64,6 +64,24 @@ async fn image_lifecycle_works_on_swift() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn long_cold_download_reads_each_chunk_once() {
+    let backend = TestBackend::s3().await;
+    let mut node = setup([&backend]).start().await;
+    // The image spans several requests. One would begin with a chunk of zeros, which is never read.
+    let mut data = random_bytes(100 * MIB + 7, 1).to_vec();
+    data[48 * MIB..49 * MIB].fill(0);
+    let data = bytes::Bytes::from(data);
+    let client = uploading_to(&node.client(), backend.kind);
+    let id = client.create_active(json!({}), data.clone()).await;
+    let client = restart_with_cold_cache(&mut node).await;
+    assert!(client.download(&id).await.expect(200).body == data);
+    assert_read_once(&node, backend.kind, data.len() - MIB).await;
+    client.remove(&id).await.expect(204);
+    backend.wait_until_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn qemu_reads_cold_image_from_each_store() {
     let backends = TestBackend::create_all().await;
     let mut node = setup(&backends).http_store("web").start().await;

@@ -4,6 +4,9 @@
 //! The cache still fetches each chunk separately (a "fill"). The first fill that knows the following chunks will be
 //! needed requests all of them, and the other fills take their chunks from that response. A fill that arrives out of
 //! order reads up to its own chunk and buffers the earlier ones, so no fill waits for one that has not started.
+//!
+//! A gateway reads much of a range before it sends the first byte, which takes longer than the read-ahead window lasts.
+//! A fast download therefore requests each run one run early. All but its first chunk waits in the socket or the store.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -16,19 +19,34 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer};
+use glimpse_config::Config;
 use glimpse_store::{Pieces, Store, StoreError};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::locations::ReadLocation;
 
 /// Maximum number of chunks that one store request (a "run") covers. A run also ends at every chunk index that is a
 /// multiple of this number, which aligns runs with the segments of a segmented object.
 pub(crate) const MAX_RUN_CHUNKS: u32 = 16;
+/// Length of a run of [`MAX_RUN_CHUNKS`] whole chunks.
+pub(super) const MAX_RUN_BYTES: u64 = MAX_RUN_CHUNKS as u64 * CHUNK_SIZE as u64;
 
 /// Maximum number of open multi-chunk requests. Each holds a connection and at worst buffers all of its chunks. Beyond
 /// this limit, a chunk is read with a request of its own.
 const MAX_OPEN_RUNS: usize = 16;
 /// How long a multi-chunk request stays open while no cache fill takes a chunk from it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A download that takes longer than this for a run sends no early request, which might expire before it is needed.
+const MAX_FAST_RUN_TIME: Duration = Duration::from_secs(3);
+
+/// Returns whether a location is healthy, and its store allows so many calls that an early request cannot take the last
+/// one from a chunk that is needed first.
+pub(super) fn allows_early_requests(config: &Config, location: &ReadLocation) -> bool {
+    let mut stores = config.stores.iter();
+    stores.any(|store| store.name == location.name && store.concurrent_calls > MAX_OPEN_RUNS)
+        && !location.health.is_doubtful()
+}
 
 /// The open store requests that each cover several consecutive chunks.
 #[derive(Default)]
@@ -43,6 +61,7 @@ struct MultiChunkRead {
     url: String,
     range: Range<u64>,
     response: tokio::sync::Mutex<RunResponse>,
+    opened_at: Instant,
     /// The idle deadline, at which the request is closed. Reading a chunk from the response resets it.
     expires_at: Mutex<Instant>,
 }
@@ -73,9 +92,7 @@ impl MultiChunkReads {
         let offset = wanted.start;
         let run = self.join_or_start_request(store, url, wanted)?;
         let mut response = run.response.lock().await;
-        while response.remaining.start <= offset && response.failure.is_none() {
-            response.failure = response.read_chunk().await.err();
-        }
+        response.read_through(offset).await;
         let chunk = response.unclaimed.remove(&offset);
         if response.failure.is_some()
             || response.remaining.is_empty() && response.unclaimed.is_empty()
@@ -91,6 +108,37 @@ impl MultiChunkReads {
             // The chunk was already taken, or the failure may concern another chunk, so the caller reads it separately.
             (None, _) => None,
         }
+    }
+
+    /// Sends the request for `range` before a fill needs it, if one of the two runs before it is open and recent. Leaves
+    /// half of [`MAX_OPEN_RUNS`] to the requests that fills are waiting for.
+    pub(super) fn request_early(&self, store: &Arc<dyn Store>, url: &str, range: Range<u64>) {
+        let offset = range.start;
+        let is_recent_predecessor = |run: &Arc<MultiChunkRead>| {
+            run.url == url
+                && (offset.saturating_sub(MAX_RUN_BYTES)..=offset).contains(&run.range.end)
+                && run.opened_at.elapsed() < MAX_FAST_RUN_TIME
+        };
+        let is_useful = {
+            let runs = self.open.lock();
+            runs.len() < MAX_OPEN_RUNS / 2 && runs.iter().any(is_recent_predecessor)
+        };
+        if range.is_empty() || !is_useful {
+            return;
+        }
+        let Some(run) = self.join_or_start_request(store, url, range) else {
+            return;
+        };
+        let all = Arc::clone(&self.open);
+        let request = timeout(IDLE_TIMEOUT, async move {
+            let mut response = run.response.lock().await;
+            response.read_through(offset).await;
+            // The store may have recovered by the time a fill needs the run.
+            if response.failure.is_some() {
+                all.lock().retain(|other| !Arc::ptr_eq(other, &run));
+            }
+        });
+        tokio::spawn(glimpse_trace::propagate(request));
     }
 
     fn join_or_start_request(
@@ -119,6 +167,7 @@ impl MultiChunkReads {
             url: url.to_owned(),
             response: RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into(),
             range,
+            opened_at: Instant::now(),
             expires_at: Mutex::new(Instant::now() + IDLE_TIMEOUT),
         });
         runs.push(Arc::clone(&run));
@@ -150,6 +199,13 @@ impl RunResponse {
         }
     }
 
+    /// Reads until the chunk at `offset` has been received or the response fails.
+    async fn read_through(&mut self, offset: u64) {
+        while self.remaining.start <= offset && self.failure.is_none() {
+            self.failure = self.read_chunk().await.err();
+        }
+    }
+
     async fn read_chunk(&mut self) -> Result<(), StoreError> {
         let len = (self.remaining.end - self.remaining.start).min(CHUNK_SIZE.into()) as u32;
         while !self.chunk.fill_from(&mut self.piece, len) {
@@ -175,6 +231,105 @@ mod tests {
     use super::*;
 
     const MIB: usize = CHUNK_SIZE as usize;
+
+    /// A stored object of six chunks, with an open run for the first two.
+    struct OpenRun {
+        runs: MultiChunkReads,
+        store: Arc<dyn Store>,
+        meter: Arc<Meter>,
+        url: String,
+        data: Bytes,
+        _dir: tempfile::TempDir,
+    }
+
+    fn byte_range(chunks: Range<usize>) -> Range<u64> {
+        (chunks.start * MIB) as u64..(chunks.end * MIB) as u64
+    }
+
+    impl OpenRun {
+        /// Creates the object and the run. Pauses the clock, so that the run stays recent on a busy machine.
+        async fn new() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            let meter = Arc::<Meter>::default();
+            let files = FileStore::open(Config::new(dir.path())).unwrap();
+            let store = around(Arc::new(files), Arc::clone(&meter));
+            let data: Bytes = (0..6 * MIB).map(|at| (at % 251) as u8).collect();
+            let url = put(&*store, "a", None, &data, MIB).await.unwrap().url;
+            tokio::time::pause();
+            let runs = MultiChunkReads::default();
+            let first = runs.join_or_start_request(&store, &url, byte_range(0..2));
+            assert!(first.is_some());
+            Self {
+                runs,
+                store,
+                meter,
+                url,
+                data,
+                _dir: dir,
+            }
+        }
+
+        /// Returns whether an early request for `chunks` opens a run.
+        fn request_early(&self, chunks: Range<usize>) -> bool {
+            let before = self.runs.open.lock().len();
+            self.runs
+                .request_early(&self.store, &self.url, byte_range(chunks));
+            self.runs.open.lock().len() > before
+        }
+
+        fn store_requests(&self) -> u64 {
+            let readings: HashMap<_, _> = self.meter.readings().collect();
+            readings["get"].calls
+        }
+    }
+
+    /// Polls `condition` without letting the paused clock advance.
+    async fn wait_until(condition: impl Fn() -> bool) {
+        let began = std::time::Instant::now();
+        while !condition() {
+            assert!(began.elapsed() < Duration::from_secs(30));
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn early_request_serves_later_fills() {
+        let open = OpenRun::new().await;
+        assert!(open.request_early(2..6));
+        assert!(!open.request_early(2..6), "a second client shares it");
+        wait_until(|| open.store_requests() == 1).await;
+        tokio::time::resume();
+        for index in [3, 2, 5, 4] {
+            let read = open.runs.read(&open.store, &open.url, byte_range(index..6));
+            let chunk = read.await.unwrap().unwrap();
+            assert!(chunk.concat() == open.data.chunks(MIB).nth(index).unwrap());
+        }
+        assert_eq!(open.store_requests(), 1);
+    }
+
+    #[tokio::test]
+    async fn failed_early_request_is_forgotten() {
+        let open = OpenRun::new().await;
+        assert!(open.request_early(8..12));
+        wait_until(|| open.runs.open.lock().len() == 1).await;
+    }
+
+    #[tokio::test]
+    async fn early_request_needs_recent_preceding_run() {
+        let open = OpenRun::new().await;
+        assert!(!open.request_early(32..48));
+        tokio::time::advance(MAX_FAST_RUN_TIME).await;
+        assert!(!open.request_early(2..6));
+    }
+
+    #[tokio::test]
+    async fn early_requests_leave_runs_for_fills() {
+        let open = OpenRun::new().await;
+        for run in 1..MAX_OPEN_RUNS {
+            let is_opened = open.request_early(2 * run..2 * run + 2);
+            assert_eq!(is_opened, run < MAX_OPEN_RUNS / 2);
+        }
+    }
 
     #[tokio::test]
     async fn unordered_chunks_share_store_requests() {
