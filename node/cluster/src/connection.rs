@@ -3,18 +3,23 @@
 use std::{io, sync::Arc, time::Duration};
 
 use glimpse_config::peer_tls::{TlsConfigs, certificate_has_name};
+use glimpse_http::serve::TLS_WRITE_BYTES;
 use rustls::{
     ClientConfig,
     pki_types::{CertificateDer, ServerName},
 };
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, BufReader},
     net::TcpStream,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::wire::{self, ConnectionPurpose, Hello, Reply};
+
+/// Size of a connection's read buffer in bytes. The buffer is below TLS, because rustls would otherwise make at least
+/// one system call for each record. Larger reads without TLS bypass it.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A byte stream, either plain TCP or TLS.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -57,12 +62,14 @@ pub(crate) async fn connect_to_node(
     socket.set_tcp_user_timeout(Some(timeout))?;
     // Keepalive also detects a dead peer while this node is only waiting for data.
     socket.set_tcp_keepalive(&keepalive_settings(timeout))?;
+    let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let mut stream: Box<dyn Io> = match tls {
         None => Box::new(stream),
         Some(tls) => {
             let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-            let connector = TlsConnector::from(tls);
-            Box::new(connector.connect(name, stream).await?)
+            let mut stream = TlsConnector::from(tls).connect(name, stream).await?;
+            stream.get_mut().1.set_buffer_limit(Some(TLS_WRITE_BYTES));
+            Box::new(stream)
         }
     };
     // The first message may describe this node's current state, so build it only once the connection is open.
@@ -101,10 +108,13 @@ pub(crate) async fn accept_peer_connection(
     stream.set_nodelay(true)?;
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive_settings(timeout))?;
+    let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let Some(tls) = tls else {
         return Ok((Box::new(stream), PeerIdentity::Unauthenticated));
     };
-    let stream = TlsAcceptor::from(tls.server).accept(stream).await?;
+    let mut stream = TlsAcceptor::from(tls.server).accept(stream).await?;
+    // `FileReads` reads this much of a cached chunk at once, and must read again whatever the stream does not accept.
+    stream.get_mut().1.set_buffer_limit(Some(TLS_WRITE_BYTES));
     let presented = stream.get_ref().1.peer_certificates();
     let certificate = presented.and_then(<[_]>::first).cloned();
     let identity = certificate.map_or(PeerIdentity::Anonymous, PeerIdentity::Certificate);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use glimpse_config::{Config, peer_tls::TlsConfigs};
 use tokio::{
-    io::BufReader,
     net::{TcpListener, TcpStream},
     task::JoinSet,
     time::timeout,
@@ -58,10 +57,11 @@ async fn is_caller_cluster_member(stream: TcpStream, tls: Option<TlsConfigs>) ->
     if uses_tls && tls.is_none() {
         return true;
     }
-    let Ok((stream, _)) = connection::accept_peer_connection(stream, tls, LISTEN_TIME).await else {
+    let Ok((mut stream, _)) = connection::accept_peer_connection(stream, tls, LISTEN_TIME).await
+    else {
         return uses_tls;
     };
-    let hello = wire::read_json_line(&mut BufReader::new(stream)).await;
+    let hello = wire::read_json_line(&mut stream).await;
     hello.is_ok_and(|hello: Hello| {
         matches!(
             hello.wants,

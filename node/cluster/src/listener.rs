@@ -14,7 +14,6 @@ use glimpse_http::serve::FileReads;
 use glimpse_registry::Registry;
 use glimpse_replication::transport::Message;
 use tokio::{
-    io::BufReader,
     net::{TcpListener, TcpStream},
     task::{AbortHandle, JoinSet},
     time::timeout,
@@ -37,8 +36,6 @@ const MAX_NON_MEMBER_CONNECTIONS: usize = 16;
 /// Number of times to try connecting to a peer when checking whether its process has exited.
 const EXIT_PROBE_ATTEMPTS: u32 = 5;
 const EXIT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
-/// Size of a connection's read buffer in bytes.
-const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The listener on the cluster port. Connections wait in the kernel's backlog until it runs.
 pub struct Listener(TcpListener);
@@ -135,8 +132,7 @@ async fn serve_connection(
                 "the caller uses TLS, but this node does not",
             ));
         }
-        let (stream, identity) = connection::accept_peer_connection(stream, tls, limit).await?;
-        let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let (mut stream, identity) = connection::accept_peer_connection(stream, tls, limit).await?;
         let hello: Hello = wire::read_json_line(&mut stream).await?;
         io::Result::Ok((stream, identity, hello))
     };

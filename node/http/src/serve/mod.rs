@@ -52,6 +52,8 @@ pub use client::Client;
 pub(crate) use client::client;
 pub use file_reads::FileReads;
 pub use running::RunningListener;
+#[doc(hidden)]
+pub use send::TLS_WRITE_BYTES;
 pub use service::Service;
 pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};

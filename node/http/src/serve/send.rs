@@ -39,7 +39,7 @@ fn find_backing_file(mappings: &Mappings, slice: &[u8]) -> Option<(Arc<File>, u6
 
 /// Maximum number of bytes that are encrypted for one write, which is also the most that a stalled TLS connection
 /// holds. Seven full TLS records fit into two of the kernel's 64 KiB segments; eight would start a third.
-pub(super) const TLS_WRITE_BYTES: usize = 7 * (16 << 10);
+pub const TLS_WRITE_BYTES: usize = 7 * (16 << 10);
 
 /// Writes a prefix of `slices` to a stream that must read the bytes itself, such as TLS, and returns the number
 /// written. Data that is mapped from disk is read from its file, so that a disk failure is an error instead of a signal

@@ -44,7 +44,7 @@ async fn start_three(setup: impl Fn() -> Setup) -> Vec<Node> {
 }
 
 /// Starts the nodes `one` and `two`. The second is a learner, so the first keeps its quorum without it.
-async fn start_two(setup: impl Fn(&str) -> Setup) -> [Node; 2] {
+pub(crate) async fn start_two(setup: impl Fn(&str) -> Setup) -> [Node; 2] {
     let (first, address) = named_setup(setup("one"), "one");
     let first = first.start().await;
     let nodes = [

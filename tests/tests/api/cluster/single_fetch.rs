@@ -4,25 +4,26 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Origin, Setup, eventually, random_bytes};
+use glimpse_tests::{Client, Node, Origin, Setup, TestAuthority, eventually, random_bytes};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::cluster::{start_each, with_long_election_timeout};
+use crate::cluster::{durable_uploads::start_two, start_each, with_long_election_timeout};
 
 const MIB: usize = 1 << 20;
 
 /// Starts a cluster with long timeouts. A chunk whose request timed out would be fetched again elsewhere, and so be
 /// read twice.
 pub(crate) async fn start(count: usize, set: impl Fn(Setup) -> Setup) -> Vec<Node> {
-    let setup = || {
-        let setup = with_long_election_timeout(Setup::new()).http_store("web");
-        let setup = setup.set("api.show_multiple_locations", true);
-        set(setup
-            .set("outbound.idle_timeout", "1m")
-            .set("cache.peer_timeout", "20s"))
-    };
-    start_each(count, setup).await
+    start_each(count, || set(setup_with_long_timeouts())).await
+}
+
+fn setup_with_long_timeouts() -> Setup {
+    with_long_election_timeout(Setup::new())
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("outbound.idle_timeout", "1m")
+        .set("cache.peer_timeout", "20s")
 }
 
 /// Creates an image whose only location is `url`.
@@ -101,6 +102,26 @@ async fn cluster_reads_origin_once() {
         from_nodes += node.metric("cache_from_nodes_bytes_total").await;
     }
     assert!(from_nodes >= (data.len() - zeros) as f64, "{from_nodes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_cache_tiers_serve_peers_over_tls() {
+    let authority = TestAuthority::generate();
+    let data = random_bytes(9 * MIB + 77, 21);
+    for memory in ["32MiB", "0MiB"] {
+        let nodes = start_two(|name| {
+            let setup = setup_with_long_timeouts().set("cache.memory", memory);
+            let tls = authority.write(setup.folder(), name);
+            setup.set("cluster.tls", tls)
+        })
+        .await;
+        let origin = Origin::start().await;
+        origin.put("image", &data);
+        let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+        download_whole(&nodes, &id, &data, 6).await;
+        // A node that received a damaged or incomplete chunk would have read it from the origin.
+        assert_eq!(origin.bytes_sent(), data.len(), "cache.memory = {memory}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
