@@ -4,6 +4,7 @@
 use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use glimpse_client::{Client, Login, StallPolicy};
 use glimpse_config::cloud;
 use tokio::runtime::{Builder, Runtime};
@@ -151,7 +152,8 @@ pub fn runtime() -> io::Result<Runtime> {
 /// Runs a command on a single-threaded runtime.
 pub fn block_on<T>(work: impl Future<Output = Result<T, CommandError>>) -> Result<T, CommandError> {
     let runtime = runtime().map_err(|cause| format!("cannot start the runtime: {cause}"))?;
-    let done = runtime.block_on(work);
+    // Erase the future's type, so that tokio's scheduler is not compiled again for each command.
+    let done = runtime.block_on(work.boxed_local());
     // Do not wait for blocking tasks, because an abandoned read of standard input may never return.
     runtime.shutdown_background();
     done

@@ -39,7 +39,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use glimpse_cache::Mappings;
 use glimpse_config::{ClusterConfig, Config, peer_tls::TlsConfigs};
 use glimpse_host::data_dir::DataDir;
@@ -147,20 +147,32 @@ impl Cluster {
 
     /// Receives from and sends to the other nodes and maintains the membership, for as long as the future is polled.
     pub async fn run(self: Arc<Self>, listener: Listener, registry: Registry, served: HandlerSlot) {
-        let _ends = self.shutdown.clone().drop_guard();
-        let status = registry.status();
-        let own_id = registry.node();
-        let own = status.members.iter().find(|peer| peer.raft_id == own_id);
-        let last = own.map(|own| own.matched);
-        let incarnation = registry.incarnation();
-        self.members
-            .record_process_start(status.run, last, incarnation);
-        let registry = self.registry.get_or_init(|| registry).clone();
-        tokio::join!(
-            listener.run(Arc::clone(&self), registry.clone(), served),
-            membership_controller::confirm_registry_freshness_loop(registry.clone()),
-            membership_controller::run_membership_controller(Arc::clone(&self), registry),
-        );
+        self.run_boxed(listener, registry, served).await;
+    }
+
+    /// Implements [`Self::run`]. The future is boxed so that only this crate compiles it.
+    fn run_boxed(
+        self: Arc<Self>,
+        listener: Listener,
+        registry: Registry,
+        served: HandlerSlot,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let _ends = self.shutdown.clone().drop_guard();
+            let status = registry.status();
+            let own_id = registry.node();
+            let own = status.members.iter().find(|peer| peer.raft_id == own_id);
+            let last = own.map(|own| own.matched);
+            let incarnation = registry.incarnation();
+            self.members
+                .record_process_start(status.run, last, incarnation);
+            let registry = self.registry.get_or_init(|| registry).clone();
+            tokio::join!(
+                listener.run(Arc::clone(&self), registry.clone(), served),
+                membership_controller::confirm_registry_freshness_loop(registry.clone()),
+                membership_controller::run_membership_controller(Arc::clone(&self), registry),
+            );
+        })
     }
 
     /// Starts answering the requests of other nodes.

@@ -13,6 +13,7 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use glimpse_trace::Span;
 use http::{Request, header};
 use http_body::{Body as _, Frame, SizeHint};
@@ -198,19 +199,23 @@ impl Cluster {
         Ok(response)
     }
 
-    async fn connect(self: &Arc<Self>, node: u64) -> io::Result<SendRequest<Body>> {
-        let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
-        let stream = raft_sender::connect_to_member(&peer, self, ConnectionPurpose::Call).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        // Drive the connection in a task, which ends when `sender` is dropped.
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(peer.name, %error, "a request connection to a peer failed");
-            }
-        });
-        Ok(sender)
+    /// Opens a connection for requests. The future is boxed so that only this crate compiles it.
+    fn connect(self: &Arc<Self>, node: u64) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
+        Box::pin(async move {
+            let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
+            let stream =
+                raft_sender::connect_to_member(&peer, self, ConnectionPurpose::Call).await?;
+            let (sender, connection) = http1::handshake(TokioIo::new(stream))
+                .await
+                .map_err(io::Error::other)?;
+            // Drive the connection in a task, which ends when `sender` is dropped.
+            tokio::spawn(async move {
+                if let Err(error) = connection.await {
+                    tracing::debug!(peer.name, %error, "a request connection to a peer failed");
+                }
+            });
+            Ok(sender)
+        })
     }
 }
 

@@ -12,6 +12,7 @@ mod rebuild_table;
 use std::sync::Arc;
 
 use foyer_memory::{Cache, CacheBuilder, S3FifoConfig};
+use futures_util::future::BoxFuture;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::ManifestRef;
@@ -57,15 +58,26 @@ impl ManifestCache {
         if let Some(loaded) = self.get_from_memory(reference) {
             return loaded;
         }
-        let name = ManifestName(reference.name);
-        let loading = self
-            .decoded
-            .get_or_fetch(&name, || load_manifest_from_disk(name, Arc::clone(files)));
-        let entry = loading.await.map_err(|error| {
-            let cause = error.downcast_ref::<ManifestError>().cloned();
-            cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
-        })?;
-        check_manifest_sizes(entry.value(), reference)
+        self.load(reference, files).await
+    }
+
+    /// Loads a manifest into memory. The future is boxed so that only this crate compiles it.
+    fn load<'a>(
+        &'a self,
+        reference: &'a ManifestRef,
+        files: &'a Arc<Manifests>,
+    ) -> BoxFuture<'a, Result<Arc<LoadedManifest>, ManifestError>> {
+        Box::pin(async move {
+            let name = ManifestName(reference.name);
+            let loading = self
+                .decoded
+                .get_or_fetch(&name, || load_manifest_from_disk(name, Arc::clone(files)));
+            let entry = loading.await.map_err(|error| {
+                let cause = error.downcast_ref::<ManifestError>().cloned();
+                cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
+            })?;
+            check_manifest_sizes(entry.value(), reference)
+        })
     }
 
     /// Returns a manifest if it is in memory.

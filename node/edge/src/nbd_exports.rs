@@ -4,7 +4,7 @@
 use std::{io, net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
 use glimpse_registry::image::ImageId;
@@ -26,7 +26,7 @@ use crate::{
 pub(crate) async fn bind_nbd_listener(
     edge: &Arc<Edge>,
     config: &NbdConfig,
-) -> io::Result<impl Future<Output = ()> + use<>> {
+) -> io::Result<BoxFuture<'static, ()>> {
     let mode = edge.config.edge.socket_mode;
     let listener = match &config.socket {
         Some(path) => Listener::Unix(Box::new(SocketFile::bind(path, mode)?)),
@@ -55,7 +55,12 @@ pub(crate) async fn bind_nbd_listener(
             errors: metrics.nbd_errors.clone(),
         },
     };
-    Ok(server.run(listener))
+    Ok(serve_exports(server, listener))
+}
+
+/// Runs an NBD server. The future is boxed so that only this crate compiles it.
+fn serve_exports(server: Server<CachedDisk>, listener: Listener) -> BoxFuture<'static, ()> {
+    Box::pin(server.run(listener))
 }
 
 /// The source of one listener's disks.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use glimpse_auth::{
     Auth, keystone,
     policy::{self, Policy},
@@ -19,7 +20,7 @@ use glimpse_host::{
     tls::{Certificate, TlsError},
 };
 use glimpse_http::{
-    serve::{Counters, ListenError, RunningListener, Settings, bind, bind_api},
+    serve::{Counters, ListenError, RunningListener, Server, Settings, bind, bind_api},
     slots::Slots,
 };
 use glimpse_protocol::batch::Encoder;
@@ -132,22 +133,7 @@ impl RunningEdge {
                 admin::admin_router(Arc::clone(&edge), stopping.clone()),
             )
         });
-        for endpoint in &edge.upstream.endpoints {
-            tasks.spawn(monitor_upstream(Arc::clone(&edge), Arc::clone(endpoint)));
-        }
-        tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)));
-        tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)));
-        tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)));
-        tasks.spawn(boots::learn_boot_sets_periodically(Arc::clone(&edge.plane)));
-        tasks.spawn(Arc::clone(&state_saver).run(Arc::clone(&edge.plane)));
-        tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(
-            &edge.plane,
-        )));
-        tasks.spawn(audit::audit_cache_loop(Arc::clone(&edge)));
-        if let Some(nova) = &edge.nova {
-            tasks.spawn(Arc::clone(nova).run(stopping.clone()));
-        }
-        tasks.spawn(watch_load(Arc::clone(&edge), stopping.clone()));
+        spawn_background_tasks(&mut tasks, &edge, &state_saver, &stopping);
         tracing::info!(
             api = %api.address(),
             admin = admin.as_ref().map(|admin| tracing::field::display(admin.address)),
@@ -159,12 +145,7 @@ impl RunningEdge {
         for warning in config.warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
-        let mappings = || edge.cache.mappings().clone();
-        let mut listeners = vec![api.spawn(Api(Arc::clone(&edge)), mappings(), stopping.clone())];
-        if let Some(server) = site_server {
-            let service = PeerService(Arc::clone(&edge));
-            listeners.push(server.spawn(service, mappings(), stopping.clone()));
-        }
+        let listeners = spawn_listeners(&edge, api, site_server, &stopping);
         Ok(Self {
             edge,
             state_saver,
@@ -212,6 +193,45 @@ impl RunningEdge {
         tracing::info!("stopped");
         saved
     }
+}
+
+/// Starts the HTTP listeners. This function is not `async`, so that only this crate compiles their handlers.
+fn spawn_listeners(
+    edge: &Arc<Edge>,
+    api: Server,
+    site_server: Option<Server>,
+    stopping: &CancellationToken,
+) -> Vec<RunningListener> {
+    let mappings = || edge.cache.mappings().clone();
+    let mut listeners = vec![api.spawn(Api(Arc::clone(edge)), mappings(), stopping.clone())];
+    if let Some(server) = site_server {
+        let service = PeerService(Arc::clone(edge));
+        listeners.push(server.spawn(service, mappings(), stopping.clone()));
+    }
+    listeners
+}
+
+/// Starts the background tasks. They are boxed so that tokio's task code is compiled once for all of them.
+fn spawn_background_tasks(
+    tasks: &mut JoinSet<()>,
+    edge: &Arc<Edge>,
+    state_saver: &Arc<StateSaver>,
+    stopping: &CancellationToken,
+) {
+    for endpoint in &edge.upstream.endpoints {
+        tasks.spawn(monitor_upstream(Arc::clone(edge), Arc::clone(endpoint)).boxed());
+    }
+    tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)).boxed());
+    tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(boots::learn_boot_sets_periodically(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(Arc::clone(state_saver).run(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(&edge.plane)).boxed());
+    tasks.spawn(audit::audit_cache_loop(Arc::clone(edge)).boxed());
+    if let Some(nova) = &edge.nova {
+        tasks.spawn(Arc::clone(nova).run(stopping.clone()).boxed());
+    }
+    tasks.spawn(watch_load(Arc::clone(edge), stopping.clone()).boxed());
 }
 
 async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {

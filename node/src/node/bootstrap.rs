@@ -7,14 +7,10 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, response::Response, routing::any};
-use glimpse_cache::Mappings;
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
 use glimpse_host::{build, data_dir::DataDir};
-use glimpse_http::{
-    error::ApiError,
-    serve::{Server, Service},
-};
+use glimpse_http::{error::ApiError, serve::Server};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
 use serde_json::json;
@@ -49,7 +45,8 @@ pub(super) async fn wait_for_cluster_id(
 ) -> Result<String, StartError> {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
-    serve_until_bootstrapped("api.listen", api, Unavailable, &stop)?;
+    let unavailable = Router::new().fallback(respond_unavailable);
+    serve_until_bootstrapped("api.listen", api, unavailable, &stop)?;
     if let Some(admin) = admin {
         serve_until_bootstrapped(
             "admin.listen",
@@ -78,7 +75,7 @@ pub(super) async fn wait_for_cluster_id(
 fn serve_until_bootstrapped(
     key: &'static str,
     server: &Server,
-    service: impl Service,
+    routes: Router,
     stop: &CancellationToken,
 ) -> Result<(), StartError> {
     let server = server.duplicate().map_err(|cause| StartError::Listen {
@@ -86,17 +83,13 @@ fn serve_until_bootstrapped(
         address: server.address().to_string(),
         cause,
     })?;
-    tokio::spawn(server.run(service, Mappings::default(), stop.clone()));
+    server.spawn_router(routes, stop.clone());
     Ok(())
 }
 
-struct Unavailable;
-
-impl Service for Unavailable {
-    async fn answer(&self, request: Request<Body>) -> Response {
-        ApiError::unavailable("This node is waiting for its cluster to form.")
-            .render(request.headers().get(header::ACCEPT))
-    }
+async fn respond_unavailable(request: Request<Body>) -> Response {
+    ApiError::unavailable("This node is waiting for its cluster to form.")
+        .render(request.headers().get(header::ACCEPT))
 }
 
 fn bootstrap_admin_routes(cluster: &Arc<Cluster>) -> Router {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use glimpse_data::{services::Services, stores::health, usage::listing::CopyTest};
 use glimpse_registry::{View, image::Image};
 use tokio::task::JoinSet;
@@ -54,7 +55,7 @@ impl Spawner<'_> {
     fn spawn_task(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         let task = self.shutdown.clone().run_until_cancelled_owned(task);
         let task = async { task.await.unwrap_or_default() };
-        self.handle.tasks.spawn(task);
+        self.handle.tasks.spawn(task.boxed());
     }
 
     fn spawn_each<W: Worker>(&mut self, workers: impl IntoIterator<Item = W>) {
@@ -71,7 +72,7 @@ impl Spawner<'_> {
         } else {
             Arc::new(CpuThrottle::disabled())
         };
-        self.handle.tasks.spawn(async move {
+        let task = async move {
             let conditions = || Conditions {
                 is_paused: notes::is_paused(&services.registry, W::NAME),
                 is_closed: services.registry.closed().is_some(),
@@ -81,7 +82,9 @@ impl Spawner<'_> {
             };
             let config = &services.config.workers;
             runner::run_worker(worker, config, &control, conditions, &throttle, &shutdown).await;
-        });
+        };
+        // Box the task, so that tokio's task code is compiled once for all workers.
+        self.handle.tasks.spawn(task.boxed());
     }
 }
 

@@ -1,7 +1,7 @@
 //! A single database connection that is opened on demand and dropped whenever its state is uncertain. Every statement
 //! has a timeout.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, pin::Pin, time::Duration};
 
 use glimpse_registry::image::Timestamp;
 use sqlx::{
@@ -357,14 +357,7 @@ impl Connection {
     pub(crate) async fn query(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<Row>> {
         let timeout = self.timeout;
         let open = self.connection_if_statement_fits(sql, values)?;
-        let rows = async {
-            with_raw!(open, it => {
-                // Decode each row as it arrives, while the server produces the next.
-                let rows = bound!(sql, values).try_map(|row| decode_row(&row));
-                rows.fetch_all(it).await
-            })
-        };
-        let rows = with_timeout(timeout, rows).await;
+        let rows = with_timeout(timeout, fetch_rows(open, sql, values)).await;
         self.update_state_from_result(rows)
     }
 
@@ -457,6 +450,21 @@ impl Connection {
     pub(crate) fn disconnect(&mut self) {
         self.open = None;
     }
+}
+
+/// Runs a query. The future is boxed so that only this crate compiles it.
+fn fetch_rows<'a>(
+    open: &'a mut RawConnection,
+    sql: &'a str,
+    values: &'a [Cell],
+) -> Pin<Box<dyn Future<Output = sqlx::Result<Vec<Row>>> + Send + 'a>> {
+    Box::pin(async move {
+        with_raw!(open, it => {
+            // Decode each row as it arrives, while the server produces the next.
+            let rows = bound!(sql, values).try_map(|row| decode_row(&row));
+            rows.fetch_all(it).await
+        })
+    })
 }
 
 fn decode_row<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>

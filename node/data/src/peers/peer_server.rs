@@ -7,6 +7,7 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use futures_util::future::BoxFuture;
 use glimpse_cache::ManifestName;
 use glimpse_http::admin::json;
 use glimpse_registry::{View, image::ImageId};
@@ -161,14 +162,25 @@ async fn serve_manifest(plane: &DataPlane, name: &str) -> Result<Response, Store
 
 /// Answers a request from the node with the Raft id `from`.
 pub async fn handle_request(plane: &Arc<DataPlane>, from: u64, request: Request<Body>) -> Response {
-    let (request, body) = request.into_parts();
-    if let Some(copy) = CopyRequest::parse(&request) {
-        return writer::receive_copy(plane, copy, body).await;
-    }
-    route_peer_request(plane, from, &request)
-        .await
-        .unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot serve a peer's request");
-            error_to_status(&error).into_response()
-        })
+    handle_request_boxed(plane, from, request).await
+}
+
+/// Implements [`handle_request`]. The future is boxed so that only this crate compiles it.
+fn handle_request_boxed(
+    plane: &Arc<DataPlane>,
+    from: u64,
+    request: Request<Body>,
+) -> BoxFuture<'_, Response> {
+    Box::pin(async move {
+        let (request, body) = request.into_parts();
+        if let Some(copy) = CopyRequest::parse(&request) {
+            return writer::receive_copy(plane, copy, body).await;
+        }
+        route_peer_request(plane, from, &request)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot serve a peer's request");
+                error_to_status(&error).into_response()
+            })
+    })
 }

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
+use futures_util::future::BoxFuture;
 use glimpse_auth::signatures::Signature;
 use glimpse_http::slots::Slot;
 use glimpse_protocol::expected::ExpectedHashes;
@@ -279,12 +280,15 @@ struct AppendTask {
 
 impl AppendTask {
     /// Processes the request, holding `slot` until the outcome is known.
-    async fn append_and_drain(self, mut body: Body, slot: Slot) -> AppendOutcome {
-        let outcome = self.process_append(&mut body, slot).await;
-        if !self.request.expects_continue && !body.is_end_stream() {
-            drain_for_project(&self.plane, self.upload.owner.as_deref(), body);
-        }
-        outcome
+    /// The future is boxed so that only this crate compiles it.
+    fn append_and_drain(self, mut body: Body, slot: Slot) -> BoxFuture<'static, AppendOutcome> {
+        Box::pin(async move {
+            let outcome = self.process_append(&mut body, slot).await;
+            if !self.request.expects_continue && !body.is_end_stream() {
+                drain_for_project(&self.plane, self.upload.owner.as_deref(), body);
+            }
+            outcome
+        })
     }
 
     async fn process_append(&self, body: &mut Body, slot: Slot) -> AppendOutcome {

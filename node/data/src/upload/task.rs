@@ -7,6 +7,7 @@ use std::{
 };
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
+use futures_util::future::BoxFuture;
 use glimpse_auth::quotas::OwnerQuota;
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_format::Inspector;
@@ -88,7 +89,12 @@ impl UploadTask {
     }
 
     /// Runs the upload, holding `slot` until the outcome is known.
-    pub(super) async fn run(mut self, slot: Slot) {
+    /// The future is boxed so that only this crate compiles it.
+    pub(super) fn run(self, slot: Slot) -> BoxFuture<'static, ()> {
+        Box::pin(self.upload_and_report(slot))
+    }
+
+    async fn upload_and_report(mut self, slot: Slot) {
         let result = match self.begin().await {
             Ok(()) => {
                 let lease = Arc::clone(&self.lease);

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use axum::Router;
 use glimpse_cache::Mappings;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +32,12 @@ impl Server {
             stop,
             aborts_on_drop: false,
         }
+    }
+
+    /// Serves `router` in a new task. Unlike [`Self::spawn`], it is not compiled again in the calling crate.
+    #[doc(hidden)]
+    pub fn spawn_router(self, router: Router, stop: CancellationToken) -> RunningListener {
+        self.spawn(router, Mappings::default(), stop)
     }
 }
 
