@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn tracing_off_threshold_is_two_percent() {
+    fn disabled_tracing_regression_threshold_is_two_percent() {
         let row = |median| Measurement {
             id: TRACING_OFF.to_owned(),
             ..sample_measurement("a", "1/s", median)

@@ -92,7 +92,7 @@ async fn is_empty(node: &Node) -> bool {
 }
 
 #[tokio::test]
-async fn run_reports_client_measurements() {
+async fn benchmark_run_writes_json_and_html_reports() {
     let node = Node::start().await;
     let endpoint = format!("http://operator:secret@{}", node.address());
     let folder = node.folder();
@@ -225,7 +225,7 @@ async fn every_single_endpoint_scenario_runs() {
 }
 
 #[tokio::test]
-async fn one_wrong_bit_fails_run() {
+async fn flipped_download_bit_fails_benchmark_run() {
     let node = Node::start().await;
     // Flip a bit in the middle of a later download, after the upload and the first read of the only image. Downloads
     // run one at a time, so that one connection carries several.
@@ -261,7 +261,7 @@ async fn one_wrong_bit_fails_run() {
 }
 
 #[tokio::test]
-async fn thresholds_set_exit_code() {
+async fn crossed_benchmark_threshold_gives_nonzero_exit_code() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let run = async |threshold: &str| {
@@ -494,7 +494,7 @@ async fn invalid_options_fail_before_creating_images() {
 }
 
 #[tokio::test]
-async fn interrupted_run_restarts_stopped_server() {
+async fn interrupted_benchmark_restarts_server_it_stopped() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     let file = |name: &str| node.folder().join(name);
@@ -545,7 +545,7 @@ async fn images_of_aborted_runs_are_removed() {
 }
 
 #[tokio::test]
-async fn short_server_stalls_are_detected() {
+async fn benchmark_self_check_detects_short_server_stalls() {
     for _ in 0..ATTEMPTS {
         let ran = run_program(&["self-check"]).await;
         // The machine added its own delays, so this attempt is inconclusive.

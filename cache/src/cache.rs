@@ -204,14 +204,16 @@ impl Cache {
         source: Arc<S>,
         turn: Turn,
     ) -> Result<Found, Error> {
-        let found = self.chunk_typed(name, len, source, turn).await;
+        let found = self
+            .read_chunk_with_typed_error(name, len, source, turn)
+            .await;
         found.map_err(FillError::into_untyped)
     }
 
     /// Reads a chunk like [`Cache::chunk`], but keeps the typed error of `source`. The error of another reader's source
     /// arrives only as text, because it may not apply to this reader.
     #[doc(hidden)]
-    pub async fn chunk_typed<S: Source>(
+    pub async fn read_chunk_with_typed_error<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
         len: u32,
@@ -237,7 +239,7 @@ impl Cache {
             match self.fills.join_or_start(name, turn, || self.get(name)) {
                 Joined::Cached(bytes) => return hit(bytes),
                 Joined::Started(waiting, fill) => {
-                    spawn(Arc::clone(self).run_fill(fill, name, len, source));
+                    spawn(Arc::clone(self).serve_cache_miss(fill, name, len, source));
                     return validate_found_chunk(waiting.wait_for_outcome().await?, len, turn);
                 }
                 Joined::Shared(waiting) => {
@@ -407,7 +409,7 @@ impl Cache {
 
     /// Gives up disk space as [`Cache::make_room`] does, also if less than `bytes` will then be free. Blocks.
     #[doc(hidden)]
-    pub fn make_room_up_to(&self, bytes: u64) {
+    pub fn free_disk_space_best_effort(&self, bytes: u64) {
         self.pool.free_disk_space(bytes, true);
     }
 

@@ -41,18 +41,18 @@ impl ChunkBuffer {
         if piece.len() < MIN_PIECE_BYTES {
             self.tail.extend_from_slice(&piece);
         } else {
-            self.flush_tail();
+            self.flush_merged_small_pieces();
             self.pieces.push(piece);
         }
     }
 
     /// Returns all pieces in order.
     pub fn into_pieces(mut self) -> Vec<Bytes> {
-        self.flush_tail();
+        self.flush_merged_small_pieces();
         self.pieces
     }
 
-    fn flush_tail(&mut self) {
+    fn flush_merged_small_pieces(&mut self) {
         if !self.tail.is_empty() {
             self.pieces.push(self.tail.split().freeze());
         }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffer_takes_only_missing_bytes() {
+    fn chunk_buffer_takes_only_missing_bytes() {
         let mut buffer = ChunkBuffer::default();
         let mut rest = Bytes::from_static(b"cde");
         assert!(!buffer.fill_from(&mut Bytes::from_static(b"ab"), 4));

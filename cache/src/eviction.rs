@@ -135,7 +135,7 @@ impl Eviction {
     }
 
     /// Inserts an entry that was cached before a restart into the main queue.
-    pub(crate) fn restore(&mut self, entry: QueueEntry) {
+    pub(crate) fn restore_to_main_queue(&mut self, entry: QueueEntry) {
         self.main.push_back(entry);
     }
 
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn only_evictable_chunk_is_always_found() {
+    fn eviction_succeeds_whenever_a_chunk_is_evictable() {
         let mut numbers = SplitMix64(1);
         for _ in 0..300 {
             let slots = 1 + numbers.below(40);

@@ -303,7 +303,7 @@ mod tests {
         }
 
         #[test]
-        fn only_canonical_bodies_decode(
+        fn only_canonical_manifest_encodings_decode(
             tail in prop::collection::vec(prop_oneof![Just(0_u8), Just(1), Just(2), any::<u8>()], 0..120),
             length in prop_oneof![0..10 * MIB, any::<u64>()],
         ) {
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn noncanonical_encoding_is_rejected() {
+    fn noncanonical_manifest_encoding_is_rejected() {
         let zeros = |counts: &[u32]| {
             let mut body = b"GLMF\x01\x00\x00\x10\x00".to_vec();
             body.extend((2 * MIB).to_le_bytes());
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn encoding_matches_documented_layout() {
+    fn manifest_encoding_matches_documented_layout() {
         let chunks = [
             ChunkRef::Data(name(7)),
             ChunkRef::Zero,

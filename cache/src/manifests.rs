@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn paged_cleanup_removes_only_old_manifests() {
+    fn storing_manifest_again_resets_its_listed_age() {
         let dir = tempfile::tempdir().unwrap();
         let manifests = Manifests::open(dir.path().to_owned()).unwrap();
         let mut names: Vec<_> = (0..100_u32)
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn open_removes_temporary_files() {
+    fn opening_manifest_store_removes_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("tmp-7"), "half").unwrap();
         Manifests::open(dir.path().to_owned()).unwrap();

@@ -279,17 +279,25 @@ impl Admin {
     pub fn router(self) -> Router {
         let routes = console::console_router(&self.app)
             .route("/reload", post(reload))
-            .route("/snapshot", post(write_snapshot))
-            .route("/doctor", get(doctor::list_checks))
-            .route("/doctor/{check}", post(doctor::run_check))
-            .route("/holds", get(holds::list_holds))
-            .route("/holds/{image}/end", post(holds::end_holds))
-            .route("/usage", get(usage::show_usage))
+            .route("/snapshot", post(handle_registry_backup_request))
+            .route("/doctor", get(doctor::list_doctor_checks))
+            .route("/doctor/{check}", post(doctor::run_doctor_check))
+            .route("/holds", get(holds::list_held_images))
+            .route("/holds/{image}/end", post(holds::release_image_holds))
+            .route("/usage", get(usage::show_storage_usage))
             .route("/workers", get(workers::list_workers))
             .route("/workers/{name}", get(workers::show_worker))
-            .route("/workers/{name}/{order}", post(workers::run_command));
-        glimpse_http::admin::router(routes, get(ready), get(metrics), get(status))
-            .with_state(Arc::new(self))
+            .route(
+                "/workers/{name}/{order}",
+                post(workers::handle_worker_command),
+            );
+        glimpse_http::admin::router(
+            routes,
+            get(handle_readiness_request),
+            get(metrics),
+            get(handle_status_request),
+        )
+        .with_state(Arc::new(self))
     }
 }
 
@@ -302,20 +310,23 @@ async fn metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response 
     admin.app.metrics.cache_pool_lost.set(pool_lost.into());
     let metrics = Arc::clone(&admin.app.metrics);
     let keep_free = admin.app.config.node.keep_free;
-    admin.disks.observe_space(metrics, keep_free).await;
+    admin
+        .disks
+        .update_disk_space_metrics(metrics, keep_free)
+        .await;
     // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
     blocking(move || {
         let app = &admin.app;
         let _scraping = scrape::SCRAPING.lock();
         app.metrics.observe(app);
         scrape::update_worker_metrics(&app.metrics, &admin.workers, &app.registry);
-        glimpse_data::usage::space::observe(app, may_name_projects);
+        glimpse_data::usage::space::export_usage_metrics(app, may_name_projects);
         metrics_response(&app.metrics)
     })
     .await
 }
 
-async fn ready(State(admin): State<Arc<Admin>>) -> Response {
+async fn handle_readiness_request(State(admin): State<Arc<Admin>>) -> Response {
     #[derive(Serialize)]
     struct Ready {
         ready: bool,
@@ -341,7 +352,7 @@ async fn ready(State(admin): State<Arc<Admin>>) -> Response {
     json(status, &body)
 }
 
-async fn status(State(admin): State<Arc<Admin>>) -> Response {
+async fn handle_status_request(State(admin): State<Arc<Admin>>) -> Response {
     let disks = admin.disks.check_directories().await;
     blocking(move || json(StatusCode::OK, &admin.status(disks))).await
 }
@@ -356,13 +367,13 @@ async fn reload(State(admin): State<Arc<Admin>>) -> Response {
 
 /// Writes a backup of the registry to the data directory, readable only by the node's user. Only one backup is written
 /// at a time, and it replaces the previous one.
-async fn write_snapshot(State(admin): State<Arc<Admin>>) -> Response {
+async fn handle_registry_backup_request(State(admin): State<Arc<Admin>>) -> Response {
     let Ok(_guard) = admin.saving.try_lock() else {
-        return unavailable_response("another snapshot is being written");
+        return service_unavailable_response("another snapshot is being written");
     };
     let view = match admin.app.registry.read_last().await {
         Ok(view) => view,
-        Err(error) => return unavailable_response(error),
+        Err(error) => return service_unavailable_response(error),
     };
     let admin = Arc::clone(&admin);
     blocking(move || {
@@ -376,12 +387,12 @@ async fn write_snapshot(State(admin): State<Arc<Admin>>) -> Response {
                 let body = serde_json::json!({ "path": path, "bytes": bytes });
                 json(StatusCode::OK, &body)
             }
-            Err(error) => unavailable_response(error),
+            Err(error) => service_unavailable_response(error),
         }
     })
     .await
 }
 
-fn unavailable_response(why: impl ToString) -> Response {
+fn service_unavailable_response(why: impl ToString) -> Response {
     error_response(StatusCode::SERVICE_UNAVAILABLE, why)
 }

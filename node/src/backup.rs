@@ -109,7 +109,7 @@ pub enum BackupError {
     Store(#[from] NotOurs),
 }
 
-fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+fn map_io_error_with_path(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
     let path = path.to_owned();
     move |cause| BackupError::Io { path, cause }
 }
@@ -130,7 +130,7 @@ pub fn write(
     let mut options = OpenOptions::new();
     // Make the file private, because image locations may contain credentials.
     options.write(true).create_new(true).mode(0o600);
-    let file = options.open(path).map_err(io_error_at(path))?;
+    let file = options.open(path).map_err(map_io_error_with_path(path))?;
     let write = || {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
         out.write_all(&head.to_line()?)?;
@@ -141,15 +141,17 @@ pub fn write(
     };
     write().map_err(|cause| {
         drop(fs::remove_file(path));
-        io_error_at(path)(cause)
+        map_io_error_with_path(path)(cause)
     })
 }
 
 /// Opens a backup and returns its header and a reader for the snapshot that follows.
 pub(crate) fn open_backup(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
-    let mut from =
-        BufReader::with_capacity(BUFFER_BYTES, File::open(path).map_err(io_error_at(path))?);
-    let head = Head::read(&mut from).map_err(io_error_at(path))?;
+    let mut from = BufReader::with_capacity(
+        BUFFER_BYTES,
+        File::open(path).map_err(map_io_error_with_path(path))?,
+    );
+    let head = Head::read(&mut from).map_err(map_io_error_with_path(path))?;
     let unknown = || BackupError::Unknown {
         path: path.to_owned(),
     };
@@ -342,13 +344,19 @@ async fn restore_into_database<T>(
     cluster_id: &str,
     restore: impl FnOnce(&Path) -> Result<T, glimpse_registry::OpenError>,
 ) -> migration::Result<(glimpse_sql::Export, T)> {
-    let (dir, memory) = scratch.allocate_path();
+    let (dir, memory) = scratch.new_path_with_memory_budget();
     let restored = restore(&dir)?;
     let tables = Mirror::open(&dir.join(glimpse_registry::TABLES), memory)?;
     let if_refused = "the database rejected these records and must be recreated: restore to a replicated registry, \
         fix them there, and export that registry";
-    let export =
-        export::copy_and_verify(database, cluster_id, &tables.view(), scratch, if_refused).await?;
+    let export = export::export_and_verify_registry(
+        database,
+        cluster_id,
+        &tables.view(),
+        scratch,
+        if_refused,
+    )
+    .await?;
     Ok((export, restored))
 }
 
@@ -359,7 +367,7 @@ pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, Backu
         let salvaged = snapshot::salvage(dir, &scratch.join(glimpse_registry::TABLES))?;
         Ok((salvaged, ()))
     };
-    write_salvaged_backup(config, path, now, open).map(|(size, ())| size)
+    back_up_stopped_node(config, path, now, open).map(|(size, ())| size)
 }
 
 /// Writes a backup from a stopped node as [`salvage`] does, but skips damaged table rows and reports them. Blocks.
@@ -368,13 +376,12 @@ pub fn salvage_damaged(
     path: &Path,
     now: Duration,
 ) -> Result<snapshot::RescueLosses, BackupError> {
-    write_salvaged_backup(config, path, now, snapshot::salvage_damaged)
-        .map(|(_, left_out)| left_out)
+    back_up_stopped_node(config, path, now, snapshot::salvage_damaged).map(|(_, left_out)| left_out)
 }
 
 /// Writes a backup of the registry that `open` salvages. `open` receives the registry directory and an empty private
 /// scratch directory next to `path`.
-fn write_salvaged_backup<T>(
+fn back_up_stopped_node<T>(
     config: &Config,
     path: &Path,
     now: Duration,
@@ -383,14 +390,14 @@ fn write_salvaged_backup<T>(
     let root = &config.node.data_dir;
     if DataDir::inspect(root)?.is_none() {
         let cause = io::Error::other("there is no data directory");
-        return Err(io_error_at(root)(cause));
+        return Err(map_io_error_with_path(root)(cause));
     }
     let data_dir = DataDir::open(root, now)?;
     let mut scratch = path.as_os_str().to_owned();
     scratch.push(format!(".{:016x}", rand::random::<u64>()));
     let scratch = PathBuf::from(scratch);
     let made = fs::DirBuilder::new().mode(0o700).create(&scratch);
-    made.map_err(io_error_at(&scratch))?;
+    made.map_err(map_io_error_with_path(&scratch))?;
     let opened = open(&data_dir.registry(), &scratch).map_err(BackupError::from);
     let written = opened.and_then(|(view, losses)| {
         let (cluster, stores) = (&data_dir.identity().cluster_id, data_dir.store_roots()?);

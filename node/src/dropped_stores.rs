@@ -18,13 +18,17 @@ use crate::migration::{self, ScratchDir, socket::Client};
 /// Number of image records that are read at a time.
 const PAGE: usize = 1000;
 
-fn has_dropped_store(config: &Config, known: &StoreRoots) -> bool {
+fn config_lacks_known_store(config: &Config, known: &StoreRoots) -> bool {
     let is_configured = |name: &String| config.stores.iter().any(|store| store.name == *name);
     !known.keys().all(is_configured)
 }
 
 /// Returns true if `store` is the location's store under a new name.
-fn is_renamed_store(store: &StoreConfig, location: &Location, known: &StoreRoots) -> bool {
+fn location_matches_renamed_store(
+    store: &StoreConfig,
+    location: &Location,
+    known: &StoreRoots,
+) -> bool {
     match location.url.strip_prefix("file://") {
         Some(file) => {
             let directory = std::path::Path::new(file).parent();
@@ -43,17 +47,19 @@ fn is_renamed_store(store: &StoreConfig, location: &Location, known: &StoreRoots
 }
 
 /// Returns a problem for each store in `known` that `config` lacks, and that has the only data of some images. Blocks.
-pub(crate) fn find_dropped_stores(
+pub(crate) fn find_needed_unconfigured_stores(
     config: &Config,
     known: &StoreRoots,
     view: &View,
 ) -> glimpse_registry::Result<Vec<Problem>> {
-    if !has_dropped_store(config, known) {
+    if !config_lacks_known_store(config, known) {
         return Ok(Vec::new());
     }
     let has_store = |location: &Location| {
         let mut stores = config.stores.iter();
-        stores.any(|store| store.name == location.store || is_renamed_store(store, location, known))
+        stores.any(|store| {
+            store.name == location.store || location_matches_renamed_store(store, location, known)
+        })
     };
     let mut counts = BTreeMap::<String, u64>::new();
     for page in view.pages(PAGE) {
@@ -89,26 +95,41 @@ pub(crate) fn find_dropped_stores(
     Ok(counts.into_iter().map(problem).collect())
 }
 
-/// Returns [`find_dropped_stores`] for a node that may be running or stopped. It reads a temporary copy of the
+/// Returns [`find_needed_unconfigured_stores`] for a node that may be running or stopped. It reads a temporary copy of the
 /// registry. Blocks.
-pub(crate) fn check_dropped_stores(config: &Config) -> migration::Result<Vec<Problem>> {
+pub(crate) fn check_removed_stores_are_unused(config: &Config) -> migration::Result<Vec<Problem>> {
     let root = &config.node.data_dir;
     // `glimpse check` reports an unreadable data directory by itself.
     let known = read_store_roots(root).unwrap_or_default();
-    if config.edge.is_on() || !has_dropped_store(config, &known) {
+    if config.edge.is_on() || !config_lacks_known_store(config, &known) {
         return Ok(Vec::new());
     }
     let scratch = ScratchDir::new(config)?;
     if let Ok(mut node) = Client::connect(root, config.registry.timeout) {
-        let (_, copy) = node.snapshot(&scratch)?;
-        return Ok(find_dropped_stores(config, &known, &copy.view())?);
+        let (_, copy) = node.fetch_registry_snapshot(&scratch)?;
+        return Ok(find_needed_unconfigured_stores(
+            config,
+            &known,
+            &copy.view(),
+        )?);
     }
     if let Ok(Some(database)) = config.registry.database() {
-        let mut copy = scratch.create_mirror()?;
+        let mut copy = scratch.create_empty_registry_copy()?;
         let read = glimpse_sql::read(&database, &mut copy, Timestamp::default());
         glimpse_cli::client::runtime()?.block_on(read)?;
-        return Ok(find_dropped_stores(config, &known, &copy.view())?);
+        return Ok(find_needed_unconfigured_stores(
+            config,
+            &known,
+            &copy.view(),
+        )?);
     }
-    let copy = snapshot::salvage(&root.join("registry"), &scratch.allocate_path().0)?;
-    Ok(find_dropped_stores(config, &known, copy.view())?)
+    let copy = snapshot::salvage(
+        &root.join("registry"),
+        &scratch.new_path_with_memory_budget().0,
+    )?;
+    Ok(find_needed_unconfigured_stores(
+        config,
+        &known,
+        copy.view(),
+    )?)
 }

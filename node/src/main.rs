@@ -20,13 +20,13 @@ static MALLOC_CONF: &[u8; 29] = b"tcache_gc_incr_bytes:1048576\0";
 
 fn main() -> ExitCode {
     if let Some(commit) = option_env!("BUILD_COMMIT") {
-        glimpse_host::build::set_commit(commit);
+        glimpse_host::build::set_build_commit(commit);
     }
     glimpse_host::tls::use_ring();
     match glimpse_node::cli::Cli::try_parse() {
         Ok(cli) => glimpse_node::cli::run(&cli),
         Err(error) if error.kind() == ErrorKind::ValueValidation => {
-            let text = glimpse_text::messages::reword(&error.to_string());
+            let text = glimpse_text::messages::simplify_library_error_message(&error.to_string());
             clap::Error::raw(error.kind(), text.trim_start_matches("error: ")).exit()
         }
         Err(error) => error.exit(),

@@ -79,7 +79,7 @@ impl Node {
         let founder = backend.initial_identity(&config)?;
         // A founder that needs no other node would create a second cluster too.
         if founder.is_none() || config.cluster.bootstrap.len() == 1 {
-            bootstrap::refuse_former_member(&config).await?;
+            bootstrap::fail_if_former_cluster_member(&config).await?;
         }
         let mut data_dir = DataDir::open_as(&config.node.data_dir, clock.wall(), founder)?;
         backend.check_data_dir(&data_dir).await?;
@@ -186,11 +186,11 @@ impl Node {
             glimpse_http::admin::spawn(server, routes.router())
         });
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
-        tokio::spawn(cache_space::yield_cache_space_on_demand(
+        tokio::spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),
             stopping.clone(),
         ));
-        tokio::spawn(watch_load(Arc::clone(&app), stopping.clone()));
+        tokio::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
         tokio::spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
@@ -252,7 +252,7 @@ impl Node {
     }
 }
 
-async fn watch_load(app: Arc<App>, stopping: CancellationToken) {
+async fn run_overload_detector(app: Arc<App>, stopping: CancellationToken) {
     let transfers = || app.upload_slots.running() + app.download_slots.running();
     let now = || (app.config.limits.max_lateness, transfers());
     overload::watch(&app.overload, now, stopping).await;

@@ -97,7 +97,7 @@ impl Disks {
     }
 
     /// Copies the free space of the required directories into the metrics.
-    pub(crate) async fn observe_space(&self, metrics: Arc<Metrics>, keep_free: u64) {
+    pub(crate) async fn update_disk_space_metrics(&self, metrics: Arc<Metrics>, keep_free: u64) {
         let required = self.watched.iter().filter(|dir| dir.is_required);
         let paths = required.map(|dir| dir.path.clone()).collect();
         metrics.observe_disks(paths, keep_free).await;

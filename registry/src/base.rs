@@ -92,20 +92,21 @@ impl Base {
         let Some(value) = self.row(IDS, &id.0)? else {
             return Ok(None);
         };
-        let row = tables::decode_id_entry(&value)?;
-        self.cache.insert_row(self.last_applied_index(), id, row);
+        let row = tables::decode_id_index_row_number(&value)?;
+        self.cache
+            .insert_row_number(self.last_applied_index(), id, row);
         Ok(Some(row))
     }
 
     /// Decodes an image record that has not been checkpointed yet, using the read cache.
-    pub(crate) fn decode_changed_record(
+    pub(crate) fn decode_uncheckpointed_image(
         &self,
         row: u32,
         record: &Value,
     ) -> Result<Arc<Image>, Fault> {
-        let decode = || tables::decode_record(record);
+        let decode = || tables::decode_image_record(record);
         match record {
-            Value::Changed(bytes) => self.cache.changed_record(row, bytes, decode),
+            Value::Changed(bytes) => self.cache.get_or_decode_changed_record(row, bytes, decode),
             Value::Checkpointed(_) | Value::Key(_) => decode(),
         }
     }
@@ -118,7 +119,7 @@ impl Base {
         let Some(value) = self.row(RECORDS, &tables::row_key(row))? else {
             return Ok(None);
         };
-        let image = tables::decode_record(&value)?;
+        let image = tables::decode_image_record(&value)?;
         if value.len() <= MAX_RECORD_BYTES {
             self.cache.insert_record(self.last_applied_index(), &image);
         }

@@ -10,7 +10,10 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use crate::{
-    postings::{Kind, MIN_TRUNCATED_KEY_BYTES, PRESENT_BIT, Posting, chunk_number, chunk_rows},
+    postings::{
+        Kind, MIN_TRUNCATED_KEY_BYTES, PRESENT_BIT, Posting, bitmap_chunk_of_row,
+        bitmap_chunk_row_range,
+    },
     tables::{TABLE_COUNT, TableSpec},
 };
 
@@ -78,8 +81,8 @@ impl Changes {
 
     /// Adds an image row to the index bitmap of `posting`, or removes it if `is_in` is false. A row that is added must
     /// not be in the bitmap yet.
-    pub(crate) fn update_posting(&mut self, posting: &Posting, row: u32, is_in: bool) {
-        let key = posting.chunk_key(chunk_number(row));
+    pub(crate) fn set_row_in_index_bitmap(&mut self, posting: &Posting, row: u32, is_in: bool) {
+        let key = posting.bitmap_chunk_table_key(bitmap_chunk_of_row(row));
         // Two long values may be truncated to the same key, and an image may lose one and keep the other. An addition
         // and a removal are therefore sure to cancel out only under a key that is too short to have been truncated.
         let is_exact = key.len() < MIN_TRUNCATED_KEY_BYTES;
@@ -105,7 +108,7 @@ impl Changes {
     }
 
     /// Returns the changes to the bitmap with this posting key.
-    pub(crate) fn delta_for(&self, key: &[u8]) -> Option<&BitmapDelta> {
+    pub(crate) fn bitmap_changes_for_key(&self, key: &[u8]) -> Option<&BitmapDelta> {
         self.deltas.get(key)
     }
 
@@ -125,12 +128,12 @@ impl Changes {
     }
 
     /// Iterates, in row order, over the changed values of the numeric attribute `kind` in one chunk of image rows.
-    pub(crate) fn changed_numbers(
+    pub(crate) fn changed_numeric_attributes(
         &self,
         kind: Kind,
         chunk: u16,
     ) -> impl Iterator<Item = (u32, u128)> {
-        let rows = chunk_rows(chunk);
+        let rows = bitmap_chunk_row_range(chunk);
         let span = (kind, *rows.start())..=(kind, *rows.end());
         let found = self.numbers.range(span);
         found.map(|((_, row), number)| (*row, *number))
@@ -138,10 +141,11 @@ impl Changes {
 
     /// Returns a copy in which each changed numeric attribute becomes changes to its bit slices (one bitmap per bit).
     /// The old value is unknown here, so the image's row is explicitly added to or removed from every slice.
-    pub(crate) fn with_bit_slices(&self) -> Self {
+    pub(crate) fn with_numbers_as_bitmaps(&self) -> Self {
         let mut all = self.clone();
         let numbers: Vec<_> = self.numbers.iter().collect();
-        let chunk_id = |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, chunk_number(*row));
+        let chunk_id =
+            |((kind, row), _): &(&(Kind, u32), &u128)| (*kind, bitmap_chunk_of_row(*row));
         for numbers in numbers.chunk_by(|one, other| chunk_id(one) == chunk_id(other)) {
             let Some((kind, chunk)) = numbers.first().map(chunk_id) else {
                 continue;
@@ -163,7 +167,7 @@ impl Changes {
             for (bit, rows) in (0..).zip(ones) {
                 let added = set(rows);
                 let removed = &changed - &added;
-                let key = Posting::for_numeric_bit(kind, bit).chunk_key(chunk);
+                let key = Posting::for_numeric_bit(kind, bit).bitmap_chunk_table_key(chunk);
                 let delta = BitmapDelta::Many(Arc::new(AddedAndRemoved { added, removed }));
                 all.deltas.insert(key, delta);
             }

@@ -30,7 +30,7 @@ pub(crate) fn write_changes_durably(database: &Database, changes: &Changes) -> R
         }
     }
     let mut stored = open_table_for_write(&transaction, POSTINGS, OPENING)?;
-    for (key, delta) in changes.with_bit_slices().deltas(ALL) {
+    for (key, delta) in changes.with_numbers_as_bitmaps().deltas(ALL) {
         let before = stored.get(&**key).map_err(fault(WRITING))?;
         let before = before.map(|rows| decode_row_bitmap(rows.value()));
         let before = before.transpose()?.unwrap_or_default();

@@ -50,7 +50,7 @@ pub fn names_equal(a: &str, b: &str) -> bool {
 
 /// Returns the lowest spelling of `text`. Texts that differ only in case and accents have the same one.
 #[doc(hidden)]
-pub fn fold_text(text: &str) -> String {
+pub fn fold_case_and_accents(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();
     }
@@ -58,8 +58,10 @@ pub fn fold_text(text: &str) -> String {
 }
 
 /// Returns one spelling for each group of equal names.
-pub(crate) fn distinct_names(names: &[String]) -> BTreeSet<String> {
-    let keys = names.iter().map(|it| fold_text(it.trim_end_matches(' ')));
+pub(crate) fn dedupe_names_by_collation(names: &[String]) -> BTreeSet<String> {
+    let keys = names
+        .iter()
+        .map(|it| fold_case_and_accents(it.trim_end_matches(' ')));
     keys.collect()
 }
 
@@ -68,7 +70,7 @@ pub(crate) fn find_equal_name_postings(view: &View, wanted: &str) -> Result<Vec<
     let mut found = Vec::new();
     let mut next = Some(String::new());
     while let Some(from) = next {
-        let Some(name) = first_name_from(view, &from)? else {
+        let Some(name) = first_image_name_from(view, &from)? else {
             break;
         };
         if names_equal(&name, wanted) {
@@ -83,7 +85,7 @@ impl View {
     /// Passes the names in the index to `visit` for as long as it returns true, and returns whether that reached the
     /// end. It reads no records. A name may repeat, or belong to no image any more.
     #[doc(hidden)]
-    pub fn visit_names(&self, mut visit: impl FnMut(String) -> bool) -> Result<bool> {
+    pub fn visit_image_names(&self, mut visit: impl FnMut(String) -> bool) -> Result<bool> {
         let start = [Kind::Name as u8];
         let end = [Kind::Name as u8 + 1];
         let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
@@ -103,7 +105,7 @@ impl View {
         let mut found = Vec::new();
         let mut next = Some(from.to_owned());
         while let Some(from) = next.filter(|_| found.len() < limit) {
-            let Some(name) = first_name_from(self, &from)? else {
+            let Some(name) = first_image_name_from(self, &from)? else {
                 break;
             };
             let start = name.chars().take(length).map(lowest_equivalent_char);
@@ -119,8 +121,8 @@ impl View {
 }
 
 /// Returns the lowest image name that does not sort before `from`.
-fn first_name_from(view: &View, from: &str) -> Result<Option<String>> {
-    let start = Posting::for_text_column(TextColumn::Name, from).chunk_key(0);
+fn first_image_name_from(view: &View, from: &str) -> Result<Option<String>> {
+    let start = Posting::for_text_column(TextColumn::Name, from).bitmap_chunk_table_key(0);
     let end = [Kind::Name as u8 + 1];
     let span = (Bound::Included(&start[..]), Bound::Excluded(&end[..]));
     let mut sets = view.state().bitmaps(span, Direction::Ascending)?;

@@ -167,7 +167,8 @@ impl Image {
 
     /// Returns true if workers may change the image's copies: it has data, is not deleted, and is not locked by a task.
     pub fn is_at_rest(&self) -> bool {
-        matches!(self.status, Status::Active | Status::Deactivated) && self.lock_holder().is_none()
+        matches!(self.status, Status::Active | Status::Deactivated)
+            && self.locking_task_id().is_none()
     }
 
     /// Returns true if the image has copies and all of them are marked as defective.
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_round_trip_through_location() {
+    fn image_copies_round_trip_through_location_metadata() {
         let copies = [
             copy("c", Some("missing")),
             copy("a", None),

@@ -75,7 +75,7 @@ impl DedupIndex {
         for entry in state.rows(DEDUP_HISTORY, ALL, Direction::Ascending)? {
             let (key, value) = entry?;
             newest = OpenDedupGroup {
-                group_number: decode_group_number(&key)?,
+                group_number: decode_dedup_group_number(&key)?,
                 commands: decode_table_value(FAULT_CONTEXT, &value)?,
             };
             let ids = newest.commands.iter();
@@ -119,7 +119,7 @@ impl DedupIndex {
         let number = index / ENTRIES_PER_GROUP;
         let open = &state.open_dedup_group;
         if number != open.group_number && !open.commands.is_empty() {
-            self.close_group(state)?;
+            self.flush_group_and_evict_oldest(state)?;
         }
         self.groups.insert(id, number);
         let newest = Arc::make_mut(&mut state.open_dedup_group);
@@ -130,21 +130,21 @@ impl DedupIndex {
 
     /// Stores the newest group of commands, now complete, as a table row. Then evicts the oldest groups until the
     /// deduplication history is within its limits.
-    fn close_group(&mut self, state: &mut State) -> Result<(), Fault> {
+    fn flush_group_and_evict_oldest(&mut self, state: &mut State) -> Result<(), Fault> {
         let newest = std::mem::take(&mut state.open_dedup_group);
         let value = encode_table_value(&newest.commands)?;
         let meta = &mut state.meta;
         meta.remembered += newest.commands.len() as u64;
-        meta.remembered_bytes += row_bytes(&value);
+        meta.remembered_bytes += dedup_row_size(&value);
         let key = newest.group_number.to_be_bytes();
         state.put_row(DEDUP_HISTORY, &key, Some(value));
         while state.meta.remembered > self.limits.entries
             || state.meta.remembered_bytes > self.limits.bytes
         {
-            let Some((key, value)) = first_group_from(state, self.oldest)? else {
+            let Some((key, value)) = first_dedup_group_from(state, self.oldest)? else {
                 break;
             };
-            let number = decode_group_number(&key)?;
+            let number = decode_dedup_group_number(&key)?;
             let group: DedupGroup = decode_table_value(FAULT_CONTEXT, &value)?;
             for (id, _) in &group {
                 if self.groups.get(id) == Some(&number) {
@@ -155,7 +155,7 @@ impl DedupIndex {
             self.oldest = number + 1;
             let meta = &mut state.meta;
             meta.remembered = meta.remembered.saturating_sub(group.len() as u64);
-            meta.remembered_bytes = meta.remembered_bytes.saturating_sub(row_bytes(&value));
+            meta.remembered_bytes = meta.remembered_bytes.saturating_sub(dedup_row_size(&value));
         }
         Ok(())
     }
@@ -163,19 +163,19 @@ impl DedupIndex {
 
 /// Returns the oldest history row whose group number is at least `number`. Starting there avoids a slow scan over the
 /// evicted rows.
-fn first_group_from(state: &State, number: u64) -> Result<Option<(Value, Value)>, Fault> {
+fn first_dedup_group_from(state: &State, number: u64) -> Result<Option<(Value, Value)>, Fault> {
     let number = number.to_be_bytes();
     let span = (Bound::Included(number.as_slice()), Bound::Unbounded);
     let mut rows = state.rows(DEDUP_HISTORY, span, Direction::Ascending)?;
     rows.next().transpose()
 }
 
-fn decode_group_number(key: &[u8]) -> Result<u64, Fault> {
+fn decode_dedup_group_number(key: &[u8]) -> Result<u64, Fault> {
     key.try_into()
         .map(u64::from_be_bytes)
         .map_err(fault(FAULT_CONTEXT))
 }
 
-fn row_bytes(value: &[u8]) -> u64 {
+fn dedup_row_size(value: &[u8]) -> u64 {
     (size_of::<u64>() + value.len()) as u64
 }

@@ -112,7 +112,7 @@ impl DeletedMarkers {
 
 impl State {
     /// Remembers the images that a command's `changes` delete. Call it before they are applied.
-    pub(crate) fn remember_deletions(&self, changes: &[Change]) {
+    pub(crate) fn remember_deleted_pagination_markers(&self, changes: &[Change]) {
         for change in changes {
             if let Change::RemoveImage { image, members, .. } = change {
                 self.deleted_markers.insert(image, members);

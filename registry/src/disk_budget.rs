@@ -44,13 +44,13 @@ impl DiskBudget {
         };
         budget.record_checkpoint(0);
         if !budget.has_free_space(MEASURE_BELOW_BYTES) {
-            let unused = budget.measure_unused(database).unwrap_or(0);
+            let unused = budget.measure_unused_file_bytes(database).unwrap_or(0);
             budget.reusable.store(unused, Ordering::Relaxed);
         }
         budget
     }
 
-    fn measure_unused(&self, database: &Database) -> Result<u64, Fault> {
+    fn measure_unused_file_bytes(&self, database: &Database) -> Result<u64, Fault> {
         const WHAT: &str = "measuring the tables";
         let on_disk = self.path.metadata().map_err(fault(WHAT))?.blocks() * 512;
         let stats = checkpoint::begin_write_transaction(database)?
@@ -73,7 +73,7 @@ impl DiskBudget {
     }
 
     /// Returns the disk space that a checkpoint of `count` changes, which hold `bytes`, may need.
-    pub(crate) fn checkpoint_bytes(&self, bytes: usize, count: usize) -> u64 {
+    pub(crate) fn estimate_checkpoint_bytes(&self, bytes: usize, count: usize) -> u64 {
         // The old pages stay allocated until the commit, and redb rounds a large value up to a power of two.
         let rewritten = (count as u64 * PAGE_BYTES).min(self.file_bytes.load(Ordering::Relaxed));
         rewritten + 2 * bytes as u64 + COMMIT_BYTES

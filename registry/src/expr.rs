@@ -14,7 +14,7 @@ use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
 use crate::{
-    postings::{Kind, PRESENT_BIT, Posting, chunk_number},
+    postings::{Kind, PRESENT_BIT, Posting, bitmap_chunk_of_row},
     view::View,
 };
 
@@ -74,20 +74,22 @@ impl Expr {
             Self::Not(inner) => Ok(within - inner.eval(view, chunk, within)?),
             Self::Rows(range) => {
                 let mut rows = within.clone();
-                rows.remove_range(..clamp_to_row(range.start));
+                rows.remove_range(..saturate_to_u32(range.start));
                 if range.end <= u64::from(u32::MAX) {
-                    rows.remove_range(clamp_to_row(range.end)..);
+                    rows.remove_range(saturate_to_u32(range.end)..);
                 }
                 Ok(rows)
             }
             Self::Set(set) => Ok(within & set),
-            Self::Between(kind, range) => filter_number_range(view, chunk, within, *kind, range),
+            Self::Between(kind, range) => {
+                filter_rows_by_numeric_range(view, chunk, within, *kind, range)
+            }
             Self::Nothing => Ok(RoaringBitmap::new()),
         }
     }
 }
 
-fn clamp_to_row(row: u64) -> u32 {
+fn saturate_to_u32(row: u64) -> u32 {
     u32::try_from(row).unwrap_or(u32::MAX)
 }
 
@@ -95,7 +97,7 @@ fn clamp_to_row(row: u64) -> u32 {
 ///
 /// The checkpointed index has one bitmap per bit position, and these are read from the highest bit down. While a row's
 /// bits equal those of a bound, it is undecided. The first bit that differs puts it above or below that bound.
-fn filter_number_range(
+fn filter_rows_by_numeric_range(
     view: &View,
     chunk: u16,
     within: &RoaringBitmap,
@@ -150,7 +152,7 @@ fn filter_number_range(
         rows &= below | at_high;
     }
     // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
-    for (row, number) in view.state().changed_numbers(kind, chunk) {
+    for (row, number) in view.state().changed_numeric_attributes(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;
         if is_present && range.contains(&(number as u64)) {
             rows.insert(row)
@@ -197,6 +199,6 @@ impl<'v> Candidates<'v> {
 
     /// Returns true if the row matches the expression.
     pub(crate) fn contains(&self, row: u32) -> Result<bool, Fault> {
-        Ok(self.rows_in_chunk(chunk_number(row))?.contains(row))
+        Ok(self.rows_in_chunk(bitmap_chunk_of_row(row))?.contains(row))
     }
 }

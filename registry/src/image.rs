@@ -316,7 +316,7 @@ impl Image {
     }
 
     /// Returns the task that holds the image's lock.
-    pub(crate) fn lock_holder(&self) -> Option<TaskId> {
+    pub(crate) fn locking_task_id(&self) -> Option<TaskId> {
         self.import.as_ref()?.task
     }
 

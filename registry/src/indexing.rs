@@ -3,7 +3,7 @@
 use crate::{
     changes::Changes,
     image::Image,
-    postings::{Kind, PRESENT_BIT, Posting, sort_posting, whole_seconds},
+    postings::{Kind, PRESENT_BIT, Posting, image_sort_index_key, whole_seconds},
     query::TextColumn,
     status::Status,
 };
@@ -15,14 +15,14 @@ impl Changes {
             return;
         };
         for (image, other, is_in) in [(before, after, false), (after, before, true)] {
-            let postings = image.map(|image| postings_difference(image, other));
+            let postings = image.map(|image| index_keys_not_in_other(image, other));
             for posting in postings.unwrap_or_default() {
-                self.update_posting(&posting, row, is_in);
+                self.set_row_in_index_bitmap(&posting, row, is_in);
             }
         }
-        for ((kind, before), (_, after)) in indexed_numbers(before)
+        for ((kind, before), (_, after)) in indexed_numeric_attributes(before)
             .into_iter()
-            .zip(indexed_numbers(after))
+            .zip(indexed_numeric_attributes(after))
         {
             if before != after {
                 self.put_numeric_attribute(kind, row, after);
@@ -32,9 +32,9 @@ impl Changes {
 }
 
 /// Returns the keys (postings) of all index bitmaps that should contain the image, except those for its members.
-pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
-    let mut all = postings_difference(image, None);
-    for (kind, number) in indexed_numbers(Some(image)) {
+pub(crate) fn all_image_index_keys(image: &Image) -> Vec<Posting> {
+    let mut all = index_keys_not_in_other(image, None);
+    for (kind, number) in indexed_numeric_attributes(Some(image)) {
         let ones = (0..=PRESENT_BIT).filter(|bit| number >> bit & 1 == 1);
         all.extend(ones.map(|bit| Posting::for_numeric_bit(kind, bit)));
     }
@@ -43,7 +43,7 @@ pub(crate) fn all_postings(image: &Image) -> Vec<Posting> {
 
 /// Returns the keys of the index bitmaps that contain `image` but not `other`, excluding bit slices and members. Two
 /// versions of an image share most values, so a key is built only for a value that differs.
-fn postings_difference(image: &Image, other: Option<&Image>) -> Vec<Posting> {
+fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     let a = &image.attributes;
     let b = other.map(|other| &other.attributes);
     let listed = |image: &Image| !matches!(image.status, Status::Killed | Status::PendingDelete);
@@ -65,7 +65,7 @@ fn postings_difference(image: &Image, other: Option<&Image>) -> Vec<Posting> {
     }
     let mut sort_key = |kind, is_same: Option<bool>| {
         if is_same != Some(true) {
-            all.push(sort_posting(kind, image));
+            all.push(image_sort_index_key(kind, image));
         }
     };
     sort_key(Kind::Status, other.map(|it| it.status == image.status));
@@ -103,7 +103,7 @@ fn postings_difference(image: &Image, other: Option<&Image>) -> Vec<Posting> {
 
 /// Returns the image's numeric attributes that are indexed with one bitmap per bit. If a nullable attribute is not
 /// null, bit [`PRESENT_BIT`] is set in its value.
-pub(crate) fn indexed_numbers(image: Option<&Image>) -> [(Kind, u128); 5] {
+pub(crate) fn indexed_numeric_attributes(image: Option<&Image>) -> [(Kind, u128); 5] {
     let min_disk = image.map_or(0, |image| image.attributes.min_disk);
     let min_ram = image.map_or(0, |image| image.attributes.min_ram);
     let updated_at = image.map_or(0, |image| whole_seconds(image.updated_at));

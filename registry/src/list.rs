@@ -16,9 +16,9 @@ use crate::{
     image::Image,
     outcome::Rejection,
     plan::plan_query,
-    postings::{Kind, Posting, chunk_number, sort_index_kind, sort_posting},
+    postings::{Kind, Posting, bitmap_chunk_of_row, image_sort_index_key, sort_index_kind},
     query::{Direction, ListQuery, SortKey},
-    tables::{IDS, decode_id_entry},
+    tables::{IDS, decode_id_index_row_number},
     view::View,
 };
 
@@ -36,7 +36,7 @@ impl View {
                 Some(_) | None => return Err(Rejection::ImageNotFound.into()),
             },
         };
-        self.list_after(query, marker.as_deref())
+        self.list_images_after_marker(query, marker.as_deref())
     }
 
     /// Returns one page like [`View::list`], but the marker may also be an image that the caller could see until it was
@@ -47,12 +47,16 @@ impl View {
             && let Some(marker) = self.state().deleted_markers.get(id, &query.scope)
             && self.image(id)?.is_none_or(|image| image.is_deleted())
         {
-            return self.list_after(query, Some(&*marker));
+            return self.list_images_after_marker(query, Some(&*marker));
         }
         self.list(query)
     }
 
-    fn list_after(&self, query: &ListQuery, marker: Option<&Image>) -> Result<Vec<Arc<Image>>> {
+    fn list_images_after_marker(
+        &self,
+        query: &ListQuery,
+        marker: Option<&Image>,
+    ) -> Result<Vec<Arc<Image>>> {
         let mut page = Page {
             view: self,
             query,
@@ -109,13 +113,13 @@ impl Page<'_> {
         marker: Option<&Image>,
     ) -> Result<()> {
         let Some(((key, direction), rest)) = keys.split_first() else {
-            return self.fill_by_row(Direction::Descending, candidates, driver, marker);
+            return self.fill_in_creation_order(Direction::Descending, candidates, driver, marker);
         };
         if *key == SortKey::CreatedAt {
-            return self.fill_by_row(*direction, candidates, driver, marker);
+            return self.fill_in_creation_order(*direction, candidates, driver, marker);
         }
-        if let Some(images) = self.load_candidates(candidates, driver)? {
-            self.fill_sorted(keys, images, marker);
+        if let Some(images) = self.load_matches_if_few(candidates, driver)? {
+            self.sort_in_memory_and_fill(keys, images, marker);
             return Ok(());
         }
         let narrowed;
@@ -126,13 +130,13 @@ impl Page<'_> {
             &narrowed
         };
         match sort_index_kind(*key) {
-            Some(kind) => self.fill_by_value(kind, *direction, rest, candidates, marker),
-            None => self.fill_by_id(*direction, candidates, marker),
+            Some(kind) => self.fill_from_sort_index(kind, *direction, rest, candidates, marker),
+            None => self.fill_in_id_order(*direction, candidates, marker),
         }
     }
 
     /// Fills the page in row order, which is creation order.
-    fn fill_by_row(
+    fn fill_in_creation_order(
         &mut self,
         direction: Direction,
         candidates: &Candidates<'_>,
@@ -148,7 +152,7 @@ impl Page<'_> {
         let Some((from, to)) = bounds else {
             return Ok(());
         };
-        let chunks = chunk_number(from)..=chunk_number(to);
+        let chunks = bitmap_chunk_of_row(from)..=bitmap_chunk_of_row(to);
         let is_unfiltered = *driver == Posting::from_kind(Kind::All);
         for chunk in self.view.state().bitmap_chunks(driver, chunks, direction)? {
             if self.is_full() {
@@ -179,7 +183,7 @@ impl Page<'_> {
     }
 
     /// Fills the page in image id order.
-    fn fill_by_id(
+    fn fill_in_id_order(
         &mut self,
         direction: Direction,
         candidates: &Candidates<'_>,
@@ -190,7 +194,7 @@ impl Page<'_> {
             if self.is_full() {
                 break;
             }
-            let row = decode_id_entry(&entry?.1)?;
+            let row = decode_id_index_row_number(&entry?.1)?;
             if candidates.contains(row)? {
                 self.push(self.view.image_at_row(row)?);
             }
@@ -199,7 +203,7 @@ impl Page<'_> {
     }
 
     /// Fills the page by scanning the index `kind` in order. Images with the same value are sorted by the keys `rest`.
-    fn fill_by_value(
+    fn fill_from_sort_index(
         &mut self,
         kind: Kind,
         direction: Direction,
@@ -207,16 +211,16 @@ impl Page<'_> {
         candidates: &Candidates<'_>,
         marker: Option<&Image>,
     ) -> Result<()> {
-        let at = marker.map(|marker| sort_posting(kind, marker));
+        let at = marker.map(|marker| image_sort_index_key(kind, marker));
         // Scan the index from the marker image's value on. Include that value, because other images that have it may
         // sort after the marker.
         let mut first = Key::from_slice(&[kind as u8]);
         let mut last = Key::from_slice(&[kind as u8 + 1]);
         match (&at, direction) {
             (None, _) => {}
-            (Some(at), Direction::Ascending) => first = at.chunk_key(0),
+            (Some(at), Direction::Ascending) => first = at.bitmap_chunk_table_key(0),
             (Some(at), Direction::Descending) => {
-                last = at.chunk_key(u16::MAX);
+                last = at.bitmap_chunk_table_key(u16::MAX);
                 last.push(0);
             }
         }
@@ -231,7 +235,7 @@ impl Page<'_> {
                 let chunk = candidates.rows_in_chunk(chunk_number_from_key(&key)?)?;
                 if !set.rows()?.is_disjoint(&chunk) {
                     break Posting::from_key(&key)
-                        .ok_or_else(|| bad_key_fault("the key is invalid"))?;
+                        .ok_or_else(|| invalid_index_key_fault("the key is invalid"))?;
                 }
             };
             let within = marker.filter(|_| at.as_ref() == Some(&value));
@@ -241,10 +245,10 @@ impl Page<'_> {
             }
             match direction {
                 Direction::Ascending => {
-                    first = value.chunk_key(u16::MAX);
+                    first = value.bitmap_chunk_table_key(u16::MAX);
                     first.push(0);
                 }
-                Direction::Descending => last = value.chunk_key(0),
+                Direction::Descending => last = value.bitmap_chunk_table_key(0),
             }
             if first >= last {
                 return Ok(());
@@ -254,7 +258,7 @@ impl Page<'_> {
 
     /// Loads all matching images that are in the index bitmap `driver`, or returns `None` if they are too many or too
     /// large to sort in memory.
-    fn load_candidates(
+    fn load_matches_if_few(
         &self,
         candidates: &Candidates<'_>,
         driver: &Posting,
@@ -284,16 +288,18 @@ impl Page<'_> {
         Ok(Some(images))
     }
 
-    fn fill_sorted(
+    fn sort_in_memory_and_fill(
         &mut self,
         keys: &SortKeys,
         mut images: Vec<Arc<Image>>,
         marker: Option<&Image>,
     ) {
         if let Some(marker) = marker {
-            images.retain(|image| compare_images(keys, image, marker) == Ordering::Greater);
+            images.retain(|image| {
+                compare_images_by_sort_keys(keys, image, marker) == Ordering::Greater
+            });
         }
-        images.sort_unstable_by(|a, b| compare_images(keys, a, b));
+        images.sort_unstable_by(|a, b| compare_images_by_sort_keys(keys, a, b));
         for image in images {
             if self.is_full() {
                 break;
@@ -304,7 +310,7 @@ impl Page<'_> {
 }
 
 /// Compares two images by `keys`. Null sorts before every value, as `None` does.
-fn compare_images(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
+fn compare_images_by_sort_keys(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
     keys.iter()
         .map(|(key, direction)| {
             let ascending = match key {
@@ -332,10 +338,10 @@ fn compare_images(keys: &SortKeys, a: &Image, b: &Image) -> Ordering {
 fn chunk_number_from_key(key: &[u8]) -> Result<u16> {
     let chunk = key
         .last_chunk()
-        .ok_or_else(|| bad_key_fault("the key is too short"))?;
+        .ok_or_else(|| invalid_index_key_fault("the key is too short"))?;
     Ok(u16::from_be_bytes(*chunk))
 }
 
-fn bad_key_fault(cause: &str) -> glimpse_replication::Fault {
+fn invalid_index_key_fault(cause: &str) -> glimpse_replication::Fault {
     fault("reading an index key")(cause)
 }

@@ -186,7 +186,7 @@ pub fn decide(
         changes: Vec::new(),
         usages: BTreeMap::new(),
     };
-    let outcome = match context.run_checked(envelope) {
+    let outcome = match context.run_with_checks_and_events(envelope) {
         Ok(outcome) => outcome,
         Err(CommandError::Rejected(rejection)) => {
             context.changes.clear();
@@ -213,7 +213,7 @@ pub fn decide(
 
 /// Returns true if `command` may run while the registry is closed for `reason`. Only a command that reopens the
 /// registry, or closes it again for the same reason, may run.
-fn is_allowed_when_closed(command: &Command, reason: &str) -> bool {
+fn is_allowed_in_closed_registry(command: &Command, reason: &str) -> bool {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
     };
@@ -289,16 +289,16 @@ struct CommandContext<'v, V> {
 impl<V: StateView> CommandContext<'_, V> {
     /// Checks the envelope's preconditions, runs its command, checks the resulting usage against its limits, and
     /// records the command's events.
-    fn run_checked(&mut self, envelope: &Envelope) -> Decision {
+    fn run_with_checks_and_events(&mut self, envelope: &Envelope) -> Decision {
         let closed = self.view.closed();
-        if closed.is_some_and(|reason| !is_allowed_when_closed(&envelope.command, reason)) {
+        if closed.is_some_and(|reason| !is_allowed_in_closed_registry(&envelope.command, reason)) {
             return Err(Rejection::Closed.into());
         }
         if let Some((image, version)) = envelope.only_at {
-            self.image_at_version(image, version)?;
+            self.require_image_at_version(image, version)?;
         }
         let outcome = self.run(envelope.id, &envelope.command)?;
-        self.check_limits(envelope.bounds)?;
+        self.check_owner_usage_limits(envelope.bounds)?;
         self.record_events(envelope)?;
         Ok(outcome)
     }
@@ -376,9 +376,9 @@ impl<V: StateView> CommandContext<'_, V> {
                 Ok(Outcome::Done)
             }
             Command::Task { id, command } => self.apply_task(*id, command),
-            Command::Cluster(command) => self.apply_cluster(command),
+            Command::Cluster(command) => self.apply_cluster_command(command),
             Command::Upkeep(command) => self.apply_maintenance(command),
-            Command::Copies(command) => self.apply_copies(command),
+            Command::Copies(command) => self.apply_image_copy_command(command),
             Command::Events(command) => self.apply_event_command(command_id, command),
         }
     }
@@ -404,7 +404,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Queues each copy of a location for the reaper.
-    fn queue_delete(&mut self, image_id: ImageId, location: &Location) -> Decision<()> {
+    fn queue_location_deletion(&mut self, image_id: ImageId, location: &Location) -> Decision<()> {
         for location in location.copies() {
             let next = self.counters.last_sequence.checked_add(1);
             self.counters.last_sequence =
@@ -445,9 +445,9 @@ impl<V: StateView> CommandContext<'_, V> {
         after: Option<&Image>,
     ) -> Decision<()> {
         let counted = |image: &Image| {
-            let transfers = u64::from(image.status.transfers() || is_being_copied(image));
+            let transfers = u64::from(image.status.transfers() || is_task_transferring_data(image));
             let owner = &image.attributes.owner;
-            (!image.is_deleted()).then(|| (owner.clone(), transfers, staged_bytes(image)))
+            (!image.is_deleted()).then(|| (owner.clone(), transfers, image_bytes_in_staging(image)))
         };
         let before = before.and_then(counted);
         let after = after.and_then(counted);
@@ -473,10 +473,10 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Rejects the command if it raises an owner's usage and the result exceeds `bounds`. Existing usage above a limit
     /// is tolerated, and images without an owner are exempt.
-    fn check_limits(&self, bounds: Bounds) -> Decision<()> {
+    fn check_owner_usage_limits(&self, bounds: Bounds) -> Decision<()> {
         use CountedThing::{Image, StagedByte, Transfer};
         let check = |what, before: u64, after: u64, limit: Option<u64>| {
-            check_limit(what, after, limit.filter(|_| after > before))
+            check_count_limit(what, after, limit.filter(|_| after > before))
         };
         let owners = self.usages.iter().filter(|(owner, _)| owner.is_some());
         for (_, (old, new)) in owners {
@@ -509,7 +509,12 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Changes one reservation in the owner's storage usage from `from` bytes to `to` bytes.
-    fn change_reserved(&mut self, owner: Option<&str>, from: u64, to: u64) -> Decision<()> {
+    fn change_reserved_quota_bytes(
+        &mut self,
+        owner: Option<&str>,
+        from: u64,
+        to: u64,
+    ) -> Decision<()> {
         self.update_usage(owner, |usage| {
             usage.reserved = usage.reserved.saturating_sub(from).saturating_add(to);
         })
@@ -517,7 +522,7 @@ impl<V: StateView> CommandContext<'_, V> {
 }
 
 /// Rejects the command if a resulting count would exceed its limit.
-fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Decision<()> {
+fn check_count_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Decision<()> {
     match limit {
         Some(limit) if attempted > limit => Err(Rejection::CountQuota {
             what,
@@ -530,7 +535,7 @@ fn check_limit(what: CountedThing, attempted: u64, limit: Option<u64>) -> Decisi
 }
 
 /// Rejects the command if it expects a version other than `current`.
-fn check_version(expected: Option<Version>, current: Version) -> Decision<()> {
+fn check_expected_version(expected: Option<Version>, current: Version) -> Decision<()> {
     match expected {
         Some(expected) if expected != current => Err(Rejection::VersionConflict { current }.into()),
         _ => Ok(()),
@@ -539,10 +544,10 @@ fn check_version(expected: Option<Version>, current: Version) -> Decision<()> {
 
 /// Returns the bytes that an image counts against its owner's staging limit: its size while its data passes through
 /// staging or is copied between stores. A task that only adds a location moves no data, so it counts nothing.
-fn staged_bytes(image: &Image) -> u64 {
+fn image_bytes_in_staging(image: &Image) -> u64 {
     let is_receiving = matches!(image.status, Status::Uploading | Status::Importing);
     let is_staging = is_receiving && image.locations.is_empty();
-    if is_staging || is_being_copied(image) {
+    if is_staging || is_task_transferring_data(image) {
         image.size.unwrap_or(0)
     } else {
         0
@@ -550,14 +555,14 @@ fn staged_bytes(image: &Image) -> u64 {
 }
 
 /// Returns true if a running task is transferring the image's data.
-fn is_being_copied(image: &Image) -> bool {
+fn is_task_transferring_data(image: &Image) -> bool {
     let copies = |import: &Import| import.task.is_some() && import.progress.is_some();
     image.import.as_deref().is_some_and(copies)
 }
 
 /// Returns the bytes that an image counts against its owner's quota: its size once per location, or zero in
 /// `pending_delete`.
-fn quota_bytes(image: &Image) -> u64 {
+fn image_bytes_against_quota(image: &Image) -> u64 {
     if image.is_deleted() {
         return 0;
     }

@@ -34,11 +34,11 @@ impl MetadefView for State {
         kind: Kind,
         name: &str,
     ) -> Result<Option<Definition>, Fault> {
-        self.decoded_row(DEFINITIONS, &definition_key(id, kind, name))
+        self.decoded_row(DEFINITIONS, &metadef_definition_table_key(id, kind, name))
     }
 
     fn definitions(&self, id: NamespaceId, kind: Kind) -> Result<Vec<Definition>, Fault> {
-        self.scan_prefix(DEFINITIONS, &definition_key(id, kind, ""))
+        self.scan_prefix(DEFINITIONS, &metadef_definition_table_key(id, kind, ""))
     }
 
     fn resource_type(&self, name: &str) -> Result<Option<ResourceType>, Fault> {
@@ -71,17 +71,22 @@ impl State {
                 self.put_row(NAMESPACES, &namespace.id.0.to_be_bytes(), None);
                 for kind in Kind::ALL {
                     for definition in self.definitions(namespace.id, kind)? {
-                        let key = definition_key(namespace.id, kind, &definition.name);
+                        let key =
+                            metadef_definition_table_key(namespace.id, kind, &definition.name);
                         self.put_row(DEFINITIONS, &key, None);
                     }
                 }
             }
             MetadefChange::PutDefinition(id, kind, definition) => {
-                let key = definition_key(id, kind, &definition.name);
+                let key = metadef_definition_table_key(id, kind, &definition.name);
                 self.put_encoded_row(DEFINITIONS, &key, &definition)?;
             }
             MetadefChange::RemoveDefinition(id, kind, name) => {
-                self.put_row(DEFINITIONS, &definition_key(id, kind, &name), None);
+                self.put_row(
+                    DEFINITIONS,
+                    &metadef_definition_table_key(id, kind, &name),
+                    None,
+                );
             }
             MetadefChange::PutResourceType(resource_type) => {
                 let key = resource_type.name.as_bytes();
@@ -92,6 +97,6 @@ impl State {
     }
 }
 
-fn definition_key(id: NamespaceId, kind: Kind, name: &str) -> Vec<u8> {
+fn metadef_definition_table_key(id: NamespaceId, kind: Kind, name: &str) -> Vec<u8> {
     [&id.0.to_be_bytes()[..], &[kind as u8], name.as_bytes()].concat()
 }

@@ -20,15 +20,23 @@ use crate::{
 pub(crate) fn plan_query(view: &View, query: &ListQuery) -> Result<Expr> {
     let mut all = Vec::with_capacity(query.filters.len() + 2);
     for filter in &query.filters {
-        all.push(filter_expr(view, filter)?);
+        all.push(list_filter_to_index_expr(view, filter)?);
     }
-    all.push(flag_expr(Kind::Hidden, query.hidden));
-    all.extend(scope_expr(&query.scope, query.visibility, query.member));
+    all.push(boolean_filter_expr(Kind::Hidden, query.hidden));
+    all.extend(visibility_filter_expr(
+        &query.scope,
+        query.visibility,
+        query.member,
+    ));
     Ok(Expr::And(all))
 }
 
 /// Returns the rows that the scope and the visibility filters select, or `None` if they select every row.
-fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> Option<Expr> {
+fn visibility_filter_expr(
+    scope: &Scope,
+    wanted: VisibilityFilter,
+    member: MemberFilter,
+) -> Option<Expr> {
     let visibility = |v| Expr::Posting(Posting::visibility(v));
     let owner = |project: &str| Expr::Posting(Posting::owner(Some(project)));
     let community = || visibility(Visibility::Community);
@@ -46,7 +54,7 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
         Scope::Project(project) => (
             Some(owner(project)),
             Some(Expr::And(vec![
-                membership_expr(project, member),
+                shared_with_project_expr(project, member),
                 visibility(Visibility::Shared),
             ])),
         ),
@@ -74,7 +82,7 @@ fn scope_expr(scope: &Scope, wanted: VisibilityFilter, member: MemberFilter) -> 
     })
 }
 
-fn membership_expr(project: &str, filter: MemberFilter) -> Expr {
+fn shared_with_project_expr(project: &str, filter: MemberFilter) -> Expr {
     let status = |status| Expr::Posting(Posting::member(project, status));
     match filter {
         MemberFilter::Only(only) => status(only),
@@ -86,7 +94,7 @@ fn membership_expr(project: &str, filter: MemberFilter) -> Expr {
     }
 }
 
-fn flag_expr(kind: Kind, set: bool) -> Expr {
+fn boolean_filter_expr(kind: Kind, set: bool) -> Expr {
     let posting = Expr::Posting(Posting::from_kind(kind));
     if set { posting } else { posting.not() }
 }
@@ -95,7 +103,7 @@ fn union_of_postings(postings: impl Iterator<Item = Posting>) -> Expr {
     Expr::Or(postings.map(Expr::Posting).collect())
 }
 
-fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
+fn list_filter_to_index_expr(view: &View, filter: &Filter) -> Result<Expr> {
     Ok(match filter {
         Filter::Text(column, values) => {
             union_of_postings(values.iter().map(|v| Posting::for_text_column(*column, v)))
@@ -109,15 +117,15 @@ fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
         Filter::Time(TimeColumn::UpdatedAt, comparison, time) => {
             updated_at_expr(*comparison, whole_seconds(*time))
         }
-        Filter::Id(ids) => Expr::Set(rows_for_ids(view, ids)?),
+        Filter::Id(ids) => Expr::Set(row_numbers_for_image_ids(view, ids)?),
         Filter::Status(statuses) => union_of_postings(statuses.iter().map(|s| Posting::status(*s))),
-        Filter::Protected(set) => flag_expr(Kind::Protected, *set),
+        Filter::Protected(set) => boolean_filter_expr(Kind::Protected, *set),
         Filter::Tag(tag) => Expr::Posting(Posting::tag(tag)),
         Filter::Property(name, value) => Expr::Posting(Posting::property(name, value)),
         Filter::Nothing => Expr::Nothing,
         Filter::CollatedName(names) => {
             let mut postings = Vec::new();
-            for name in collation::distinct_names(names) {
+            for name in collation::dedupe_names_by_collation(names) {
                 postings.extend(collation::find_equal_name_postings(view, &name)?);
             }
             union_of_postings(postings.into_iter())
@@ -125,7 +133,7 @@ fn filter_expr(view: &View, filter: &Filter) -> Result<Expr> {
     })
 }
 
-fn rows_for_ids(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
+fn row_numbers_for_image_ids(view: &View, ids: &[ImageId]) -> Result<RoaringBitmap> {
     let mut rows = RoaringBitmap::new();
     for id in ids {
         rows.extend(tables::find_row_number(view.state(), *id)?);
@@ -181,7 +189,7 @@ fn first_row_created_since(view: &View, second: u64, unordered: &RoaringBitmap) 
     while low < high {
         let middle = low.midpoint(high);
         let from = u32::try_from(middle).map_err(fault(WHAT))?;
-        match first_in_order_image(view, from, unordered)? {
+        match next_image_in_creation_order(view, from, unordered)? {
             Some(image) if whole_seconds(image.created_at) < second => {
                 low = u64::from(image.row) + 1
             }
@@ -192,7 +200,7 @@ fn first_row_created_since(view: &View, second: u64, unordered: &RoaringBitmap) 
 }
 
 /// Returns the first image at or after row `from` that is not in `unordered`, the set of out-of-order rows.
-fn first_in_order_image(
+fn next_image_in_creation_order(
     view: &View,
     mut from: u32,
     unordered: &RoaringBitmap,

@@ -86,7 +86,7 @@ impl Posting {
 
     /// Returns the posting for a value, which may be text, a big-endian number or empty.
     pub(crate) fn value(kind: Kind, value: &[u8]) -> Self {
-        Self::from_kind(kind).append_part(value)
+        Self::from_kind(kind).append_escaped_key_part(value)
     }
 
     /// Returns the posting for a nullable value. Null sorts first.
@@ -95,26 +95,26 @@ impl Posting {
             return Self::value(kind, &[]);
         };
         // The byte 1 marks a value that is not null, so that an empty value differs from null.
-        Self(Key::from_slice(&[kind as u8, 1])).append_part(value)
+        Self(Key::from_slice(&[kind as u8, 1])).append_escaped_key_part(value)
     }
 
     /// Returns the posting for a custom property with this value.
     pub(crate) fn property(name: &str, value: &str) -> Self {
         Self::from_kind(Kind::Property)
-            .append_truncated(name.as_bytes())
-            .append_truncated(value.as_bytes())
+            .append_value_hashed_if_long(name.as_bytes())
+            .append_value_hashed_if_long(value.as_bytes())
     }
 
     /// Returns the posting for a member project with this status.
     pub(crate) fn member(project: &str, status: MemberStatus) -> Self {
         Self::from_kind(Kind::Member)
-            .append_truncated(project.as_bytes())
-            .append_part(status.as_str().as_bytes())
+            .append_value_hashed_if_long(project.as_bytes())
+            .append_escaped_key_part(status.as_str().as_bytes())
     }
 
     /// Returns the posting for a tag.
     pub(crate) fn tag(tag: &str) -> Self {
-        Self::from_kind(Kind::Tag).append_truncated(tag.as_bytes())
+        Self::from_kind(Kind::Tag).append_value_hashed_if_long(tag.as_bytes())
     }
 
     /// Returns the posting for the images in which this bit of the numeric attribute `kind` is set.
@@ -123,7 +123,7 @@ impl Posting {
     }
 
     /// Returns true if the posting indexes one bit of a numeric attribute.
-    pub(crate) fn is_bit(&self) -> bool {
+    pub(crate) fn is_numeric_bit_index(&self) -> bool {
         let kinds = Kind::SizeBits as u8..=Kind::UpdatedAtBits as u8;
         self.0.first().is_some_and(|kind| kinds.contains(kind))
     }
@@ -166,7 +166,7 @@ impl Posting {
     }
 
     /// Returns the full key of this posting's bitmap for one chunk.
-    pub(crate) fn chunk_key(&self, chunk: u16) -> Key {
+    pub(crate) fn bitmap_chunk_table_key(&self, chunk: u16) -> Key {
         // `clone` would copy the key byte by byte.
         let mut key = Key::from_slice(&self.0);
         key.extend_from_slice(&chunk.to_be_bytes());
@@ -175,7 +175,7 @@ impl Posting {
 
     /// Appends a value and a terminator. Zero bytes in the value are escaped, so that no encoded value is a prefix of
     /// another and byte order matches value order.
-    fn append_part(mut self, value: &[u8]) -> Self {
+    fn append_escaped_key_part(mut self, value: &[u8]) -> Self {
         for (index, part) in value.split(|byte| *byte == 0).enumerate() {
             if index > 0 {
                 self.0.extend_from_slice(&[0, 0xff]);
@@ -186,12 +186,12 @@ impl Posting {
         self
     }
 
-    fn append_truncated(self, value: &[u8]) -> Self {
+    fn append_value_hashed_if_long(self, value: &[u8]) -> Self {
         if value.len() <= MAX_UNTRUNCATED_VALUE_BYTES {
-            return self.append_part(value);
+            return self.append_escaped_key_part(value);
         }
         let (head, _) = value.split_at(TRUNCATED_PREFIX_BYTES);
-        self.append_part(&[head, blake3::hash(value).as_bytes().as_slice()].concat())
+        self.append_escaped_key_part(&[head, blake3::hash(value).as_bytes().as_slice()].concat())
     }
 }
 
@@ -232,7 +232,7 @@ pub(crate) const fn sort_index_kind(key: SortKey) -> Option<Kind> {
 }
 
 /// Returns an image's posting in the index for a sort key.
-pub(crate) fn sort_posting(kind: Kind, image: &Image) -> Posting {
+pub(crate) fn image_sort_index_key(kind: Kind, image: &Image) -> Posting {
     let a = &image.attributes;
     let text = |value: &Option<String>| {
         Posting::for_nullable_value(kind, value.as_ref().map(|v| v.as_bytes()))
@@ -259,12 +259,12 @@ pub(crate) const fn whole_seconds(time: crate::image::Timestamp) -> u64 {
 }
 
 /// Returns the number of the chunk (a block of 65,536 image rows) that contains a row.
-pub(crate) const fn chunk_number(row: u32) -> u16 {
+pub(crate) const fn bitmap_chunk_of_row(row: u32) -> u16 {
     (row / CHUNK_ROWS) as u16
 }
 
 /// Returns the range of rows in a chunk.
-pub(crate) const fn chunk_rows(chunk: u16) -> RangeInclusive<u32> {
+pub(crate) const fn bitmap_chunk_row_range(chunk: u16) -> RangeInclusive<u32> {
     let first = chunk as u32 * CHUNK_ROWS;
     first..=first + (CHUNK_ROWS - 1)
 }

@@ -47,19 +47,19 @@ impl ReadCache {
 
     /// Returns the cached record of a row, if it is valid for the checkpoint at `index`.
     pub(crate) fn record(&self, index: LogIndex, row: u32) -> Option<Arc<Image>> {
-        self.records.get(&row, || self.is_current(index))
+        self.records.get(&row, || self.is_latest_checkpoint(index))
     }
 
     /// Caches a record read from the checkpoint at `index`, if that is still the latest.
     pub(crate) fn insert_record(&self, index: LogIndex, image: &Arc<Image>) {
         let image = Arc::clone(image);
         self.records
-            .put(image.row, image, || self.is_current(index));
+            .put(image.row, image, || self.is_latest_checkpoint(index));
     }
 
     /// Decodes `bytes`, an image record that has not been checkpointed yet. A later call with the same `Arc` gets the
     /// cached result, unless another row has taken its slot.
-    pub(crate) fn changed_record(
+    pub(crate) fn get_or_decode_changed_record(
         &self,
         row: u32,
         bytes: &Arc<[u8]>,
@@ -79,12 +79,12 @@ impl ReadCache {
 
     /// Returns the cached row number of an image, if it is valid for the checkpoint at `index`.
     pub(crate) fn cached_row_number(&self, index: LogIndex, id: ImageId) -> Option<u32> {
-        self.rows.get(&id, || self.is_current(index))
+        self.rows.get(&id, || self.is_latest_checkpoint(index))
     }
 
     /// Caches a row number read from the checkpoint at `index`, if that is still the latest.
-    pub(crate) fn insert_row(&self, index: LogIndex, id: ImageId, row: u32) {
-        self.rows.put(id, row, || self.is_current(index));
+    pub(crate) fn insert_row_number(&self, index: LogIndex, id: ImageId, row: u32) {
+        self.rows.put(id, row, || self.is_latest_checkpoint(index));
     }
 
     /// Advances to the checkpoint at `index`, and invalidates the records and ids that it changed. Must be called
@@ -113,7 +113,7 @@ impl ReadCache {
         self.rows.clear();
     }
 
-    fn is_current(&self, index: LogIndex) -> bool {
+    fn is_latest_checkpoint(&self, index: LogIndex) -> bool {
         self.checkpoint_index.load(Ordering::Acquire) == index
     }
 }

@@ -191,7 +191,9 @@ impl State {
             Key::Task(id) => tables::find_task(self, *id)?
                 .map(Box::new)
                 .map(Record::Task),
-            Key::Delete(sequence) => tables::pending_delete(self, *sequence)?.map(Record::Delete),
+            Key::Delete(sequence) => {
+                tables::read_pending_delete(self, *sequence)?.map(Record::Delete)
+            }
             Key::ResourceType(name) => self.resource_type(name)?.map(Record::ResourceType),
             Key::Namespace(id) => {
                 let mut all = Vec::new();
@@ -213,14 +215,14 @@ impl State {
 
     fn image_record(&self, id: ImageId) -> Result<ImageRecord, Fault> {
         let mut record = ImageRecord {
-            deleted_at: recount::deleted_at(self, id)?,
+            deleted_at: recount::read_image_deletion_time(self, id)?,
             upload: self.decoded_row(tables::UPLOADS, &id.0)?,
             ..ImageRecord::default()
         };
         if let Some(row) = tables::find_row_number(self, id)? {
             record.image = recount::read_image_uncached(self, row)?;
             record.members = tables::read_image_members(self, row)?;
-            let note = self.row(tables::META, &tables::out_of_order_key(row))?;
+            let note = self.row(tables::META, &tables::out_of_order_image_key(row))?;
             record.out_of_order = note.is_some();
         }
         Ok(record)
@@ -232,8 +234,8 @@ impl State {
         &self,
         wanted: impl Fn(Timestamp) -> bool,
     ) -> Result<RoaringBitmap, Fault> {
-        let first = tables::out_of_order_key(0);
-        let last = tables::out_of_order_key(u32::MAX);
+        let first = tables::out_of_order_image_key(0);
+        let last = tables::out_of_order_image_key(u32::MAX);
         let span = (Bound::Included(&*first), Bound::Included(&*last));
         let mut rows = RoaringBitmap::new();
         for entry in self.rows(tables::META, span, Direction::Ascending)? {

@@ -79,7 +79,7 @@ impl Registry {
 
     /// Shuts down gracefully: responds to pending requests, writes a checkpoint and stops the backend.
     pub async fn stop(&self) -> Result<()> {
-        Box::pin(self.flush_at_stop()).await;
+        Box::pin(self.flush_events_before_stop()).await;
         self.backend.stop().await
     }
 
@@ -115,7 +115,7 @@ impl Registry {
     pub async fn propose(&self, command: Command) -> Result<Outcome> {
         if self.reader.event_signals().is_active() {
             // Box the future, since otherwise it would enlarge the future of every write.
-            Box::pin(self.write_event_prerequisites(&command)).await?;
+            Box::pin(self.flush_pending_events_before_command(&command)).await?;
         }
         self.submit(command, self.limits, self.expected_version)
             .await
@@ -140,12 +140,12 @@ impl Registry {
             bounds,
             only_at,
         };
-        let mut span = start_write_span(&envelope.command);
+        let mut span = start_write_trace_span(&envelope.command);
         let applied = self.backend.apply(envelope).await;
         let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(if rejection == Rejection::Closed {
-                closed_error(self.closed()).into()
+                registry_closed_error(self.closed()).into()
             } else {
                 rejection.into()
             });
@@ -239,12 +239,12 @@ impl Proposer {
 }
 
 /// Returns the error that callers of a closed registry receive.
-fn closed_error(reason: Option<Arc<str>>) -> Unavailable {
+fn registry_closed_error(reason: Option<Arc<str>>) -> Unavailable {
     Unavailable::Away(reason.unwrap_or_else(|| Rejection::Closed.to_string().into()))
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.
-fn start_write_span(command: &Command) -> Span {
+fn start_write_trace_span(command: &Command) -> Span {
     let mut span = Span::child("registry write");
     if span.is_sampled() {
         let text = format!("{command:?}");

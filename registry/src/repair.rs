@@ -9,7 +9,7 @@ use glimpse_replication::Fault;
 use crate::{
     encoding::{append_checksum, decode_table_value, encode_table_value},
     image::{Image, Member, PendingDelete},
-    postings::{Posting, chunk_number},
+    postings::{Posting, bitmap_chunk_of_row},
     recount,
     state::State,
     tables::{
@@ -24,7 +24,7 @@ type IndexEntry = (TableSpec, Vec<u8>, Vec<u8>);
 
 /// Returns the entry to add to the id index if it has none for this image. Returns `None` if the id points to another
 /// row or has a tombstone, because there is no way to tell whether the record or the index is right.
-pub(crate) fn missing_id_entry(
+pub(crate) fn missing_image_id_index_entry(
     state: &State,
     key: &[u8],
     image: &Image,
@@ -47,13 +47,13 @@ pub(crate) fn missing_index_entries(
     let wanted = match table {
         RECORDS => {
             let image: Image = decode_table_value(what, value)?;
-            Vec::from_iter(missing_id_entry(state, key, &image)?)
+            Vec::from_iter(missing_image_id_index_entry(state, key, &image)?)
         }
         TASKS => {
             let task: Task = decode_table_value(what, value)?;
             let sequence = encode_table_value(&task.sequence)?;
             let entry = |key| (TASK_INDEX, key, sequence.clone());
-            tables::task_keys(&task).map(entry).into()
+            tables::task_index_keys(&task).map(entry).into()
         }
         PENDING_DELETES => {
             let pending: PendingDelete = decode_table_value(what, value)?;
@@ -87,7 +87,7 @@ pub(crate) fn is_orphaned(
         )
     };
     Ok(match table {
-        IDS => is_deleted(key, tables::decode_id_entry(value)?)?,
+        IDS => is_deleted(key, tables::decode_id_index_row_number(value)?)?,
         MEMBERS => {
             let member: Member = decode_table_value(what, value)?;
             is_deleted(&member.image_id.0, tables::row_from_member_key(key)?)?
@@ -95,7 +95,7 @@ pub(crate) fn is_orphaned(
         TASK_INDEX => {
             let sequence: u64 = decode_table_value(what, value)?;
             let task: Option<Task> = state.decoded_row(TASKS, &sequence.to_be_bytes())?;
-            task.is_none_or(|task| !tables::task_keys(&task).iter().any(|own| own == key))
+            task.is_none_or(|task| !tables::task_index_keys(&task).iter().any(|own| own == key))
         }
         DELETES_BY_IMAGE => {
             let sequence = key.last_chunk().copied().unwrap_or([0; 8]);
@@ -107,7 +107,11 @@ pub(crate) fn is_orphaned(
 }
 
 /// Repairs one table row. See [`crate::upkeep::UpkeepCommand::Mend`].
-pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<(), Fault> {
+pub(crate) fn reindex_or_drop_orphaned_row(
+    state: &mut State,
+    table: usize,
+    key: &[u8],
+) -> Result<(), Fault> {
     let Some(&table) = tables::ALL.get(table) else {
         return Ok(());
     };
@@ -122,9 +126,9 @@ pub(crate) fn repair_row(state: &mut State, table: usize, key: &[u8]) -> Result<
         if table == MEMBERS {
             let member: Member = decode_table_value(table.read_context, &value)?;
             let row = tables::row_from_member_key(key)?;
-            let set =
-                Posting::member(&member.member_id, member.status).chunk_key(chunk_number(row));
-            recount::reindex(state, row, Some(&set))?;
+            let set = Posting::member(&member.member_id, member.status)
+                .bitmap_chunk_table_key(bitmap_chunk_of_row(row));
+            recount::rebuild_image_index_entries(state, row, Some(&set))?;
         }
     }
     Ok(())

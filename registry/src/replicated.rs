@@ -39,7 +39,7 @@ pub(crate) struct RaftBackend {
 
 impl RaftBackend {
     /// Returns the size of the record that a client's command writes again in full, however little it changes.
-    fn rewritten_bytes(&self, command: &Command) -> usize {
+    fn rewritten_image_record_size(&self, command: &Command) -> usize {
         let (Command::AddTag { id, .. }
         | Command::RemoveTag { id, .. }
         | Command::SetStatus { id, .. }
@@ -101,11 +101,11 @@ impl RaftBackend {
 impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
         let encoded = encode_command(&envelope)?;
-        let rewritten = self.rewritten_bytes(&envelope.command);
+        let rewritten = self.rewritten_image_record_size(&envelope.command);
         let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
         let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
             let acquire = async {
-                let share = shares::acquire_large_write().await;
+                let share = shares::acquire_project_large_write_permit().await;
                 (share, self.large_writes.acquire().await)
             };
             let permits = tokio::time::timeout(self.timeout, acquire).await;

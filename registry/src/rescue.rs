@@ -75,7 +75,8 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
             }
             let mut stored = checkpoint::open_table_for_write(transaction, table, FAULT_CONTEXT)?;
             for (key, value) in rows {
-                if let Some(key) = expected_key_for_value(table, key, &value, &mut rows_by_id) {
+                if let Some(key) = derive_table_key_from_value(table, key, &value, &mut rows_by_id)
+                {
                     stored
                         .insert(&*key, &*value)
                         .map_err(fault(FAULT_CONTEXT))?;
@@ -89,8 +90,9 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
         }
         let (ids, _) = read_intact_rows(&database, IDS);
         let copied = BTreeSet::from_iter(rows_by_id.into_values());
-        let is_lost =
-            |row: &[u8]| tables::decode_id_entry(row).is_ok_and(|row| !copied.contains(&row));
+        let is_lost = |row: &[u8]| {
+            tables::decode_id_index_row_number(row).is_ok_and(|row| !copied.contains(&row))
+        };
         let lost = ids.into_iter().filter(|(_, row)| is_lost(row));
         losses.images = Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
         Ok(())
@@ -162,7 +164,7 @@ fn read_intact_rows(database: &Database, table: TableSpec) -> (Rows, Option<u64>
 }
 
 /// Returns the key that `value` belongs under, or `None` if it does not decode or belongs to a lost image.
-fn expected_key_for_value(
+fn derive_table_key_from_value(
     table: TableSpec,
     key: Vec<u8>,
     value: &[u8],
@@ -212,7 +214,7 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
                     let member: Member = decode_table_value(FAULT_CONTEXT, &value)?;
                     let set = Posting::member(&member.member_id, member.status);
                     let row = tables::row_from_member_key(&key)?;
-                    state.changes_mut().update_posting(&set, row, true);
+                    state.changes_mut().set_row_in_index_bitmap(&set, row, true);
                 }
                 UPLOADS => {
                     let upload: UploadState = decode_table_value(FAULT_CONTEXT, &value)?;
@@ -230,7 +232,11 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
         let usage = recount::recompute_usage(state, owner.as_deref(), u64::MAX)?;
         let usage = usage.filter(|usage| *usage != tables::Usage::default());
         let value = usage.map(|usage| encode_table_value(&usage)).transpose()?;
-        state.put_row(USAGE, &tables::owner_key(owner.as_deref()), value);
+        state.put_row(
+            USAGE,
+            &tables::owner_usage_table_key(owner.as_deref()),
+            value,
+        );
     }
     state.meta.counters = recount::recompute_counters(state)?;
     Ok(())

@@ -17,15 +17,15 @@ tokio::task_local! {
 }
 
 /// Runs `work`, so that each of its large writes takes one of `permits` before it queues with those of other projects.
-pub fn limit_large_writes<F: Future>(
+pub fn with_large_write_permits<F: Future>(
     permits: Arc<Semaphore>,
     work: F,
 ) -> impl Future<Output = F::Output> {
     LARGE_WRITES.scope(permits, work)
 }
 
-/// Waits for a permit of the current project. Returns `None` outside [`limit_large_writes`].
-pub(crate) async fn acquire_large_write() -> Option<OwnedSemaphorePermit> {
+/// Waits for a permit of the current project. Returns `None` outside [`with_large_write_permits`].
+pub(crate) async fn acquire_project_large_write_permit() -> Option<OwnedSemaphorePermit> {
     let permits = LARGE_WRITES.try_with(Arc::clone).ok()?;
     permits.acquire_owned().await.ok()
 }

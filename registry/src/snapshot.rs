@@ -49,7 +49,10 @@ impl Snapshot for View {
         out.extend(SNAPSHOT_FORMAT.to_le_bytes());
         out.extend(TABLE_FORMAT.to_le_bytes());
         Ok(Box::new(Export {
-            state: self.state().with_pending_rows().map_err(io::Error::other)?,
+            state: self
+                .state()
+                .with_pending_changes_as_rows()
+                .map_err(io::Error::other)?,
             tables: ALL.iter(),
             next: None,
             out,
@@ -73,12 +76,12 @@ struct Export {
 }
 
 impl Export {
-    fn next_piece(&mut self) -> Result<(), Fault> {
+    fn encode_next_snapshot_piece(&mut self) -> Result<(), Fault> {
         self.out.clear();
         self.out.extend([0; PIECE_HEADER_BYTES]);
         while self.out.len() < PIECE_BYTES && !self.is_finished {
             match self.next.take() {
-                Some((table, after)) => self.next = self.put_rows(table, after)?,
+                Some((table, after)) => self.next = self.append_rows_to_buffer(table, after)?,
                 None => match self.tables.next() {
                     Some(table) => {
                         let name = table.name.as_bytes();
@@ -106,7 +109,7 @@ impl Export {
 
     /// Appends a table's rows after the given key until the piece is full. Returns the position to resume from, or
     /// `None` at the end of the table.
-    fn put_rows(
+    fn append_rows_to_buffer(
         &mut self,
         table: TableSpec,
         after: Bound<Vec<u8>>,
@@ -135,7 +138,8 @@ impl io::Read for Export {
                 return Ok(0);
             }
             self.at = 0;
-            self.next_piece().map_err(io::Error::other)?;
+            self.encode_next_snapshot_piece()
+                .map_err(io::Error::other)?;
         }
         let mut rest = self.out.get(self.at..).unwrap_or_default();
         let count = io::Read::read(&mut rest, into)?;
@@ -287,7 +291,7 @@ pub(crate) fn import_snapshot(
 /// Removes the state that ties a registry to its previous backend: a mirror's database position and reports of invalid
 /// rows, the record that closes the registry, and all singleton task leases. Without `keep_nodes`, also marks all
 /// nodes as removed.
-pub(crate) fn detach_from_backend(
+pub(crate) fn clear_backend_specific_state(
     transaction: &WriteTransaction,
     keep_nodes: bool,
 ) -> Result<(), Fault> {
@@ -398,7 +402,7 @@ pub fn restore(
     let replaced = store.replace_tables(|transaction| {
         import_snapshot(transaction, None, from)?;
         deletes = take_pending_deletes(transaction)?;
-        detach_from_backend(transaction, false)
+        clear_backend_specific_state(transaction, false)
     });
     replaced.map_err(OpenError::from_table_error)?;
     let index = store.durable_index();
@@ -419,7 +423,7 @@ pub fn restore(
 /// The whole log is replayed, because after a loss of quorum there is no way to tell whether its last entries were
 /// acknowledged.
 pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
-    copy_tables(dir, copy)?;
+    copy_tables_file(dir, copy)?;
     let mut store = Store::open(copy, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
     replay_log(dir, &mut store)?;
     Salvaged::new(store)
@@ -429,7 +433,7 @@ pub fn salvage(dir: &Path, copy: &Path) -> Result<Salvaged, OpenError> {
 /// intact. `scratch` is an empty private directory for two copies of the tables. Blocks.
 pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLosses), OpenError> {
     let damaged = scratch.join("damaged");
-    copy_tables(dir, &damaged)?;
+    copy_tables_file(dir, &damaged)?;
     let path = scratch.join(crate::TABLES);
     let mut store = Store::open(&path, OFFLINE_CACHE_BYTES, Remember::STANDARD)?;
     let losses =
@@ -439,7 +443,7 @@ pub fn salvage_damaged(dir: &Path, scratch: &Path) -> Result<(Salvaged, RescueLo
     Ok((Salvaged::new(store)?, losses))
 }
 
-fn copy_tables(dir: &Path, copy: &Path) -> Result<(), OpenError> {
+fn copy_tables_file(dir: &Path, copy: &Path) -> Result<(), OpenError> {
     let path = dir.join(crate::TABLES);
     let mut tables = std::fs::File::open(&path).map_err(OpenError::io(&path))?;
     let mut options = std::fs::OpenOptions::new();

@@ -78,14 +78,14 @@ impl State {
     }
 
     /// Returns the number of changed rows and bitmaps that are not on disk yet.
-    pub(crate) fn count_unwritten(&self) -> usize {
+    pub(crate) fn count_uncheckpointed_changes(&self) -> usize {
         self.frozen.count() + self.changes.count()
     }
 
     /// Freezes the current changes and returns them for a checkpoint to write. The previous checkpoint must have
     /// finished.
     pub(crate) fn freeze_changes(&mut self) -> Result<Arc<Changes>, Fault> {
-        self.put_meta()?;
+        self.write_counters_and_dedup_rows()?;
         self.frozen = std::mem::take(&mut self.changes);
         Ok(Arc::clone(&self.frozen))
     }
@@ -126,7 +126,7 @@ impl State {
 
     /// Records the counters and the newest deduplication group as rows. They are normally kept outside the tables,
     /// because every command changes them.
-    fn put_meta(&mut self) -> Result<(), Fault> {
+    fn write_counters_and_dedup_rows(&mut self) -> Result<(), Fault> {
         let meta = encode_table_value(&self.meta)?;
         self.put_row(META, META_KEY, Some(meta));
         let newest = Arc::clone(&self.open_dedup_group);
@@ -139,11 +139,11 @@ impl State {
 
     /// Returns a copy in which all pending state, including bitmap changes, appears as the rows that a checkpoint would
     /// write.
-    pub(crate) fn with_pending_rows(&self) -> Result<Self, Fault> {
+    pub(crate) fn with_pending_changes_as_rows(&self) -> Result<Self, Fault> {
         let mut all = self.clone();
-        all.put_meta()?;
-        let layers = [&self.frozen, &self.changes].map(|changes| changes.with_bit_slices());
-        let changed = delta_layers(layers.each_ref(), ALL, Direction::Ascending);
+        all.write_counters_and_dedup_rows()?;
+        let layers = [&self.frozen, &self.changes].map(|changes| changes.with_numbers_as_bitmaps());
+        let changed = bitmap_change_iterators(layers.each_ref(), ALL, Direction::Ascending);
         for entry in Layers::new(changed, Direction::Ascending, LayeredBitmap::join) {
             let (key, mut set) = entry?;
             set.checkpointed = self.base.row(POSTINGS, &key)?;
@@ -155,17 +155,17 @@ impl State {
     }
 
     /// Returns a copy in which changes to numeric attributes appear as changes to their index bitmaps (one per bit).
-    pub(crate) fn with_bit_slices(&self) -> Self {
+    pub(crate) fn with_numbers_as_bitmaps(&self) -> Self {
         Self {
-            frozen: Arc::new(self.frozen.with_bit_slices()),
-            changes: Arc::new(self.changes.with_bit_slices()),
+            frozen: Arc::new(self.frozen.with_numbers_as_bitmaps()),
+            changes: Arc::new(self.changes.with_numbers_as_bitmaps()),
             ..self.clone()
         }
     }
 
     /// Returns the change to a row since the last checkpoint: `None` if it is unchanged, `Some(None)` if it was
     /// deleted.
-    pub(crate) fn changed_row(&self, table: TableSpec, key: &[u8]) -> Option<Option<Value>> {
+    pub(crate) fn uncheckpointed_row(&self, table: TableSpec, key: &[u8]) -> Option<Option<Value>> {
         let newest_first = [&self.changes, &self.frozen];
         let row = newest_first.iter().find_map(|layer| layer.row(table, key));
         row.map(|row| row.map(|row| Value::Changed(Arc::clone(row))))
@@ -173,7 +173,7 @@ impl State {
 
     /// Returns the current bytes of a row.
     pub(crate) fn row(&self, table: TableSpec, key: &[u8]) -> Result<Option<Value>, Fault> {
-        match self.changed_row(table, key) {
+        match self.uncheckpointed_row(table, key) {
             Some(row) => Ok(row),
             None => self.base.row(table, key),
         }
@@ -201,7 +201,7 @@ impl State {
         let written: Layer<'_, Option<Value>> =
             Box::new(written.map(|entry| entry.map(|(key, value)| (key, Some(value)))));
         let changed = [&self.frozen, &self.changes].map(|changes| {
-            changes_to_layer(changes.rows(table, span), direction, |value| {
+            changes_to_ordered_iterator(changes.rows(table, span), direction, |value| {
                 value.clone().map(Value::Changed)
             })
         });
@@ -251,7 +251,7 @@ impl State {
         let mut count = self.base.row_count(table)?;
         let changed = [&self.frozen, &self.changes].map(|changes| {
             let rows = changes.rows(table, ALL);
-            changes_to_layer(rows, Direction::Ascending, Option::is_some)
+            changes_to_ordered_iterator(rows, Direction::Ascending, Option::is_some)
         });
         for entry in Layers::new(changed, Direction::Ascending, |_, newer| newer) {
             let (key, exists) = entry?;
@@ -265,12 +265,15 @@ impl State {
     }
 
     /// Returns one chunk of the index bitmap for `posting`. The per-bit bitmaps of numeric attributes reflect only the
-    /// last checkpoint; see [`State::changed_numbers`] for later changes.
+    /// last checkpoint; see [`State::changed_numeric_attributes`] for later changes.
     pub(crate) fn bitmap(&self, posting: &Posting, chunk: u16) -> Result<LayeredBitmap<'_>, Fault> {
-        let key = posting.chunk_key(chunk);
+        let key = posting.bitmap_chunk_table_key(chunk);
         Ok(LayeredBitmap {
             checkpointed: self.base.row(POSTINGS, &key)?,
-            deltas: [self.frozen.delta_for(&key), self.changes.delta_for(&key)],
+            deltas: [
+                self.frozen.bitmap_changes_for_key(&key),
+                self.changes.bitmap_changes_for_key(&key),
+            ],
         })
     }
 
@@ -281,8 +284,8 @@ impl State {
         chunks: RangeInclusive<u16>,
         direction: Direction,
     ) -> Result<Layers<'_, LayeredBitmap<'_>>, Fault> {
-        let first = posting.chunk_key(*chunks.start());
-        let last = posting.chunk_key(*chunks.end());
+        let first = posting.bitmap_chunk_table_key(*chunks.start());
+        let last = posting.bitmap_chunk_table_key(*chunks.end());
         self.bitmaps((Bound::Included(&first), Bound::Included(&last)), direction)
     }
 
@@ -301,31 +304,32 @@ impl State {
             };
             Ok((key, set))
         }));
-        let [frozen, changed] = delta_layers([&self.frozen, &self.changes], span, direction);
+        let [frozen, changed] =
+            bitmap_change_iterators([&self.frozen, &self.changes], span, direction);
         let layers = [written, frozen, changed];
         Ok(Layers::new(layers, direction, LayeredBitmap::join))
     }
 
     /// Iterates over the values of the numeric attribute `kind` that have changed in one chunk of rows since the last
     /// checkpoint. A row may appear twice, with the newer value last.
-    pub(crate) fn changed_numbers(
+    pub(crate) fn changed_numeric_attributes(
         &self,
         kind: Kind,
         chunk: u16,
     ) -> impl Iterator<Item = (u32, u128)> {
         let layers = [&self.frozen, &self.changes].into_iter();
-        layers.flat_map(move |changes| changes.changed_numbers(kind, chunk))
+        layers.flat_map(move |changes| changes.changed_numeric_attributes(kind, chunk))
     }
 }
 
 /// Returns the bitmap changes in a key range as two layers, older first.
-fn delta_layers<'s>(
+fn bitmap_change_iterators<'s>(
     [older, newer]: [&'s Changes; 2],
     span: KeyRange<'_>,
     direction: Direction,
 ) -> [Layer<'s, LayeredBitmap<'s>>; 2] {
     let to_layer = |changes: &'s Changes, set: fn(&'s _) -> [Option<&'s _>; 2]| {
-        changes_to_layer(changes.deltas(span), direction, move |delta| {
+        changes_to_ordered_iterator(changes.deltas(span), direction, move |delta| {
             LayeredBitmap {
                 checkpointed: None,
                 deltas: set(delta),
@@ -339,7 +343,7 @@ fn delta_layers<'s>(
 }
 
 /// Converts an iterator over changes into a layer in the given direction.
-fn changes_to_layer<'s, V: 's, T>(
+fn changes_to_ordered_iterator<'s, V: 's, T>(
     entries: impl DoubleEndedIterator<Item = (&'s Key, &'s V)> + 's,
     direction: Direction,
     value: impl Fn(&'s V) -> T + 's,

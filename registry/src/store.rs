@@ -110,13 +110,13 @@ impl Shared {
 
     /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
     /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
-    fn changed_row_and_base(
+    fn pending_row_and_checkpoint(
         &self,
         table: tables::TableSpec,
         key: &[u8],
     ) -> (Option<Option<Value>>, Arc<Base>) {
         let current = self.current.read();
-        let row = current.changed_row(table, key);
+        let row = current.uncheckpointed_row(table, key);
         (row, Arc::clone(current.checkpointed_tables()))
     }
 }
@@ -170,7 +170,7 @@ impl Reader {
     /// Returns true if an internal key-value record exists under `key`. As cheap as [`Reader::image`].
     pub(crate) fn has_note(&self, key: &str) -> Result<bool, Fault> {
         let key = tables::note_key(key);
-        Ok(match self.0.changed_row_and_base(META, &key) {
+        Ok(match self.0.pending_row_and_checkpoint(META, &key) {
             (Some(note), _) => note.is_some(),
             (None, base) => base.row(META, &key)?.is_some(),
         })
@@ -179,15 +179,23 @@ impl Reader {
     /// Returns an image's current record. This is normally cheaper than taking a view, which forces the next write to
     /// copy parts of the in-memory changes.
     pub fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, crate::Error> {
-        let row = match self.0.changed_row_and_base(IDS, &id.0) {
-            (Some(row), _) => row.map(|row| tables::decode_id_entry(&row)).transpose()?,
+        let row = match self.0.pending_row_and_checkpoint(IDS, &id.0) {
+            (Some(row), _) => row
+                .map(|row| tables::decode_id_index_row_number(&row))
+                .transpose()?,
             (None, base) => base.find_row_number(id)?,
         };
         let Some(row) = row else {
             return Ok(None);
         };
-        let image = match self.0.changed_row_and_base(RECORDS, &tables::row_key(row)) {
-            (Some(record), _) => record.as_deref().map(tables::decode_record).transpose()?,
+        let image = match self
+            .0
+            .pending_row_and_checkpoint(RECORDS, &tables::row_key(row))
+        {
+            (Some(record), _) => record
+                .as_deref()
+                .map(tables::decode_image_record)
+                .transpose()?,
             // The record is missing if the image was deleted after its row number was read.
             (None, base) => base.image_at_row(row)?,
         };
@@ -230,7 +238,7 @@ impl Store {
             let pacing = Arc::new(Pacing::default());
             pacing.is_urgent.store(true, Ordering::Relaxed);
             let backend = PacedBackend::new(backend, second_handle, Arc::clone(&pacing));
-            let mut store = Self::open_with(backend, memory_bytes, remember, false)?;
+            let mut store = Self::open_on_storage_backend(backend, memory_bytes, remember, false)?;
             store.path = Some(path.to_owned());
             store.pacing = pacing;
             Ok(store)
@@ -265,7 +273,12 @@ impl Store {
         if !exists {
             file.set_len(0).map_err(failed)?;
         }
-        let store = Self::open_with(SimulatedBackend::new(file), memory_bytes, remember, true)?;
+        let store = Self::open_on_storage_backend(
+            SimulatedBackend::new(file),
+            memory_bytes,
+            remember,
+            true,
+        )?;
         if !exists {
             disk.rename(&new, name).map_err(failed)?;
             disk.sync_dir().map_err(failed)?;
@@ -274,7 +287,7 @@ impl Store {
     }
 
     /// Opens or creates the tables on any storage backend. If `is_synchronous`, checkpoints use no thread.
-    pub(crate) fn open_with(
+    pub(crate) fn open_on_storage_backend(
         backend: impl StorageBackend,
         memory_bytes: usize,
         remember: Remember,
@@ -292,7 +305,7 @@ impl Store {
         let database = builder
             .create_with_backend(backend)
             .map_err(OpenError::from_table_error)?;
-        match stored_format(&database).map_err(OpenError::from_table_error)? {
+        match read_table_format_version(&database).map_err(OpenError::from_table_error)? {
             Some(TABLE_FORMAT) => {}
             Some(found) => {
                 return Err(OpenError::Format {
@@ -303,7 +316,8 @@ impl Store {
             None => create_tables(&database).map_err(OpenError::from_table_error)?,
         }
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
-        let mut state = open_state(&database, &cache).map_err(OpenError::from_table_error)?;
+        let mut state =
+            load_state_from_checkpoint(&database, &cache).map_err(OpenError::from_table_error)?;
         if is_planted("an entry is skipped after a restart") && state.meta.applied > 0 {
             state.meta.applied += 1;
         }
@@ -353,11 +367,11 @@ impl Store {
         self.member_counts = MemberCounts::default();
         let previous = self.shared.current.write().adopt_changes(draft);
         drop(previous);
-        self.signal_events();
+        self.wake_event_readers();
     }
 
     /// Wakes the readers of the event queue after the state has changed.
-    fn signal_events(&self) {
+    fn wake_event_readers(&self) {
         let outbox = self.shared.current.read().outbox.clone();
         self.shared.event_signals.update(&outbox);
     }
@@ -395,7 +409,7 @@ impl Store {
         if let Some(budget) = self.shared.disk_budget.get() {
             budget.record_checkpoint(0);
         }
-        let mut state = open_state(database, &self.shared.cache)?;
+        let mut state = load_state_from_checkpoint(database, &self.shared.cache)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits)?;
         self.member_counts = MemberCounts::default();
         let mut current = self.shared.current.write();
@@ -405,7 +419,7 @@ impl Store {
         let previous = std::mem::replace(&mut *current, state);
         drop(current);
         drop(previous);
-        self.signal_events();
+        self.wake_event_readers();
         Ok(())
     }
 
@@ -464,7 +478,7 @@ impl StateMachine for Store {
                     member_counts: &self.member_counts,
                 };
                 (changes, outcome) = decide(&state, index, &envelope)?;
-                current.remember_deletions(&changes);
+                current.remember_deleted_pagination_markers(&changes);
             }
             current.with_upgraded(|current| {
                 if let Some(tracked) = &mut *self.shared.changed_keys.lock() {
@@ -512,7 +526,7 @@ impl StateMachine for Store {
         };
         let state = self.shared.current.read();
         let (frozen, changed) = state.unwritten_bytes();
-        budget.checkpoint_bytes(frozen + changed, state.count_unwritten())
+        budget.estimate_checkpoint_bytes(frozen + changed, state.count_uncheckpointed_changes())
     }
 
     fn margin(&self) -> u64 {
@@ -544,7 +558,7 @@ impl StateMachine for Store {
         let mut current = self.shared.current.write();
         // Check for unwritten rows too, because a database mirror can change without advancing the applied index.
         if current.meta.applied == current.checkpointed_tables().last_applied_index()
-            && current.count_unwritten() == 0
+            && current.count_uncheckpointed_changes() == 0
         {
             return Ok(());
         }
@@ -585,7 +599,7 @@ impl StateMachine for Store {
     }
 }
 
-fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Fault> {
+fn load_state_from_checkpoint(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Fault> {
     let base = Base::open_last_checkpoint(database, cache)?;
     cache.clear(base.last_applied_index());
     let mut state = State::new(Arc::new(base));
@@ -593,13 +607,15 @@ fn open_state(database: &Database, cache: &Arc<ReadCache>) -> Result<State, Faul
     state.closed = closed.map(Into::into);
     for key in SPAN_KEYS.into_iter().chain([QUEUE_KEY]) {
         let value: Option<String> = state.decoded_row(META, &tables::note_key(key))?;
-        state.outbox.apply_note_change(key, value.as_deref())?;
+        state
+            .outbox
+            .update_from_stored_record(key, value.as_deref())?;
     }
     Ok(state)
 }
 
 /// Returns the format version of the tables, or `None` if the database has no tables yet.
-fn stored_format(database: &Database) -> Result<Option<u32>, Fault> {
+fn read_table_format_version(database: &Database) -> Result<Option<u32>, Fault> {
     const WHAT: &str = "reading the table format";
     let transaction = database.begin_read().map_err(fault(WHAT))?;
     let table = match transaction.open_table(META.redb_definition()) {

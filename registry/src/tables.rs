@@ -54,7 +54,7 @@ pub const TABLE_FORMAT: u32 = 2;
 /// - [`CLUSTER_KEY`] → [`Cluster`]
 /// - [`note_key`] → text
 ///
-/// A mirror also has [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_key`] → the row number and its creation time.
+/// A mirror also has [`MARK_KEY`] or [`HALFWAY_KEY`], and [`out_of_order_image_key`] → the row number and its creation time.
 pub(crate) const META: TableSpec = TableSpec::new(0, "meta", "reading the state");
 /// Image id → row number (4 bytes) and a checksum.
 pub(crate) const IDS: TableSpec = TableSpec::new(1, "ids", "reading an image id");
@@ -75,7 +75,7 @@ pub(crate) const DELETES_BY_IMAGE: TableSpec = TableSpec::new(
 );
 /// Id of a deleted image → time of deletion (8 bytes). The id stays reserved until it is purged.
 pub(crate) const TOMBSTONES: TableSpec = TableSpec::new(6, "tombstones", "reading a tombstone");
-/// [`owner_key`] → [`Usage`]. An owner whose counters are all zero has no row.
+/// [`owner_usage_table_key`] → [`Usage`]. An owner whose counters are all zero has no row.
 pub(crate) const USAGE: TableSpec = TableSpec::new(7, "usage", "reading usage");
 /// The deduplication history: log index divided by [`crate::dedup::ENTRIES_PER_GROUP`] → the commands of those entries.
 pub(crate) const DEDUP_HISTORY: TableSpec = TableSpec::new(
@@ -101,7 +101,7 @@ pub(crate) const RESOURCE_TYPES: TableSpec =
 
 /// The task records: sequence number → [`Task`].
 pub(crate) const TASKS: TableSpec = TableSpec::new(14, "tasks", "reading tasks");
-/// [`task_keys`] → the task's sequence number.
+/// [`task_index_keys`] → the task's sequence number.
 pub(crate) const TASK_INDEX: TableSpec = TableSpec::new(15, "task_index", "reading tasks");
 
 /// The number of tables.
@@ -148,7 +148,7 @@ pub const CLOSED: &str = "closed";
 pub const FLAW: &str = "flaw/";
 
 /// Returns the key that marks an image row as [`crate::record::ImageRecord::out_of_order`].
-pub(crate) fn out_of_order_key(row: u32) -> Vec<u8> {
+pub(crate) fn out_of_order_image_key(row: u32) -> Vec<u8> {
     [&b"out-of-order/"[..], &row_key(row)].concat()
 }
 
@@ -230,7 +230,7 @@ pub(crate) fn row_from_member_key(key: &[u8]) -> Result<u32, Fault> {
 }
 
 /// Returns the key of an owner's row in the usage table. `None` and an empty owner name get different keys.
-pub(crate) fn owner_key(owner: Option<&str>) -> Vec<u8> {
+pub(crate) fn owner_usage_table_key(owner: Option<&str>) -> Vec<u8> {
     owner.map_or_else(Vec::new, |owner| [&[1], owner.as_bytes()].concat())
 }
 
@@ -248,7 +248,7 @@ pub(crate) fn task_id_key(id: TaskId) -> Vec<u8> {
 }
 
 /// Returns a task's three keys in the task index.
-pub(crate) fn task_keys(task: &Task) -> [Vec<u8>; 3] {
+pub(crate) fn task_index_keys(task: &Task) -> [Vec<u8>; 3] {
     let sequence = task.sequence.to_be_bytes();
     // Another service's task may stay open forever and is not ours to run, so index it as never expiring instead of as
     // open.
@@ -277,12 +277,12 @@ pub(crate) fn pending_delete_key(id: ImageId, sequence: u64) -> Vec<u8> {
 }
 
 /// Returns the cluster's nodes and singleton task leases.
-pub(crate) fn read_cluster(state: &State) -> Result<Cluster, Fault> {
+pub(crate) fn read_cluster_record(state: &State) -> Result<Cluster, Fault> {
     Ok(state.decoded_row(META, CLUSTER_KEY)?.unwrap_or_default())
 }
 
 pub(crate) fn read_owner_usage(state: &State, owner: Option<&str>) -> Result<Usage, Fault> {
-    let usage = state.decoded_row(USAGE, &owner_key(owner))?;
+    let usage = state.decoded_row(USAGE, &owner_usage_table_key(owner))?;
     Ok(usage.unwrap_or_default())
 }
 
@@ -293,14 +293,14 @@ pub(crate) fn has_tombstone(state: &State, id: ImageId) -> Result<bool, Fault> {
 
 /// Returns an image's row number.
 pub(crate) fn find_row_number(state: &State, id: ImageId) -> Result<Option<u32>, Fault> {
-    match state.changed_row(IDS, &id.0) {
-        Some(row) => row.map(|row| decode_id_entry(&row)).transpose(),
+    match state.uncheckpointed_row(IDS, &id.0) {
+        Some(row) => row.map(|row| decode_id_index_row_number(&row)).transpose(),
         None => state.checkpointed_tables().find_row_number(id),
     }
 }
 
 /// Decodes the row number in a value of [`IDS`].
-pub(crate) fn decode_id_entry(value: &[u8]) -> Result<u32, Fault> {
+pub(crate) fn decode_id_index_row_number(value: &[u8]) -> Result<u32, Fault> {
     decode_row_number(verify_checksum(IDS.read_context, value)?)
 }
 
@@ -313,15 +313,15 @@ pub(crate) fn decode_row_number(bytes: &[u8]) -> Result<u32, Fault> {
 }
 
 /// Decodes a value of [`RECORDS`].
-pub(crate) fn decode_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
+pub(crate) fn decode_image_record(record: &[u8]) -> Result<Arc<Image>, Fault> {
     decode_table_value(RECORDS.read_context, record).map(Arc::new)
 }
 
 /// Returns the image in a row, without its upload. The row must exist.
 pub(crate) fn record(state: &State, row: u32) -> Result<Arc<Image>, Fault> {
     let base = state.checkpointed_tables();
-    let found = match state.changed_row(RECORDS, &row_key(row)) {
-        Some(record) => record.map(|record| base.decode_changed_record(row, &record)),
+    let found = match state.uncheckpointed_row(RECORDS, &row_key(row)) {
+        Some(record) => record.map(|record| base.decode_uncheckpointed_image(row, &record)),
         None => base.image_at_row(row).transpose(),
     };
     // If an index points to a row that has no record, the tables are damaged.
@@ -350,14 +350,17 @@ pub(crate) fn pending_delete_sequences(state: &State, id: ImageId) -> Result<Vec
     .collect()
 }
 
-pub(crate) fn pending_delete(state: &State, sequence: u64) -> Result<Option<PendingDelete>, Fault> {
+pub(crate) fn read_pending_delete(
+    state: &State,
+    sequence: u64,
+) -> Result<Option<PendingDelete>, Fault> {
     state.decoded_row(PENDING_DELETES, &sequence.to_be_bytes())
 }
 
 /// Returns true if data of the image is still queued for deletion from `store`.
 pub(crate) fn has_pending_delete(state: &State, id: ImageId, store: &str) -> Result<bool, Fault> {
     for sequence in pending_delete_sequences(state, id)? {
-        let pending = pending_delete(state, sequence)?;
+        let pending = read_pending_delete(state, sequence)?;
         if pending.is_some_and(|pending| pending.location.store == store) {
             return Ok(true);
         }

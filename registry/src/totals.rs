@@ -66,7 +66,7 @@ fn add_image_to_totals(totals: &mut CopyTotals, image: &Image, sign: i128) {
     }
 }
 
-fn add_totals(totals: &mut CopyTotals, other: &CopyTotals, sign: i128) {
+fn merge_copy_totals(totals: &mut CopyTotals, other: &CopyTotals, sign: i128) {
     for (key, change) in other {
         let total = totals.entry(key.clone()).or_default();
         total.copies += sign * change.copies;
@@ -87,11 +87,11 @@ impl View {
                 let image: Image = decode_table_value(RECORDS.read_context, &entry?.1)?;
                 add_image_to_totals(&mut totals, &image, 1);
             }
-            add_totals(&mut totals, &running.changes, -1);
+            merge_copy_totals(&mut totals, &running.changes, -1);
             *at_opening = Some(totals);
         }
         let mut totals = at_opening.clone().unwrap_or_default();
-        add_totals(&mut totals, &running.changes, 1);
+        merge_copy_totals(&mut totals, &running.changes, 1);
         totals.retain(|_, total| total.copies > 0);
         Ok(totals)
     }

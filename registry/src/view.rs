@@ -80,7 +80,7 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Arc<Image>>> {
         let posting = Posting::status(Status::PendingDelete);
-        let chunks = postings::chunk_number(first)..=u16::MAX;
+        let chunks = postings::bitmap_chunk_of_row(first)..=u16::MAX;
         let mut due = Vec::new();
         for chunk in self
             .0
@@ -134,7 +134,7 @@ impl View {
     pub fn pending_deletes(&self, after: u64, limit: usize) -> Result<Vec<PendingDelete>> {
         let after = after.to_be_bytes();
         let span = (Bound::Excluded(after.as_slice()), Bound::Unbounded);
-        self.read_range(tables::PENDING_DELETES, span, Direction::Ascending, limit)
+        self.read_decoded_rows_in_range(tables::PENDING_DELETES, span, Direction::Ascending, limit)
     }
 
     /// Returns true if data of the image is still queued for deletion from `store`.
@@ -146,7 +146,7 @@ impl View {
     pub fn copies_pending_deletion(&self, id: ImageId) -> Result<Vec<Location>> {
         let mut copies = Vec::new();
         for sequence in tables::pending_delete_sequences(&self.0, id)? {
-            let pending = tables::pending_delete(&self.0, sequence)?;
+            let pending = tables::read_pending_delete(&self.0, sequence)?;
             copies.extend(pending.map(|pending| pending.location));
         }
         Ok(copies)
@@ -162,7 +162,7 @@ impl View {
     /// `limit`.
     pub fn changed_after(&self, time: Timestamp, limit: usize) -> Result<Vec<Arc<Image>>> {
         let since = time.0.saturating_add(1).to_be_bytes();
-        let first = Posting::value(postings::Kind::UpdatedAt, &since).chunk_key(0);
+        let first = Posting::value(postings::Kind::UpdatedAt, &since).bitmap_chunk_table_key(0);
         let end = [postings::Kind::UpdatedAt as u8 + 1];
         let span = (Bound::Included(&*first), Bound::Excluded(end.as_slice()));
         let mut images = Vec::new();
@@ -207,7 +207,7 @@ impl View {
     pub fn image_tasks(&self, id: ImageId, limit: usize) -> Result<Vec<Task>> {
         let prefix = [&[tables::TASK_BY_IMAGE], &id.0[..]].concat();
         let end = [prefix.as_slice(), &[0xff; 32]].concat();
-        let mut tasks = self.tasks_in_range(&prefix, &end, Direction::Descending, limit)?;
+        let mut tasks = self.tasks_in_index_range(&prefix, &end, Direction::Descending, limit)?;
         tasks.reverse();
         Ok(tasks)
     }
@@ -215,14 +215,14 @@ impl View {
     /// Returns the tasks that have not ended, oldest first. Their number is limited when tasks are created.
     pub fn open_tasks(&self) -> Result<Vec<Task>> {
         let end = [&[tables::TASK_OPEN], &[0xff; 32][..]].concat();
-        self.tasks_in_range(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
+        self.tasks_in_index_range(&[tables::TASK_OPEN], &end, Direction::Ascending, usize::MAX)
     }
 
     /// Returns up to `limit` tasks whose records have expired by `now`, earliest expiry first.
     pub fn expired_tasks(&self, now: Timestamp, limit: usize) -> Result<Vec<Task>> {
         let end = now.0.saturating_add(1).to_be_bytes();
         let end = [&[tables::TASK_EXPIRY], &end[..]].concat();
-        self.tasks_in_range(&[tables::TASK_EXPIRY], &end, Direction::Ascending, limit)
+        self.tasks_in_index_range(&[tables::TASK_EXPIRY], &end, Direction::Ascending, limit)
     }
 
     /// Returns up to `limit` tasks that satisfy `wanted`, in creation order or its reverse. If `from` is set, starts
@@ -256,7 +256,7 @@ impl View {
     }
 
     /// Returns the tasks in a key range of the task index.
-    fn tasks_in_range(
+    fn tasks_in_index_range(
         &self,
         from: &[u8],
         to: &[u8],
@@ -264,7 +264,8 @@ impl View {
         limit: usize,
     ) -> Result<Vec<Task>> {
         let span = (Bound::Included(from), Bound::Excluded(to));
-        let sequences: Vec<u64> = self.read_range(tables::TASK_INDEX, span, direction, limit)?;
+        let sequences: Vec<u64> =
+            self.read_decoded_rows_in_range(tables::TASK_INDEX, span, direction, limit)?;
         let tasks = sequences.iter().map(|sequence| sequence.to_be_bytes());
         let tasks = tasks.filter_map(|key| self.0.decoded_row(tables::TASKS, &key).transpose());
         Ok(tasks.collect::<Result<_, Fault>>()?)
@@ -285,10 +286,11 @@ impl View {
     pub fn images_from(&self, row: u32, limit: usize) -> Result<Vec<Arc<Image>>> {
         let from = tables::row_key(row);
         let span = (Bound::Included(from.as_slice()), Bound::Unbounded);
-        let images = self.read_range(tables::RECORDS, span, Direction::Ascending, limit)?;
+        let images =
+            self.read_decoded_rows_in_range(tables::RECORDS, span, Direction::Ascending, limit)?;
         images
             .into_iter()
-            .map(|image| self.with_upload(image))
+            .map(|image| self.attach_upload_to_image(image))
             .collect()
     }
 
@@ -302,7 +304,7 @@ impl View {
 
     /// Returns all namespaces, in no particular order.
     pub fn namespaces(&self) -> Result<Vec<Namespace>> {
-        self.read_range(NAMESPACES, ALL, Direction::Ascending, usize::MAX)
+        self.read_decoded_rows_in_range(NAMESPACES, ALL, Direction::Ascending, usize::MAX)
     }
 
     /// Returns the definition with this kind and name in a namespace.
@@ -325,14 +327,14 @@ impl View {
     /// Returns all resource types, in creation order.
     pub fn resource_types(&self) -> Result<Vec<ResourceType>> {
         let mut found: Vec<ResourceType> =
-            self.read_range(RESOURCE_TYPES, ALL, Direction::Ascending, usize::MAX)?;
+            self.read_decoded_rows_in_range(RESOURCE_TYPES, ALL, Direction::Ascending, usize::MAX)?;
         found.sort_by_key(|resource_type| resource_type.created_at);
         Ok(found)
     }
 
     /// Returns the cluster's nodes and singleton task leases.
     pub fn cluster(&self) -> Result<Cluster> {
-        Ok(tables::read_cluster(&self.0)?)
+        Ok(tables::read_cluster_record(&self.0)?)
     }
 
     /// Returns the value that [`crate::Registry::put_note`] stored under `key`.
@@ -356,14 +358,14 @@ impl View {
             .map(|entry| {
                 let (key, _) = entry?;
                 let id = ImageId((*key).try_into().map_err(fault(table.read_context))?);
-                Ok((id, recount::may_purge(state, id, before)?))
+                Ok((id, recount::may_purge_deleted_image(state, id, before)?))
             })
             .collect()
     }
 
     /// Returns when an image was permanently deleted, if its id has not been purged yet.
     pub fn deleted_at(&self, id: ImageId) -> Result<Option<Timestamp>> {
-        Ok(recount::deleted_at(self.state(), id)?)
+        Ok(recount::read_image_deletion_time(self.state(), id)?)
     }
 
     /// Returns up to `limit` internal key-value records whose keys start with `prefix`. The prefix is stripped from the
@@ -417,11 +419,11 @@ impl View {
 
     /// Returns the image in a row that an index points to, including its upload.
     pub(crate) fn image_at_row(&self, row: u32) -> Result<Arc<Image>> {
-        self.with_upload(tables::record(&self.0, row)?)
+        self.attach_upload_to_image(tables::record(&self.0, row)?)
     }
 
     /// Attaches the image's upload, which is stored separately from its record.
-    fn with_upload(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
+    fn attach_upload_to_image(&self, mut image: Arc<Image>) -> Result<Arc<Image>> {
         if image.status.has_upload() {
             let state: Option<UploadState> = self.0.decoded_row(tables::UPLOADS, &image.id.0)?;
             Arc::make_mut(&mut image).upload = state.map(|state| state.upload);
@@ -430,7 +432,7 @@ impl View {
     }
 
     /// Returns up to `limit` decoded rows from a key range of a table.
-    fn read_range<T: serde::de::DeserializeOwned>(
+    fn read_decoded_rows_in_range<T: serde::de::DeserializeOwned>(
         &self,
         table: tables::TableSpec,
         span: KeyRange<'_>,

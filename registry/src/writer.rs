@@ -53,10 +53,14 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
         Change::PutMember { row, before, after } => {
             if let Some(before) = before {
                 let posting = Posting::member(&before.member_id, before.status);
-                state.changes_mut().update_posting(&posting, row, false);
+                state
+                    .changes_mut()
+                    .set_row_in_index_bitmap(&posting, row, false);
             }
             let posting = Posting::member(&after.member_id, after.status);
-            state.changes_mut().update_posting(&posting, row, true);
+            state
+                .changes_mut()
+                .set_row_in_index_bitmap(&posting, row, true);
             let key = tables::member_key(row, &after.member_id);
             state.put_encoded_row(tables::MEMBERS, &key, &after)?;
         }
@@ -68,7 +72,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
                 remove_task(state, &before);
             }
             let sequence = encode_table_value(&after.sequence)?;
-            for key in tables::task_keys(&after) {
+            for key in tables::task_index_keys(&after) {
                 state.put_row(tables::TASK_INDEX, &key, Some(sequence.clone()));
             }
             let key = after.sequence.to_be_bytes();
@@ -77,7 +81,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
         Change::RemoveTask(task) => remove_task(state, &task),
         Change::PutUsage(owner, usage) => {
             let value = (usage != Usage::default()).then(|| encode_table_value(&usage));
-            let key = tables::owner_key(owner.as_deref());
+            let key = tables::owner_usage_table_key(owner.as_deref());
             state.put_row(tables::USAGE, &key, value.transpose()?);
         }
         Change::PutPendingDelete(pending) => {
@@ -87,7 +91,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             state.put_encoded_row(tables::PENDING_DELETES, &key, &pending)?;
         }
         Change::RemovePendingDelete(sequence) => {
-            if let Some(pending) = tables::pending_delete(state, sequence)? {
+            if let Some(pending) = tables::read_pending_delete(state, sequence)? {
                 let key = tables::pending_delete_key(pending.image_id, sequence);
                 state.put_row(tables::DELETES_BY_IMAGE, &key, None);
                 state.put_row(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
@@ -101,12 +105,16 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             if key == CLOSED {
                 state.closed = note.as_deref().map(Into::into);
             }
-            state.outbox.apply_note_change(&key, note.as_deref())?;
+            state
+                .outbox
+                .update_from_stored_record(&key, note.as_deref())?;
             let note = note.as_ref().map(encode_table_value).transpose()?;
             state.put_row(tables::META, &tables::note_key(&key), note);
         }
-        Change::Reindex(row, stale) => recount::reindex(state, row, stale.as_deref())?,
-        Change::Mend(table, key) => repair::repair_row(state, table, &key)?,
+        Change::Reindex(row, stale) => {
+            recount::rebuild_image_index_entries(state, row, stale.as_deref())?
+        }
+        Change::Mend(table, key) => repair::reindex_or_drop_orphaned_row(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put_row(tables::TOMBSTONES, &id.0, None),
         Change::PutCounters(counters) => state.meta.counters = counters,
         // Only `Store` has a deduplication history, and it records the outcome there itself.
@@ -117,13 +125,15 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
 
 fn remove_member(state: &mut State, row: u32, member: &Member) {
     let posting = Posting::member(&member.member_id, member.status);
-    state.changes_mut().update_posting(&posting, row, false);
+    state
+        .changes_mut()
+        .set_row_in_index_bitmap(&posting, row, false);
     let key = tables::member_key(row, &member.member_id);
     state.put_row(tables::MEMBERS, &key, None);
 }
 
 fn remove_task(state: &mut State, task: &Task) {
-    for key in tables::task_keys(task) {
+    for key in tables::task_index_keys(task) {
         state.put_row(tables::TASK_INDEX, &key, None);
     }
     state.put_row(tables::TASKS, &task.sequence.to_be_bytes(), None);
@@ -193,7 +203,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn cluster(&self) -> Result<Cluster, Fault> {
-        tables::read_cluster(self.state)
+        tables::read_cluster_record(self.state)
     }
 
     fn recounted_usage(&self, owner: Option<&str>, limit: u64) -> Result<Option<Usage>, Fault> {
@@ -210,7 +220,7 @@ impl StateView for MachineState<'_> {
     }
 
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault> {
-        recount::may_purge(self.state, id, before)
+        recount::may_purge_deleted_image(self.state, id, before)
     }
 
     fn outbox(&self) -> Option<&Outbox> {

@@ -35,7 +35,7 @@ use crate::{
     election::ElectionTimeouts,
     log::Log,
     members,
-    proposals::{Proposals, Responder, Waiter, command_entry},
+    proposals::{Proposals, Responder, Waiter, command_to_log_entry},
     read::Reads,
     transport::{self, Attached, Snapshot, Transport},
 };
@@ -134,7 +134,7 @@ impl<M: StateMachine> Core<M> {
     /// After [`Unavailable::NoLeader`] the command will never be applied. After [`Unavailable::Timeout`] it may have
     /// been applied, or may be applied later.
     pub fn propose(&mut self, command: Bytes, responder: Responder<M::Outcome>) {
-        self.enqueue_proposal(command_entry(command), responder);
+        self.enqueue_proposal(command_to_log_entry(command), responder);
     }
 
     /// Queues a membership change, and responds as [`Core::propose`] does. Raft refuses the change while another one is
@@ -210,7 +210,7 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         self.last_heard.insert(message.from, self.now);
-        if !self.admit_message(&parsed, message.body.len()) {
+        if !self.admit_message_if_space_allows(&parsed, message.body.len()) {
             return;
         }
         if parsed.get_msg_type() == MessageType::MsgPropose && self.is_leader() {
@@ -241,7 +241,7 @@ impl<M: StateMachine> Core<M> {
     pub fn tick(&mut self) {
         self.now += 1;
         self.disk.is_check_due = true;
-        self.timeouts.apply_timeout(&mut self.raw.raft);
+        self.timeouts.set_randomized_timeout(&mut self.raw.raft);
         self.raw.tick();
         self.proposals.expire(self.now);
         let reason = if self.leader() == 0 {
@@ -250,8 +250,9 @@ impl<M: StateMachine> Core<M> {
             Unavailable::Timeout
         };
         let timeout_ticks = self.config.heartbeat_ticks.saturating_mul(2) as u64;
-        self.reads.tick(self.now, timeout_ticks, &reason);
-        self.tick_snapshots();
+        self.reads
+            .retry_or_expire_reads(self.now, timeout_ticks, &reason);
+        self.expire_snapshots_and_transfers();
         self.refresh_members();
     }
 
@@ -267,12 +268,12 @@ impl<M: StateMachine> Core<M> {
     /// pending requests.
     pub fn step(&mut self) -> Result<(), Fault> {
         loop {
-            self.submit_queued();
+            self.submit_queued_requests_to_raft();
             if !self.raw.has_ready() {
                 break;
             }
             self.handle_ready()?;
-            self.make_snapshot()?;
+            self.create_snapshot_if_requested()?;
         }
         self.reads.complete_up_to(self.machine.applied_index());
         self.maybe_checkpoint()?;

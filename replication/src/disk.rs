@@ -70,7 +70,7 @@ impl RealDisk {
     /// Opens the directory. If it is missing, creates it and its parents durably.
     pub fn new(root: impl AsRef<Path>) -> io::Result<Self> {
         let root = std::path::absolute(root)?;
-        make_directory(&root)?;
+        create_dir_all_durably(&root)?;
         Ok(Self {
             directory: fs::File::open(&root)?,
             root,
@@ -85,11 +85,11 @@ impl RealDisk {
 }
 
 /// Like `create_dir_all`, but syncs the parent of each new directory.
-fn make_directory(path: &Path) -> io::Result<()> {
+fn create_dir_all_durably(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
         return Ok(());
     };
-    make_directory(parent)?;
+    create_dir_all_durably(parent)?;
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         other => other?,

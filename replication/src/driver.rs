@@ -42,7 +42,7 @@ impl<M: StateMachine> Driver<M> {
         wait: Duration,
     ) -> Result<bool, Fault> {
         let core = &mut self.core;
-        let input = shared.inbox.take(wait, core.waiting());
+        let input = shared.inbox.wait_and_drain(wait, core.waiting());
         for message in &input.messages {
             core.receive(message);
         }
@@ -105,14 +105,14 @@ pub(crate) fn run_raft_loop<M: StateMachine>(
     let unprocessed = shared.inbox.close(reason.clone());
     let reason = Unavailable::Stopped(reason);
     core.fail(&reason);
-    reject_input(unprocessed, &reason);
+    fail_queued_requests(unprocessed, &reason);
     // Skip the checkpoint after a fault, because it might make a corrupt state durable.
     let result = result.and_then(|()| core.checkpoint());
     shared.publish_status(core.status());
     result
 }
 
-fn reject_input<O>(input: Input<O>, reason: &Unavailable) {
+fn fail_queued_requests<O>(input: Input<O>, reason: &Unavailable) {
     for (_, responder) in input.proposals {
         // The send fails only if the caller has stopped waiting, which is harmless.
         let _ = responder.send(Err(reason.clone()));

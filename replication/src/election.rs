@@ -32,7 +32,7 @@ impl ElectionTimeouts {
     }
 
     /// Sets Raft's election timeout, drawing a new one if necessary. Must be called before each tick.
-    pub(crate) fn apply_timeout(&mut self, raft: &mut Raft<Log>) {
+    pub(crate) fn set_randomized_timeout(&mut self, raft: &mut Raft<Log>) {
         let now = (raft.term, raft.state, raft.leader_id);
         if self.drawn_for != Some(now) {
             self.drawn_for = Some(now);

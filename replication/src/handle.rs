@@ -22,7 +22,7 @@ use crate::{
     driver::{self, Driver, STOPPED},
     inbox::Inbox,
     members,
-    proposals::command_entry,
+    proposals::command_to_log_entry,
     transport::Message,
 };
 
@@ -100,7 +100,7 @@ pub fn start<M: StateMachine>(
     seams: Seams,
     machine: M,
 ) -> Result<Handle<M::Outcome>, StartError> {
-    let (handle, driver) = create_group(config, seams, machine)?;
+    let (handle, driver) = create_raft_group(config, seams, machine)?;
     let shared = Arc::clone(&handle.0.shared);
     let thread = Builder::new().name("raft".to_owned()).spawn(move || {
         // raft-rs panics where its invariants are broken; that must stop the node, not hang it.
@@ -115,7 +115,7 @@ pub fn start<M: StateMachine>(
 }
 
 /// Creates a group without starting a thread. Returns its handle and the driver that the caller must run.
-pub(crate) fn create_group<M: StateMachine>(
+pub(crate) fn create_raft_group<M: StateMachine>(
     config: Config,
     seams: Seams,
     machine: M,
@@ -169,7 +169,7 @@ impl<O: Send + 'static> Handle<O> {
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit });
         }
-        self.submit(command_entry(command)).await
+        self.submit(command_to_log_entry(command)).await
     }
 
     /// Proposes a membership change and waits until it is applied on this node. See
@@ -183,7 +183,7 @@ impl<O: Send + 'static> Handle<O> {
     async fn submit(&self, proposal: Entry) -> Result<O, Unavailable> {
         let (sender, receiver) = oneshot::channel();
         if self.0.shared.inbox.propose(proposal, sender)? {
-            self.wake_soon();
+            self.wake_raft_thread_after_yield();
         }
         self.await_response(receiver).await
     }
@@ -241,14 +241,14 @@ impl<O: Send + 'static> Handle<O> {
         }
         let (sender, receiver) = oneshot::channel();
         if self.0.shared.inbox.enqueue_read(sender)? {
-            self.wake_soon();
+            self.wake_raft_thread_after_yield();
         }
         self.await_response(receiver).await
     }
 
     /// Wakes the Raft thread after the tasks that are currently runnable have queued their requests, so that it handles
     /// them all in one batch.
-    fn wake_soon(&self) {
+    fn wake_raft_thread_after_yield(&self) {
         // Use a separate task: the caller could be polled again before the other tasks have run.
         let shared = self.0.shared.clone();
         tokio::spawn(async move {

@@ -160,7 +160,7 @@ impl<O> Inbox<O> {
 
     /// Takes all queued input, waiting up to `wait` if there is none. `in_flight` is the number of proposals and reads
     /// still pending in the thread.
-    pub(crate) fn take(&self, wait: Duration, in_flight: usize) -> Input<O> {
+    pub(crate) fn wait_and_drain(&self, wait: Duration, in_flight: usize) -> Input<O> {
         let mut state = self.state.lock();
         state.in_flight = in_flight;
         if state.input.is_empty() {

@@ -23,13 +23,13 @@ impl Serializer for Fields {
 macro_rules! emit {
     ($level:ident, $record:expr, $values:expr) => {
         if tracing::enabled!(target: "raft", tracing::Level::$level) {
-            let line = format_record($record, $values);
+            let line = format_slog_record($record, $values);
             tracing::event!(target: "raft", tracing::Level::$level, "{line}");
         }
     };
 }
 
-fn format_record(record: &Record<'_>, values: &OwnedKVList) -> String {
+fn format_slog_record(record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut fields = Fields(record.msg().to_string());
     // Omit a field that cannot be formatted. There is nowhere to report the error.
     let _ = slog::KV::serialize(&record.kv(), record, &mut fields);

@@ -13,7 +13,7 @@ const BATCH: usize = 1000;
 pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), StartError> {
     let scanned = scan::scan_log_segments(disk, machine.applied_index())?;
     let scan::Scanned { state, .. } =
-        scanned.ok_or_else(|| scan::damage_error("there is no log"))?;
+        scanned.ok_or_else(|| scan::damaged_log_error("there is no log"))?;
     let applied = machine.applied_index();
     if applied < state.base.index {
         return Err(StartError::Damaged(format!(
@@ -21,7 +21,7 @@ pub fn salvage<M: StateMachine>(disk: &dyn Disk, machine: &mut M) -> Result<(), 
             state.base.index
         )));
     }
-    if state.unfinished_install(applied).is_some() {
+    if state.interrupted_snapshot_install(applied).is_some() {
         // Apply nothing: the log's entries predate the snapshot that has replaced the state machine.
         return Ok(());
     }

@@ -26,7 +26,7 @@ const TICKET_BYTES: usize = 24;
 
 impl Origin {
     /// Appends to `out` the unique ID (ticket) of this node's request with this `number`.
-    pub(crate) fn write_ticket(self, number: u64, out: &mut impl Extend<u8>) {
+    pub(crate) fn encode_request_id(self, number: u64, out: &mut impl Extend<u8>) {
         for part in [self.raft_id, self.run, number] {
             out.extend(part.to_le_bytes());
         }
@@ -34,7 +34,7 @@ impl Origin {
 
     /// Returns the request number in `ticket`, or `None` if it was issued by another node or before this node
     /// restarted.
-    pub(crate) fn parse_ticket(self, ticket: &[u8]) -> Option<u64> {
+    pub(crate) fn parse_own_request_id(self, ticket: &[u8]) -> Option<u64> {
         let ([raft_id, run, number], []) = ticket.as_chunks::<8>() else {
             return None;
         };
@@ -44,7 +44,7 @@ impl Origin {
 }
 
 /// Returns the log entry that proposes a command to the state machine.
-pub(crate) fn command_entry(data: Bytes) -> Entry {
+pub(crate) fn command_to_log_entry(data: Bytes) -> Entry {
     Entry {
         data,
         ..Entry::default()
@@ -123,7 +123,7 @@ impl<O> Proposals<O> {
                 self.waiting.remove(&ticket);
                 continue;
             }
-            self.origin.write_ticket(ticket, &mut tickets);
+            self.origin.encode_request_id(ticket, &mut tickets);
             entry.context = tickets.split().freeze();
             entries.push(entry);
         }
@@ -131,15 +131,15 @@ impl<O> Proposals<O> {
     }
 
     /// Records the log index of a proposal, if the entry's ticket (`context`) shows that this node proposed it.
-    pub(crate) fn record_index(&mut self, index: u64, context: &[u8]) {
-        if let Some(ticket) = self.origin.parse_ticket(context) {
+    pub(crate) fn record_proposal_log_index(&mut self, index: u64, context: &[u8]) {
+        if let Some(ticket) = self.origin.parse_own_request_id(context) {
             self.tickets_by_index.insert(index, ticket);
         }
     }
 
     /// Responds to the caller of the proposal whose ticket is `context`, if that caller is waiting on this node.
     pub(crate) fn respond(&mut self, context: &[u8], response: Result<O, Unavailable>) {
-        if let Some(ticket) = self.origin.parse_ticket(context)
+        if let Some(ticket) = self.origin.parse_own_request_id(context)
             && let Some(waiting) = self.waiting.remove(&ticket)
         {
             waiting.respond(response);

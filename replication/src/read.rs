@@ -56,13 +56,13 @@ impl Reads {
 
     /// Begins a ReadIndex round if reads are waiting and none is in progress. Returns the ID that Raft echoes with the
     /// result.
-    pub(crate) fn begin_round(&mut self, now: u64) -> Option<Vec<u8>> {
+    pub(crate) fn begin_read_index_round(&mut self, now: u64) -> Option<Vec<u8>> {
         if self.waiting.is_empty() || self.round.is_some() {
             return None;
         }
         self.rounds += 1;
         let mut context = Vec::new();
-        self.origin.write_ticket(self.rounds, &mut context);
+        self.origin.encode_request_id(self.rounds, &mut context);
         self.round = Some(Round {
             number: self.rounds,
             started_at: now,
@@ -72,8 +72,8 @@ impl Reads {
     }
 
     /// Finishes the ReadIndex round whose ID is `context`. Its reads complete once `index` is applied.
-    pub(crate) fn finish_round(&mut self, context: &[u8], index: LogIndex) {
-        let number = self.origin.parse_ticket(context);
+    pub(crate) fn finish_read_index_round(&mut self, context: &[u8], index: LogIndex) {
+        let number = self.origin.parse_own_request_id(context);
         if let Some(round) = self.round.take_if(|round| Some(round.number) == number) {
             self.awaiting_apply.push((index, round.readers));
         }
@@ -89,17 +89,17 @@ impl Reads {
 
     /// Abandons the current ReadIndex round and queues its reads for the next one. Used when a message may have been
     /// lost or the leader has changed.
-    pub(crate) fn restart_round(&mut self) {
+    pub(crate) fn requeue_in_flight_reads(&mut self) {
         if let Some(round) = self.round.take() {
             self.waiting.extend(round.readers);
         }
     }
 
     /// Restarts a ReadIndex round that is at least `max_age` ticks old, and fails the reads whose deadline has passed.
-    pub(crate) fn tick(&mut self, now: u64, max_age: u64, reason: &Unavailable) {
+    pub(crate) fn retry_or_expire_reads(&mut self, now: u64, max_age: u64, reason: &Unavailable) {
         let is_stale = |round: &Round| now.saturating_sub(round.started_at) >= max_age;
         if self.round.as_ref().is_some_and(is_stale) {
-            self.restart_round();
+            self.requeue_in_flight_reads();
         }
         let is_late = |reader: &mut PendingRead| reader.deadline <= now;
         let finished = self.awaiting_apply.iter_mut();
@@ -111,7 +111,7 @@ impl Reads {
 
     /// Fails all pending reads.
     pub(crate) fn fail_all(&mut self, reason: &Unavailable) {
-        self.restart_round();
+        self.requeue_in_flight_reads();
         let finished = self.awaiting_apply.drain(..);
         let unapplied = finished.flat_map(|(_, readers)| readers);
         for reader in self.waiting.drain(..).chain(unapplied) {

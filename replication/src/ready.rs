@@ -44,10 +44,11 @@ impl<M: StateMachine> Core<M> {
                 "{change}"
             );
             // Raft forgets a ReadIndex request when the leader changes, so queue its reads again.
-            self.reads.restart_round();
+            self.reads.requeue_in_flight_reads();
         }
         for state in ready.take_read_states() {
-            self.reads.finish_round(&state.request_ctx, state.index);
+            self.reads
+                .finish_read_index_round(&state.request_ctx, state.index);
         }
         self.send_raft_messages(ready.take_persisted_messages())?;
 
@@ -75,7 +76,8 @@ impl<M: StateMachine> Core<M> {
         };
         let entries = ready.take_entries();
         for entry in &entries {
-            self.proposals.record_index(entry.index, &entry.context);
+            self.proposals
+                .record_proposal_log_index(entry.index, &entry.context);
         }
         let log = self.raw.mut_store();
         if let Some(hard) = ready.hs() {
@@ -97,7 +99,9 @@ impl<M: StateMachine> Core<M> {
         let (_, data) =
             received.ok_or_else(|| Fault::new("installing a snapshot", "it has no data"))?;
         if !is_planted("the log does not know that a snapshot is being installed") {
-            self.raw.mut_store().begin_install(snapshot)?;
+            self.raw
+                .mut_store()
+                .record_snapshot_install_start(snapshot)?;
         }
         self.machine.restore(index, data.snapshot.as_ref())?;
         // The snapshot may include pending proposals up to `index`. Their outcomes are unknown, so report a timeout.
@@ -185,7 +189,7 @@ impl<M: StateMachine> Core<M> {
         }
         let mut encoded = Vec::with_capacity(messages.len());
         for mut message in messages {
-            self.report_space(&mut message);
+            self.add_disk_status_to_message(&mut message);
             let snapshot = if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.attach_snapshot(&message)
             } else {

@@ -216,7 +216,7 @@ async fn oversized_command_is_rejected() {
 }
 
 #[test]
-fn invalid_settings_are_rejected() {
+fn invalid_raft_settings_are_rejected() {
     let refused = |config| {
         let directory = tempfile::tempdir().unwrap();
         let refused = start_group(config, &directory, &Durable::default());
@@ -338,7 +338,7 @@ async fn reads_see_earlier_acknowledged_writes() {
 /// Prints the cost of a proposal on this machine. This is a benchmark and asserts nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "prints timings"]
-async fn timings() {
+async fn print_proposal_and_read_throughput() {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     let config = Config {
         segment_bytes: 16 << 20,

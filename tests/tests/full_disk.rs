@@ -142,7 +142,7 @@ async fn downloads_stay_correct_with_full_cache_disk() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn full_edge_disk_revives_no_revoked_authorization() {
+async fn edge_with_full_disk_never_serves_deleted_image() {
     let mut node = Setup::new().start().await;
     let setup = Setup::new().set("edge.upstream", format!("http://{}", node.address()));
     let disk = SmallDisk::mount(setup.folder().join("data"), "24m");

@@ -127,7 +127,7 @@ async fn concurrent_requests_share_one_token_validation() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn expired_token_requires_service_token() {
+async fn expired_user_token_works_only_with_service_token() {
     let keystone = Keystone::with_token_lifetime(15).await;
     keystone.create_user("demo", "demo", &["member"]).await;
     keystone.create_user("nova", "service", &["service"]).await;
@@ -544,7 +544,7 @@ async fn unified_limits_hold_under_concurrency() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn key_operations_work_with_real_barbican() {
+async fn signature_checks_and_key_deletion_work_with_barbican() {
     let keystone = Keystone::start().await;
     let barbican = Barbican::start(&keystone).await;
     keystone

@@ -23,7 +23,7 @@ async fn start_glance(folder: &Path) -> (Script, String) {
 
 #[tokio::test]
 #[ignore = "needs the reference: cargo xtask test --stage differential"]
-async fn glance_round_trip_survives_interruptions() {
+async fn replication_from_and_to_glance_survives_interruptions() {
     let count = std::env::var("GLIMPSE_IMAGES").map_or(20, |count| count.parse().unwrap());
     let node = Node::start().await;
     let folders = ["first", "second"].map(|name| node.folder().join(name));

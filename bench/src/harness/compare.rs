@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_parse_as_percentages() {
+    fn regression_limits_must_be_percentages() {
         let limit: Limit = "range.completion.p99 > 10 %".parse().unwrap();
         assert_eq!(
             (limit.statistic.as_str(), limit.percent),

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_bytes_are_counted() {
+    fn content_check_counts_mismatched_bytes() {
         let mut data = vec![0; 3 * COMPARE_BYTES];
         Content(7).fill(11, &mut data);
         for at in [0, 1, COMPARE_BYTES, 3 * COMPARE_BYTES - 1] {

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn late_or_busy_generator_is_bottleneck() {
+    fn lagging_or_busy_load_generator_is_flagged() {
         assert_eq!(bottleneck_for(1, 2, 0.1), None);
         assert_eq!(bottleneck_for(15, 200, 0.1), None);
         assert!(bottleneck_for(25, 200, 0.1).unwrap().contains("25.0 ms"));

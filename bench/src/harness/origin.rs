@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_reads_count_once_as_distinct() {
+    fn distinct_byte_count_ignores_overlapping_reads() {
         assert_eq!(distinct_bytes(Vec::new()), 0);
         let reads = vec![
             (1, 0, 10),

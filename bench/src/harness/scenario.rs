@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_stay_within_images() {
+    fn generated_requests_stay_within_image_bounds() {
         let mut numbers = Random::new(1);
         for scenario in &SCENARIOS {
             for (images, size) in [(1, 1), (3, 100 << 10), (24, 5 << 20)] {

@@ -33,7 +33,7 @@ impl Cache {
             }
         };
         let Some(slot) = slot else { return 0 };
-        let stale = matches!(tier, Tier::Disk) && self.pool.may_be_stale(&slot);
+        let stale = matches!(tier, Tier::Disk) && self.pool.index_entry_may_be_stale(&slot);
         let good = match tier {
             Tier::Memory => self.memory.audit(&slot),
             Tier::Disk => self.pool.audit(&slot, reach),

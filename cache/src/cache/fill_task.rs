@@ -22,7 +22,7 @@ const MAX_SOURCE_READS: u32 = 3;
 impl Cache {
     /// Verifies or fetches a chunk and sends the outcome to the readers that wait for `fill`. This runs in its own
     /// task, so it continues if the reader that started it is cancelled.
-    pub(super) async fn run_fill<S: Source>(
+    pub(super) async fn serve_cache_miss<S: Source>(
         self: Arc<Self>,
         fill: Fill,
         name: ChunkName,
@@ -136,7 +136,7 @@ impl Cache {
         source: &S,
     ) -> Result<Bytes, Cause> {
         let cache = Arc::clone(self);
-        let stale = matches!(tier, Tier::Disk) && self.pool.may_be_stale(&slot);
+        let stale = matches!(tier, Tier::Disk) && self.pool.index_entry_may_be_stale(&slot);
         let (segment, number) = Pool::locate_slot(&slot);
         let checked = spawn_blocking(move || match tier {
             Tier::Memory => cache.memory.verify(&slot),
@@ -201,7 +201,7 @@ impl Cache {
                 is_intact: OnceLock::new(),
             });
             if source.is_large()
-                && let Some(filled) = self.fill_to_disk(&fetched, keep).await
+                && let Some(filled) = self.verify_and_store_on_disk(&fetched, keep).await
             {
                 add_to_counter(&self.counters.fill_bytes, len.into());
                 return Ok(filled);

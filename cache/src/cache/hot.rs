@@ -28,13 +28,13 @@ impl Cache {
         if let Some(on_disk) = on_disk.filter(|_| self.hot_on_disk)
             && slot.count_read(HOT_READ_THRESHOLD)
         {
-            self.move_to_disk(slot, on_disk);
+            self.move_hot_chunk_to_disk(slot, on_disk);
         }
         Some(bytes)
     }
 
     /// Moves a hot chunk to the disk tier in the background, but only if a write permit is free.
-    fn move_to_disk(self: &Arc<Self>, slot: Arc<Slot>, on_disk: Arc<Slot>) {
+    fn move_hot_chunk_to_disk(self: &Arc<Self>, slot: Arc<Slot>, on_disk: Arc<Slot>) {
         let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned() else {
             // Set the count just below the threshold, so that the next read tries the move again.
             return slot.set_reads(HOT_READ_THRESHOLD - 1);
@@ -52,7 +52,7 @@ impl Cache {
             cache.pool.remove(&on_disk);
             match cache.pool.store(slot.name(), slice::from_ref(&bytes)) {
                 // The chunk was dropped from the cache during the write, so remove the new disk copy too.
-                Ok(Some(on_disk)) if !cache.memory.slot_table.is_current(&slot) => {
+                Ok(Some(on_disk)) if !cache.memory.slot_table.is_current_chunk_slot(&slot) => {
                     cache.pool.remove(&on_disk)
                 }
                 Ok(Some(on_disk)) => {

@@ -18,13 +18,13 @@ use crate::{
 impl Cache {
     /// Opens an image file of `length` bytes on the disk tier's file system. Blocks.
     #[doc(hidden)]
-    pub fn open_in_place(&self, path: &Path, length: u64) -> io::Result<LocalFile> {
+    pub fn open_local_image_file(&self, path: &Path, length: u64) -> io::Result<LocalFile> {
         LocalFile::open(path, length, &self.pool)
     }
 
     /// Returns the chunk at `index` without waiting, if it is resident in memory and recently verified.
     #[doc(hidden)]
-    pub fn get_in_place(&self, file: &Arc<LocalFile>, index: u32) -> Option<Bytes> {
+    pub fn get_local_file_chunk(&self, file: &Arc<LocalFile>, index: u32) -> Option<Bytes> {
         let bytes = file.get(index)?;
         add_to_counter(&self.counters.hits, 1);
         Some(bytes)
@@ -33,7 +33,7 @@ impl Cache {
     /// Verifies the chunk at `index` under a permit from `source`. Returns `None` if the chunk is unreadable or does not
     /// match `name`. Other readers of the chunk wait for this future, so the caller must keep polling it.
     #[doc(hidden)]
-    pub async fn verify_in_place(
+    pub async fn verify_local_file_chunk(
         &self,
         file: &Arc<LocalFile>,
         index: u32,
@@ -50,7 +50,7 @@ impl Cache {
             add_to_counter(&self.counters.shared_fills, 1);
             return Some(found(bytes, Cause::Shared));
         }
-        let is_repeated = file.was_intact(index);
+        let is_repeated = file.chunk_passed_last_verification(index);
         let permit = source.permit(Work::Check).await;
         let shared = Arc::clone(file);
         let verified = spawn_blocking(move || {

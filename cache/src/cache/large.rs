@@ -26,7 +26,7 @@ const MAX_WRITE_WAIT: Duration = Duration::from_millis(250);
 impl Cache {
     /// Verifies a chunk of a large image and writes it to the disk tier, if `keep` allows that and a write permit is
     /// free. Returns `None` if the chunk is corrupt or was not stored in time.
-    pub(super) async fn fill_to_disk(
+    pub(super) async fn verify_and_store_on_disk(
         self: &Arc<Self>,
         fetched: &Arc<Fetched>,
         keep: Keep,
@@ -50,7 +50,7 @@ impl Cache {
 
     /// Stores verified bytes in the disk tier, through the page cache. Blocks.
     fn admit_to_disk(&self, name: ChunkName, pieces: &[Bytes], victims: Victims) -> Option<Filled> {
-        let written = self.pool.write_unnamed(pieces, victims);
+        let written = self.pool.write_unpublished_chunk(pieces, victims);
         let unnamed = written.inspect_err(log_cache_write_failure).ok()??;
         Some(Filled {
             bytes: self.pool.publish_and_pin(unnamed, name)?,

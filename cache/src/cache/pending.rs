@@ -62,7 +62,7 @@ impl PendingChunks {
                 return;
             }
             let pool = &pending.cache.pool;
-            match pool.write_unnamed(slice::from_ref(&chunk), Victims::Cold) {
+            match pool.write_unpublished_chunk(slice::from_ref(&chunk), Victims::Cold) {
                 Ok(Some(slot)) => pending.written.lock().push((index, slot, slot_permit)),
                 Ok(None) => {}
                 Err(error) => {
@@ -90,7 +90,7 @@ impl PendingChunks {
             let manifest =
                 manifest.filter(|manifest| manifest.chunk_len(index) == slot.chunk_len());
             match manifest.and_then(|manifest| manifest.chunk(index).name()) {
-                Some(name) => self.cache.pool.publish_unread(slot, name),
+                Some(name) => self.cache.pool.publish_chunk_as_unread(slot, name),
                 None => self.cache.pool.discard_unnamed_slot(slot),
             }
         }

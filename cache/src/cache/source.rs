@@ -29,7 +29,7 @@ pub trait Source: Send + Sync + 'static {
     /// Reads exactly the `len` bytes of the chunk. A short read is an error.
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 
-    /// Reads the chunk for the cache. A source overrides this to pass a typed error to `Cache::chunk_typed`.
+    /// Reads the chunk for the cache. A source overrides this to pass a typed error to `Cache::read_chunk_with_typed_error`.
     #[doc(hidden)]
     fn read_typed(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, FillError>> + Send {
         async move {

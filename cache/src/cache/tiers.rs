@@ -88,7 +88,9 @@ impl Cache {
     pub(super) fn write_to_disk(&self, slot: &Arc<Slot>) {
         match self.pool.copy_from_memory_tier(slot) {
             // The chunk was dropped from the cache during the write, so remove the new disk copy too.
-            Ok(Some(copy)) if !self.memory.slot_table.is_current(slot) => self.pool.remove(&copy),
+            Ok(Some(copy)) if !self.memory.slot_table.is_current_chunk_slot(slot) => {
+                self.pool.remove(&copy)
+            }
             Ok(Some(_)) => {}
             Ok(None) => add_to_counter(&self.counters.unwritten, 1),
             Err(error) => {

@@ -108,7 +108,7 @@ impl Index {
     }
 
     /// Returns true if the previous process shut down cleanly, in which case the index is up to date for every slot.
-    pub(super) fn was_clean(&self) -> bool {
+    pub(super) fn was_shut_down_cleanly(&self) -> bool {
         self.was_clean
     }
 

@@ -120,7 +120,7 @@ impl Layout {
     }
 
     /// Returns the number of slots in the segments before this one.
-    pub(super) fn slots_before(&self, segment: u32) -> u32 {
+    pub(super) fn slots_before_segment(&self, segment: u32) -> u32 {
         segment.saturating_mul(SEGMENT_SLOTS).min(self.slots)
     }
 
@@ -255,7 +255,7 @@ fn inspect_pool_dir(dir: &Path) -> io::Result<DirContents> {
         let is_pool_file = match entry.file_name().to_str() {
             Some("LOCK" | "FORMAT.tmp" | "lost+found") => true,
             Some("FORMAT" | "index.redb") => damaged,
-            Some("segments") => has_only_segments(&entry.path(), damaged)?,
+            Some("segments") => has_only_segment_files(&entry.path(), damaged)?,
             Some(name) if damaged => name.starts_with(QUARANTINE_PREFIX),
             _ => false,
         };
@@ -272,7 +272,7 @@ fn inspect_pool_dir(dir: &Path) -> io::Result<DirContents> {
 
 /// Returns true if the directory contains nothing but the probe file and, if `any` is set, files named as
 /// [`Layout::segment_path`] names them.
-fn has_only_segments(dir: &Path, any: bool) -> io::Result<bool> {
+fn has_only_segment_files(dir: &Path, any: bool) -> io::Result<bool> {
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
         let name = name.as_encoded_bytes();

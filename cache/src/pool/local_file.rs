@@ -124,13 +124,13 @@ impl LocalFile {
     }
 
     /// Returns whether the file has been written since it was opened, which also changes chunks that it has served.
-    pub fn was_written(&self) -> bool {
+    pub fn was_modified_since_open(&self) -> bool {
         let version = |stat: &Stat| (stat.st_mtime, stat.st_mtime_nsec, stat.st_size);
         !fstat(&*self.file).is_ok_and(|now| version(&now) == version(&self.opened))
     }
 
     /// Returns whether the chunk at `index` passed its last verification, however long ago that was.
-    pub fn was_intact(&self, index: u32) -> bool {
+    pub fn chunk_passed_last_verification(&self, index: u32) -> bool {
         let chunk = self.chunks.get(index as usize);
         chunk.is_some_and(|chunk| chunk.checksum.load(Ordering::Relaxed) != 0)
     }
@@ -142,7 +142,8 @@ impl LocalFile {
 
     /// Returns the chunk at `index` if it needs no verification now.
     pub(crate) fn get(self: &Arc<Self>, index: u32) -> Option<Bytes> {
-        (self.check_verification(index) && self.was_recently_unchanged()).then(|| self.slice(index))
+        (self.is_chunk_still_verified(index) && self.was_recently_unchanged())
+            .then(|| self.slice(index))
     }
 
     /// Loads the chunk at `index` into the page cache, and returns it if it matches `name`. Blocks.
@@ -151,15 +152,15 @@ impl LocalFile {
         chunk.verified_at.store(0, Ordering::SeqCst);
         // The kernel also loads nearby chunks, which would hide that their pages have left memory.
         for nearby in index.saturating_sub(1)..=index.saturating_add(MAX_KERNEL_READ_AHEAD) {
-            self.check_verification(nearby);
+            self.is_chunk_still_verified(nearby);
         }
-        self.map.load_pages(self.byte_range(index));
-        let sum = self.read_and_compare(index, name, chunk.checksum.load(Ordering::Relaxed));
+        self.map.load_pages(self.chunk_byte_range(index));
+        let sum = self.read_and_verify_chunk(index, name, chunk.checksum.load(Ordering::Relaxed));
         chunk.checksum.store(sum.unwrap_or(0), Ordering::Relaxed);
         if sum.is_none() || self.is_stale() {
             return None;
         }
-        self.map.map_pages(self.byte_range(index));
+        self.map.prefault_pages(self.chunk_byte_range(index));
         let now = self.intervals.now();
         chunk.resident_at.store(now, Ordering::Relaxed);
         chunk.verified_at.store(now, Ordering::Release);
@@ -167,7 +168,7 @@ impl LocalFile {
     }
 
     /// Returns whether a chunk's last verification is still valid. Invalidates it if pages have left memory.
-    fn check_verification(&self, index: u32) -> bool {
+    fn is_chunk_still_verified(&self, index: u32) -> bool {
         let Some(chunk) = self.chunks.get(index as usize) else {
             return false;
         };
@@ -180,7 +181,7 @@ impl LocalFile {
         if now.saturating_sub(resident) < self.intervals.residency {
             return true;
         }
-        if self.map.is_resident(self.byte_range(index)) {
+        if self.map.is_resident(self.chunk_byte_range(index)) {
             chunk.resident_at.store(now, Ordering::Relaxed);
         } else {
             chunk.verified_at.store(0, Ordering::SeqCst);
@@ -191,11 +192,11 @@ impl LocalFile {
 
     /// Compares a chunk with its `known` checksum, or else with its digest. Returns the checksum to remember, or `None`
     /// if the chunk is corrupt or unreadable. The first verification takes no checksum, because it is often the last.
-    fn read_and_compare(&self, index: u32, name: ChunkName, known: u64) -> Option<u64> {
+    fn read_and_verify_chunk(&self, index: u32, name: ChunkName, known: u64) -> Option<u64> {
         let mut digest = (known <= checksum::DEFERRED).then(ChunkHasher::default);
         let mut sum = (known != 0).then(checksum::Checksum::new);
         let mut buffer = [0; READ_BYTES];
-        let range = self.byte_range(index);
+        let range = self.chunk_byte_range(index);
         for offset in range.clone().step_by(READ_BYTES) {
             let piece = &mut buffer[..READ_BYTES.min(range.end - offset)];
             self.file.read_exact_at(piece, offset as u64).ok()?;
@@ -211,7 +212,7 @@ impl LocalFile {
         is_intact.then_some(sum)
     }
 
-    fn byte_range(&self, index: u32) -> Range<usize> {
+    fn chunk_byte_range(&self, index: u32) -> Range<usize> {
         let start = chunk_offset(index) as usize;
         start..start + chunk_len(self.length, index) as usize
     }
@@ -232,6 +233,6 @@ struct MappedChunk {
 
 impl AsRef<[u8]> for MappedChunk {
     fn as_ref(&self) -> &[u8] {
-        self.file.map.bytes(self.file.byte_range(self.index))
+        self.file.map.bytes(self.file.chunk_byte_range(self.index))
     }
 }

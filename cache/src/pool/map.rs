@@ -121,7 +121,7 @@ pub(super) fn open_segment(
         if found < len {
             preallocate_file(&file, len)?;
         }
-        // Allow direct writes only with `sendfile`. Only then does `prepare_overwrite` drop a slot's pages from the
+        // Allow direct writes only with `sendfile`. Only then does `drop_pages_before_overwrite` drop a slot's pages from the
         // page cache, and a slot whose pages may still be there must be written through the page cache.
         let direct = shared.sendfile.then(|| {
             let mut options = OpenOptions::new();
@@ -152,7 +152,7 @@ pub(super) fn open_segment(
 /// swapping. It is locked if the process's limit allows that.
 ///
 /// The memory tier's bytes are copied into sockets. Its pages are too small for `sendfile` to save anything, and with
-/// `sendfile` every fill would need new pages (see [`SlotHandle::prepare_overwrite`]), which cost six times as much as
+/// `sendfile` every fill would need new pages (see [`SlotHandle::drop_pages_before_overwrite`]), which cost six times as much as
 /// the fill.
 pub(super) fn create_memory_segment(slots: u32) -> io::Result<(Vec<SlotHandle>, bool)> {
     let file: File = memfd_create("glimpse-cache", MemfdFlags::CLOEXEC)?.into();
@@ -213,7 +213,7 @@ pub(super) fn can_drop_pages(path: &Path, shared: &SegmentContext) -> io::Result
         return Ok(false);
     };
     handle.write(&[[1; MIN_PAGE_BYTES]])?;
-    handle.prepare_overwrite()
+    handle.drop_pages_before_overwrite()
 }
 
 impl Segment {
@@ -310,7 +310,7 @@ impl FileMap {
 
     /// Asks the kernel to read a chunk into the page cache. A later read of the file reports any failure.
     pub(super) fn load_pages(&self, range: Range<usize>) {
-        self.map_pages(range.start..range.start + 1);
+        self.prefault_pages(range.start..range.start + 1);
         // Without huge pages, that fault has read only one page.
         let _ = self
             .map
@@ -318,7 +318,7 @@ impl FileMap {
     }
 
     /// Faults in pages if possible, which makes residency checks and small sends cheaper.
-    pub(super) fn map_pages(&self, range: Range<usize>) {
+    pub(super) fn prefault_pages(&self, range: Range<usize>) {
         let _ = self
             .map
             .advise_range(Advice::PopulateRead, range.start, range.len());
@@ -414,7 +414,7 @@ impl SlotHandle {
     /// sendfile(2) gives the socket the file's own pages, not a copy, and the peer may receive them much later. A write
     /// would change those pages as long as they belong to the file. They must therefore leave the page cache first, and
     /// pages that are in use cannot leave it.
-    pub(super) fn prepare_overwrite(&self) -> io::Result<bool> {
+    pub(super) fn drop_pages_before_overwrite(&self) -> io::Result<bool> {
         if !self.segment.shared.sendfile {
             return Ok(true);
         }
@@ -434,7 +434,7 @@ impl SlotHandle {
 
     /// Turns the slot into a hole in its file. Returns `false` if the kernel is still sending from it.
     pub(super) fn release_space(&self) -> io::Result<bool> {
-        if !self.prepare_overwrite()? {
+        if !self.drop_pages_before_overwrite()? {
             return Ok(false);
         }
         self.fallocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE)
@@ -484,7 +484,7 @@ impl SlotHandle {
         let len = u32::try_from(len).ok().filter(|len| *len <= CHUNK_SIZE);
         let len = len.ok_or(Errno::FBIG)?;
         let mut pieces = pieces.iter().map(AsRef::<[u8]>::as_ref);
-        if let Some(mut pages_in_place) = self.pages_to_reuse(len) {
+        if let Some(mut pages_in_place) = self.writable_resident_bytes(len) {
             return pieces.try_for_each(|piece| pages_in_place.write_all(piece));
         }
         let mut offset = self.offset() as u64;
@@ -513,7 +513,7 @@ impl SlotHandle {
     ///
     /// pwrite would make the kernel look up each page, which costs more than the copy. New pages are still allocated by
     /// pwrite, so that running out of memory is an error rather than a signal.
-    fn pages_to_reuse(&mut self, len: u32) -> Option<&mut [u8]> {
+    fn writable_resident_bytes(&mut self, len: u32) -> Option<&mut [u8]> {
         if !self.segment.is_memory || self.residency(len) != Residency::All {
             return None;
         }

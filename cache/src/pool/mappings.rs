@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slice_resolves_only_within_its_mapping() {
+    fn memory_slice_resolves_to_its_mapped_file() {
         let files = [1, 2].map(|_| Arc::new(tempfile::tempfile().unwrap()));
         let memory = vec![0_u8; 100];
         let mappings = Mappings::default();

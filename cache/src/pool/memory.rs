@@ -35,7 +35,7 @@ impl Memory {
             (Vec::new(), false)
         });
         let intervals = if is_locked {
-            intervals.for_locked_memory()
+            intervals.without_residency_checks()
         } else {
             intervals
         };

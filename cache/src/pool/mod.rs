@@ -209,19 +209,19 @@ impl Pool {
         sum: u64,
         write: impl FnOnce(&mut SlotHandle) -> io::Result<bool>,
     ) -> io::Result<Option<Arc<Slot>>> {
-        let Some((handle, in_memory)) = self.write_slot(Victims::Any, write)? else {
+        let Some((handle, in_memory)) = self.allocate_and_write_slot(Victims::Any, write)? else {
             return Ok(None);
         };
         let number = handle.number();
         let resident_at = in_memory.then(|| self.slot_table.now());
         let slot = self.slot_table.insert(handle, contents, sum, resident_at);
-        self.mark_dirty(number);
+        self.mark_index_entry_dirty(number);
         Ok(Some(slot))
     }
 
     /// Takes a slot, evicting one of `victims` if necessary, and calls `write` on it. Returns the slot and the result
     /// of `write`, or `Ok(None)` if there is no slot.
-    fn write_slot<T>(
+    fn allocate_and_write_slot<T>(
         &self,
         victims: Victims,
         write: impl FnOnce(&mut SlotHandle) -> io::Result<T>,
@@ -242,7 +242,7 @@ impl Pool {
     }
 
     /// Marks a slot as changed in the index.
-    fn mark_dirty(&self, number: u32) {
+    fn mark_index_entry_dirty(&self, number: u32) {
         if let Some(disk) = &self.disk {
             disk.index.mark_dirty(number);
         }
@@ -271,14 +271,14 @@ impl Pool {
     /// Drops the chunk in `slot`, if that is still the chunk's current slot.
     pub(crate) fn remove(&self, slot: &Arc<Slot>) {
         if let Some(number) = self.slot_table.remove(slot) {
-            self.mark_dirty(number);
+            self.mark_index_entry_dirty(number);
         }
     }
 
     /// Drops a chunk and returns its length, if it was cached. Current readers can continue to read it.
     pub(crate) fn forget(&self, name: ChunkName) -> Option<u32> {
         let (number, len) = self.slot_table.forget(name)?;
-        self.mark_dirty(number);
+        self.mark_index_entry_dirty(number);
         Some(len)
     }
 
@@ -338,9 +338,9 @@ impl Pool {
 
     /// Returns true if a mismatch in this slot could be a stale index entry rather than corruption. That is the case if
     /// the previous process did not shut down cleanly and the slot has not been verified since.
-    pub(crate) fn may_be_stale(&self, slot: &Slot) -> bool {
+    pub(crate) fn index_entry_may_be_stale(&self, slot: &Slot) -> bool {
         let disk = self.disk.as_ref();
-        let was_clean = disk.is_some_and(|disk| disk.index.was_clean());
+        let was_clean = disk.is_some_and(|disk| disk.index.was_shut_down_cleanly());
         !was_clean && !slot.has_checksum()
     }
 
@@ -363,7 +363,7 @@ impl Pool {
             let Some(handle) = self.allocate_slot(victims) else {
                 break Ok(None);
             };
-            match handle.prepare_overwrite() {
+            match handle.drop_pages_before_overwrite() {
                 Ok(true) => break Ok(Some(handle)),
                 Ok(false) => busy.push(handle),
                 Err(error) => {
@@ -435,7 +435,9 @@ impl Pool {
     /// Evicts the least valuable chunk. Returns `false` if none of `victims` can go.
     fn evict(&self, victims: Victims) -> bool {
         let number = self.slot_table.evict(victims);
-        number.inspect(|number| self.mark_dirty(*number)).is_some()
+        number
+            .inspect(|number| self.mark_index_entry_dirty(*number))
+            .is_some()
     }
 }
 

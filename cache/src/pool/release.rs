@@ -28,7 +28,7 @@ impl Pool {
             return 0;
         };
         let growth = self.growth.lock();
-        let slots = layout.slots_before(growth.next_segment) as usize;
+        let slots = layout.slots_before_segment(growth.next_segment) as usize;
         slots.saturating_sub(growth.released.len()) as u64 * u64::from(CHUNK_SIZE)
     }
 

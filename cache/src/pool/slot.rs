@@ -147,7 +147,7 @@ impl VerifyIntervals {
     }
 
     /// Turns off residency checks, for pages that cannot leave memory.
-    pub(super) fn for_locked_memory(self) -> Self {
+    pub(super) fn without_residency_checks(self) -> Self {
         Self {
             residency: PoolMillis::MAX,
             ..self

@@ -133,7 +133,7 @@ impl SlotTable {
     pub(super) fn verify(&self, slot: &Arc<Slot>) -> Option<Bytes> {
         // Verifying loads the slot's pages into memory. Mark it first, so that no other reader serves them unverified.
         slot.mark_unverified();
-        matches_digest(slot).then(|| {
+        verify_slot_contents(slot).then(|| {
             slot.mark_verified(self.intervals.now());
             slot.pin()
         })
@@ -161,7 +161,7 @@ impl SlotTable {
             // The audit loads the missing pages. Mark the slot first, so that no reader serves them unverified.
             slot.mark_unverified();
         }
-        let good = matches_digest(slot);
+        let good = verify_slot_contents(slot);
         if !good {
             slot.mark_unverified();
         } else if all {
@@ -222,7 +222,7 @@ impl SlotTable {
     }
 
     /// Returns true if `slot` is still the current slot of its chunk.
-    pub(crate) fn is_current(&self, slot: &Arc<Slot>) -> bool {
+    pub(crate) fn is_current_chunk_slot(&self, slot: &Arc<Slot>) -> bool {
         self.state.read().current_slot_number(slot).is_some()
     }
 
@@ -376,7 +376,7 @@ fn seeded_hasher() -> SeedableRandomState {
 
 /// Reads a whole slot and returns true if it matches its digest, or the checksum of bytes that matched the digest
 /// earlier. A slot whose verified contents have changed is quarantined once it is free.
-fn matches_digest(slot: &Slot) -> bool {
+fn verify_slot_contents(slot: &Slot) -> bool {
     let compare = || {
         let bytes = slot.bytes();
         // Compute the checksum before the digest. If the bytes change between the two steps, this order never records a
@@ -464,7 +464,7 @@ impl State {
         let slot = Slot::new(handle, Arc::clone(free), contents, RESTORED_GENERATION);
         slot.eviction_counter().set(priority);
         *at = Some(Arc::new(slot));
-        self.eviction.restore(QueueEntry {
+        self.eviction.restore_to_main_queue(QueueEntry {
             slot: number,
             generation: RESTORED_GENERATION,
         });

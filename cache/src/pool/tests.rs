@@ -94,7 +94,7 @@ fn index_write_replaces_earlier_entry() {
 }
 
 #[test]
-fn restored_chunks_behave_like_new_chunks() {
+fn chunks_restored_from_index_are_verified_and_evictable() {
     let dir = tempfile::tempdir().unwrap();
     let chunk = |number: u8| {
         let data = Bytes::from(vec![number; 10]);
@@ -489,7 +489,7 @@ fn slot_is_not_reused_during_sendfile() {
 }
 
 #[test]
-fn memory_tier_is_locked() {
+fn memory_tier_is_locked_against_swapping() {
     // Stay within the amount of memory that any user may lock.
     let memory = Memory::open(
         CHUNK_SIZE.into(),
@@ -532,7 +532,7 @@ fn disabled_sendfile_exposes_no_files() {
     let mappings = &layout.segment_context().mappings;
     assert!(mappings.file_of(handles[0].bytes(10)).is_none());
     assert!(mappings.file_to_read(handles[0].bytes(10)).is_some());
-    assert!(handles[0].prepare_overwrite().unwrap());
+    assert!(handles[0].drop_pages_before_overwrite().unwrap());
 }
 
 #[test]

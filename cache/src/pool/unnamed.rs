@@ -27,13 +27,13 @@ impl UnnamedSlot {
 
 impl Pool {
     /// Writes a chunk to a slot. Returns `Ok(None)` if no slot is free and none of `victims` can be evicted. Blocks.
-    pub(crate) fn write_unnamed(
+    pub(crate) fn write_unpublished_chunk(
         &self,
         pieces: &[Bytes],
         victims: Victims,
     ) -> io::Result<Option<UnnamedSlot>> {
         let len: usize = pieces.iter().map(Bytes::len).sum();
-        let written = self.write_slot(victims, |handle| handle.write(pieces))?;
+        let written = self.allocate_and_write_slot(victims, |handle| handle.write(pieces))?;
         Ok(written.map(|(handle, ())| UnnamedSlot {
             handle,
             len: u32::try_from(len).unwrap_or(u32::MAX),
@@ -56,7 +56,7 @@ impl Pool {
         let slot = self
             .slot_table
             .insert(handle, contents, sum, Some(written_at));
-        self.mark_dirty(number);
+        self.mark_index_entry_dirty(number);
         slot
     }
 
@@ -79,7 +79,7 @@ impl Pool {
         name: ChunkName,
         pieces: &[Bytes],
     ) -> io::Result<Option<Bytes>> {
-        let Some(mut unnamed) = self.write_unnamed(pieces, Victims::Any)? else {
+        let Some(mut unnamed) = self.write_unpublished_chunk(pieces, Victims::Any)? else {
             return Ok(None);
         };
         unnamed.sum = checksum::compute_checksum(pieces);
@@ -87,7 +87,7 @@ impl Pool {
     }
 
     /// Publishes a chunk that no client has asked for. For eviction, its first read then counts like a fill.
-    pub(crate) fn publish_unread(&self, unnamed: UnnamedSlot, name: ChunkName) {
+    pub(crate) fn publish_chunk_as_unread(&self, unnamed: UnnamedSlot, name: ChunkName) {
         let number = unnamed.handle.number();
         let slot = self.publish_chunk(unnamed, name);
         if slot.number() == number {

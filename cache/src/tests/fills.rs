@@ -106,7 +106,7 @@ async fn abandoned_queued_fill_never_starts() {
 }
 
 #[tokio::test]
-async fn corrupt_source_read_is_retried() {
+async fn corrupt_source_fails_after_three_reads() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(dir.path(), 8)).unwrap();
     let (name, good) = full_chunk(1);
@@ -206,7 +206,7 @@ async fn only_fill_starter_gets_typed_source_error() {
     let dir = dir_on_disk();
     let cache = Cache::open(config(dir.path(), 4)).unwrap();
     let (name, _) = full_chunk(1);
-    let read = || cache.chunk_typed(name, CHUNK_SIZE, Arc::new(Denied), Turn::Due);
+    let read = || cache.read_chunk_with_typed_error(name, CHUNK_SIZE, Arc::new(Denied), Turn::Due);
     // One reader starts the fill and another the retry. The third shares both.
     let results: [_; 3] = tokio::join!(read(), read(), read()).into();
     let mut untyped = Vec::new();

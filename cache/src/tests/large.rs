@@ -121,7 +121,7 @@ async fn large_chunk_falls_back_to_memory() {
 }
 
 #[tokio::test]
-async fn local_large_chunk_evicts_only_when_reread() {
+async fn large_local_image_evicts_others_only_when_reread() {
     let dir = dir_on_disk();
     let cache = open_small_cache(dir.path());
     for number in 0..6 {
@@ -152,7 +152,7 @@ async fn uploaded_chunks_are_hidden_until_commit() {
 }
 
 #[tokio::test]
-async fn commit_does_not_await_running_writes() {
+async fn upload_commit_publishes_chunks_despite_running_cache_writes() {
     let dir = dir_on_disk();
     let cache = open_small_cache(dir.path());
     let (pending, builder) = offer_upload_chunks(&cache, &[0]).await;

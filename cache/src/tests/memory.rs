@@ -50,7 +50,7 @@ async fn memory_fills_persist_across_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropped_chunk_leaves_memory_tier() {
+async fn forgotten_chunk_leaves_both_cache_tiers() {
     let dir = dir_on_disk();
     let cache = Cache::open(with_memory(dir.path(), 8, 8)).unwrap();
     for round in 0..20 {

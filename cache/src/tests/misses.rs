@@ -65,7 +65,7 @@ async fn fill_waits_for_overflow_memory() {
 }
 
 #[tokio::test]
-async fn prefetch_alone_uses_no_overflow_memory() {
+async fn prefetch_fails_instead_of_using_overflow_memory() {
     let dir = tempfile::tempdir().unwrap();
     let cache = Cache::open(Config {
         unpooled_size: MIB as u64,

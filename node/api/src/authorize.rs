@@ -56,24 +56,24 @@ pub(crate) fn find_visible_image(
 }
 
 /// Returns the up-to-date record of the image in the path. Fails with 404 unless it is visible to the caller.
-pub(crate) async fn find_current_image(
+pub(crate) async fn find_current_visible_image(
     app: &ApiState,
     context: &Context,
     id: &str,
 ) -> ApiResult<Arc<Image>> {
     let now = app.registry.confirm().await?;
-    let image = find_image_at(app, context, id, now)?;
+    let image = find_visible_image_as_of(app, context, id, now)?;
     Ok(location_repair::repair_and_save(app, image).await)
 }
 
 /// Like [`find_visible_image`], in a state at least as new as `now`. Takes a registry view only if it must.
-pub(crate) fn find_image_at(
+pub(crate) fn find_visible_image_as_of(
     app: &ApiState,
     context: &Context,
     id: &str,
     now: Confirmed,
 ) -> ApiResult<Arc<Image>> {
-    match find_local_image(app, context, id) {
+    match find_visible_image_locally(app, context, id) {
         Some(image) => Ok(image),
         None => find_visible_image(&app.registry.read_at(now)?, context, id),
     }
@@ -86,32 +86,47 @@ pub(crate) async fn find_allowed_image(
     id: &str,
     rule: &str,
 ) -> ApiResult<Arc<Image>> {
-    let image = find_current_image(app, context, id).await?;
-    check_policy(app, rule, context, &image)?;
+    let image = find_current_visible_image(app, context, id).await?;
+    enforce_image_policy(app, rule, context, &image)?;
     Ok(image)
 }
 
 /// Returns this node's possibly stale record of an image, if the caller can see the image without being a member.
 /// Unlike taking a registry view, this costs writers nothing. `None` does not prove that the image is hidden: the
 /// caller may be a member, and members are not in the record.
-pub(crate) fn find_local_image(app: &ApiState, context: &Context, id: &str) -> Option<Arc<Image>> {
+pub(crate) fn find_visible_image_locally(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+) -> Option<Arc<Image>> {
     let image = app.registry.image_local(id.parse().ok()?).ok()??;
     (!image.is_deleted() && image.is_open_to(&visibility_scope(context))).then_some(image)
 }
 
 /// Whether the policy allows `rule` on an image that [`find_visible_image`] or a listing returned.
-pub(crate) fn policy_allows(policy: &Policy, rule: &str, context: &Context, image: &Image) -> bool {
-    image::allows(policy, rule, context, image, is_member(context, image))
+pub(crate) fn image_policy_allows(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    image: &Image,
+) -> bool {
+    image::allows(
+        policy,
+        rule,
+        context,
+        image,
+        is_shared_image_member(context, image),
+    )
 }
 
 /// Checks that the policy allows `rule` on an image that the caller can see.
-pub(crate) fn check_policy(
+pub(crate) fn enforce_image_policy(
     app: &ApiState,
     rule: &str,
     context: &Context,
     image: &Image,
 ) -> ApiResult<()> {
-    let is_member = is_member(context, image);
+    let is_member = is_shared_image_member(context, image);
     Ok(image::check(&app.policy, rule, context, image, is_member)?)
 }
 
@@ -125,7 +140,7 @@ pub(crate) fn may_see_locations(policy: &Policy, context: &Context, image: &Imag
     let rules = policy.rules();
     let is_default = rules.named(RULE).is_some_and(Rule::is_default);
     let has_project = context.project_id.as_ref().is_some_and(|id| !id.is_empty());
-    (is_default && has_project) || policy_allows(policy, RULE, context, image)
+    (is_default && has_project) || image_policy_allows(policy, RULE, context, image)
 }
 
 /// Checks a policy rule that applies to one member of an image.
@@ -136,7 +151,7 @@ pub(crate) fn check_member_policy(
     image: &Image,
     member: &str,
 ) -> Result<(), Denied> {
-    let is_member = is_member(context, image);
+    let is_member = is_shared_image_member(context, image);
     image::check_member(policy, rule, context, image, is_member, member)
 }
 
@@ -147,13 +162,13 @@ pub(crate) fn authorize_visibility_change(
     image: &Image,
     wanted: Visibility,
 ) -> Result<(), Denied> {
-    let is_member = is_member(context, image);
+    let is_member = is_shared_image_member(context, image);
     image::check_visibility(policy, context, image, is_member, wanted)
 }
 
 /// Returns whether the caller is a member of an image that the registry has already found visible. A project that sees
 /// a shared image without owning it must be a member. This does not follow for admins, who see every image.
-pub(crate) fn is_member(context: &Context, image: &Image) -> bool {
+pub(crate) fn is_shared_image_member(context: &Context, image: &Image) -> bool {
     !context.is_admin
         && image.attributes.visibility == Visibility::Shared
         && context.project_id.is_some()
@@ -196,14 +211,14 @@ mod tests {
     }
 
     #[test]
-    fn foreign_admin_is_not_member() {
+    fn admin_does_not_count_as_shared_image_member() {
         let mut context = Context {
             project_id: Some("other".to_owned()),
             ..Context::default()
         };
         let image = shared_image_owned_by("owner");
-        assert!(is_member(&context, &image));
+        assert!(is_shared_image_member(&context, &image));
         context.is_admin = true;
-        assert!(!is_member(&context, &image));
+        assert!(!is_shared_image_member(&context, &image));
     }
 }

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_changes_apply_immediately() {
+    fn rate_limit_changes_apply_immediately() {
         let rate = CreateRateLimiter::default();
         let now = Instant::now();
         for _ in 0..10 {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn bucket_count_is_bounded() {
+    fn rate_limiter_bucket_count_is_bounded() {
         let rate = CreateRateLimiter::default();
         let limits = rate_limits(1, 1);
         let now = Instant::now();

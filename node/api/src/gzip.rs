@@ -47,7 +47,7 @@ pub(crate) async fn compress_response(
     mut response: Response,
     is_accepted: bool,
 ) -> ApiResult {
-    if !is_compressible(&response) {
+    if !is_compressible_json_response(&response) {
         return Ok(response);
     }
     let vary = HeaderValue::from_static("Accept-Encoding");
@@ -79,7 +79,7 @@ pub(crate) async fn compress_response(
 
 /// Returns whether the response is a 200 or 201 with an unencoded JSON body of known length. A 300 stays uncompressed
 /// because edges rewrite the API version list in its body. Errors stay uncompressed because they are short.
-fn is_compressible(response: &Response) -> bool {
+fn is_compressible_json_response(response: &Response) -> bool {
     let headers = response.headers();
     let media = headers.get(header::CONTENT_TYPE);
     let length = response.body().size_hint().exact();

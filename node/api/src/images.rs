@@ -79,7 +79,7 @@ pub(crate) async fn handle_create_image(
     request: Request<Body>,
 ) -> ApiResult {
     let base = app.base_url(request.headers());
-    let (Value::Object(members), _reserved) = body::read_json(request, app).await? else {
+    let (Value::Object(members), _reserved) = body::read_json_body(request, app).await? else {
         return Err(ApiError::bad_request(
             "Request body must be a JSON object of image attributes.",
         ));
@@ -94,7 +94,7 @@ pub(crate) async fn handle_create_image(
     {
         headers.insert(IMPORT_METHODS, methods);
     }
-    let stores = info::configured_stores(app).map(|store| store.name.as_str());
+    let stores = info::stores_in_config_order(app).map(|store| store.name.as_str());
     let stores: Vec<&str> = stores.collect();
     if let Ok(stores) = HeaderValue::try_from(stores.join(",")) {
         headers.insert(STORE_IDS, stores);
@@ -111,7 +111,7 @@ pub(crate) async fn create_image(
     let config = &app.config;
     let project = context.project_id.as_deref();
     let new = new_image::parse_new_image(members, project, &config.image_format, &config.limits)?;
-    authorize_create(app, context, &new)?;
+    authorize_image_creation(app, context, &new)?;
     protection::authorize_new_properties(&app.policy, context, &new.attributes)?;
     let id = new
         .id
@@ -128,7 +128,11 @@ pub(crate) async fn create_image(
     }
 }
 
-fn authorize_create(app: &ApiState, context: &Context, new: &new_image::NewImage) -> ApiResult<()> {
+fn authorize_image_creation(
+    app: &ApiState,
+    context: &Context,
+    new: &new_image::NewImage,
+) -> ApiResult<()> {
     let owner = new.attributes.owner.as_deref();
     let visibility = new.visibility.unwrap_or(Visibility::Private);
     policy::image::check_create(&app.policy, context, owner, visibility).map_err(|denied| {
@@ -159,27 +163,29 @@ pub(crate) async fn list_images(
         }
         None => None,
     };
-    protection::mask_unreadable_filters(&app.policy, &context, &mut listing.query.filters);
+    protection::mask_unreadable_property_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
     if listing.is_cheap() && uses.is_none() {
-        let (view, age) = staleness::read_view(app, headers).await?;
-        return Ok(age.add_header(render_image_page(app, &context, &view, &listing, None)?));
+        let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
+        return Ok(age.add_header(render_image_list_page(
+            app, &context, &view, &listing, None,
+        )?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
     let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
     let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
-    let (view, age) = staleness::read_view(app, headers).await?;
+    let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
         // The work continues if the client disconnects, so it must own the permits.
         let _permits = (share, permit);
-        render_image_page(&app, &context, &view, &listing, uses.as_ref())
+        render_image_list_page(&app, &context, &view, &listing, uses.as_ref())
     });
     Ok(age.add_header(page.await??))
 }
 
 /// Builds one page of the image list as JSON. If the images are large, the page ends early with a `next` link.
-fn render_image_page(
+fn render_image_list_page(
     app: &ApiState,
     context: &Arc<Context>,
     view: &View,
@@ -207,7 +213,7 @@ fn render_image_page(
     let mut out = Vec::with_capacity(256 + page.images.len() * image_view::TYPICAL_JSON_BYTES);
     out.extend_from_slice(b"{\"images\":[");
     for image in &page.images {
-        if !authorize::policy_allows(&app.policy, "get_image", context, image) {
+        if !authorize::image_policy_allows(&app.policy, "get_image", context, image) {
             continue;
         }
         if last.is_some() {
@@ -220,7 +226,7 @@ fn render_image_page(
         }
         image_view::write_image_json(&mut out, app, context, image);
         if let Some(uses) = uses {
-            uses.append_use_times(&mut out, app, image);
+            uses.append_last_use_json(&mut out, app, image);
         }
         last = Some(image.id);
     }
@@ -235,10 +241,14 @@ fn render_image_page(
         out.push(b'"');
     }
     if let Some(uses) = uses {
-        uses.write_coverage(&mut out);
+        uses.write_tracking_coverage_json(&mut out);
     }
     out.push(b'}');
-    budgeted_json_response(app.memory.reservation_for(Some(Arc::clone(context))), out)
+    budgeted_json_response(
+        app.memory
+            .empty_reservation_for_caller(Some(Arc::clone(context))),
+        out,
+    )
 }
 
 /// `GET /v2/images/{id}`
@@ -249,14 +259,14 @@ pub(crate) async fn show_image(
     headers: &HeaderMap,
     grant: &mut Option<ReadGrant>,
 ) -> ApiResult {
-    let max_age = staleness::allowed_staleness(headers, app.config.limits.max_staleness);
+    let max_age = staleness::parse_capped_max_stale(headers, app.config.limits.max_staleness);
     let (image, age) = match max_age {
         None => (
-            authorize::find_current_image(app, context, id).await?,
+            authorize::find_current_visible_image(app, context, id).await?,
             Age::default(),
         ),
         Some(max_age) => {
-            let (view, age) = staleness::read_view_within_age(&app.registry, max_age).await?;
+            let (view, age) = staleness::read_registry_within_age(&app.registry, max_age).await?;
             (authorize::find_visible_image(&view, context, id)?, age)
         }
     };
@@ -264,7 +274,7 @@ pub(crate) async fn show_image(
     let render = || image_response_with_etag(app, context, &image, app.memory.reservation());
     let response = precondition::respond_if_modified(headers, image.version, render)?;
     if last_use::show_counts_as_use(app, context, &image, headers) {
-        usage::last_use::record(app, image.id);
+        usage::last_use::record_image_use(app, image.id);
     }
     *grant = Some(ReadGrant {
         image,
@@ -275,7 +285,7 @@ pub(crate) async fn show_image(
 
 /// Applies all access rules for showing an image that is visible to the caller. Prepared reads run it too.
 fn check_show_access(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    authorize::check_policy(app, "get_image", context, image)
+    authorize::enforce_image_policy(app, "get_image", context, image)
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
@@ -288,7 +298,7 @@ pub(crate) async fn update_image(
 ) -> ApiResult {
     let headers = request.headers().clone();
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
-    let (document, _reserved) = body::read_json(request, app).await?;
+    let (document, _reserved) = body::read_json_body(request, app).await?;
     let changes = patch::parse_patch(media, document, &app.config.image_format)?;
     if changes.is_empty() {
         let image = authorize::find_allowed_image(app, context, id, "get_image").await?;
@@ -302,7 +312,7 @@ pub(crate) async fn update_image(
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
         // stale data, so in that case repeat the checks after an up-to-date read.
         let mut prepared = None;
-        if let Some(image) = authorize::find_local_image(app, context, id) {
+        if let Some(image) = authorize::find_visible_image_locally(app, context, id) {
             match authorize_and_apply_patch(&headers, &image, &changes, &mut patcher).await {
                 Ok(changed) => prepared = Some((image, changed)),
                 Err(error) if error.status.is_server_error() => return Err(error),
@@ -312,7 +322,7 @@ pub(crate) async fn update_image(
         let (image, (attributes, data, reserved)) = match prepared {
             Some(prepared) => prepared,
             None => {
-                let image = authorize::find_current_image(app, context, id).await?;
+                let image = authorize::find_current_visible_image(app, context, id).await?;
                 let changed =
                     authorize_and_apply_patch(&headers, &image, &changes, &mut patcher).await?;
                 (image, changed)
@@ -348,10 +358,10 @@ pub(crate) async fn update_image(
             }
         }
     }
-    Err(contention_error())
+    Err(repeated_write_conflict_error())
 }
 
-fn authorize_change(
+fn authorize_patch_operation(
     app: &ApiState,
     context: &Context,
     image: &Image,
@@ -365,7 +375,7 @@ fn authorize_change(
             } else {
                 "set_image_location"
             };
-            return authorize::check_policy(app, rule, context, image);
+            return authorize::enforce_image_policy(app, rule, context, image);
         }
         "owner" if !context.is_admin && !matches!(change, Change::Remove { .. }) => {
             return Err(ApiError::forbidden("Owner can't be updated by non admin."));
@@ -378,7 +388,7 @@ fn authorize_change(
         }
         _ => {}
     }
-    authorize::check_policy(app, "modify_image", context, image)
+    authorize::enforce_image_policy(app, "modify_image", context, image)
 }
 
 /// `DELETE /v2/images/{id}`
@@ -388,7 +398,7 @@ pub(crate) async fn delete_image(
     id: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let conditional = precondition::is_conditional(headers);
+    let conditional = precondition::has_etag_precondition(headers);
     for _ in 0..MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "delete_image").await?;
         precondition::check_write_preconditions(headers, image.version)?;
@@ -396,8 +406,11 @@ pub(crate) async fn delete_image(
         if !image.attributes.protected {
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
-        if !conditional && let Some(host) = stage_host::find_stage_host(app, &image, headers) {
-            let forwarded = stage_host::forward_to_stage_host(app, host, &image, headers, None);
+        if !conditional
+            && let Some(host) = stage_host::find_staging_glance_worker(app, &image, headers)
+        {
+            let forwarded =
+                stage_host::forward_to_staging_glance_worker(app, host, &image, headers, None);
             match Box::pin(forwarded).await {
                 Ok(done) => return Ok(done),
                 Err(error) => tracing::warn!(
@@ -443,7 +456,7 @@ pub(crate) async fn delete_image(
             Err(error) => return Err(ApiError::from_status_change(error, StatusCode::BAD_REQUEST)),
         }
     }
-    Err(contention_error())
+    Err(repeated_write_conflict_error())
 }
 
 /// Authorizes `changes` and applies them to a copy of the image's attributes and its `ImageData` (locations, size and
@@ -458,7 +471,7 @@ async fn authorize_and_apply_patch(
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
-        authorize_change(app, context, image, first)?;
+        authorize_patch_operation(app, context, image, first)?;
     }
     precondition::check_write_preconditions(headers, image.version)?;
     let mut attributes = image.attributes.clone();
@@ -466,27 +479,29 @@ async fn authorize_and_apply_patch(
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
     if changes.iter().any(is_location) {
         // Sort the locations as the client saw them, because the N in `/locations/N` refers to that order.
-        data.locations = image_view::sort_by_weight(app, data.locations);
+        data.locations = image_view::sort_locations_by_store_weight(app, data.locations);
     }
     for change in changes {
-        authorize_change(app, context, image, change)?;
+        authorize_patch_operation(app, context, image, change)?;
         if let Change::Locations(change) = change {
             // Check the location quota first, because applying the change asks a store for each new location's size.
             let now = data.locations.len();
-            attribute::check_locations(now, change.count_after(now), &app.config.limits)?;
+            attribute::check_locations(now, change.location_count_after(now), &app.config.limits)?;
             patcher.apply_change(image, change, &mut data).await?;
             continue;
         }
         protection::authorize_property_change(&app.policy, context, &attributes, change)?;
         let formats = &app.config.image_format;
-        patch::apply_change(change, &mut attributes, image.status, formats)?;
+        patch::apply_attribute_patch_operation(change, &mut attributes, image.status, formats)?;
     }
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
     if data.status != image.status {
         let disk_format = attributes.disk_format.as_deref();
-        patcher.reject_truncated(disk_format, &data).await?;
+        patcher
+            .reject_truncated_image_file(disk_format, &data)
+            .await?;
     }
     let reserved = reserve_response_memory(app, &attributes)?;
     Ok((attributes, data, reserved))
@@ -517,7 +532,7 @@ fn image_response_with_etag(
 }
 
 /// Returns the 503 for a write that hit a version conflict on every attempt.
-pub(crate) fn contention_error() -> ApiError {
+pub(crate) fn repeated_write_conflict_error() -> ApiError {
     ApiError::unavailable(
         "The request conflicted repeatedly with concurrent changes to the image. Retry later.",
     )

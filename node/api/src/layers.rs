@@ -37,7 +37,7 @@ use crate::{
     resource::{Flag, Resource},
     responses, router,
     service::Api,
-    transfer::{image_data::reject_unread_body, resumable},
+    transfer::{image_data::drain_body_and_reject, resumable},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -55,18 +55,18 @@ impl Api {
 
     /// Handles a request that another node has forwarded.
     pub fn answer_forwarded(&self, request: Request<Body>) -> BoxFuture<'_, Response> {
-        Box::pin(serve_request(self, request))
+        Box::pin(handle_and_log_request(self, request))
     }
 }
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
-        serve_request(self, request).await
+        handle_and_log_request(self, request).await
     }
 }
 
 /// Handles one request, from assigning its ID to logging its response.
-async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
+async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Response {
     let app = &api.app;
     let client = request.extensions().get::<Client>().cloned();
     // This comes first, because a candidate must note the configuration's version before anything reads a setting.
@@ -93,7 +93,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = pin!(handle_request(
+            let answer = pin!(authenticate_and_route_request(
                 api,
                 request,
                 &mut entry,
@@ -101,7 +101,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
             ));
             let answer = AssertUnwindSafe(trace.scope(answer));
             let caught = answer.catch_unwind().await;
-            caught.unwrap_or_else(|panic| Err(panic_error(&app.metrics, panic.as_ref())))
+            caught.unwrap_or_else(|panic| Err(record_panic_as_500(&app.metrics, panic.as_ref())))
         }
         Some(error) => Err(error),
     };
@@ -116,7 +116,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
                 ..Context::default()
             });
             let encoded = gzip::compress_response(&app.memory, response, accepts_gzip);
-            memory::charge_to_caller(caller, encoded).await
+            memory::with_memory_charged_to_caller(caller, encoded).await
         }
         other => other,
     };
@@ -127,7 +127,7 @@ async fn serve_request(api: &Api, mut request: Request<Body>) -> Response {
         error.render(accept.as_ref())
     });
     let route = app.metrics.route(entry.route, &method, response.status());
-    recording::record_request(app, &route, entry.elapsed());
+    recording::record_request_duration(app, &route, entry.elapsed());
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
@@ -159,12 +159,12 @@ fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
 }
 
 /// Records a handler panic and returns a 500.
-fn panic_error(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
+fn record_panic_as_500(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
     recording::record_panic(metrics, panic);
     responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }
 
-async fn handle_request(
+async fn authenticate_and_route_request(
     api: &Api,
     mut request: Request<Body>,
     entry: &mut AccessLogEntry,
@@ -174,12 +174,13 @@ async fn handle_request(
     framing::check(&request)?;
     cors::check_origin(&app.config.api, request.method(), request.headers())?;
     let temp_url_config = &app.config.api.temp_urls;
-    let temp_url = temp_urls::requested_image(temp_url_config, request.method(), request.uri());
+    let temp_url =
+        temp_urls::requested_temp_url_image(temp_url_config, request.method(), request.uri());
     if let Some(id) = temp_url {
         entry.route = temp_urls::ROUTE;
         entry.image = Some(id);
         let (mut head, _) = request.into_parts();
-        temp_urls::accept(temp_url_config, id, &mut head)?;
+        temp_urls::verify_and_rewrite_temp_url(temp_url_config, id, &mut head)?;
         request = Request::from_parts(head, Body::empty());
     }
     let options = request.method() == Method::OPTIONS;
@@ -232,7 +233,7 @@ async fn handle_request(
     if options {
         let mut response = Response::new(Body::empty());
         if has_flag(Flag::ImageFile) {
-            let limits = resumable::new_upload_limits(&app.config);
+            let limits = resumable::initial_upload_limit_header(&app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);
         }
         return Ok(response);
@@ -283,7 +284,7 @@ async fn handle_request(
             let expects_continue = request.headers().contains_key(header::EXPECT);
             let body = request.into_body();
             let anonymous = Context::default();
-            return reject_unread_body(app, &anonymous, error, body, expects_continue);
+            return drain_body_and_reject(app, &anonymous, error, body, expects_continue);
         }
         other => other?,
     };
@@ -292,7 +293,7 @@ async fn handle_request(
     let response = router::route_request(api, &context, resource, request, &mut grant).await?;
     if temp_url.is_some() {
         // The grant is dropped, because a prepared read would not check the URL's expiry.
-        return temp_urls::adapt_response(response);
+        return temp_urls::adapt_temp_url_response(response);
     }
     if let Some(candidate) = candidate {
         candidate.granted = grant.map(|grant| (context, grant));
@@ -314,7 +315,7 @@ mod tests {
     #[test]
     fn handler_panic_gives_counted_500() {
         let metrics = Metrics::default();
-        let error = panic_error(&metrics, &"asked for");
+        let error = record_panic_as_500(&metrics, &"asked for");
         assert_eq!(error.status, 500);
         assert_eq!(error.message, "");
         assert_eq!(error.headers[0].1, "close");

@@ -29,7 +29,7 @@ tokio::task_local! {
 }
 
 /// Runs a request's handler, so that its reservations count against the caller's project.
-pub(crate) fn charge_to_caller<F: Future>(
+pub(crate) fn with_memory_charged_to_caller<F: Future>(
     caller: Arc<Context>,
     handler: F,
 ) -> impl Future<Output = F::Output> {
@@ -80,11 +80,11 @@ impl MemoryBudget {
 
     /// Creates an empty reservation for one request or response body.
     pub fn reservation(self: &Arc<Self>) -> MemoryReservation {
-        self.reservation_for(CALLER.try_with(Arc::clone).ok())
+        self.empty_reservation_for_caller(CALLER.try_with(Arc::clone).ok())
     }
 
     /// Like [`Self::reservation`], for code that runs outside the request's handler.
-    pub(crate) fn reservation_for(
+    pub(crate) fn empty_reservation_for_caller(
         self: &Arc<Self>,
         caller: Option<Arc<Context>>,
     ) -> MemoryReservation {

@@ -31,7 +31,7 @@ use serde_json::Value;
 use crate::{
     ApiResult,
     request::precondition::{self, with_etag},
-    responses::budgeted_value,
+    responses::budgeted_json_value,
     state::ApiState,
 };
 
@@ -40,11 +40,11 @@ pub(crate) async fn list_resource_types(app: &ApiState, context: &Context) -> Ap
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type_json).collect();
-    budgeted_value(app, &serde_json::json!({"resource_types": types}))
+    budgeted_json_value(app, &serde_json::json!({"resource_types": types}))
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
-async fn find_namespace(
+async fn find_visible_metadef_namespace(
     app: &ApiState,
     context: &Context,
     name: &str,
@@ -76,7 +76,7 @@ fn namespace_not_found(name: &str) -> ApiError {
 }
 
 /// Converts the registry's error for a change to a namespace or its contents.
-fn map_registry_error(error: RegistryError, namespace: &str) -> ApiError {
+fn metadef_change_api_error(error: RegistryError, namespace: &str) -> ApiError {
     match error {
         Rejected(Rejection::NamespaceNotFound) => namespace_not_found(namespace),
         Rejected(Rejection::NamespaceProtected) => ApiError::forbidden(format!(
@@ -97,19 +97,22 @@ fn metadef_limits(app: &ApiState) -> MetadefBounds {
 }
 
 /// Builds a 200 response for a versioned record, or a 304 if the client's copy is current.
-fn conditional_response(
+fn json_or_not_modified_response(
     app: &ApiState,
     headers: &HeaderMap,
     version: u64,
     value: &Value,
 ) -> ApiResult {
-    let render = || Ok(with_etag(budgeted_value(app, value)?, version));
+    let render = || Ok(with_etag(budgeted_json_value(app, value)?, version));
     precondition::respond_if_modified(headers, version, render)
 }
 
 /// Checks `If-Match` and `If-None-Match` against a record's `version`. Returns the version that the record must still
 /// have when the write is applied, or `None` for an unconditional request.
-fn expected_version(headers: &HeaderMap, version: u64) -> ApiResult<Option<u64>> {
+fn check_preconditions_for_expected_version(
+    headers: &HeaderMap,
+    version: u64,
+) -> ApiResult<Option<u64>> {
     precondition::check_write_preconditions(headers, version)?;
-    Ok(precondition::is_conditional(headers).then_some(version))
+    Ok(precondition::has_etag_precondition(headers).then_some(version))
 }

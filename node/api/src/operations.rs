@@ -138,7 +138,7 @@ fn parse_operation_table() -> Vec<Row> {
 }
 
 #[test]
-fn table_lists_all_glance_operations() {
+fn glance_operation_table_has_91_distinct_rows() {
     let rows = parse_operation_table();
     let listed: BTreeSet<_> = rows
         .iter()

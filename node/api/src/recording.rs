@@ -8,7 +8,7 @@ use glimpse_http::admin::panic_message;
 use crate::state::ApiState;
 
 /// Records a request whose response was ready after `elapsed`, in the node's load and in the metrics of its route.
-pub(crate) fn record_request(app: &ApiState, route: &RouteMetrics, elapsed: Duration) {
+pub(crate) fn record_request_duration(app: &ApiState, route: &RouteMetrics, elapsed: Duration) {
     app.overload.record_request(elapsed);
     route.record(elapsed);
 }

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn task_ids_are_not_image_ids() {
+    fn task_path_yields_no_image_id() {
         let id = ImageId([7; 16]);
         for (prefix, expected) in [
             ("images", Some(id)),

@@ -29,17 +29,17 @@ pub(crate) fn budgeted_json_response(
 }
 
 /// Serializes `value` into a response that counts against the memory budget.
-pub(crate) fn budgeted_value(app: &ApiState, value: &Value) -> ApiResult {
+pub(crate) fn budgeted_json_value(app: &ApiState, value: &Value) -> ApiResult {
     budgeted_json_response(app.memory.reservation(), value.to_string().into_bytes())
 }
 
 /// Builds a 200 JSON response outside the memory budget. The body must be small or shared between responses.
 pub(crate) fn json(body: impl Into<Body>) -> Response {
-    with_content_type("application/json", body)
+    typed_body_response("application/json", body)
 }
 
 /// Builds a 200 response with the given `Content-Type`.
-pub(crate) fn with_content_type(media_type: &'static str, body: impl Into<Body>) -> Response {
+pub(crate) fn typed_body_response(media_type: &'static str, body: impl Into<Body>) -> Response {
     let media_type = HeaderValue::from_static(media_type);
     with_header(Response::new(body.into()), header::CONTENT_TYPE, media_type)
 }
@@ -71,7 +71,11 @@ pub(crate) fn created_with_location(mut response: Response, url: String) -> Resp
 }
 
 /// Builds the link to the first page of a list, or to the page after `marker`.
-pub(crate) fn page_link(path: &str, query: &[(String, String)], marker: Option<String>) -> String {
+pub(crate) fn pagination_link(
+    path: &str,
+    query: &[(String, String)],
+    marker: Option<String>,
+) -> String {
     let marker = marker.map(|marker| ("marker".to_owned(), marker));
     let mut out = path.as_bytes().to_vec();
     for (index, (name, value)) in query.iter().chain(&marker).enumerate() {

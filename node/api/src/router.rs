@@ -45,13 +45,17 @@ pub(crate) async fn route_request(
         None if resource.has_flag(Flag::HidesMethods) => return Err(unknown_path_error(method)),
         None => return Err(ApiError::method_not_allowed(resource.route.allow)),
     };
-    if resource.refuses_body(rules) && body::has_body(method, headers) {
+    if resource.refuses_body(rules) && body::request_has_body(method, headers) {
         return Err(ApiError::bad_request(
             "A body is not expected with this request.",
         ));
     }
     if resource.has_flag(Flag::ImageFile) && tickets::is_ticket_requested(app, headers) {
-        Box::pin(tickets::ensure_ticket_key(&app.registry, &api.edges)).await;
+        Box::pin(tickets::ensure_ticket_signing_key(
+            &app.registry,
+            &api.edges,
+        ))
+        .await;
     }
     if resource.has_flag(Flag::ImageFile) && continuation::is_continuation_requested(app, headers) {
         Box::pin(rotate_continuation_keys(&app.registry, &api.edges)).await;
@@ -68,7 +72,7 @@ pub(crate) async fn route_request(
     let write = shares::Write::from_request(app, context, resource, rules, &request);
     let (head, body) = request.into_parts();
     let relayed = (rules.effect == Some(Effect::CacheChange)).then(|| Box::new(head.clone()));
-    let handler = pin!(memory::charge_to_caller(
+    let handler = pin!(memory::with_memory_charged_to_caller(
         Arc::clone(context),
         call_handler(
             api,
@@ -79,7 +83,13 @@ pub(crate) async fn route_request(
         )
     ));
     let result = match write {
-        Some(write) => Box::pin(app.shares.limit_write(app, write, handler)).await,
+        Some(write) => {
+            Box::pin(
+                app.shares
+                    .run_write_within_project_limits(app, write, handler),
+            )
+            .await
+        }
         None => handler.await,
     };
     match relayed {

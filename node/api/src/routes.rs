@@ -123,8 +123,8 @@ routes! {
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
-        GET | HEAD: Refused => image_data::download_with_grant(app, caller, id, request, grant),
-        PUT: ImageData [Transfer] => image_data::start_upload(app, caller, id, request),
+        GET | HEAD: Refused => image_data::serve_image_download(app, caller, id, request, grant),
+        PUT: ImageData [Transfer] => image_data::dispatch_plain_or_resumable_upload(app, caller, id, request),
     }
     images/{id}/uploads/{upload}: Token {
         GET | HEAD: Refused => resumable::handle_resumable_request(app, caller, id, upload, request),
@@ -138,17 +138,17 @@ routes! {
         PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
     }
     images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust] {
-        GET: Refused => chunks::serve_chunk_batch(app, &api.edges, caller, id, &into_head(request)),
+        GET: Refused => chunks::serve_chunk_batch(app, &api.edges, caller, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/bootset: Token [ChunkApi] {
         GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
-        POST: Allowed => chunks::boot_sets::record_boot_report(app, &api.edges, caller, id, request),
+        POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &api.edges, caller, id, request),
     }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi] {
         POST: Refused => chunks::holds::grant_image_hold(app, &api.edges, caller, id),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
-        GET: Refused => chunks::holds::serve_held_chunks(app, &api.edges, id, &into_head(request)),
+        GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &api.edges, id, &into_request_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
     images/{id}/stage: Token {
@@ -158,7 +158,7 @@ routes! {
     images/{id}/tasks: Token { GET: Refused => tasks::list_image_tasks(app, caller, id) }
     images/{id}/locations: Token {
         GET: Allowed => locations::list_locations(app, caller, id),
-        POST: Allowed [Transfer] => locations::add_location(app, caller, id, request),
+        POST: Allowed [Transfer] => locations::start_add_location_task(app, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
         POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
@@ -167,28 +167,28 @@ routes! {
         POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, true),
     }
     images/{id}/actions/restore: Token { POST: Refused => actions::restore_image(app, caller, id) }
-    deleted_images: Token { GET: Refused => deleted::list_deleted_images(app, caller, query) }
+    deleted_images: Token { GET: Refused => deleted::list_restorable_deleted_images(app, caller, query) }
     images/{id}/tags/{tag}: Token {
         PUT: Refused [Change] => tags::add_tag(app, caller, id, tag, headers),
         DELETE: Refused [Change] => tags::remove_tag(app, caller, id, tag, headers),
     }
     images/{id}/members: Token {
-        GET: Refused => members::list_members(app, caller, id),
+        GET: Refused => members::list_image_members(app, caller, id),
         POST: Allowed [Change] => members::add_member(app, caller, id, request),
     }
     images/{id}/members/{member}: Token {
-        GET: Refused => members::show_member(app, caller, id, member),
-        PUT: Allowed [Change] => members::update_member(app, caller, id, member, request),
-        DELETE: Refused [Change] => members::delete_member(app, caller, id, member, headers),
+        GET: Refused => members::show_image_member(app, caller, id, member),
+        PUT: Allowed [Change] => members::set_image_member_status(app, caller, id, member, request),
+        DELETE: Refused [Change] => members::delete_image_member(app, caller, id, member, headers),
     }
-    stores/{store}/{id}: Token { DELETE: Refused => locations::remove_from_store(app, caller, store, id, headers) }
+    stores/{store}/{id}: Token { DELETE: Refused => locations::remove_image_copy_from_store(app, caller, store, id, headers) }
 
     schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(api.schemas.show(&format!("metadefs/{name}"))) }
     schemas/{name}: Token { GET: Refused => ready(api.schemas.show(name)) }
     info/import: Token { GET: Refused => ready(Ok(info::list_import_methods(app))) }
     info/stores: Token { GET: Refused => ready(Ok(info::list_stores(app))) }
     info/stores/detail: Token { GET: Refused => ready(info::list_store_details(app, caller)) }
-    info/usage: Token [HidesMethods] { GET: Allowed => info::show_usage(app, caller) }
+    info/usage: Token [HidesMethods] { GET: Allowed => info::show_project_quota_usage(app, caller) }
 
     tasks: Token {
         GET: Allowed => tasks::list_tasks(app, caller, query),
@@ -201,33 +201,33 @@ routes! {
     tasks/{id}/actions/cancel: Token [TaskId] { POST: Refused => tasks::cancel_task(app, caller, id) }
 
     cache: Token {
-        GET: Refused => cache::list_cache_contents(app, caller, &into_head(request)),
+        GET: Refused => cache::list_cache_contents(app, caller, &into_request_head(request)),
         DELETE: Allowed [CacheChange] => cache::clear_cache_or_queue(app, caller, headers),
     }
     cache/clean: Token { POST: Allowed [CacheChange] => cache::evict_deleted_images(app, caller) }
     cache/prune: Token { POST: Allowed [CacheChange] => ready(cache::report_nothing_pruned(app, caller)) }
     cache/{id}: Token {
-        PUT: Allowed [CacheChange] => cache::queue_image(app, caller, id),
+        PUT: Allowed [CacheChange] => cache::queue_image_for_caching(app, caller, id),
         DELETE: Allowed [CacheChange] => cache::evict_image(app, caller, id),
     }
-    cache/nodes/{id}: Token { GET: Refused => cache::list_caching_nodes(app, caller, id, &into_head(request)) }
+    cache/nodes/{id}: Token { GET: Refused => cache::list_caching_nodes(app, caller, id, &into_request_head(request)) }
     cache/pins/{id}: Token {
         PUT: Refused [CacheChange] => cache::pin_image(app, caller, id),
         DELETE: Refused [CacheChange] => cache::unpin_image(app, caller, id),
     }
-    cache/explain/{id}: Token { GET: Refused => explain::explain_chunks(app, caller, id, &into_head(request)) }
+    cache/explain/{id}: Token { GET: Refused => explain::handle_cache_explain_request(app, caller, id, &into_request_head(request)) }
     cached_images: Token [LegacyCacheApi] {
-        GET: Allowed => legacy::list_cached(app, &into_head(request)),
-        DELETE: Allowed [CacheChange] => legacy::clear_cached(app, &into_head(request)),
+        GET: Allowed => legacy::list_cached_images(app, &into_request_head(request)),
+        DELETE: Allowed [CacheChange] => legacy::clear_cached_images(app, &into_request_head(request)),
     }
-    cached_images/{id}: Token [LegacyCacheApi] { DELETE: Allowed [CacheChange] => legacy::drop_cached(app, id) }
+    cached_images/{id}: Token [LegacyCacheApi] { DELETE: Allowed [CacheChange] => legacy::evict_image_keeping_queued(app, id) }
     queued_images: Token [LegacyCacheApi] {
-        GET: Allowed => legacy::list_queued_images(app, &into_head(request)),
-        DELETE: Allowed [CacheChange] => legacy::clear_prefetch_queue(app, &into_head(request)),
+        GET: Allowed => legacy::list_queued_images(app, &into_request_head(request)),
+        DELETE: Allowed [CacheChange] => legacy::clear_prefetch_queue(app, &into_request_head(request)),
     }
     queued_images/{id}: Token [LegacyCacheApi] {
-        PUT: Allowed [CacheChange] => legacy::enqueue_image(app, caller, id),
-        DELETE: Allowed [CacheChange] => legacy::dequeue_image(app, id),
+        PUT: Allowed [CacheChange] => legacy::handle_legacy_prefetch_request(app, caller, id),
+        DELETE: Allowed [CacheChange] => legacy::remove_from_prefetch_queue(app, id),
     }
 
     metadefs/namespaces: Token {
@@ -280,6 +280,6 @@ routes! {
     }
 }
 
-fn into_head(request: Request<Body>) -> Parts {
+fn into_request_head(request: Request<Body>) -> Parts {
     request.into_parts().0
 }

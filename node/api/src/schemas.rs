@@ -37,7 +37,7 @@ impl Schemas {
             ),
             ("task", task),
         ];
-        documents.extend(metadefs::schema_documents());
+        documents.extend(metadefs::metadef_schema_documents());
         let encode =
             |(name, document): (&'static str, Value)| (name, Bytes::from(document.to_string()));
         Self(documents.into_iter().map(encode).collect())

@@ -9,7 +9,7 @@ use glimpse_host::disk_space::DiskSpace;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::ImageId,
-    shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, limit_large_writes},
+    shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits},
 };
 use glimpse_store::StoreError;
 use glimpse_util::fair_share::ProjectSemaphores;
@@ -56,7 +56,7 @@ pub(crate) struct Shares {
 impl Shares {
     pub(crate) fn new(config: &Config) -> Self {
         let semaphores = |permits| {
-            let has_shares = config.auth.has_project_shares();
+            let has_shares = config.auth.enables_per_project_resource_limits();
             ProjectSemaphores::new(if has_shares { permits } else { usize::MAX })
         };
         Self {
@@ -70,7 +70,7 @@ impl Shares {
 
     /// Fails if the project's writes of today exceed the space that the registry's disk has left. So a project
     /// gets about half of the free space.
-    async fn check_registry_space(&self, app: &ApiState, project: &str) -> ApiResult<()> {
+    async fn check_project_disk_share(&self, app: &ApiState, project: &str) -> ApiResult<()> {
         let used = self.add_written_bytes(app, project, 0);
         if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
             return Ok(());
@@ -91,7 +91,7 @@ impl Shares {
 
     /// Runs the handler of a write if the caller's project is within its shares of the registry's disk and of the
     /// notification backlog, and counts the write against them.
-    pub(crate) async fn limit_write(
+    pub(crate) async fn run_write_within_project_limits(
         &self,
         app: &ApiState,
         write: Write,
@@ -101,21 +101,25 @@ impl Shares {
         let registry = &app.registry;
         // Count the events first, because an upload that fails has some too.
         if registry.may_store_events()
-            && !registry.admit_change_events(project, write.events, write.estimate_event_bytes(app))
+            && !registry.charge_project_change_event_quota(
+                project,
+                write.events,
+                write.estimate_event_bytes(app),
+            )
         {
             return Err(ApiError::unavailable(
                 "Too many notifications about this project's changes are waiting for delivery. Try again later.",
             ));
         }
         if write.adds_data {
-            self.check_registry_space(app, project).await?;
+            self.check_project_disk_share(app, project).await?;
         }
         let response =
-            limit_large_writes(self.large_writes.for_project(Some(project)), handler).await?;
+            with_large_write_permits(self.large_writes.for_project(Some(project)), handler).await?;
         // A response repeats the JSON body, so its length stands in for a length that the client has not announced.
         let length = write.length.unwrap_or_else(|| {
             let length = response.body().size_hint().lower();
-            registry.admit_change_events(project, 1, length);
+            registry.charge_project_change_event_quota(project, 1, length);
             length
         });
         if write.adds_data {
@@ -159,7 +163,7 @@ impl Write {
             Effect::Transfer => EVENTS_PER_TRANSFER,
             Effect::CacheChange => return None,
         };
-        let project = project_subject_to_shares(app, context)?;
+        let project = project_under_fair_share_limits(app, context)?;
         let announced = if rules.body == BodyRule::ImageData {
             Some(0)
         } else {
@@ -182,21 +186,21 @@ impl Write {
 }
 
 /// Returns the project whose shares of tasks, registry space and events limit the caller. They do not limit admins.
-pub(crate) fn project_subject_to_shares<'a>(
+pub(crate) fn project_under_fair_share_limits<'a>(
     app: &ApiState,
     context: &'a Context,
 ) -> Option<&'a str> {
-    let is_exempt = context.is_admin || !app.config.auth.has_project_shares();
+    let is_exempt = context.is_admin || !app.config.auth.enables_per_project_resource_limits();
     context.project_id.as_deref().filter(|_| !is_exempt)
 }
 
 /// Converts the error of an upload that goes through staging, which reports a used-up share as a full store.
-pub(crate) fn staging_error(app: &ApiState, error: UploadError, id: &str) -> ApiError {
+pub(crate) fn staged_upload_api_error(app: &ApiState, error: UploadError, id: &str) -> ApiError {
     let is_full = matches!(
         error,
         UploadError::Broken(TransferError::Store(StoreError::Full))
     );
-    if is_full && app.config.auth.has_project_shares() {
+    if is_full && app.config.auth.enables_per_project_resource_limits() {
         return ApiError::too_large(
             "The data exceeds this project's share of the staging area (three quarters of import.staging_size), or the store is full.",
         );

@@ -33,7 +33,7 @@ impl ApiState {
     /// Sets up the API's limits from the configuration in `services`.
     pub fn new(services: Arc<Services>) -> Self {
         let memory = services.config.limits.json_memory;
-        let per_project = if services.config.auth.has_project_shares() {
+        let per_project = if services.config.auth.enables_per_project_resource_limits() {
             memory / 2
         } else {
             memory

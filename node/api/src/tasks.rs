@@ -20,7 +20,7 @@ use crate::{
         import::{self, MAX_STRING_BYTES},
     },
     request::body,
-    responses::{self, page_link},
+    responses::{self, pagination_link},
     state::ApiState,
 };
 
@@ -72,13 +72,13 @@ pub(crate) async fn list_tasks(app: &ApiState, context: &Context, query: &str) -
     })?;
     let mut page = json!({
         "tasks": tasks.iter().map(task_view::render_task_summary).collect::<Vec<_>>(),
-        "first": page_link("/v2/tasks", &query.rest, None),
+        "first": pagination_link("/v2/tasks", &query.rest, None),
         "schema": "/v2/schemas/tasks",
     });
     if let Some(last) = tasks.last().filter(|_| tasks.len() == limit) {
-        page["next"] = page_link("/v2/tasks", &query.rest, Some(last.id.to_string())).into();
+        page["next"] = pagination_link("/v2/tasks", &query.rest, Some(last.id.to_string())).into();
     }
-    responses::budgeted_value(app, &page)
+    responses::budgeted_json_value(app, &page)
 }
 
 fn parse_task_query(query: &str) -> ApiResult<TaskQuery> {
@@ -123,7 +123,7 @@ pub(crate) async fn create_task(
     let base = app.base_url(request.headers());
     check_tasks_access(app, context)?;
     let headers = request.headers().clone();
-    let (body, _reserved) = body::read_json(request, app).await?;
+    let (body, _reserved) = body::read_json_body(request, app).await?;
     let bad = |text: &str| Err(ApiError::bad_request(text));
     for required in ["type", "input"] {
         if body.get(required).is_none() {
@@ -193,7 +193,7 @@ pub(crate) async fn create_task(
 /// `GET /v2/tasks/{id}`
 pub(crate) async fn show_task(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     check_tasks_access(app, context)?;
-    let task = find_task(app, context, id).await?;
+    let task = find_visible_task_or_404(app, context, id).await?;
     Ok(responses::json(
         task_view::render_full_task(&task).to_string(),
     ))
@@ -214,7 +214,7 @@ pub(crate) fn reject_task_deletion(app: &ApiState, context: &Context) -> ApiResu
 /// work is then rolled back, except for what was already committed to the image. The caller must be allowed to modify
 /// the image or to use the tasks API.
 pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let task = find_task(app, context, id).await?;
+    let task = find_visible_task_or_404(app, context, id).await?;
     if check_tasks_access(app, context).is_err() {
         authorize::find_allowed_image(app, context, &task.image.to_string(), "modify_image")
             .await?;
@@ -228,19 +228,19 @@ pub(crate) async fn cancel_task(app: &ApiState, context: &Context, id: &str) -> 
 /// `GET /v2/images/{id}/tasks`: lists the image's most recent tasks. A task is visible only to the task's project and
 /// to admins, because its input may contain secrets such as a download URL.
 pub(crate) async fn list_image_tasks(app: &ApiState, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_current_image(app, context, id).await?;
-    if !authorize::policy_allows(&app.policy, "get_image", context, &image) {
+    let image = authorize::find_current_visible_image(app, context, id).await?;
+    if !authorize::image_policy_allows(&app.policy, "get_image", context, &image) {
         return Err(ApiError::no_image(id));
     }
     let limit = app.config.limits.api_limit_max;
     let tasks = app.registry.read_local().image_tasks(image.id, limit)?;
     let visible = tasks.iter().filter(|task| may_see_task(context, task));
-    let tasks: Vec<Value> = visible.map(task_view::render_row).collect();
-    responses::budgeted_value(app, &json!({ "tasks": tasks }))
+    let tasks: Vec<Value> = visible.map(task_view::render_image_task_entry).collect();
+    responses::budgeted_json_value(app, &json!({ "tasks": tasks }))
 }
 
 /// Looks up a task. Fails with 404 unless it is visible to the caller.
-async fn find_task(app: &ApiState, context: &Context, id: &str) -> ApiResult<Task> {
+async fn find_visible_task_or_404(app: &ApiState, context: &Context, id: &str) -> ApiResult<Task> {
     let none = || ApiError::not_found(format!("No task found with ID {id}"));
     let parsed = id.parse::<TaskId>().map_err(|_| none())?;
     let view = app.registry.read().await?;

@@ -16,9 +16,8 @@ use uuid::Uuid;
 use crate::{
     key_manager::tokens::DeletionTokens,
     keystone::{
-        self, AUTH_TOKEN, Keystone,
+        self, AUTH_TOKEN, Keystone, append_api_version_if_missing,
         transport::{BufferedResponse, Transport, TransportError, TransportSettings},
-        versioned_url,
     },
 };
 
@@ -103,7 +102,12 @@ impl KeyManager {
 
     /// Deletes a secret, and fails if it has consumers. Barbican itself checks that only from microversion 1.2 on.
     pub async fn delete(&self, id: Uuid, token: Option<&HeaderValue>) -> Result<(), Error> {
-        if !self.fetch_metadata(id, token).await?.consumers.is_empty() {
+        if !self
+            .fetch_secret_metadata(id, token)
+            .await?
+            .consumers
+            .is_empty()
+        {
             return Err(Error::InUse);
         }
         let path = format!("/secrets/{id}");
@@ -122,10 +126,13 @@ impl KeyManager {
 
     /// Returns the ID of the user who created a secret.
     pub async fn creator(&self, id: Uuid, token: &HeaderValue) -> Result<Option<String>, Error> {
-        Ok(self.fetch_metadata(id, Some(token)).await?.creator_id)
+        Ok(self
+            .fetch_secret_metadata(id, Some(token))
+            .await?
+            .creator_id)
     }
 
-    async fn fetch_metadata(
+    async fn fetch_secret_metadata(
         &self,
         id: Uuid,
         token: Option<&HeaderValue>,
@@ -191,7 +198,7 @@ impl KeyManager {
             ("", ..) => return Err(Error::Nowhere),
             (endpoint, ..) => endpoint.to_owned(),
         };
-        Ok(versioned_url(&base, "/v1"))
+        Ok(append_api_version_if_missing(&base, "/v1"))
     }
 
     fn transport(&self) -> Result<&Transport, Error> {

@@ -30,7 +30,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 const KEPT_HEADERS: [&str; 4] = ["range", "if-range", "if-match", "if-none-match"];
 
 /// Returns the path and query of a URL that downloads an image until `expires`, in Unix seconds.
-pub fn sign(key: &Secret, id: &str, expires: u64) -> String {
+pub fn sign_temp_url(key: &Secret, id: &str, expires: u64) -> String {
     let path = format!("/v1/AUTH_glimpse/images/{id}");
     let key = hmac::Key::new(hmac::HMAC_SHA256, key.reveal().as_bytes());
     let text = temp_url_string_to_sign("GET", expires, &path);
@@ -43,18 +43,26 @@ fn temp_url_string_to_sign(method: &str, expires: u64, path: &str) -> Vec<u8> {
 }
 
 /// Returns the image that `uri` names, if its path is that of a temporary URL.
-pub fn image_in_path(uri: &Uri) -> Option<ImageId> {
+pub fn temp_url_image_id(uri: &Uri) -> Option<ImageId> {
     let rest = uri.path().strip_prefix("/v1/")?;
     rest.splitn(3, '/').nth(2)?.parse().ok()
 }
 
 /// Returns the image that a request asks for, if temporary URLs are on and the request is for one.
-pub fn requested_image(config: &TempUrlsConfig, method: &Method, uri: &Uri) -> Option<ImageId> {
-    image_in_path(uri).filter(|_| !config.keys.is_empty() && *method != Method::OPTIONS)
+pub fn requested_temp_url_image(
+    config: &TempUrlsConfig,
+    method: &Method,
+    uri: &Uri,
+) -> Option<ImageId> {
+    temp_url_image_id(uri).filter(|_| !config.keys.is_empty() && *method != Method::OPTIONS)
 }
 
 /// Verifies a request for a temporary URL, and rewrites it to a download of the image `id` without credentials.
-pub fn accept(config: &TempUrlsConfig, id: ImageId, head: &mut Parts) -> Result<(), ApiError> {
+pub fn verify_and_rewrite_temp_url(
+    config: &TempUrlsConfig,
+    id: ImageId,
+    head: &mut Parts,
+) -> Result<(), ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         return Err(ApiError::method_not_allowed("GET, HEAD"));
     }
@@ -127,7 +135,7 @@ pub fn context(config: &TempUrlsConfig, policy: &Policy) -> Context {
 }
 
 /// Adapts the response of a download for a client that knows nothing of the Image API.
-pub fn adapt_response<B>(mut response: Response<B>) -> Result<Response<B>, ApiError> {
+pub fn adapt_temp_url_response<B>(mut response: Response<B>) -> Result<Response<B>, ApiError> {
     // Such a client would take a 204 for an empty image.
     if response.status() == StatusCode::NO_CONTENT {
         return Err(ApiError::not_found("The image has no data."));

@@ -86,7 +86,7 @@ fn unconfirmed_identity_is_rejected() {
 }
 
 #[test]
-fn proxy_headers_fill_context() {
+fn trusted_headers_set_caller_identity() {
     let context = authenticate_headers(&[
         CONFIRMED,
         ("X-User-Id", "u1"),
@@ -109,7 +109,7 @@ fn proxy_headers_fill_context() {
 }
 
 #[test]
-fn admin_project_defaults_to_true() {
+fn missing_admin_project_header_counts_as_true() {
     assert!(
         !authenticate_headers(&[CONFIRMED])
             .unwrap()
@@ -186,7 +186,7 @@ fn policy_decides_admin_status() {
 }
 
 #[test]
-fn system_or_domain_scope_is_foreign() {
+fn system_or_domain_headers_mark_non_project_scope() {
     assert!(
         authenticate_headers(&[CONFIRMED, ("OpenStack-System-Scope", "all")])
             .unwrap()

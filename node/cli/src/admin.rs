@@ -21,7 +21,7 @@ use crate::{
     arguments::{ConfigFile, OutputFormat},
     edge::status::is_edge_status,
     output::{CommandError, Output},
-    packaged::{EDGE_FILE, NODE_FILE, admin_is_listening, find_usable},
+    packaged::{EDGE_FILE, NODE_FILE, admin_is_listening, find_usable_config},
 };
 
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
@@ -86,7 +86,7 @@ impl AdminOptions {
                 listener.token.data_dir = config.ok().map(|config| config.node.data_dir);
                 listener
             }
-            None => AdminListener::from_config(&find_usable(config?, packaged, is_running)),
+            None => AdminListener::from_config(&find_usable_config(config?, packaged, is_running)),
         };
         listener.token.file.clone_from(&self.token_file);
         Ok(listener)
@@ -145,7 +145,9 @@ impl AdminListener {
         let _notice = crate::progress::WaitNotice::start(format!("a response from {name}"));
         let (address, stream) = connect_to_first_address(&url, ADMIN_TIMEOUT)
             .map_err(|cause| no_response_message(&name, &cause))?;
-        match send_admin_request(stream, "GET /status", "", ADMIN_TIMEOUT).and_then(parse_body) {
+        match send_admin_request(stream, "GET /status", "", ADMIN_TIMEOUT)
+            .and_then(parse_json_response_body)
+        {
             Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
                 address: Some(address),
                 name,
@@ -186,8 +188,8 @@ impl AdminListener {
         let attempt = |header: String| -> io::Result<_> {
             let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
             let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
-            let (status, body) =
-                send_admin_request(stream, request, &header, timeout).and_then(parse_body)?;
+            let (status, body) = send_admin_request(stream, request, &header, timeout)
+                .and_then(parse_json_response_body)?;
             Ok((status, body, local, peer))
         };
         let failed = |cause: io::Error| no_response_message(&self.name, &cause);
@@ -260,7 +262,7 @@ fn connect_to_first_address(url: &Url, timeout: Duration) -> io::Result<(SocketA
 /// the read timeout.
 pub fn exchange(address: SocketAddr, request: &str, timeout: Duration) -> io::Result<(u16, Value)> {
     let stream = TcpStream::connect_timeout(&address, ADMIN_TIMEOUT)?;
-    send_admin_request(stream, request, "", timeout).and_then(parse_body)
+    send_admin_request(stream, request, "", timeout).and_then(parse_json_response_body)
 }
 
 /// Sends one request, and returns the status code and the body. Each line of `headers` ends with CRLF.
@@ -287,7 +289,7 @@ fn send_admin_request(
     Ok((status, body.to_owned()))
 }
 
-fn parse_body((status, body): (u16, String)) -> io::Result<(u16, Value)> {
+fn parse_json_response_body((status, body): (u16, String)) -> io::Result<(u16, Value)> {
     let value = serde_json::from_str(if body.is_empty() { "null" } else { &body });
     Ok((status, value.map_err(io::Error::other)?))
 }
@@ -297,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edge_rejects_node_requests() {
+    fn admin_client_refuses_node_commands_for_edge() {
         let edge = AdminListener {
             address: None,
             name: String::new(),

@@ -119,12 +119,13 @@ pub fn run(command: &CacheCommand) -> CommandResult {
                 run_and_report_each(images, "pinned", output, pin).await
             }
             CacheAction::Unpin { images } => {
-                let unpin = async |image: &str| caches.delete("/pins", image).await;
+                let unpin =
+                    async |image: &str| caches.send_image_delete_request("/pins", image).await;
                 run_and_report_each(images, "unpinned", output, unpin).await
             }
             CacheAction::Explain { what } => caches.print_explanation(what, output).await,
             CacheAction::Drop { images } => {
-                let evict = async |image: &str| caches.delete("", image).await;
+                let evict = async |image: &str| caches.send_image_delete_request("", image).await;
                 run_and_report_each(images, "dropped", output, evict).await
             }
             CacheAction::Clear => {
@@ -184,7 +185,11 @@ impl CacheClient<'_> {
         }
     }
 
-    async fn delete(&self, path: &str, image: &str) -> Result<String, CommandError> {
+    async fn send_image_delete_request(
+        &self,
+        path: &str,
+        image: &str,
+    ) -> Result<String, CommandError> {
         self.send_image_request(Method::DELETE, path, image).await
     }
 
@@ -213,7 +218,9 @@ impl CacheClient<'_> {
         let path = format!("/explain/{what}?");
         let response = self.request(Method::GET, &path).await?;
         let nodes = items(&response["explained"]);
-        Ok(output.print(&response, 0, || nodes.map(format_explanation).collect()))
+        Ok(output.print(&response, 0, || {
+            nodes.map(format_cache_explanation).collect()
+        }))
     }
 
     /// Shows the progress of a fetch until it finishes.
@@ -242,7 +249,7 @@ impl CacheClient<'_> {
 }
 
 /// Formats one node's answer to `glimpse cache explain`, which describes the chunks of an image or a download.
-fn format_explanation(report: &Value) -> String {
+fn format_cache_explanation(report: &Value) -> String {
     let field = |key: &str| escape_inline(text(&report[key]));
     let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
     let missed = report["missed"].as_u64();

@@ -13,7 +13,7 @@ use crate::{
     admin::is_admin_listener,
     arguments::{ConfigFile, OutputFormat},
     output::{CommandError, CommandResult, Output, print_cloud_warnings, print_message},
-    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable},
+    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable_config},
     progress::WaitNotice,
 };
 
@@ -84,7 +84,10 @@ impl ServerOptions {
     }
 
     /// Returns the settings of the selected cloud. `endpoint` overrides `--endpoint`.
-    pub(crate) fn cloud(&self, endpoint: Option<&str>) -> Result<cloud::Cloud, CommandError> {
+    pub(crate) fn load_cloud_settings(
+        &self,
+        endpoint: Option<&str>,
+    ) -> Result<cloud::Cloud, CommandError> {
         let mut cloud = cloud::find(
             self.os_cloud.as_deref(),
             self.os_region_name.as_deref(),
@@ -106,7 +109,7 @@ impl ServerOptions {
     pub async fn client_at(&self, endpoint: Option<&str>) -> Result<Client, CommandError> {
         let endpoint = endpoint.or(self.endpoint.as_deref());
         let is_local = self.config.config.is_some();
-        let cloud = self.cloud(endpoint)?;
+        let cloud = self.load_cloud_settings(endpoint)?;
         print_cloud_warnings(&cloud);
         let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
         // `None` means that the endpoint must be looked up in the service catalog.
@@ -131,7 +134,7 @@ impl ServerOptions {
 
     /// Returns the API URL of the local node, according to its configuration.
     fn local_api_url(&self) -> Result<String, CommandError> {
-        let config = find_usable(
+        let config = find_usable_config(
             self.config.load()?,
             &[NODE_FILE, EDGE_FILE],
             api_is_listening,

@@ -12,7 +12,7 @@ use crate::{
     json::u64_or_zero,
     output::{CommandError, CommandResult},
     progress,
-    worker::{format_cell, format_findings},
+    worker::{format_findings, format_json_table_cell},
 };
 
 /// The number of findings after which a check may stop looking for more.
@@ -88,7 +88,7 @@ fn run_doctor_checks<'a>(
 fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
-        Ok((_, refusal)) => format_cell(&refusal["error"]),
+        Ok((_, refusal)) => format_json_table_cell(&refusal["error"]),
         Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
@@ -96,7 +96,7 @@ fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Va
 
 fn format_check_result(name: &str, result: &Value) -> String {
     let Some(shown) = result["findings"].as_array() else {
-        let error = escape_inline(&format_cell(&result["error"]));
+        let error = escape_inline(&format_json_table_cell(&result["error"]));
         return format!("{name}: NOT CHECKED: {error}\n");
     };
     let found = u64_or_zero(&result["found"]);

@@ -10,8 +10,8 @@ use std::{
 use glimpse_client::{ClientSetupError, transfer::TransferError};
 use glimpse_config::{ConfigError, cloud::Cloud};
 use glimpse_text::{
-    messages::reword,
-    section::dotted,
+    messages::simplify_library_error_message,
+    section::join_dotted_key,
     terminal::{escape_inline, escape_output},
 };
 use serde::Serialize;
@@ -171,7 +171,7 @@ fn flatten_json(prefix: &str, value: &Value, rows: &mut Vec<(String, String)>) {
     match value {
         Value::Object(fields) => {
             for (key, value) in fields {
-                flatten_json(&dotted(prefix, key), value, rows);
+                flatten_json(&join_dotted_key(prefix, key), value, rows);
             }
         }
         Value::Array(items) => {
@@ -259,7 +259,7 @@ pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
 /// Prints a message to standard error, with `glimpse:` before each line.
 pub fn print_message(lines: &str) {
     let mut text = String::new();
-    for line in reword(lines).lines() {
+    for line in simplify_library_error_message(lines).lines() {
         text.push_str(&format!("glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.

@@ -25,7 +25,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns `config` if the user chose it or it is usable. Otherwise returns the first usable configuration in `files`,
 /// or else the first valid one, so that an error names the address at which the node should be.
-pub fn find_usable(config: Config, files: &[&str], is_usable: fn(&Config) -> bool) -> Config {
+pub fn find_usable_config(
+    config: Config,
+    files: &[&str],
+    is_usable: fn(&Config) -> bool,
+) -> Config {
     if !is_default_config(&config) {
         return config;
     }
@@ -69,7 +73,7 @@ fn should_use_packaged_config(file: &Path, default_data_dir: &Path) -> bool {
 impl ConfigFile {
     /// Selects the packaged node, unless the user chose a configuration or the current directory has another node.
     #[doc(hidden)]
-    pub fn or_packaged(&self) -> Self {
+    pub fn or_packaged_config(&self) -> Self {
         let packaged = || self.defaults_to_packaged_config().then(|| NODE_FILE.into());
         Self {
             config: self.path().or_else(packaged),
@@ -78,7 +82,7 @@ impl ConfigFile {
 
     /// Points out the packaged file to the user of a command that works with the built-in settings.
     #[doc(hidden)]
-    pub fn mention_packaged(&self) {
+    pub fn print_packaged_config_hint(&self) {
         if self.defaults_to_packaged_config() {
             print_message(&format!(
                 "using the built-in settings; to use {NODE_FILE}, pass --config or set GLIMPSE_CONFIG"
@@ -102,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packaged_file_replaces_only_unusable_defaults() {
+    fn packaged_config_replaces_only_unusable_default_config() {
         let folder = tempfile::tempdir().unwrap();
         let paths = ["absent", "first", "second"].map(|name| folder.path().join(name));
         fs::write(&paths[1], "node.name = 'first'").unwrap();
@@ -111,21 +115,30 @@ mod tests {
         let defaults = || Config::load(None, []).unwrap();
         let is_second = |config: &Config| config.node.name == "second";
 
-        assert_eq!(find_usable(defaults(), &files, |_| true).file, None);
-        assert_eq!(find_usable(defaults(), &files[..1], |_| false).file, None);
+        assert_eq!(find_usable_config(defaults(), &files, |_| true).file, None);
         assert_eq!(
-            find_usable(defaults(), &files, is_second).node.name,
+            find_usable_config(defaults(), &files[..1], |_| false).file,
+            None
+        );
+        assert_eq!(
+            find_usable_config(defaults(), &files, is_second).node.name,
             "second"
         );
         assert_eq!(
-            find_usable(defaults(), &files, |_| false).node.name,
+            find_usable_config(defaults(), &files, |_| false).node.name,
             "first"
         );
         let named = Config::load(Some(paths[1].as_path()), []).unwrap();
-        assert_eq!(find_usable(named, &files, is_second).node.name, "first");
+        assert_eq!(
+            find_usable_config(named, &files, is_second).node.name,
+            "first"
+        );
         let variables = [("GLIMPSE_NODE__NAME".into(), "mine".into())];
         let overridden = Config::load(None, variables).unwrap();
-        assert_eq!(find_usable(overridden, &files, is_second).node.name, "mine");
+        assert_eq!(
+            find_usable_config(overridden, &files, is_second).node.name,
+            "mine"
+        );
     }
 
     #[test]

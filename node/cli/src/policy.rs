@@ -110,13 +110,15 @@ pub fn run(command: &PolicyCommand) -> CommandResult {
     match command {
         PolicyCommand::List(common) => print_policy_rules(common),
         PolicyCommand::Check { file, common } => Ok(print_policy_problems(file.as_ref(), common)),
-        PolicyCommand::Explain { rule, args, common } => explain_rule(rule, args, common),
+        PolicyCommand::Explain { rule, args, common } => {
+            explain_policy_decision(rule, args, common)
+        }
     }
 }
 
 /// Loads the configured rules or, if `file` is given, the defaults overridden by that file alone.
 fn load_policy_rules(config: &ConfigFile, file: Option<&PathBuf>) -> Result<Rules, CommandError> {
-    config.mention_packaged();
+    config.print_packaged_config_hint();
     let config = config.load()?;
     let mut sources = Sources::from_config(&config.auth);
     if let Some(file) = file {
@@ -175,7 +177,11 @@ fn print_policy_problems(file: Option<&PathBuf>, common: &ConfigAndOutput) -> Ex
     })
 }
 
-fn explain_rule(name: &str, args: &ExplainArgs, common: &ConfigAndOutput) -> CommandResult {
+fn explain_policy_decision(
+    name: &str,
+    args: &ExplainArgs,
+    common: &ConfigAndOutput,
+) -> CommandResult {
     let rules = load_policy_rules(&common.config, None)?;
     let output = common.output();
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();

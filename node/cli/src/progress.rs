@@ -46,7 +46,7 @@ impl WaitNotice {
     pub fn start(subject: impl Into<String>) -> Self {
         let subject = subject.into();
         let (sender, receiver) = mpsc::channel::<()>();
-        spawn_wait_notices(move |delay| {
+        spawn_waiting_message_thread(move |delay| {
             let is_waiting = receiver.recv_timeout(delay) == Err(RecvTimeoutError::Timeout);
             is_waiting.then(|| subject.clone())
         });
@@ -55,7 +55,7 @@ impl WaitNotice {
 }
 
 /// Prints notices from a new thread. `wait` blocks for the given time, and returns the subject if the wait goes on.
-fn spawn_wait_notices(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
+fn spawn_waiting_message_thread(wait: impl Fn(Duration) -> Option<String> + Send + 'static) {
     let started = Instant::now();
     // If no thread can be started, the command works without notices.
     drop(thread::Builder::new().spawn(move || {
@@ -76,7 +76,7 @@ pub fn spinner(subject: &'static str) -> ProgressBar {
     bar.enable_steady_tick(POLL_INTERVAL);
     if bar.is_hidden() {
         let weak = bar.downgrade();
-        spawn_wait_notices(move |delay| {
+        spawn_waiting_message_thread(move |delay| {
             thread::sleep(delay);
             let bar = weak.upgrade().filter(|bar| !bar.is_finished())?;
             Some(append_cause(subject, &bar.message()))

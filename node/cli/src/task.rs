@@ -87,7 +87,7 @@ async fn list_tasks(client: &Client, filter: &TaskFilter, output: Output) -> Com
     let tasks = match &filter.image {
         Some(image) => {
             let image = image::find(client, image).await?;
-            let mut tasks = image_tasks(client, image::id(&image)).await?;
+            let mut tasks = fetch_image_tasks(client, image::id(&image)).await?;
             tasks.retain(|task| status.is_none_or(|status| task["status"] == status));
             tasks.truncate(limit);
             tasks
@@ -108,7 +108,10 @@ async fn list_tasks(client: &Client, filter: &TaskFilter, output: Output) -> Com
 }
 
 /// Returns an image's tasks, newest first. The list is empty if the service does not expose tasks.
-pub(crate) async fn image_tasks(client: &Client, image: &str) -> Result<Vec<Value>, CommandError> {
+pub(crate) async fn fetch_image_tasks(
+    client: &Client,
+    image: &str,
+) -> Result<Vec<Value>, CommandError> {
     let response = client.find(&format!("/v2/images/{image}/tasks")).await?;
     let response = response.unwrap_or_default();
     let mut tasks: Vec<Value> = items(&response["tasks"]).cloned().collect();
@@ -127,7 +130,7 @@ pub(crate) async fn wait_for_task(
         return Ok(task);
     }
     let followed = progress::poll_until_done(async |bar| {
-        let tasks = image_tasks(client, image).await?;
+        let tasks = fetch_image_tasks(client, image).await?;
         let Some(current) = tasks
             .into_iter()
             .find(|current| current["id"] == task["id"])

@@ -44,7 +44,7 @@ fn format_usage_report(report: &Value) -> String {
         format_bytes(&report["used_bytes"])
     )];
     for (key, names) in [("stores", "STORE"), ("nodes", "NODE STORE")] {
-        let rows = Vec::from_iter(items(&report[key]).map(format_space_row));
+        let rows = Vec::from_iter(items(&report[key]).map(format_storage_usage_row));
         if !rows.is_empty() {
             sections.push(columns_with_header(
                 &format!("{names} {SPACE_COLUMNS}"),
@@ -79,7 +79,7 @@ fn format_usage_report(report: &Value) -> String {
     sections.join("\n")
 }
 
-fn format_space_row(row: &Value) -> Vec<String> {
+fn format_storage_usage_row(row: &Value) -> Vec<String> {
     let growth = row["growth_bytes_per_day"].as_i64();
     let full_at = row["full_at"]
         .as_i64()

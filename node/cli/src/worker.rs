@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use glimpse_host::values::format_duration;
-use glimpse_text::{messages::reword, terminal::escape_inline};
+use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -69,7 +69,7 @@ struct WorkerName {
 }
 
 impl Action {
-    fn request_line(&self) -> String {
+    fn http_method_and_path(&self) -> String {
         let encoded = |text: &String| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let (method, WorkerName { name }, suffix) = match self {
             Self::List => return "GET /workers".to_owned(),
@@ -94,16 +94,18 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
     let notice = WaitNotice::start(format!(
         "the node at {admin}; in a cluster, a change needs a quorum"
     ));
-    let response = admin.call(&command.action.request_line(), timeout)?;
+    let response = admin.call(&command.action.http_method_and_path(), timeout)?;
     drop(notice);
     let workers = match response {
         (200, Value::Array(workers)) => workers,
-        (400 | 404, body) => return Err(CommandError::Usage(format_cell(&body["error"]))),
-        (_, body) => return Err(CommandError::Failed(format_cell(&body["error"]))),
+        (400 | 404, body) => {
+            return Err(CommandError::Usage(format_json_table_cell(&body["error"])));
+        }
+        (_, body) => return Err(CommandError::Failed(format_json_table_cell(&body["error"]))),
     };
     let text = || {
         if matches!(command.action, Action::Show(_) | Action::Set { .. }) {
-            Vec::from_iter(workers.iter().cloned().map(format_details)).join("\n")
+            Vec::from_iter(workers.iter().cloned().map(format_worker_details)).join("\n")
         } else {
             format_workers(&workers)
         }
@@ -117,23 +119,23 @@ fn format_workers(workers: &[Value]) -> String {
     let row = |worker: &Value| {
         let report = &worker["report"];
         vec![
-            format_cell(&worker["name"]),
-            format_cell(&worker["store"]),
+            format_json_table_cell(&worker["name"]),
+            format_json_table_cell(&worker["store"]),
             format_worker_state(worker),
-            format_cell(&report["last_pass"]),
-            format_cell(&report["next_pass"]),
-            format_cell(&report["found"]),
-            format_cell(&report["healed"]),
+            format_json_table_cell(&report["last_pass"]),
+            format_json_table_cell(&report["next_pass"]),
+            format_json_table_cell(&report["found"]),
+            format_json_table_cell(&report["healed"]),
             format_backlog(report),
             format_rate(&worker["per_second"]),
-            format_cell(&worker["last_error"]),
+            format_json_table_cell(&worker["last_error"]),
         ]
     };
     columns_with_header(header, workers.iter().map(row))
 }
 
 fn format_worker_state(worker: &Value) -> String {
-    let mut state = format_cell(&worker["activity"]);
+    let mut state = format_json_table_cell(&worker["activity"]);
     if worker["paused"] == true && state != "paused" {
         state += ", pausing";
     }
@@ -144,7 +146,7 @@ fn format_worker_state(worker: &Value) -> String {
 }
 
 fn format_backlog(report: &Value) -> String {
-    let count = format_cell(&report["backlog"]);
+    let count = format_json_table_cell(&report["backlog"]);
     match report["backlog_age_seconds"].as_u64() {
         None | Some(0) => count,
         Some(age) => format!("{count} ({})", format_duration(Duration::from_secs(age))),
@@ -160,7 +162,7 @@ fn format_rate(per_second: &Value) -> String {
 }
 
 /// Formats a worker's full status, followed by the problems that it has found.
-fn format_details(mut worker: Value) -> String {
+fn format_worker_details(mut worker: Value) -> String {
     let report = worker.get_mut("report").and_then(Value::as_object_mut);
     let findings = match report.and_then(|report| report.remove("findings")) {
         Some(Value::Array(all)) if !all.is_empty() => format_findings(&all),
@@ -173,23 +175,25 @@ fn format_details(mut worker: Value) -> String {
 /// it. If the remedy ends with commands for one object, those of each problem follow.
 pub(crate) fn format_findings(all: &[Value]) -> String {
     let mut remedies = Vec::new();
-    for (remedy, _) in all.iter().map(split_remedy) {
+    for (remedy, _) in all.iter().map(split_remedy_and_commands) {
         if !remedies.contains(&remedy) {
             remedies.push(remedy);
         }
     }
     let row = |finding: &Value| {
         vec![
-            format_cell(finding.get("named_subject").unwrap_or(&finding["subject"])),
-            reword(json::text(&finding["wrong"])),
+            format_json_table_cell(finding.get("named_subject").unwrap_or(&finding["subject"])),
+            simplify_library_error_message(json::text(&finding["wrong"])),
         ]
     };
     let mut text = String::new();
     for remedy in remedies {
-        let group = all.iter().filter(|it| split_remedy(it).0 == remedy);
+        let group = all
+            .iter()
+            .filter(|it| split_remedy_and_commands(it).0 == remedy);
         text += &format_columns(&Vec::from_iter(group.clone().map(row)));
         text += &format!("  remedy: {}\n", escape_inline(remedy));
-        for commands in group.filter_map(|it| split_remedy(it).1) {
+        for commands in group.filter_map(|it| split_remedy_and_commands(it).1) {
             text += &format!("    {}\n", escape_inline(commands));
         }
     }
@@ -197,7 +201,7 @@ pub(crate) fn format_findings(all: &[Value]) -> String {
 }
 
 /// Splits the remedy of a finding after the colon that introduces its commands, if it has one.
-fn split_remedy(finding: &Value) -> (&str, Option<&str>) {
+fn split_remedy_and_commands(finding: &Value) -> (&str, Option<&str>) {
     let remedy = json::text(&finding["remedy"]);
     match remedy.find(": `") {
         Some(colon) => (&remedy[..=colon], Some(&remedy[colon + 2..])),
@@ -205,7 +209,7 @@ fn split_remedy(finding: &Value) -> (&str, Option<&str>) {
     }
 }
 
-pub(crate) fn format_cell(value: &Value) -> String {
+pub(crate) fn format_json_table_cell(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_owned(),
         None if value.is_null() => "-".to_owned(),

@@ -206,7 +206,7 @@ impl Client {
             let before = found.len();
             // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
             let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
-            found.extend(page_items(&mut page, key)?.into_iter().filter(is_new));
+            found.extend(take_page_items(&mut page, key)?.into_iter().filter(is_new));
             // Stop at a page with no new items, because the server might keep sending such pages forever.
             let link = page["next"].as_str().filter(|_| found.len() > before);
             next = link.map(str::to_owned);
@@ -259,7 +259,7 @@ impl BufferedResponse {
 }
 
 /// Takes the array of items under `key` out of one page of a list.
-pub(crate) fn page_items(page: &mut Value, key: &str) -> Result<Vec<Value>, TransferError> {
+pub(crate) fn take_page_items(page: &mut Value, key: &str) -> Result<Vec<Value>, TransferError> {
     match page.get_mut(key).map(Value::take) {
         Some(Value::Array(items)) => Ok(items),
         _ => Err(TransferError::Refused(NO_IMAGE_API.to_owned())),

@@ -13,7 +13,7 @@ pub mod resumable;
 pub mod transfer;
 mod transport;
 
-pub(crate) use api::page_items;
+pub(crate) use api::take_page_items;
 pub use api::{Client, ClientSetupError, NO_IMAGE_API, escape};
 pub use login::Login;
 pub use ranged::{RangeResponse, RangedImage};

@@ -86,7 +86,7 @@ impl Login {
     /// Logs in and returns a client for Nova in every region of the service catalog, with the region's name. Fails
     /// rather than omit a region.
     #[doc(hidden)]
-    pub async fn compute_clients(
+    pub async fn nova_clients_by_region(
         &self,
         cloud: &Cloud,
     ) -> Result<Vec<(String, Client)>, ClientSetupError> {

@@ -142,17 +142,17 @@ pub async fn open_download(
 
 /// Streams a response body without its first `skip` bytes. The stream fails if the body stalls.
 #[doc(hidden)]
-pub fn stream_body(
+pub fn stream_response_body(
     response: Response,
     skip: u64,
 ) -> stream::BoxStream<'static, Result<Bytes, TransferError>> {
-    stream::try_unfold((response, skip), next_piece)
+    stream::try_unfold((response, skip), read_next_response_piece)
         .try_filter(|piece| std::future::ready(!piece.is_empty()))
         .boxed()
 }
 
 /// Reads the next piece of a response body, discarding the `skip` bytes that precede the requested range.
-async fn next_piece(
+async fn read_next_response_piece(
     (mut response, skip): (Response, u64),
 ) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
     let piece = timeout(STALL_TIMEOUT, response.chunk()).await;

@@ -192,7 +192,7 @@ pub(crate) async fn handle_admin_request(
     question: AdminRequest,
     relayed: bool,
 ) -> Result<Reply> {
-    let known = founders::nodes_with_founders(&cluster.members, registry)?;
+    let known = founders::list_nodes_including_unregistered_founders(&cluster.members, registry)?;
     if !known.nodes.is_empty() && !known.live().any(|node| identity.may_act_as(&node.name)) {
         bail!("the certificate does not belong to a cluster member");
     }
@@ -212,7 +212,8 @@ pub(crate) async fn handle_admin_request(
             relayed: true,
         };
         let (tls, limit) = (cluster.tls_configs(), cluster.config.timeout);
-        let mut reply = send_request(&leader.name, &leader.address, tls, limit, wants).await;
+        let mut reply =
+            connect_and_send_request(&leader.name, &leader.address, tls, limit, wants).await;
         if let Ok(Reply::Status(status)) = &mut reply {
             add_health_to_status(status, cluster, registry, handler, &known);
         }
@@ -227,12 +228,12 @@ pub(crate) async fn handle_admin_request(
     };
     match question {
         AdminRequest::Status => {
-            let latencies = measure_latencies(cluster, registry, &known).await;
+            let latencies = measure_node_latencies(cluster, registry, &known).await;
             let mut status = build_cluster_status(cluster, registry, &known, &latencies);
             add_health_to_status(&mut status, cluster, registry, handler, &known);
             Ok(Reply::Status(status))
         }
-        AdminRequest::Pace => Ok(Reply::Pace(disk_latency(registry))),
+        AdminRequest::Pace => Ok(Reply::Pace(slowest_recent_fsync(registry))),
         AdminRequest::Knows(raft_id) => {
             let mut live = known.live();
             Ok(Reply::Knows(live.any(|node| node.raft_id == raft_id)))
@@ -299,23 +300,30 @@ pub(crate) async fn handle_admin_request(
     }
 }
 
-fn disk_latency(registry: &Registry) -> DiskLatency {
-    let sync_ms = millis(registry.syncs().slowest());
+fn slowest_recent_fsync(registry: &Registry) -> DiskLatency {
+    let sync_ms = duration_to_millis(registry.syncs().slowest());
     DiskLatency { sync_ms }
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Asks every node for its fsync latency and measures the round-trip time. Nodes that do not respond are omitted.
-async fn measure_latencies(cluster: &Cluster, registry: &Registry, known: &Known) -> NodeLatencies {
+async fn measure_node_latencies(
+    cluster: &Cluster,
+    registry: &Registry,
+    known: &Known,
+) -> NodeLatencies {
     let ask = async |node: &Node| {
         if node.raft_id == cluster.members.own_id {
-            return Some((node.raft_id, (disk_latency(registry), Duration::ZERO)));
+            return Some((
+                node.raft_id,
+                (slowest_recent_fsync(registry), Duration::ZERO),
+            ));
         }
         let begun = Instant::now();
-        match request_peer(cluster, node, AdminRequest::Pace).await {
+        match send_peer_admin_request(cluster, node, AdminRequest::Pace).await {
             Ok(Reply::Pace(latency)) => Some((node.raft_id, (latency, begun.elapsed()))),
             _ => None,
         }
@@ -330,20 +338,24 @@ pub(crate) async fn peer_knows_member(
     member: &Node,
     raft_id: u64,
 ) -> Option<bool> {
-    match request_peer(cluster, member, AdminRequest::Knows(raft_id)).await {
+    match send_peer_admin_request(cluster, member, AdminRequest::Knows(raft_id)).await {
         Ok(Reply::Knows(knows)) => Some(knows),
         _ => None,
     }
 }
 
 /// Sends another node a request that it can answer immediately, with a short timeout.
-async fn request_peer(cluster: &Cluster, node: &Node, question: AdminRequest) -> Result<Reply> {
+async fn send_peer_admin_request(
+    cluster: &Cluster,
+    node: &Node,
+    question: AdminRequest,
+) -> Result<Reply> {
     let wants = ConnectionPurpose::Ask {
         question,
         relayed: true,
     };
     let tls = cluster.tls_configs();
-    send_request(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
+    connect_and_send_request(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
 }
 
 /// Each node's fsync latency and round-trip time, by Raft id.
@@ -387,7 +399,9 @@ fn build_cluster_status(
             behind: member
                 .filter(|_| status.leads)
                 .map(|member| status.committed.saturating_sub(member.matched)),
-            silent_ms: member.and_then(|member| member.silent).map(millis),
+            silent_ms: member
+                .and_then(|member| member.silent)
+                .map(duration_to_millis),
             sync_ms: latencies.get(&raft_id).map(|(latency, _)| latency.sync_ms),
             slow: classify_slow_node(latencies.get(&raft_id)),
             feature_level: None,
@@ -433,7 +447,7 @@ fn add_health_to_status(
         let record = record.filter(|one| !one.version.is_empty());
         node.feature_level = record.map(|one| one.features);
         if let Some(record) = record {
-            (node.version, node.commit) = build::split_version(&record.version);
+            (node.version, node.commit) = build::split_version_and_commit(&record.version);
         }
         node.unreachable = unreachable.contains(&node.name);
         let peer = health.peers.get(&node.name);
@@ -448,7 +462,7 @@ pub async fn request_local_status(
     config: &Config,
     question: AdminRequest,
 ) -> Result<Option<ClusterStatus>, String> {
-    match request_local_node(config, question).await {
+    match send_local_admin_request(config, question).await {
         Ok(Reply::Status(status)) => Ok(Some(status)),
         Ok(Reply::Done) => Ok(None),
         Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
@@ -458,7 +472,7 @@ pub async fn request_local_status(
 
 /// Asks the local node (at `cluster.listen`) how much data `node` must still move to other nodes to be drained.
 pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainBacklog, String> {
-    match request_local_node(config, AdminRequest::Left(node.to_owned())).await {
+    match send_local_admin_request(config, AdminRequest::Left(node.to_owned())).await {
         Ok(Reply::Left(backlog)) => Ok(backlog),
         Ok(_) => Err(UNEXPECTED_REPLY.to_owned()),
         Err(error) => Err(error.to_string()),
@@ -467,15 +481,15 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
 
 /// Asks the local node (at `cluster.listen`) which images only `node` has.
 #[doc(hidden)]
-pub async fn request_sole_data(config: &Config, node: &str) -> Result<Option<SoleData>> {
+pub async fn query_images_only_on_node(config: &Config, node: &str) -> Result<Option<SoleData>> {
     let question = AdminRequest::SoleData(node.to_owned());
-    let Reply::SoleData(images) = request_local_node(config, question).await? else {
+    let Reply::SoleData(images) = send_local_admin_request(config, question).await? else {
         bail!(UNEXPECTED_REPLY);
     };
     Ok(images)
 }
 
-async fn request_local_node(config: &Config, question: AdminRequest) -> Result<Reply> {
+async fn send_local_admin_request(config: &Config, question: AdminRequest) -> Result<Reply> {
     let listen = &config.cluster.listen;
     if listen.is_empty() {
         bail!(
@@ -493,11 +507,11 @@ async fn request_local_node(config: &Config, question: AdminRequest) -> Result<R
         Some(("[::]", port)) => format!("[::1]:{port}"),
         _ => listen.to_owned(),
     };
-    request_node(config, &config.node.name, &address, wants).await
+    send_request_to_node(config, &config.node.name, &address, wants).await
 }
 
 /// Sends a request to the node `name` at `address`, using the cluster certificate from `config`.
-pub(crate) async fn request_node(
+pub(crate) async fn send_request_to_node(
     config: &Config,
     name: &str,
     address: &str,
@@ -514,11 +528,11 @@ pub(crate) async fn request_node(
     {
         limit += COPY_CHECK_TIMEOUT;
     }
-    send_request(name, address, tls, limit, wants).await
+    connect_and_send_request(name, address, tls, limit, wants).await
 }
 
 /// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.
-async fn send_request(
+async fn connect_and_send_request(
     name: &str,
     address: &str,
     tls: Option<TlsConfigs>,
@@ -567,7 +581,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn high_latencies_are_reported_as_slow() {
+    fn high_disk_or_network_latency_marks_node_slow() {
         let measured = |sync_ms, took_ms| {
             let measured = (DiskLatency { sync_ms }, Duration::from_millis(took_ms));
             classify_slow_node(Some(&measured))

@@ -142,7 +142,7 @@ impl Credentials {
     }
 
     /// Returns the cluster's CA as it is stored and as it is parsed, or `None` if the operator issues the certificates.
-    pub(crate) fn ca(&self) -> Option<(&ClusterCa, &Authority)> {
+    pub(crate) fn certificate_authority(&self) -> Option<(&ClusterCa, &Authority)> {
         match self {
             Self::Files(_) => None,
             Self::Issued {

@@ -23,7 +23,7 @@ const LISTEN_TIME: Duration = Duration::from_millis(1500);
 
 /// Returns true if members of a cluster call `cluster.listen`. Errors in the configuration give false, because the
 /// start reports them later.
-pub async fn is_called_by_members(config: &Config) -> bool {
+pub async fn detect_incoming_member_connections(config: &Config) -> bool {
     let Ok(credentials) = Credentials::open(config) else {
         return false;
     };

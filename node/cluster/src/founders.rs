@@ -16,7 +16,7 @@ use crate::members::{Member, Members};
 const PROPOSAL_PREFIX: &str = "founder-";
 
 /// Returns a random marker that identifies a founding node's data directory and doubles as its proposed cluster id.
-pub(crate) fn new_founder_marker() -> String {
+pub(crate) fn generate_founder_disk_id() -> String {
     format!("{PROPOSAL_PREFIX}{}", uuid::Uuid::new_v4())
 }
 
@@ -28,7 +28,10 @@ pub(crate) fn agreed_cluster_id(known: &Known, derived: &str) -> Option<String> 
 }
 
 /// Returns all nodes: those in the registry, plus founding nodes that have not registered yet.
-pub(crate) fn nodes_with_founders(members: &Members, registry: &Registry) -> Result<Known, Error> {
+pub(crate) fn list_nodes_including_unregistered_founders(
+    members: &Members,
+    registry: &Registry,
+) -> Result<Known, Error> {
     let mut known = registry.read_local().cluster()?;
     for peer in registry.status().members.iter() {
         let is_known = known.nodes.iter().any(|node| node.raft_id == peer.raft_id);

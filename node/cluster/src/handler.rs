@@ -71,11 +71,11 @@ pub(crate) async fn serve_peer_http(
             );
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path() == "/" {
-            probes::answer_probe(registry)
+            probes::build_health_probe_response(registry)
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {
-            handle_traced(handler.as_ref(), from, request).await
+            handle_request_in_span(handler.as_ref(), from, request).await
         } else {
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         };
@@ -86,7 +86,11 @@ pub(crate) async fn serve_peer_http(
 }
 
 /// Passes a request to the handler, within a server span if the peer has sampled it.
-async fn handle_traced(handler: &dyn PeerHandler, from: u64, request: Request<Body>) -> Response {
+async fn handle_request_in_span(
+    handler: &dyn PeerHandler,
+    from: u64,
+    request: Request<Body>,
+) -> Response {
     let mut span = Span::peer_server(&request);
     let response = span.scope(handler.handle(from, request)).await;
     span.set_status_code(response.status().as_u16());

@@ -165,7 +165,8 @@ impl Cluster {
     /// Reports the state of the peers and of the quorum, from the last probes and this node's copy of the registry.
     pub fn health(&self, registry: &Registry) -> ClusterHealth {
         // Unreadable tables make the node not ready, which is reported elsewhere.
-        let known = founders::nodes_with_founders(&self.members, registry).unwrap_or_default();
+        let known = founders::list_nodes_including_unregistered_founders(&self.members, registry)
+            .unwrap_or_default();
         let mut peers = BTreeMap::new();
         for node in known
             .live()
@@ -181,7 +182,7 @@ impl Cluster {
                 not_serving,
                 behind: lag.map(|lag| lag.entries),
                 far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
-                version: build::split_version(&node.version).0,
+                version: build::split_version_and_commit(&node.version).0,
                 feature_level: if node.version.is_empty() {
                     0
                 } else {

@@ -23,11 +23,11 @@ use tokio::time::timeout;
 
 use crate::{
     Cluster,
-    admin::{self, AdminRequest, request_node},
+    admin::{self, AdminRequest, send_request_to_node},
     connection::{self, PeerIdentity},
     credentials::{ClusterCa, Credentials},
     founders, init,
-    members::{Member, PersistedMembers, new_marker},
+    members::{Member, PersistedMembers, generate_disk_id},
     token::JoinToken,
     wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
@@ -37,7 +37,7 @@ const TOKEN_USED: &str = "the token has already been used: run `glimpse cluster 
 
 /// Verifies the join token of a new connection, and rejects a TLS connection that has neither a token nor a
 /// certificate. Returns the CA that the token's holder receives once it has joined.
-pub(crate) fn authenticate_peer(
+pub(crate) fn require_certificate_or_join_token(
     cluster: &Cluster,
     identity: &PeerIdentity,
     wants: &ConnectionPurpose,
@@ -48,7 +48,10 @@ pub(crate) fn authenticate_peer(
         ..
     } = wants
     {
-        let issuer = cluster.tls.as_ref().and_then(Credentials::ca);
+        let issuer = cluster
+            .tls
+            .as_ref()
+            .and_then(Credentials::certificate_authority);
         let (ca, authority) = issuer.ok_or("this cluster does not use join tokens")?;
         secret.verify(authority, node.raft_id)?;
         return Ok(Some(ca.clone()));
@@ -60,7 +63,7 @@ pub(crate) fn authenticate_peer(
     }
 }
 
-/// Handles a join request: validates the new node and records it in the registry. `ca` is from [`authenticate_peer`].
+/// Handles a join request: validates the new node and records it in the registry. `ca` is from [`require_certificate_or_join_token`].
 pub(crate) async fn handle_join(
     cluster: &Cluster,
     registry: &Registry,
@@ -77,7 +80,7 @@ pub(crate) async fn handle_join(
     } else if !identity.may_act_as(&node.name) {
         bail!("the node's certificate does not match its node.name");
     }
-    let known = founders::nodes_with_founders(&cluster.members, registry)?;
+    let known = founders::list_nodes_including_unregistered_founders(&cluster.members, registry)?;
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if has_token && known.nodes.iter().any(is_taken) {
         bail!(TOKEN_USED);
@@ -86,7 +89,7 @@ pub(crate) async fn handle_join(
     if has_token {
         // The registry accepts an id with one disk marker only. Each request gets a marker of its own here, so only one
         // of several concurrent requests with the same token succeeds, whatever they contain.
-        node.disk = Some(new_marker());
+        node.disk = Some(generate_disk_id());
         members.push(node.clone());
     }
     let joined = Reply::Joined {
@@ -187,7 +190,7 @@ async fn redeem_join_token(
     (name, address): (&str, &str),
     wants: ConnectionPurpose,
 ) -> Result<Reply> {
-    let tls = token.client_config()?;
+    let tls = token.pinned_tls_client_config()?;
     // The member waits for the Raft leader twice, so allow for registry timeouts too.
     let limit = config.cluster.timeout + config.registry.timeout * 3;
     let request = connection::connect_to_node(name, address, Some(tls), limit, || wants);
@@ -260,19 +263,19 @@ async fn join_through_member(
             .and_then(|own| own.disk);
     }
     let mut own = Member {
-        disk: Some(own_disk.unwrap_or_else(new_marker)),
+        disk: Some(own_disk.unwrap_or_else(generate_disk_id)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
     let wants = ConnectionPurpose::Join {
         node: own.clone(),
-        version: build::join_version(build::VERSION, build::commit()),
+        version: build::join_version_and_commit(build::VERSION, build::commit()),
         features: FEATURES,
         replaces,
         token: token.map(|token| token.secret.clone()),
     };
     let reply = match token {
         Some(token) => redeem_join_token(config, token, (name, address), wants).await?,
-        None => request_node(config, name, address, wants).await?,
+        None => send_request_to_node(config, name, address, wants).await?,
     };
     let Reply::Joined {
         cluster_id,
@@ -335,7 +338,7 @@ async fn join_through_member(
             question: AdminRequest::SoleData(config.node.name.clone()),
             relayed: false,
         };
-        match request_node(config, name, address, wants).await {
+        match send_request_to_node(config, name, address, wants).await {
             Ok(Reply::SoleData(Some(images))) => message.push_str(&format!(
                 "Only the replaced node had the data of {images}. That data is lost unless this node has the replaced \
                  node's store directories.\n"

@@ -26,7 +26,7 @@ impl LeaderLog {
 
     /// Logs a change of the leader, or a warning if there has been no leader for a while.
     pub(crate) fn log_leader_change(&mut self, cluster: &Cluster) {
-        let status = cluster.status();
+        let status = cluster.raft_status();
         // A node with a database backend has no log and no leader.
         if status.run == 0 {
             return;

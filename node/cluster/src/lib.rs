@@ -60,10 +60,10 @@ use self::{
 };
 
 #[doc(hidden)]
-pub use admin::request_sole_data;
+pub use admin::query_images_only_on_node;
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
 #[doc(hidden)]
-pub use former_member::is_called_by_members;
+pub use former_member::detect_incoming_member_connections;
 pub use init::{JoinTokens, create_ca, create_tokens};
 pub use joining::{join, join_with_token};
 pub use listener::Listener;
@@ -204,12 +204,15 @@ impl Cluster {
             && let Ok(known) = registry.read_local().cluster()
         {
             // Ignore errors: the membership controller makes the same update and logs any failure.
-            drop(self.members.update(&known, &registry.status().members));
+            drop(
+                self.members
+                    .sync_from_registry(&known, &registry.status().members),
+            );
         }
     }
 
     /// Records that a node of another cluster tried to reach one of its own members at this address.
-    fn record_foreign_probe(&self, registry: &Registry) {
+    fn record_foreign_cluster_connection(&self, registry: &Registry) {
         let mut probe = self.last_foreign_probe.lock();
         let recent = probe.filter(|(last, _)| last.elapsed() < FOREIGN_PROBE_TTL);
         let began_empty = recent.map(|(_, began_empty)| began_empty);
@@ -258,12 +261,12 @@ impl Cluster {
     }
 
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
-    fn greeting(&self, to: u64) -> Greeting {
-        self.members.build_greeting(to, self.status().applied)
+    fn build_handshake_message(&self, to: u64) -> Greeting {
+        self.members.build_greeting(to, self.raft_status().applied)
     }
 
     /// Returns the Raft status, or the default status if the registry is not open yet.
-    fn status(&self) -> Status {
+    fn raft_status(&self) -> Status {
         let registry = self.registry.get();
         registry.map(Registry::status).unwrap_or_default()
     }

@@ -127,7 +127,7 @@ async fn serve_connection(
     let greeted = async {
         // Members that have a CA which this node lacks belong to another cluster.
         if tls.is_none() && connection::begins_with_tls(&stream).await {
-            cluster.record_foreign_probe(registry);
+            cluster.record_foreign_cluster_connection(registry);
             return Err(io::Error::other(
                 "the caller uses TLS, but this node does not",
             ));
@@ -137,7 +137,7 @@ async fn serve_connection(
         io::Result::Ok((stream, identity, hello))
     };
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
-    let ca = match joining::authenticate_peer(cluster, &identity, &hello.wants) {
+    let ca = match joining::require_certificate_or_join_token(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
         Err(cause) => return timeout(limit, send_final_reply(stream, Err(anyhow!(cause)))).await?,
     };
@@ -196,7 +196,7 @@ async fn serve_connection(
         if is_database {
             drop(registry.confirm().await);
         }
-        let known = membership_controller::sync_members(cluster, registry).await;
+        let known = membership_controller::sync_members_from_registry(cluster, registry).await;
         known.map_err(io::Error::other)?;
     }
     let status = registry.status();
@@ -209,7 +209,7 @@ async fn serve_connection(
         let cause = error.to_string();
         // A node that waits to found a cluster belongs to none. It may be a member that has lost its own disk.
         if !greeting.is_founding && greeting.cluster_id != cluster.members.cluster_id() {
-            cluster.record_foreign_probe(registry);
+            cluster.record_foreign_cluster_connection(registry);
         }
         if cluster.should_log_rejection(&cause) {
             tracing::error!(
@@ -221,7 +221,7 @@ async fn serve_connection(
         }
         return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
-    let welcome = Reply::Welcome(cluster.greeting(from));
+    let welcome = Reply::Welcome(cluster.build_handshake_message(from));
     wire::write_json_line(&mut stream, &welcome).await?;
     if calls {
         // With TLS, read cached chunks from their files, since a disk error in mapped memory would crash the process.
@@ -234,7 +234,9 @@ async fn serve_connection(
         return handler::serve_peer_http(stream, from, cluster, registry, served).await;
     }
     let messages = async {
-        while let Some(body) = wire::read_message(&mut stream, cluster.config.max_message).await? {
+        while let Some(body) =
+            wire::read_length_prefixed_message(&mut stream, cluster.config.max_message).await?
+        {
             registry.receive(Message {
                 from,
                 to: cluster.members.own_id,
@@ -251,7 +253,7 @@ async fn serve_connection(
         () = cluster.members.wait_until_removed(from) => return Ok(()),
     };
     if let Some(peer) = cluster.members.get(from)
-        && has_process_exited(&peer.address, limit).await
+        && is_peer_port_closed(&peer.address, limit).await
     {
         tracing::info!(peer.name, "a peer's process has exited");
         registry.report_peer_exit(from);
@@ -267,7 +269,7 @@ async fn send_final_reply(mut stream: impl Io, result: Result<Reply>) -> io::Res
 
 /// Returns true if nothing listens at `address` any more. After a connection has closed, this means that the peer's
 /// process has exited.
-async fn has_process_exited(address: &str, limit: Duration) -> bool {
+async fn is_peer_port_closed(address: &str, limit: Duration) -> bool {
     for _ in 0..EXIT_PROBE_ATTEMPTS {
         match timeout(limit, TcpStream::connect(address)).await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,

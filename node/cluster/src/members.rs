@@ -142,7 +142,7 @@ pub(crate) struct Members {
 }
 
 /// Derives a cluster id and the founding members from `cluster.bootstrap`. Every founding node gets the same result.
-fn derive_founders(config: &ClusterConfig) -> (String, Vec<Member>) {
+fn derive_bootstrap_cluster_and_members(config: &ClusterConfig) -> (String, Vec<Member>) {
     let mut list: Vec<_> = config.bootstrap.iter().filter_map(|e| parse(e)).collect();
     list.sort_unstable();
     let mut hasher = blake3::Hasher::new_derive_key("glimpse 2026-12 cluster.bootstrap");
@@ -174,7 +174,7 @@ pub fn founder(
     if alone || node.data_dir.join("FORMAT").exists() {
         return Ok(None);
     }
-    let (cluster_id, mut members) = derive_founders(config);
+    let (cluster_id, mut members) = derive_bootstrap_cluster_and_members(config);
     let raft_id = find_member_by_name(&mut members, &node.name)?.raft_id;
     Ok(Some(InitialIdentity {
         cluster_id,
@@ -198,7 +198,7 @@ fn find_member_by_name<'m>(
 }
 
 /// Returns a random marker that identifies a new data directory, so that peers notice if it is replaced.
-pub(crate) fn new_marker() -> String {
+pub(crate) fn generate_disk_id() -> String {
     uuid::Uuid::from_bytes(rand::random()).to_string()
 }
 
@@ -223,16 +223,16 @@ impl Members {
                     let own = Member::new(identity.raft_id, &node.name, config.advertised());
                     (identity.cluster_id.clone(), vec![own])
                 } else {
-                    derive_founders(config)
+                    derive_bootstrap_cluster_and_members(config)
                 };
                 let own = find_member_by_name(&mut members, &node.name)?;
                 if (&cluster_id, own.raft_id) != (&identity.cluster_id, identity.raft_id) {
                     return Err(MembersError::OtherList);
                 }
                 own.disk = Some(if identity.is_founding {
-                    crate::founders::new_founder_marker()
+                    crate::founders::generate_founder_disk_id()
                 } else {
-                    new_marker()
+                    generate_disk_id()
                 });
                 let persisted = PersistedMembers {
                     joins: false,
@@ -256,7 +256,7 @@ impl Members {
             features: Mutex::default(),
             changes: watch::Sender::default(),
         };
-        members.modify_members::<MembersError>(|persisted| {
+        members.modify_and_persist::<MembersError>(|persisted| {
             let own =
                 find_member_by_id(persisted, identity.raft_id).ok_or(MembersError::OtherList)?;
             own.name.clone_from(&node.name);
@@ -277,7 +277,7 @@ impl Members {
 
     /// Returns true if a peer's handshake is addressed to this node in this cluster. The cluster id is compared only if
     /// both sides know it. Until then, only Raft ids and data directory markers identify the founding nodes.
-    pub(crate) fn is_addressed_by(&self, greeting: &Greeting) -> bool {
+    pub(crate) fn is_handshake_for_this_node(&self, greeting: &Greeting) -> bool {
         let is_same = |id: &String| greeting.is_founding || greeting.cluster_id == *id;
         greeting.to == self.own_id && self.agreed_id.get().is_none_or(is_same)
     }
@@ -339,7 +339,11 @@ impl Members {
     /// Updates the member list from the registry. A removed node stays in the list while it is still in the Raft
     /// `group`, because the quorum may need it, unless another node has taken its address. Blocks on disk I/O if the
     /// list changes.
-    pub(crate) fn update(&self, known: &Known, group: &[Peer]) -> Result<(), MembersError> {
+    pub(crate) fn sync_from_registry(
+        &self,
+        known: &Known,
+        group: &[Peer],
+    ) -> Result<(), MembersError> {
         let remains = |node: &Node| {
             let replaced = known.live().any(|one| one.address == node.address);
             !replaced && group.iter().any(|peer| peer.raft_id == node.raft_id)
@@ -349,7 +353,7 @@ impl Members {
         let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
         self.removed.lock().clone_from(&left);
         *self.features.lock() = known.features;
-        self.modify_members(|members| {
+        self.modify_and_persist(|members| {
             members
                 .retain(|member| member.raft_id == self.own_id || !left.contains(&member.raft_id));
             for node in &known.nodes {
@@ -377,7 +381,7 @@ impl Members {
     /// Returns true if a handshake could come from a node that joined while this node was down or unreachable.
     pub(crate) fn may_be_new_member(&self, greeting: &Greeting, applied: u64) -> bool {
         let id = greeting.from.raft_id;
-        self.is_addressed_by(greeting)
+        self.is_handshake_for_this_node(greeting)
             && !greeting.is_founding
             && greeting.applied > applied
             && self.get(id).is_none()
@@ -393,7 +397,7 @@ impl Members {
         status: &Status,
         is_new: bool,
     ) -> Result<()> {
-        if !self.is_addressed_by(greeting) {
+        if !self.is_handshake_for_this_node(greeting) {
             bail!("the two nodes belong to different clusters");
         }
         if !identity.may_act_as(&greeting.from.name) {
@@ -414,13 +418,14 @@ impl Members {
         let mut peers = status.members.iter();
         let peer = peers.find(|one| one.raft_id == from.raft_id);
         let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
-        let check = move || members.verify_member(&from, &identity, is_new, acknowledged);
+        let check =
+            move || members.verify_and_record_member(&from, &identity, is_new, acknowledged);
         tokio::task::spawn_blocking(check).await?
     }
 
     /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back, and that its log
     /// still reaches the index `acknowledged`. Blocks on disk I/O if the member's record changes.
-    fn verify_member(
+    fn verify_and_record_member(
         &self,
         from: &Member,
         identity: &PeerIdentity,
@@ -429,7 +434,7 @@ impl Members {
     ) -> Result<()> {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
-        self.modify_members(|members| {
+        self.modify_and_persist(|members| {
             let Some(member) = find_member_by_id(members, from.raft_id) else {
                 if !is_new {
                     bail!("the node is not a member of the cluster; if it was removed, stop it");
@@ -469,7 +474,7 @@ impl Members {
     }
 
     /// Applies a change to the member list, and persists the list if it differs.
-    fn modify_members<E: From<DataDirError>>(
+    fn modify_and_persist<E: From<DataDirError>>(
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), E>,
     ) -> Result<(), E> {

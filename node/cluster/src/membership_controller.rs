@@ -31,7 +31,7 @@ pub(crate) async fn run_membership_controller(cluster: Arc<Cluster>, registry: R
     let mut last_error = None;
     let mut leader_log = LeaderLog::new();
     loop {
-        cluster.peers.sync_members(&cluster);
+        cluster.peers.sync_queues_with_members(&cluster);
         interval.tick().await;
         leader_log.log_leader_change(&cluster);
         let result = reconcile_membership(&cluster, &registry).await;
@@ -57,12 +57,15 @@ pub(crate) async fn confirm_registry_freshness_loop(registry: Registry) {
 }
 
 /// Updates the local member list from the registry, and returns the registry's list.
-pub(crate) async fn sync_members(cluster: &Cluster, registry: &Registry) -> Result<Known> {
+pub(crate) async fn sync_members_from_registry(
+    cluster: &Cluster,
+    registry: &Registry,
+) -> Result<Known> {
     let known = registry.read_local().cluster()?;
     let members = Arc::clone(&cluster.members);
     let update = known.clone();
     let group = registry.status().members;
-    tokio::task::spawn_blocking(move || members.update(&update, &group)).await??;
+    tokio::task::spawn_blocking(move || members.sync_from_registry(&update, &group)).await??;
     Ok(known)
 }
 
@@ -71,7 +74,7 @@ pub(crate) async fn reconcile_membership(
     cluster: &Arc<Cluster>,
     registry: &Registry,
 ) -> Result<()> {
-    let known = sync_members(cluster, registry).await?;
+    let known = sync_members_from_registry(cluster, registry).await?;
     let myself = own_record(cluster);
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
     reconciled.map_err(anyhow::Error::msg)
@@ -91,12 +94,12 @@ pub async fn reconcile(
         return Ok(());
     }
     // This comes first, because registering may raise the feature level, which hides that the cluster was upgraded.
-    match mark_cluster_upgraded(registry, known).await {
+    match mark_upgraded_if_legacy_cluster(registry, known).await {
         Ok(()) | Err(Error::Rejected(_)) => {}
         Err(Error::Unavailable(_)) => return Ok(()),
         Err(error @ Error::Fault(_)) => return Err(error.to_string()),
     }
-    if let Some(node) = myself.filter(|node| needs_registration(node, &known.nodes)) {
+    if let Some(node) = myself.filter(|node| is_node_record_outdated(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
             Err(error) => return Err(format!("this node cannot register itself: {error}")),
@@ -132,7 +135,7 @@ pub async fn reconcile(
 }
 
 /// Writes [`UPGRADED_NOTE`] if the cluster has several nodes and some of them keep one copy of each image by default.
-async fn mark_cluster_upgraded(registry: &Registry, known: &Known) -> Result<(), Error> {
+async fn mark_upgraded_if_legacy_cluster(registry: &Registry, known: &Known) -> Result<(), Error> {
     let is_old = known.features < LEVEL_STREAMED_COPIES && known.live().count() > 1;
     if is_old && registry.read_local().note(UPGRADED_NOTE)?.is_none() {
         registry
@@ -150,14 +153,14 @@ pub fn own_record(cluster: &Cluster) -> Option<Node> {
         name: own.name,
         address: own.address,
         disk: own.disk?,
-        version: build::join_version(build::VERSION, build::commit()),
+        version: build::join_version_and_commit(build::VERSION, build::commit()),
         removed: false,
         features: FEATURES,
     })
 }
 
 /// Returns true if the registry's record of `node` is missing or outdated. A removed node is never registered again.
-fn needs_registration(node: &Node, known: &[Node]) -> bool {
+fn is_node_record_outdated(node: &Node, known: &[Node]) -> bool {
     let before = known.iter().find(|one| one.raft_id == node.raft_id);
     !before.is_some_and(|before| before.removed || before == node)
 }

@@ -40,7 +40,7 @@ impl Default for SlowPeers {
 
 impl SlowPeers {
     /// Marks a peer as slow. Returns false, and does not extend the backoff, if it was already marked.
-    fn record(&self, node: u64) -> bool {
+    fn mark_slow(&self, node: u64) -> bool {
         self.0.entry(node).or_insert(()).is_fresh()
     }
 
@@ -60,7 +60,7 @@ enum PeerHealth {
 
 impl UnresponsivePeers {
     /// Records whether a peer responded. Returns true if its state changed.
-    fn record(&self, node: u64, responded: bool) -> bool {
+    fn set_responsive(&self, node: u64, responded: bool) -> bool {
         let mut unresponsive = self.0.lock();
         if responded {
             unresponsive.remove(&node).is_some()
@@ -71,7 +71,7 @@ impl UnresponsivePeers {
 
     /// Returns whether a peer is believed to be responsive. For an unresponsive peer, one caller in each `interval` is
     /// told to probe it.
-    fn health(&self, node: u64, interval: Duration) -> PeerHealth {
+    fn check_health_and_claim_probe(&self, node: u64, interval: Duration) -> PeerHealth {
         match self.0.lock().get_mut(&node) {
             None => PeerHealth::Responsive,
             Some(last) if last.elapsed() < interval => PeerHealth::Unresponsive,
@@ -102,7 +102,9 @@ impl Cluster {
     /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe
     /// is due.
     pub fn is_responsive(self: &Arc<Self>, peer: &Peer) -> bool {
-        let health = self.unresponsive.health(peer.raft_id, self.config.timeout);
+        let health = self
+            .unresponsive
+            .check_health_and_claim_probe(peer.raft_id, self.config.timeout);
         if health == PeerHealth::ProbeDue {
             let cluster = Arc::clone(self);
             let peer = peer.clone();
@@ -124,7 +126,7 @@ impl Cluster {
     pub fn record_slow(&self, peer: &Peer) {
         // A peer that is already marked as unresponsive need not be reported as slow too.
         if !self.unresponsive.0.lock().contains_key(&peer.raft_id)
-            && self.slow_peers.record(peer.raft_id)
+            && self.slow_peers.mark_slow(peer.raft_id)
         {
             tracing::warn!(
                 peer.name = peer.name,
@@ -139,7 +141,10 @@ impl Cluster {
         if error.is_some_and(|error| error.kind() == io::ErrorKind::ResourceBusy) {
             return;
         }
-        if self.unresponsive.record(peer.raft_id, error.is_none()) {
+        if self
+            .unresponsive
+            .set_responsive(peer.raft_id, error.is_none())
+        {
             match error {
                 Some(error) => tracing::warn!(
                     peer.name = peer.name,
@@ -183,21 +188,39 @@ mod tests {
     #[test]
     fn slow_peer_is_recorded_once() {
         let slow = SlowPeers::default();
-        assert!(!slow.contains(1) && slow.record(1) && slow.contains(1));
-        assert!(!slow.record(1) && !slow.contains(2));
+        assert!(!slow.contains(1) && slow.mark_slow(1) && slow.contains(1));
+        assert!(!slow.mark_slow(1) && !slow.contains(2));
     }
 
     #[test]
     fn unresponsive_peer_gets_one_probe_per_interval() {
         let unresponsive = UnresponsivePeers::default();
         let interval = Duration::from_secs(600);
-        assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);
-        assert!(unresponsive.record(1, false) && !unresponsive.record(1, false));
-        assert_eq!(unresponsive.health(1, interval), PeerHealth::Unresponsive);
-        assert_eq!(unresponsive.health(2, interval), PeerHealth::Responsive);
-        assert_eq!(unresponsive.health(1, Duration::ZERO), PeerHealth::ProbeDue);
-        assert_eq!(unresponsive.health(1, interval), PeerHealth::Unresponsive);
-        assert!(unresponsive.record(1, true) && !unresponsive.record(1, true));
-        assert_eq!(unresponsive.health(1, interval), PeerHealth::Responsive);
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(1, interval),
+            PeerHealth::Responsive
+        );
+        assert!(unresponsive.set_responsive(1, false) && !unresponsive.set_responsive(1, false));
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(1, interval),
+            PeerHealth::Unresponsive
+        );
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(2, interval),
+            PeerHealth::Responsive
+        );
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(1, Duration::ZERO),
+            PeerHealth::ProbeDue
+        );
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(1, interval),
+            PeerHealth::Unresponsive
+        );
+        assert!(unresponsive.set_responsive(1, true) && !unresponsive.set_responsive(1, true));
+        assert_eq!(
+            unresponsive.check_health_and_claim_probe(1, interval),
+            PeerHealth::Responsive
+        );
     }
 }

@@ -54,7 +54,7 @@ impl RequestPurpose {
     pub(crate) const COUNT: usize = 6;
 
     /// Returns true if the peer sends the response headers immediately, however long the body takes.
-    fn responds_immediately(self) -> bool {
+    fn expects_immediate_response_headers(self) -> bool {
         matches!(self, Self::Chunk | Self::Reading)
     }
 }
@@ -69,7 +69,12 @@ struct ConnectionPool {
 }
 
 impl PeerPools {
-    fn pool(&self, node: u64, purpose: RequestPurpose, max_requests: usize) -> Arc<ConnectionPool> {
+    fn get_or_create_pool(
+        &self,
+        node: u64,
+        purpose: RequestPurpose,
+        max_requests: usize,
+    ) -> Arc<ConnectionPool> {
         let new = || {
             Arc::new(ConnectionPool {
                 permits: Arc::new(Semaphore::new(max_requests)),
@@ -126,12 +131,12 @@ impl Cluster {
         } else {
             self.config.requests
         };
-        let pool = self.pools.pool(node, purpose, max_requests);
+        let pool = self.pools.get_or_create_pool(node, purpose, max_requests);
         let permit = Arc::clone(&pool.permits).acquire_owned();
         let permit = timeout(self.config.timeout, permit).await;
         let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;
         let permit = permit.map_err(io::Error::other)?;
-        let limit = if purpose.responds_immediately() {
+        let limit = if purpose.expects_immediate_response_headers() {
             self.peer_timeout
         } else {
             self.config.timeout
@@ -141,7 +146,7 @@ impl Cluster {
             let is_new = idle.is_none();
             let mut sender = match idle {
                 Some(sender) => sender,
-                None => timeout(limit, self.connect(node)).await??,
+                None => timeout(limit, self.open_peer_http_connection(node)).await??,
             };
             // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
             let ready = timeout(limit, sender.ready()).await;
@@ -149,7 +154,7 @@ impl Cluster {
                 continue;
             }
             let sent = sender.try_send_request(request);
-            let response = if purpose.responds_immediately() {
+            let response = if purpose.expects_immediate_response_headers() {
                 timeout(limit, sent).await?
             } else {
                 sent.await
@@ -200,7 +205,10 @@ impl Cluster {
     }
 
     /// Opens a connection for requests. The future is boxed so that only this crate compiles it.
-    fn connect(self: &Arc<Self>, node: u64) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
+    fn open_peer_http_connection(
+        self: &Arc<Self>,
+        node: u64,
+    ) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
         Box::pin(async move {
             let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
             let stream =

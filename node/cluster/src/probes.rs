@@ -88,7 +88,7 @@ impl Probes {
 }
 
 /// Answers another node's probe.
-pub(crate) fn answer_probe(registry: &Registry) -> Response {
+pub(crate) fn build_health_probe_response(registry: &Registry) -> Response {
     let status = registry.status();
     let mut response = StatusCode::OK.into_response();
     // A node with a database backend has no log.
@@ -100,7 +100,7 @@ pub(crate) fn answer_probe(registry: &Registry) -> Response {
         (STOPPED_HEADER, status.stopped.as_deref()),
         (UNAVAILABLE_HEADER, status.away.as_deref()),
     ] {
-        if let Some(value) = reason.and_then(encode_reason) {
+        if let Some(value) = reason.and_then(encode_reason_header) {
             response.headers_mut().insert(name, value);
         }
     }
@@ -108,14 +108,14 @@ pub(crate) fn answer_probe(registry: &Registry) -> Response {
 }
 
 /// Shortens a reason, and replaces the characters that a header cannot carry with spaces.
-fn encode_reason(reason: &str) -> Option<HeaderValue> {
+fn encode_reason_header(reason: &str) -> Option<HeaderValue> {
     let chars = reason.chars().take(MAX_REASON_CHARS);
     let text = String::from_iter(chars.map(|c| if c.is_ascii_graphic() { c } else { ' ' }));
     HeaderValue::from_str(text.trim()).ok()
 }
 
 /// Returns why the peer that sent these headers serves no requests.
-fn decode_reason_header(headers: &HeaderMap) -> Option<String> {
+fn parse_peer_unavailable_reason(headers: &HeaderMap) -> Option<String> {
     let text = |name: HeaderName| headers.get(name)?.to_str().ok();
     let stopped = text(STOPPED_HEADER).map(|why| format!("its registry has stopped: {why}"));
     stopped.or_else(|| {
@@ -124,7 +124,7 @@ fn decode_reason_header(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Probes a peer for as long as it is a member.
-pub(crate) async fn probe_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
+pub(crate) async fn probe_peer_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
     while cluster.members.get(raft_id).is_some() {
         probe_peer(cluster, raft_id).await;
         sleep(INTERVAL).await;
@@ -134,7 +134,7 @@ pub(crate) async fn probe_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
 
 async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     let sent_at = Instant::now();
-    let committed = cluster.status().committed;
+    let committed = cluster.raft_status().committed;
     let answer = timeout(cluster.config.timeout, send_probe_request(cluster, raft_id)).await;
     let answer =
         answer.unwrap_or_else(|_| Err(io::Error::other("no response within cluster.timeout")));
@@ -151,7 +151,7 @@ async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
         sent_at,
         error,
         lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
-        not_serving: decode_reason_header(&headers),
+        not_serving: parse_peer_unavailable_reason(&headers),
         is_stopped: headers.contains_key(STOPPED_HEADER),
     };
     probes.insert(raft_id, probe);
@@ -204,15 +204,21 @@ mod tests {
     #[test]
     fn failure_reasons_survive_header_encoding() {
         let mut headers = HeaderMap::new();
-        assert_eq!(decode_reason_header(&headers), None);
-        headers.insert(UNAVAILABLE_HEADER, encode_reason("no\nroute").unwrap());
+        assert_eq!(parse_peer_unavailable_reason(&headers), None);
+        headers.insert(
+            UNAVAILABLE_HEADER,
+            encode_reason_header("no\nroute").unwrap(),
+        );
         assert_eq!(
-            decode_reason_header(&headers).unwrap(),
+            parse_peer_unavailable_reason(&headers).unwrap(),
             "its registry is unavailable: no route"
         );
-        headers.insert(STOPPED_HEADER, encode_reason("disk\u{e9}error").unwrap());
+        headers.insert(
+            STOPPED_HEADER,
+            encode_reason_header("disk\u{e9}error").unwrap(),
+        );
         assert_eq!(
-            decode_reason_header(&headers).unwrap(),
+            parse_peer_unavailable_reason(&headers).unwrap(),
             "its registry has stopped: disk error"
         );
     }

@@ -43,7 +43,7 @@ struct Queues {
 
 impl PeerQueues {
     /// Starts sender and probe tasks for new members, and closes the queues of nodes that are no longer members.
-    pub(crate) fn sync_members(&self, cluster: &Arc<Cluster>) {
+    pub(crate) fn sync_queues_with_members(&self, cluster: &Arc<Cluster>) {
         let mut members = cluster.members.all();
         let own = cluster.config.advertised();
         // Send neither to this node nor to a replaced member whose address this node has taken over.
@@ -61,7 +61,7 @@ impl PeerQueues {
                         send_queued_messages(raft_id, &cluster, first),
                         send_queued_messages(raft_id, &cluster, waiting),
                         snapshots::send_queued_snapshots(raft_id, &cluster, snapshot_receiver),
-                        probes::probe_periodically(raft_id, &cluster),
+                        probes::probe_peer_periodically(raft_id, &cluster),
                     )
                 }));
                 Queues {
@@ -139,7 +139,7 @@ pub(crate) async fn connect_to_member(
 ) -> io::Result<Box<dyn Io>> {
     let tls = cluster.tls_configs().map(|tls| tls.client);
     let limit = cluster.config.timeout;
-    let wants = || wants(cluster.greeting(peer.raft_id));
+    let wants = || wants(cluster.build_handshake_message(peer.raft_id));
     let (stream, reply) =
         connection::connect_to_node(&peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
@@ -150,7 +150,7 @@ pub(crate) async fn connect_to_member(
         return Err(io::Error::other(wire::UNEXPECTED_REPLY));
     };
     // The TLS handshake has already verified the peer's name, so the check below needs no certificate.
-    let status = cluster.status();
+    let status = cluster.raft_status();
     let checked =
         cluster
             .members
@@ -181,7 +181,7 @@ async fn write_message_batches(
             }
         };
         let Some(message) = message else { break };
-        wire::write_message(&mut out, &message.body).await?;
+        wire::write_length_prefixed_message(&mut out, &message.body).await?;
         if queue.is_empty() {
             out.flush().await?;
         }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeat_bypasses_full_queue() {
+    fn raft_heartbeat_bypasses_full_message_queue() {
         let (urgent, mut first) = mpsc::channel(1);
         let (messages, mut waiting) = mpsc::channel(1);
         let (snapshots, _) = mpsc::channel(1);

@@ -235,7 +235,7 @@ impl Cluster {
             bytes: received,
         });
         let writing =
-            receiver.write_body(partial, request.into_body(), self.config.timeout, deposed);
+            receiver.write_body_to_file(partial, request.into_body(), self.config.timeout, deposed);
         let result = match writing.await {
             Ok(()) => {
                 // The transfer is complete. Whether or not the snapshot is valid, the next transfer starts from zero.
@@ -274,7 +274,7 @@ impl SnapshotReceiver {
     /// Writes the request body to the receive file. `block_timeout` is the timeout for each block, because the sender
     /// may disappear without closing the connection. `deposed` completes when the sender is no longer the leader, which
     /// aborts the transfer.
-    async fn write_body(
+    async fn write_body_to_file(
         &self,
         partial: &mut PartialSnapshot,
         body: Body,
@@ -427,7 +427,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let result = incoming.write_body(&mut partial, body, Duration::MAX, deposed);
+        let result = incoming.write_body_to_file(&mut partial, body, Duration::MAX, deposed);
         assert!(
             result
                 .await
@@ -452,8 +452,12 @@ mod tests {
         ];
         let rest = [Ok::<_, io::Error>(Bytes::from_static(b"came"))];
         let mut take = async |body| {
-            let result =
-                incoming.write_body(&mut partial, body, Duration::MAX, std::future::pending());
+            let result = incoming.write_body_to_file(
+                &mut partial,
+                body,
+                Duration::MAX,
+                std::future::pending(),
+            );
             (result.await.is_ok(), partial.bytes)
         };
         assert_eq!(take(Body::from_stream(stream::iter(cut))).await, (false, 5));

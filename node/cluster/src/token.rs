@@ -134,7 +134,7 @@ impl JoinToken {
     }
 
     /// Returns a TLS configuration that presents no certificate, and accepts only a member of the token's cluster.
-    pub(crate) fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
+    pub(crate) fn pinned_tls_client_config(&self) -> Result<Arc<ClientConfig>, Error> {
         let provider = ring::default_provider();
         let verifier = PinnedCaVerifier {
             fingerprint: self.fingerprint,
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn altered_token_is_rejected() {
+    fn altered_join_token_is_rejected() {
         let ours = authority();
         let later = UnixTime::now().as_secs() + 3600;
         let text = JoinToken::new(&ours, "one@[::1]:9393".to_owned(), later).encode();

@@ -132,7 +132,7 @@ pub(crate) async fn read_json_line<T: DeserializeOwned>(
 }
 
 /// Writes one length-prefixed message.
-pub(crate) async fn write_message(
+pub(crate) async fn write_length_prefixed_message(
     out: &mut (impl AsyncWrite + Unpin),
     message: &[u8],
 ) -> io::Result<()> {
@@ -143,7 +143,7 @@ pub(crate) async fn write_message(
 }
 
 /// Reads one length-prefixed message of at most `max_bytes` bytes. Returns `None` if the connection has closed.
-pub(crate) async fn read_message(
+pub(crate) async fn read_length_prefixed_message(
     from: &mut (impl AsyncRead + Unpin),
     max_bytes: usize,
 ) -> io::Result<Option<Vec<u8>>> {
@@ -216,21 +216,29 @@ mod tests {
         };
         write_json_line(&mut near, &hello).await.unwrap();
         for message in [&b"first"[..], b"", b"last"] {
-            write_message(&mut near, message).await.unwrap();
+            write_length_prefixed_message(&mut near, message)
+                .await
+                .unwrap();
         }
         near.write_all(&[9, 0, 0, 0, 1]).await.unwrap();
         assert_eq!(read_json_line::<Hello>(&mut far).await.unwrap(), hello);
         for message in [&b"first"[..], b""] {
             assert_eq!(
-                read_message(&mut far, 5).await.unwrap().as_deref(),
+                read_length_prefixed_message(&mut far, 5)
+                    .await
+                    .unwrap()
+                    .as_deref(),
                 Some(message)
             );
         }
-        assert!(read_message(&mut far, 3).await.is_err());
+        assert!(read_length_prefixed_message(&mut far, 3).await.is_err());
         // A truncated message is an error.
         drop(near);
         let mut rest = &[9, 0, 0, 0, 1][..];
-        assert!(read_message(&mut rest, 9).await.is_err());
-        assert_eq!(read_message(&mut rest, 9).await.unwrap(), None);
+        assert!(read_length_prefixed_message(&mut rest, 9).await.is_err());
+        assert_eq!(
+            read_length_prefixed_message(&mut rest, 9).await.unwrap(),
+            None
+        );
     }
 }

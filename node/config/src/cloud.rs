@@ -46,7 +46,7 @@ impl Cloud {
     }
 
     /// Returns true if the boolean setting `name` is set to `value`.
-    pub(crate) fn has_bool(&self, name: &str, value: bool) -> bool {
+    pub(crate) fn bool_setting_equals(&self, name: &str, value: bool) -> bool {
         self.text(&[name]).and_then(glimpse_text::ini::boolean) == Some(value)
     }
 
@@ -63,7 +63,7 @@ pub fn environment() -> Environment {
         .collect()
 }
 
-fn nonempty_variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
+fn nonempty_environment_variable<'e>(environment: &'e Environment, name: &str) -> Option<&'e str> {
     let value = environment.get(name).map(String::as_str);
     value.filter(|value| !value.is_empty())
 }
@@ -78,7 +78,7 @@ pub(crate) fn load_cloud_from_file(path: Option<&Path>, name: &str) -> anyhow::R
         files::read_yaml_file(path).map_err(|cause| anyhow!("{}: {cause}", path.display()))?;
     let not_found = || anyhow!("{} has no cloud {name}", path.display());
     let entry = file["clouds"].get(name).ok_or_else(not_found)?;
-    resolve_with_profile(entry, None, None)
+    resolve_cloud_with_vendor_profile(entry, None, None)
         .map_err(|cause| anyhow!("{}: cloud {name}: {cause}", path.display()))
 }
 
@@ -94,16 +94,17 @@ pub fn find(
     has_endpoint: bool,
     environment: &Environment,
 ) -> Result<Cloud, String> {
-    let name = name.or(nonempty_variable(environment, "OS_CLOUD"));
+    let name = name.or(nonempty_environment_variable(environment, "OS_CLOUD"));
     let region = region.filter(|region| !region.is_empty());
     let mut warnings = Vec::new();
-    if nonempty_variable(environment, "OS_PROFILE").is_some() {
+    if nonempty_environment_variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
     let entry = cloud_entry_from_environment(environment);
     let from_variables = settings::resolve_cloud_settings(&entry, &Value::Null, region);
     let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
-    let variables_name = nonempty_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
+    let variables_name =
+        nonempty_environment_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_defined_by_variables = from_variables
         .text(&ADDRESSES)
         .or(from_variables.text(&["auth_type", "token"]))
@@ -139,7 +140,7 @@ fn find_cloud_in_files(
     warnings: &mut Vec<String>,
 ) -> anyhow::Result<Option<Cloud>> {
     let is_named = name.is_some();
-    let (sources, clouds) = read_clouds(is_named, environment, warnings)?;
+    let (sources, clouds) = read_merged_clouds_yaml(is_named, environment, warnings)?;
     let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
     let (name, entry) = match name {
         Some(name) if sources.is_empty() => {
@@ -157,13 +158,14 @@ fn find_cloud_in_files(
             None => return Ok(None),
         },
     };
-    let public = match settings::profile_name(entry) {
-        Some(_) => files::read_first_existing_file("clouds-public", None, environment)?
+    let public = match settings::cloud_vendor_profile_name(entry) {
+        Some(_) => files::find_and_parse_cloud_yaml("clouds-public", None, environment)?
             .map(|(_, file)| file),
         None => None,
     };
-    let wanted = nonempty_variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
-    let cloud = resolve_with_profile(entry, public.as_ref(), region.or(wanted));
+    let wanted =
+        nonempty_environment_variable(environment, "OS_REGION_NAME").filter(|_| region.is_none());
+    let cloud = resolve_cloud_with_vendor_profile(entry, public.as_ref(), region.or(wanted));
     let mut cloud = cloud.map_err(|cause| anyhow!("cloud {name}: {cause}"))?;
     if let (Some(wanted), Some(regions)) = (wanted, entry["region_name"].as_str())
         && !regions.split(',').any(|region| region == wanted)
@@ -172,8 +174,9 @@ fn find_cloud_in_files(
             "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
         ));
     }
-    variables::fill_missing_settings(&mut cloud, from_variables);
-    let ignored = variables::list_ignored_variables(&cloud, from_variables, environment).join(", ");
+    variables::fill_cloud_settings_from_environment(&mut cloud, from_variables);
+    let ignored =
+        variables::list_ignored_openstack_variables(&cloud, from_variables, environment).join(", ");
     if !ignored.is_empty() {
         warnings.push(format!(
             "these variables differ from cloud {name} and are ignored: {ignored}"
@@ -191,7 +194,7 @@ fn find_cloud_in_files(
 /// this so that it does not send the credentials from the environment to both.
 pub fn find_without_variables(name: &str, environment: &Environment) -> Result<Cloud, String> {
     let mut environment = environment.clone();
-    if name != nonempty_variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
+    if name != nonempty_environment_variable(&environment, "OS_CLOUD_NAME").unwrap_or("envvars") {
         environment.retain(|key, _| {
             !key.starts_with("OS_")
                 || key.starts_with("OS_CLIENT_")
@@ -213,15 +216,15 @@ fn cloud_entry_from_environment(environment: &Environment) -> Value {
 
 /// Returns the paths of `clouds.yaml` and `secure.yaml`, for use in messages, and the merged clouds of both files. If
 /// the user named no cloud and there are several, those that appear only in `secure.yaml` are left out.
-fn read_clouds(
+fn read_merged_clouds_yaml(
     is_named: bool,
     environment: &Environment,
     warnings: &mut Vec<String>,
 ) -> anyhow::Result<(String, Map<String, Value>)> {
     let mut paths: Vec<String> = Vec::new();
     let mut read = |stem: &str, key: &str| -> anyhow::Result<Value> {
-        let first = nonempty_variable(environment, key);
-        let found = files::read_first_existing_file(stem, first, environment)?;
+        let first = nonempty_environment_variable(environment, key);
+        let found = files::find_and_parse_cloud_yaml(stem, first, environment)?;
         if let Some(first) = first
             && found
                 .as_ref()
@@ -262,12 +265,12 @@ fn read_clouds(
 
 /// Builds a cloud's settings from its `clouds.yaml` entry and the vendor profile that the entry names in `public` (the
 /// content of `clouds-public.yaml`). A missing profile is an error only if the entry has no API address itself.
-fn resolve_with_profile(
+fn resolve_cloud_with_vendor_profile(
     entry: &Value,
     public: Option<&Value>,
     region: Option<&str>,
 ) -> anyhow::Result<Cloud> {
-    let name = settings::profile_name(entry);
+    let name = settings::cloud_vendor_profile_name(entry);
     let profile = name.and_then(|name| public?["public-clouds"].get(name));
     let mut cloud =
         settings::resolve_cloud_settings(entry, profile.unwrap_or(&Value::Null), region)?;
@@ -347,7 +350,9 @@ clouds:
         ] {
             assert_eq!(one.text(&[name]), Some(value), "{name}");
         }
-        assert!(one.has_bool("verify", false) && !one.has_bool("verify", true));
+        assert!(
+            one.bool_setting_equals("verify", false) && !one.bool_setting_equals("verify", true)
+        );
         let two = find(Some("two"), None, false, &set).unwrap();
         assert_eq!(two.text(&["region_name"]), Some("North"));
         assert_eq!(two.text(&["auth_url"]), Some("http://big"));
@@ -370,7 +375,7 @@ clouds:
     }
 
     #[test]
-    fn unnamed_cloud_prefers_variables_over_files() {
+    fn unnamed_cloud_prefers_environment_over_clouds_yaml() {
         let several = create_config_folder(&[("clouds.yaml", CLOUDS)]);
         let from_variables = [("OS_AUTH_URL", "http://own"), ("OS_CACERT", "ca.pem")];
         let set = environment(several.path(), &from_variables);
@@ -459,7 +464,7 @@ clouds:
         assert!(
             find_entry("{insecure: 'yes'}", &[])
                 .unwrap()
-                .has_bool("insecure", true)
+                .bool_setting_equals("insecure", true)
         );
     }
 
@@ -500,7 +505,7 @@ clouds:
     }
 
     #[test]
-    fn secure_yaml_null_keeps_mapping() {
+    fn null_in_secure_yaml_does_not_erase_settings() {
         let clouds = "clouds: {c: {auth: {auth_url: http://a}}}";
         for secure in ["clouds:", "clouds: {c: ~}", "clouds: {c: {auth: ~}}"] {
             let folder = create_config_folder(&[("clouds.yaml", clouds), ("secure.yaml", secure)]);
@@ -510,7 +515,7 @@ clouds:
     }
 
     #[test]
-    fn variables_supply_only_required_secret() {
+    fn environment_supplies_only_secret_of_cloud_login_method() {
         let names = ["password", "token", "application_credential_secret"];
         let variables = [
             ("OS_AUTH_TYPE", "token"),
@@ -534,19 +539,26 @@ clouds:
     }
 
     #[test]
-    fn ca_file_verification_stops_only_for_false() {
+    fn with_cacert_only_literal_false_disables_tls_verification() {
         for (verify, is_off) in [("false", true), ("no", true), ("0", false), ("'no'", false)] {
             let cloud = find_entry(&format!("{{verify: {verify}, cacert: /ca.pem}}"), &[]).unwrap();
-            assert_eq!(cloud.has_bool("verify", false), is_off, "{verify}");
+            assert_eq!(
+                cloud.bool_setting_equals("verify", false),
+                is_off,
+                "{verify}"
+            );
             assert_eq!(cloud.skips_verification, is_off, "{verify}");
         }
     }
 
     #[test]
-    fn booleans_may_be_numbers_or_words() {
+    fn cloud_booleans_accept_numbers_and_words() {
         for (yes, no) in [("1", "0"), ("'yes'", "'no'"), ("'On'", "'OFF'")] {
             let cloud = find_entry(&format!("{{insecure: {yes}, verify: {no}}}"), &[]).unwrap();
-            assert!(cloud.has_bool("insecure", true) && cloud.has_bool("verify", false));
+            assert!(
+                cloud.bool_setting_equals("insecure", true)
+                    && cloud.bool_setting_equals("verify", false)
+            );
             assert_eq!(cloud.text(&["cacert"]), None);
         }
     }

@@ -36,7 +36,8 @@ impl RegistryConfig {
                 return Err(Problem::new("registry.type", message));
             }
         };
-        let password = read_secret("registry.password_file", self.password_file.as_ref())?;
+        let password =
+            read_optional_secret_file("registry.password_file", self.password_file.as_ref())?;
         let target = |key, url: &Secret| {
             let target = Target::parse(url.reveal(), password.as_deref());
             match target.map_err(|message| Problem::new(key, message))? {
@@ -60,7 +61,10 @@ impl RegistryConfig {
         password: Option<&PathBuf>,
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
-        let target = Target::parse(url, read_secret("--password-file", password)?.as_deref());
+        let target = Target::parse(
+            url,
+            read_optional_secret_file("--password-file", password)?.as_deref(),
+        );
         self.build_database_config(target.map_err(|message| Problem::new("URL", message))?, key)
     }
 
@@ -70,10 +74,11 @@ impl RegistryConfig {
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
         let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
-        let cipher = read_secret(name, key.or(self.encryption_key_file.as_ref()))?.map(|text| {
-            Cipher::new(text.as_bytes())
-                .ok_or_else(|| Problem::new(name, "must contain 16, 24 or 32 bytes"))
-        });
+        let cipher = read_optional_secret_file(name, key.or(self.encryption_key_file.as_ref()))?
+            .map(|text| {
+                Cipher::new(text.as_bytes())
+                    .ok_or_else(|| Problem::new(name, "must contain 16, 24 or 32 bytes"))
+            });
         Ok(glimpse_sql::Config {
             target,
             replica: None,
@@ -106,7 +111,10 @@ pub fn throttled_progress(report: impl Fn(&str, u64) + Send + Sync + 'static) ->
 }
 
 /// Reads a secret from `file`, which the configuration key or flag `key` names, and strips trailing line ends.
-pub(crate) fn read_secret(key: &str, file: Option<&PathBuf>) -> Result<Option<String>, Problem> {
+pub(crate) fn read_optional_secret_file(
+    key: &str,
+    file: Option<&PathBuf>,
+) -> Result<Option<String>, Problem> {
     let read = |path: &PathBuf| match glimpse_text::read(path) {
         Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
         Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
@@ -115,10 +123,10 @@ pub(crate) fn read_secret(key: &str, file: Option<&PathBuf>) -> Result<Option<St
 }
 
 impl Config {
-    pub(crate) fn check_database(&self, found: &mut Problems) {
+    pub(crate) fn validate_database_settings(&self, found: &mut Problems) {
         let registry = &self.registry;
         found.0.extend(registry.database().err());
-        found.require_url_or_empty(
+        found.add_if_invalid_url(
             "registry.worker_self_reference_url",
             &registry.worker_self_reference_url,
             "http://10.0.0.1:9292",

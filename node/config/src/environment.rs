@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_text::section::dotted;
+use glimpse_text::section::join_dotted_key;
 use toml::{Table, Value};
 
 use crate::{
@@ -46,7 +46,11 @@ pub(crate) fn apply_environment_overrides(
         match applied {
             Ok((key, spellings)) => {
                 for spelling in spellings {
-                    problems.extend(find_alias_conflict(&seen_spellings, &spelling, &variable));
+                    problems.extend(find_renamed_key_conflict(
+                        &seen_spellings,
+                        &spelling,
+                        &variable,
+                    ));
                     seen_spellings.push((spelling, variable.clone()));
                 }
                 overrides.push(Override { key, variable });
@@ -58,7 +62,7 @@ pub(crate) fn apply_environment_overrides(
 }
 
 /// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
-fn find_alias_conflict(
+fn find_renamed_key_conflict(
     earlier: &[(Spelling, String)],
     spelling: &Spelling,
     variable: &str,
@@ -74,10 +78,10 @@ fn find_alias_conflict(
 }
 
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
-fn unknown_variable_message(known: &Table, path: &str) -> String {
+fn unknown_env_variable_message(known: &Table, path: &str) -> String {
     fn collect_variable_names(known: &Table, section: &str, names: &mut Vec<String>) {
         for (key, value) in known {
-            let name = dotted(section, key);
+            let name = join_dotted_key(section, key);
             if let Value::Table(below) = value {
                 collect_variable_names(below, &name, names);
             }
@@ -113,30 +117,31 @@ fn apply_environment_override(
     while let Some(part) = parts.next() {
         let current = renamed::resolve_renamed_key(&section, part);
         let Some(default) = known.get(current) else {
-            bail!(unknown_variable_message(all, &path));
+            bail!(unknown_env_variable_message(all, &path));
         };
         if parts.peek().is_none() {
             let mut given =
                 Table::from_iter([(part.to_owned(), parse_as_type_of_default(default, text)?)]);
             let mut problems = Vec::new();
-            let spellings = renamed::replace_old_names(&mut given, &section, &mut problems);
+            let spellings =
+                renamed::replace_old_config_key_names(&mut given, &section, &mut problems);
             problems.extend(match (default, given.get(current)) {
                 (Value::Table(known), Some(Value::Table(table))) => {
-                    schema::unknown_keys(known, table)
+                    schema::find_unknown_config_keys(known, table)
                 }
-                _ => schema::unknown_keys(known, &given),
+                _ => schema::find_unknown_config_keys(known, &given),
             });
             if let Some(problem) = problems.first() {
                 bail!("{problem}");
             }
             table.extend(given);
-            return Ok((dotted(&section, current), spellings));
+            return Ok((join_dotted_key(&section, current), spellings));
         }
         let Value::Table(inner) = default else {
             bail!("{part:?} has no keys below it");
         };
         known = inner;
-        section = dotted(&section, part);
+        section = join_dotted_key(&section, part);
         let below = table
             .entry(part)
             .or_insert_with(|| Value::Table(Table::new()));
@@ -145,7 +150,7 @@ fn apply_environment_override(
         };
         table = below;
     }
-    bail!(unknown_variable_message(all, &path))
+    bail!(unknown_env_variable_message(all, &path))
 }
 
 /// Parses `text` as a value of the same type as `default`.

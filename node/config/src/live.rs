@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn edge_reloads_only_its_own_keys() {
+    fn edge_reload_applies_only_edge_reloadable_config_keys() {
         let mut config = Config::default();
         config.edge.upstream = "http://127.0.0.1:1".to_owned();
         let live = LiveConfig::new(config.clone());
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn reload_leaves_old_references_unchanged() {
+    fn config_reload_leaves_borrowed_old_config_unchanged() {
         let live = LiveConfig::new(Config::default());
         let before: &Config = &live;
         let mut new = Config::default();

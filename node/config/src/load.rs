@@ -7,11 +7,11 @@ use std::{
 
 use glimpse_host::values::Secret;
 use glimpse_protocol::properties::Properties;
-use glimpse_text::messages::reword;
+use glimpse_text::messages::simplify_library_error_message;
 
 use crate::{
     Config, Override, Problem, Problems,
-    database::read_secret,
+    database::read_optional_secret_file,
     environment::apply_environment_overrides,
     renamed::{self, Spelling},
     schema,
@@ -53,7 +53,7 @@ impl Config {
     where
         E: IntoIterator<Item = (OsString, OsString)>,
     {
-        Self::load_ignoring_problems(file, Vec::from_iter(environment), |_| false)
+        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
     }
 
     /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
@@ -66,10 +66,10 @@ impl Config {
         E: IntoIterator<Item = (OsString, OsString)>,
     {
         let environment = Vec::from_iter(environment);
-        Self::load_ignoring_problems(file, environment, Problem::is_missing_cluster_ca)
+        Self::load_with_problem_filter(file, environment, Problem::is_missing_cluster_ca)
     }
 
-    fn load_ignoring_problems(
+    fn load_with_problem_filter(
         file: Option<&Path>,
         environment: Vec<(OsString, OsString)>,
         is_ignored: fn(&Problem) -> bool,
@@ -80,16 +80,18 @@ impl Config {
         };
         let known = schema::default_config_table();
         let mut problems = Vec::new();
-        let in_file = renamed::replace_old_names(&mut table, "", &mut problems);
-        problems.extend(schema::unknown_keys(&known, &table));
+        let in_file = renamed::replace_old_config_key_names(&mut table, "", &mut problems);
+        problems.extend(schema::find_unknown_config_keys(&known, &table));
         let overrides = apply_environment_overrides(&known, &mut table, environment, &mut problems);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let config = Self::from_table_ignoring_problems(table, is_ignored).map_err(|problems| {
-            let annotate = |problem| annotate_with_source(problem, &overrides, &in_file);
-            ConfigError::Invalid(problems.into_iter().map(annotate).collect())
-        })?;
+        let config =
+            Self::from_table_with_problem_filter(table, is_ignored).map_err(|problems| {
+                let annotate =
+                    |problem| append_key_source_to_problem(problem, &overrides, &in_file);
+                ConfigError::Invalid(problems.into_iter().map(annotate).collect())
+            })?;
         Ok(Self {
             overrides,
             file: file.map(Path::to_owned),
@@ -99,17 +101,17 @@ impl Config {
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
     pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        Self::from_table_ignoring_problems(table, |_| false)
+        Self::from_table_with_problem_filter(table, |_| false)
     }
 
-    fn from_table_ignoring_problems(
+    fn from_table_with_problem_filter(
         mut table: toml::Table,
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, Vec<Problem>> {
         let mut misnamed = Vec::new();
-        renamed::replace_old_names(&mut table, "", &mut misnamed);
+        renamed::replace_old_config_key_names(&mut table, "", &mut misnamed);
         let known = schema::default_config_table();
-        misnamed.extend(schema::unknown_keys(&known, &table));
+        misnamed.extend(schema::find_unknown_config_keys(&known, &table));
         if !misnamed.is_empty() {
             return Err(misnamed);
         }
@@ -117,9 +119,12 @@ impl Config {
         let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
             .map_err(|error| {
                 let key = error.path().to_string();
-                vec![Problem::new(key, reword(error.into_inner().message()))]
+                vec![Problem::new(
+                    key,
+                    simplify_library_error_message(error.into_inner().message()),
+                )]
             })?;
-        let Problems(mut problems) = config.read_secrets();
+        let Problems(mut problems) = config.read_keystone_secret_files();
         problems.extend(config.read_notification_secrets().0);
         problems.extend(config.api.temp_urls.read_keys().0);
         problems.extend(config.load_property_schema().err());
@@ -128,7 +133,7 @@ impl Config {
             config
                 .edge
                 .nova
-                .fill_from_nova(|key| keys.get(key).is_some());
+                .fill_defaults_from_nova_conf(|key| keys.get(key).is_some());
         }
         problems.extend(config.problems());
         problems.retain(|problem| !is_ignored(problem));
@@ -140,14 +145,14 @@ impl Config {
     }
 
     /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
-    fn read_secrets(&mut self) -> Problems {
+    fn read_keystone_secret_files(&mut self) -> Problems {
         let mut found = Problems::default();
         let mut read = |section: &str, name: &str, secret: &mut Secret, file: &Option<PathBuf>| {
             let key = format!("{section}.keystone.{name}_file");
             if file.is_some() && !secret.is_empty() {
                 return found.add(key, format!("cannot be set together with {name}"));
             }
-            match read_secret(&key, file.as_ref()) {
+            match read_optional_secret_file(&key, file.as_ref()) {
                 Ok(Some(text)) => *secret = Secret::new(text),
                 Ok(None) => {}
                 Err(problem) => found.0.push(problem),
@@ -205,7 +210,7 @@ impl Config {
 
 /// If the problem's key was set by an environment variable or under its old name, says so in the message, so that the
 /// operator does not search the file for the key in vain.
-fn annotate_with_source(
+fn append_key_source_to_problem(
     mut problem: Problem,
     overrides: &[Override],
     in_file: &[Spelling],

@@ -19,16 +19,16 @@ impl Network {
         let all: u8 = if address.is_ipv4() { 32 } else { 128 };
         let bits = bits.unwrap_or(all);
         let bits = 128 - all.checked_sub(bits)?;
-        Some(Self(Ipv6Net::new(as_v6(address), bits).ok()?.trunc()))
+        Some(Self(Ipv6Net::new(map_to_ipv6(address), bits).ok()?.trunc()))
     }
 
     /// Returns true if the network contains `address`.
     pub fn contains(self, address: IpAddr) -> bool {
-        self.0.contains(&as_v6(address))
+        self.0.contains(&map_to_ipv6(address))
     }
 }
 
-fn as_v6(address: IpAddr) -> Ipv6Addr {
+fn map_to_ipv6(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped(),
         IpAddr::V6(address) => address,

@@ -47,7 +47,7 @@ pub fn check(files: &ClusterTls) -> Result<(), TlsError> {
 }
 
 /// Returns true if the certificate in `files` is issued for `name`.
-pub(crate) fn is_issued_for(files: &ClusterTls, name: &str) -> bool {
+pub(crate) fn certificate_file_has_name(files: &ClusterTls, name: &str) -> bool {
     let read = read_pair(&files.cert, &files.key);
     read.is_ok_and(|(chain, _)| {
         chain
@@ -66,7 +66,7 @@ pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
             "the certificate is not issued for {name:?} (node.name)"
         ));
     }
-    let verifier = client_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
+    let verifier = build_client_certificate_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
     let now = UnixTime::now();
     let soon =
         UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_WARNING_PERIOD);
@@ -109,7 +109,7 @@ impl PeerTls {
     /// Returns when the certificate in the files expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> Option<u64> {
         let (chain, _) = read_pair(&self.files.cert, &self.files.key).ok()?;
-        authority::parse_expiry(chain.first()?)
+        authority::parse_certificate_expiry(chain.first()?)
     }
 }
 
@@ -122,7 +122,7 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
         cause,
     };
     let roots = Arc::new(load_ca_roots(files)?);
-    let verifier = client_verifier(&roots).map_err(refused)?;
+    let verifier = build_client_certificate_verifier(&roots).map_err(refused)?;
     let provider = Arc::new(ring::default_provider());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -169,7 +169,7 @@ fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
 }
 
 /// Builds the verifier for the client certificates of connecting peers.
-fn client_verifier(
+fn build_client_certificate_verifier(
     roots: &Arc<RootCertStore>,
 ) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
     let provider = Arc::new(ring::default_provider());

@@ -39,14 +39,14 @@ impl Problems {
     }
 
     /// Reports the error of `result`, if there is one.
-    pub(crate) fn require_ok<T>(&mut self, key: &str, result: Result<T, impl ToString>) {
+    pub(crate) fn add_if_error<T>(&mut self, key: &str, result: Result<T, impl ToString>) {
         if let Err(cause) = result {
             self.add(key, cause.to_string());
         }
     }
 
     /// Reports a file that is configured but cannot be opened.
-    pub(crate) fn require_readable(&mut self, key: &str, file: Option<&Path>) {
+    pub(crate) fn add_if_file_unreadable(&mut self, key: &str, file: Option<&Path>) {
         if let Some(path) = file
             && let Err(cause) = File::open(path)
         {
@@ -55,15 +55,15 @@ impl Problems {
     }
 
     /// Reports a value that is neither empty nor a URL. The message shows `example`.
-    pub(crate) fn require_url_or_empty(&mut self, key: &str, url: &str, example: &str) {
-        if !url.is_empty() && !is_url(url) {
+    pub(crate) fn add_if_invalid_url(&mut self, key: &str, url: &str, example: &str) {
+        if !url.is_empty() && !is_header_safe_http_url(url) {
             self.add(key, format!("must be a URL such as {example:?}, or empty"));
         }
     }
 }
 
 /// Returns true if `text` is an HTTP or HTTPS URL that can be put in headers and links without escaping.
-pub(crate) fn is_url(text: &str) -> bool {
+pub(crate) fn is_header_safe_http_url(text: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'<' | b'>');
     ["http://", "https://"]
         .iter()

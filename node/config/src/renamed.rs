@@ -2,7 +2,7 @@
 //!
 //! Old names are replaced as soon as a table is read, so the rest of the crate sees only the new ones.
 
-use glimpse_text::section::dotted;
+use glimpse_text::section::join_dotted_key;
 use serde::{Serialize, Serializer, ser::Error as _};
 use serde_json::Value as Json;
 use toml::{Table, Value};
@@ -41,14 +41,14 @@ pub(crate) fn resolve_renamed_key<'a>(section: &str, name: &'a str) -> &'a str {
 
 /// Replaces the old names in `table`, which holds the keys of `section`, and in the tables below it. Returns the
 /// renamed keys that are set, and adds a problem for each key that is set under both names.
-pub(crate) fn replace_old_names(
+pub(crate) fn replace_old_config_key_names(
     table: &mut Table,
     section: &str,
     problems: &mut Vec<Problem>,
 ) -> Vec<Spelling> {
     let mut spellings = Vec::new();
     for (old, new) in renamed_keys_in_section(section) {
-        let key = dotted(section, new);
+        let key = join_dotted_key(section, new);
         let is_old = table.contains_key(old);
         if let Some(value) = table.remove(old)
             && table.insert(new.to_owned(), value).is_some()
@@ -60,14 +60,14 @@ pub(crate) fn replace_old_names(
         }
     }
     for (name, value) in table.iter_mut() {
-        let below = dotted(section, name);
+        let below = join_dotted_key(section, name);
         if let Value::Table(inner) = value {
-            spellings.extend(replace_old_names(inner, &below, problems));
+            spellings.extend(replace_old_config_key_names(inner, &below, problems));
         } else if let Value::Array(items) = value {
             for (index, item) in items.iter_mut().enumerate() {
                 if let Value::Table(inner) = item {
                     let entry = format!("{below}[{index}]");
-                    spellings.extend(replace_old_names(inner, &entry, problems));
+                    spellings.extend(replace_old_config_key_names(inner, &entry, problems));
                 }
             }
         }
@@ -83,18 +83,18 @@ where
     S: Serializer,
 {
     let mut json = serde_json::to_value(config).map_err(S::Error::custom)?;
-    add_old_names(&mut json, "");
+    add_old_config_key_aliases(&mut json, "");
     json.serialize(serializer)
 }
 
-fn add_old_names(json: &mut Json, section: &str) {
+fn add_old_config_key_aliases(json: &mut Json, section: &str) {
     if let Json::Array(items) = json {
         for item in items {
-            add_old_names(item, section);
+            add_old_config_key_aliases(item, section);
         }
     } else if let Json::Object(fields) = json {
         for (name, field) in fields.iter_mut() {
-            add_old_names(field, &dotted(section, name));
+            add_old_config_key_aliases(field, &join_dotted_key(section, name));
         }
         for (old, new) in renamed_keys_in_section(section) {
             if let Some(value) = fields.get(new).cloned() {

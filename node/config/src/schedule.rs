@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn window_covers_whole_matching_minutes() {
+    fn cron_window_is_open_throughout_matching_minutes() {
         let night = Window::try_from("* 22-23,0-5 * * *".to_owned()).unwrap();
         for (now, opens) in [
             ("02T21:59:59.9", Some("02T22:00:00")),

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use glimpse_host::values::Secret;
-use glimpse_text::section::{Key, Section as _, dotted};
+use glimpse_text::section::{Key, Section as _, join_dotted_key};
 use toml::{Table, Value};
 
 use crate::{Config, Problem, sections::temp_urls::KEY_FILES};
@@ -23,7 +23,7 @@ pub(crate) fn default_config_table() -> Table {
 }
 
 /// Returns a problem for each key of `table` that is not in `known`, by its dotted name.
-pub(crate) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
+pub(crate) fn find_unknown_config_keys(known: &Table, table: &Table) -> Vec<Problem> {
     let mut found = Vec::new();
     collect_unknown_keys(known, table, "", &mut found);
     found
@@ -33,7 +33,7 @@ pub(crate) fn unknown_keys(known: &Table, table: &Table) -> Vec<Problem> {
 pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     fn collect_changed_keys(old: &Table, new: &Table, section: &str, found: &mut Vec<String>) {
         for (key, value) in new {
-            let name = dotted(section, key);
+            let name = join_dotted_key(section, key);
             match (old.get(key), value) {
                 (Some(Value::Table(old)), Value::Table(new)) => {
                     collect_changed_keys(old, new, &name, found);
@@ -47,8 +47,8 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
     let mut found = Vec::new();
     collect_changed_keys(&table(old), &table(new), "", &mut found);
     // Secrets are redacted when serialized, so compare them separately.
-    let old_secrets = list_secrets(old);
-    for secret in list_secrets(new) {
+    let old_secrets = list_config_secrets(old);
+    for secret in list_config_secrets(new) {
         let key = secret.0.split('[').next().unwrap_or_default().to_owned();
         if !old_secrets.contains(&secret) && !found.contains(&key) {
             found.push(key);
@@ -58,7 +58,7 @@ pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
 }
 
 /// Returns the dotted name and the value of each secret.
-fn list_secrets(config: &Config) -> Vec<(String, Secret)> {
+fn list_config_secrets(config: &Config) -> Vec<(String, Secret)> {
     let mut secrets = Vec::new();
     config.visit_keys("", &mut |key, value| {
         if let Some(secret) = value.downcast_ref::<Secret>() {
@@ -73,7 +73,7 @@ fn list_secrets(config: &Config) -> Vec<(String, Secret)> {
 
 fn collect_unknown_keys(known: &Table, table: &Table, section: &str, found: &mut Vec<Problem>) {
     for (key, value) in table {
-        let name = dotted(section, key);
+        let name = join_dotted_key(section, key);
         match (known.get(key), value) {
             (None, _) => found.push(Problem::new(&name, unknown_key_message(known, key))),
             (Some(Value::Table(known)), Value::Table(table)) => {

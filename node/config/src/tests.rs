@@ -64,7 +64,7 @@ fn serialized_defaults_match_last_release() {
 }
 
 #[test]
-fn declarations_cover_every_serialized_key() {
+fn declared_config_keys_match_serialized_defaults() {
     let example: toml::Table = reference::render_all_keys().parse().unwrap();
     let mut known = schema::default_config_table();
     // TOML cannot append `[[name]]` tables to a list written as `name = []`, so the example file shows empty lists of
@@ -133,7 +133,7 @@ fn example_has_defaults_except_data_directory() {
 }
 
 #[test]
-fn documented_keys_are_accepted() {
+fn documented_config_keys_are_accepted() {
     let config = load_config(
         r#"
         [node]
@@ -446,7 +446,7 @@ fn insecure_auth_requires_loopback_by_default() {
 }
 
 #[test]
-fn invalid_values_are_rejected_by_key() {
+fn invalid_config_values_are_rejected_naming_their_key() {
     let twice = "[[stores]]\nname = \"a\"\npath = \"/a\"\ndefault = true\n[[stores]]\n";
     for (text, key, words) in [
         (
@@ -578,7 +578,7 @@ fn invalid_values_are_rejected_by_key() {
 }
 
 #[test]
-fn likely_mistakes_cause_warnings() {
+fn likely_config_mistakes_cause_warnings() {
     for (text, key, words) in [
         (
             "[image_format]\ndisk_formats = [\"raw\", \"qcow3\"]",

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brokers_have_separate_connection_settings() {
+    fn transport_url_parses_login_and_address_per_broker() {
         let brokers =
             parse_transport_url("rabbit://a:p%2Fw@x@one:5671,b%40c:q:r@[::1],d:@two/my%2Fhost")
                 .unwrap();

@@ -18,7 +18,7 @@ mod tracing;
 
 use glimpse_host::telemetry::parse_level;
 
-use crate::{Config, Problem, Problems, problems::is_url};
+use crate::{Config, Problem, Problems, problems::is_header_safe_http_url};
 
 impl Config {
     /// Returns all errors that would prevent the node from starting with this configuration.
@@ -33,7 +33,7 @@ impl Config {
         self.check_key_manager(&mut found);
         self.check_snapshotter(&mut found);
         self.check_pinned_sets(&mut found);
-        self.check_database(&mut found);
+        self.validate_database_settings(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);
         self.check_stores(&mut found);
@@ -43,13 +43,13 @@ impl Config {
         self.check_socket_and_nbd(&mut found);
         self.check_nova(&mut found);
         self.check_temp_urls(&mut found);
-        self.check_formats(&mut found);
-        self.check_import(&mut found);
+        self.validate_format_safety_settings(&mut found);
+        self.validate_import_methods(&mut found);
         self.check_cors_and_healthcheck(&mut found);
-        self.check_plugins(&mut found);
+        self.validate_import_plugins(&mut found);
         self.check_bounds(&mut found);
         self.check_tracing(&mut found);
-        found.require_ok("log.level", parse_level(&self.log.level));
+        found.add_if_error("log.level", parse_level(&self.log.level));
         if self.log.journal && self.log.file.is_some() {
             found.add("log.journal", "cannot be combined with log.file");
         }
@@ -68,8 +68,8 @@ impl Config {
             found.add("node.data_dir", "must not be empty");
         }
         let example = "https://images.example.org";
-        found.require_url_or_empty("api.public_endpoint", &self.api.public_endpoint, example);
-        found.require_readable("auth.policy_file", self.auth.policy_file.as_deref());
+        found.add_if_invalid_url("api.public_endpoint", &self.api.public_endpoint, example);
+        found.add_if_file_unreadable("auth.policy_file", self.auth.policy_file.as_deref());
     }
 
     fn check_remote_policy_settings(&self, found: &mut Problems) {
@@ -85,7 +85,7 @@ impl Config {
             ("outbound.http_proxy", &self.outbound.http_proxy),
             ("outbound.https_proxy", &self.outbound.https_proxy),
         ] {
-            if !(proxy.is_empty() || is_url(proxy.reveal())) {
+            if !(proxy.is_empty() || is_header_safe_http_url(proxy.reveal())) {
                 let message = "must be a URL such as \"http://proxy.example.org:3128\"";
                 found.add(key, message);
             }

@@ -107,16 +107,16 @@ impl Config {
         self.warn_admin_auth(&mut found);
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
-        self.warn_no_effect(&mut found);
-        found.0.extend(self.unusable_values());
+        self.warn_ineffective_settings(&mut found);
+        found.0.extend(self.unusable_value_warnings());
         self.warn_pinned_sets(&mut found);
-        self.warn_credentials(&mut found);
+        self.warn_ignored_cloud_settings(&mut found);
         found.0
     }
 
     /// Warns about ignored settings in the credentials files of sites, NBD listeners and `[edge.nova]`. Validation
     /// reports files that cannot be used.
-    fn warn_credentials(&self, found: &mut Problems) {
+    fn warn_ignored_cloud_settings(&self, found: &mut Problems) {
         let sites = self.sites.iter().enumerate();
         let sites = sites.map(|(index, site)| (format!("sites[{index}]"), load_site_cloud(site)));
         let listeners = self.edge.nbd.iter().enumerate();
@@ -129,7 +129,7 @@ impl Config {
         }
     }
 
-    fn warn_no_effect(&self, found: &mut Problems) {
+    fn warn_ineffective_settings(&self, found: &mut Problems) {
         if self.cluster.listen.is_empty() && !self.cluster.bootstrap.is_empty() {
             let message = "has no effect: cluster.listen is empty";
             found.add("cluster.bootstrap", message);

@@ -57,7 +57,8 @@ impl DataPlane {
                 let image = Arc::clone(image);
                 let base = Arc::clone(base);
                 async move {
-                    let is_related = share_enough_blocks(&plane, &image, &base).await == Some(true);
+                    let is_related =
+                        images_share_enough_blocks(&plane, &image, &base).await == Some(true);
                     let is_usable = is_related && ensure_base_block_index(&plane, &base, key).await;
                     plane.data.bases.pairs.insert(pair, is_usable);
                 }
@@ -111,7 +112,7 @@ fn distinct_chunks(reader: &ImageReader) -> Vec<DataChunk> {
 ///
 /// The sample has every n-th chunk of the base image, and a few windows of n consecutive chunks of the new one. However
 /// far the data of a window has moved, one of the sampled base chunks lies in it. With 1,024 chunks, n is 18.
-async fn share_enough_blocks(
+async fn images_share_enough_blocks(
     plane: &Arc<DataPlane>,
     image: &Arc<Image>,
     base: &Arc<Image>,
@@ -139,7 +140,10 @@ async fn share_enough_blocks(
     }
     let spread = Vec::from_iter(old.into_iter().step_by(stride));
     let if_all_shared = windows.len() * BLOCKS_PER_CHUNK as usize / stride;
-    let (new, old) = tokio::join!(index_chunks(&image, windows), index_chunks(&base, spread));
+    let (new, old) = tokio::join!(
+        index_blocks_of_chunks(&image, windows),
+        index_blocks_of_chunks(&base, spread)
+    );
     Some(new?.count_shared(&old?) * MIN_SHARE_DIVISOR >= if_all_shared.max(1))
 }
 
@@ -150,11 +154,14 @@ async fn open_background_reader(plane: &Arc<DataPlane>, image: &Arc<Image>) -> O
 
 async fn build_block_index(plane: &Arc<DataPlane>, base: &Arc<Image>) -> Option<BlockIndex> {
     let base = open_background_reader(plane, base).await?;
-    index_chunks(&base, distinct_chunks(&base)).await
+    index_blocks_of_chunks(&base, distinct_chunks(&base)).await
 }
 
 /// Reads and indexes `chunks`. Returns `None` if a read fails.
-async fn index_chunks(reader: &ImageReader, chunks: Vec<DataChunk>) -> Option<BlockIndex> {
+async fn index_blocks_of_chunks(
+    reader: &ImageReader,
+    chunks: Vec<DataChunk>,
+) -> Option<BlockIndex> {
     let mut blocks = Vec::with_capacity(chunks.len() * BLOCKS_PER_CHUNK as usize);
     let reads = chunks
         .into_iter()

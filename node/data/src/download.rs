@@ -151,9 +151,9 @@ impl ChunkBody {
     pub async fn first(&mut self) -> Result<(), Error> {
         if !self.range.is_empty() {
             accounting::record_range_request(&self.chunks, self.sequential_stream.get());
-            std::future::poll_fn(|cx| self.poll_front(cx))
+            std::future::poll_fn(|cx| self.poll_next_chunk_and_prefetch(cx))
                 .await
-                .inspect_err(|error| self.record_failure(error))?;
+                .inspect_err(|error| self.fail_download(error))?;
         }
         self.response_started = true;
         accounting::record_download_start(&self.reader.plane);
@@ -162,10 +162,10 @@ impl ChunkBody {
 
     /// Polls until the chunk at the start of the range is ready at the front of the queue, and drives the prefetches
     /// meanwhile.
-    fn poll_front(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+    fn poll_next_chunk_and_prefetch(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
         match self.queue.front() {
             Some(QueuedChunk::Fetching(..) | QueuedChunk::Ready(_)) => {}
-            Some(QueuedChunk::Failed) => self.retry_front(),
+            Some(QueuedChunk::Failed) => self.retry_next_chunk(),
             None if self.next < self.end => {
                 self.queue
                     .push_back(self.request_chunk(self.next, Turn::Due));
@@ -180,7 +180,7 @@ impl ChunkBody {
         let mut result = self.poll_needed_chunk(cx);
         // The fetch began as a prefetch. Retry it once, as for a prefetch that failed before its chunk was needed.
         if ahead && matches!(result, Poll::Ready(Err(_))) {
-            self.retry_front();
+            self.retry_next_chunk();
             result = self.poll_needed_chunk(cx);
         }
         for chunk in self.queue.iter_mut().skip(1) {
@@ -228,7 +228,7 @@ impl ChunkBody {
     }
 
     /// Retries the chunk at the front of the queue.
-    fn retry_front(&mut self) {
+    fn retry_next_chunk(&mut self) {
         let again = self.request_chunk(chunk_index(self.range.start), Turn::Due);
         self.queue.pop_front();
         self.queue.push_front(again);
@@ -277,7 +277,8 @@ impl ChunkBody {
                 }
                 ChunkRef::Data(name) => {
                     if let Some(file) = &file
-                        && let Some(verified) = reader.verify_in_place(file, name, index).await
+                        && let Some(verified) =
+                            reader.verify_chunk_in_local_file(file, name, index).await
                     {
                         verified
                     } else {
@@ -356,14 +357,14 @@ impl ChunkBody {
     }
 
     /// Removes the front chunk, which must be ready, and returns the part of it that is within the range.
-    fn take_front(&mut self) -> Result<Bytes, Error> {
+    fn take_next_body_bytes(&mut self) -> Result<Bytes, Error> {
         let Some(QueuedChunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
         };
         // A write also changes verified chunks that are still in the queue or the socket, so the transfer must fail.
         if let Some(file) = &self.file
             && (self.next == self.end || !file.was_recently_unchanged())
-            && file.was_written()
+            && file.was_modified_since_open()
         {
             return Err(Error::Source(
                 "the image's file changed during the download".into(),
@@ -373,7 +374,7 @@ impl ChunkBody {
         let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
         let whole = is_first_after_miss.then(|| chunk.clone());
         let len = self.reader.digests.chunk_len(index);
-        let mut part = accounting::trim_to_range(chunk, index, len, &self.range)?;
+        let mut part = accounting::trim_chunk_to_range(chunk, index, len, &self.range)?;
         if let Some(whole) = whole
             && part.len() > FIRST_WRITE_BYTES
         {
@@ -389,7 +390,7 @@ impl ChunkBody {
         Ok(part)
     }
 
-    fn record_failure(&mut self, error: &Error) {
+    fn fail_download(&mut self, error: &Error) {
         self.failed = true;
         self.chunks.record_failure(error);
         self.queue.clear();
@@ -473,14 +474,16 @@ impl Body for ChunkBody {
         if let Some(stream) = this.sequential_stream.get() {
             stream.record_demand();
         }
-        let ready = ready!(this.poll_front(cx));
-        Poll::Ready(Some(match ready.and_then(|()| this.take_front()) {
-            Ok(part) => Ok(Frame::data(part)),
-            Err(error) => {
-                this.record_failure(&error);
-                Err(error)
-            }
-        }))
+        let ready = ready!(this.poll_next_chunk_and_prefetch(cx));
+        Poll::Ready(Some(
+            match ready.and_then(|()| this.take_next_body_bytes()) {
+                Ok(part) => Ok(Frame::data(part)),
+                Err(error) => {
+                    this.fail_download(&error);
+                    Err(error)
+                }
+            },
+        ))
     }
 
     fn is_end_stream(&self) -> bool {

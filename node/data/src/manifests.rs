@@ -76,7 +76,7 @@ impl ManifestCache {
                 let cause = error.downcast_ref::<ManifestError>().cloned();
                 cause.unwrap_or_else(|| ManifestError::Task(error.to_string()))
             })?;
-            check_manifest_sizes(entry.value(), reference)
+            check_manifest_matches_record(entry.value(), reference)
         })
     }
 
@@ -86,7 +86,7 @@ impl ManifestCache {
         reference: &ManifestRef,
     ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
         let entry = self.decoded.get(&ManifestName(reference.name))?;
-        Some(check_manifest_sizes(entry.value(), reference))
+        Some(check_manifest_matches_record(entry.value(), reference))
     }
 
     /// Caches a manifest that was just computed or loaded.
@@ -110,7 +110,7 @@ async fn load_manifest_from_disk(
 }
 
 /// Returns the manifest if its length and chunk size agree with the image record. A correct digest is not enough.
-fn check_manifest_sizes(
+fn check_manifest_matches_record(
     loaded: &Arc<LoadedManifest>,
     reference: &ManifestRef,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn concurrent_misses_share_one_load() {
+    async fn concurrent_manifest_misses_share_one_load() {
         let dir = tempfile::TempDir::new().unwrap();
         let bodies = Arc::new(Manifests::open(dir.path().join("manifests")).unwrap());
         let cache = ManifestCache::new(&CacheConfig::default());

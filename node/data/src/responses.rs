@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn wrapped_errors_keep_their_status() {
+    fn upload_errors_keep_http_status_of_their_cause() {
         for rejection in [
             Rejection::FormatsUnset,
             Rejection::UploadLost,

@@ -74,7 +74,7 @@ pub fn open(
         };
         let opened: Arc<dyn Store> = match store.kind.as_str() {
             "file" => {
-                refuse_lost_directory(store, known).map_err(refused)?;
+                reject_missing_known_store_directory(store, known).map_err(refused)?;
                 let known = roots.entry(store.name.clone()).or_default();
                 open_file_store(config, store, known, data_dir).map_err(refused)?
             }
@@ -102,7 +102,7 @@ pub fn open(
             .then(|| Health::new(store, cluster_id));
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
-        let shares = read_store_shares(store)
+        let shares = read_store_mount_metadata(store)
             .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
@@ -144,12 +144,12 @@ pub fn open(
 
 /// Returns why a store's `metadata_file` is unusable, or `None` if it is valid or not configured.
 pub fn metadata_problem(store: &StoreConfig) -> Option<String> {
-    read_store_shares(store)
+    read_store_mount_metadata(store)
         .err()
         .map(|problem| problem.to_string())
 }
 
-fn read_store_shares(store: &StoreConfig) -> anyhow::Result<Shares> {
+fn read_store_mount_metadata(store: &StoreConfig) -> anyhow::Result<Shares> {
     let Some(file) = &store.metadata_file else {
         return Ok(Shares::default());
     };
@@ -193,7 +193,10 @@ fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
 
 /// Rejects a new or renamed store whose directory is missing although another store has used it, since its disk may not
 /// be mounted.
-fn refuse_lost_directory(store: &StoreConfig, known: &StoreRoots) -> anyhow::Result<()> {
+fn reject_missing_known_store_directory(
+    store: &StoreConfig,
+    known: &StoreRoots,
+) -> anyhow::Result<()> {
     let is_lost = |path: &&Path| {
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
         !path.exists() && absolute(path).is_ok_and(was_used)

@@ -42,7 +42,7 @@ pub(crate) fn compress_md5_and_sha512(
             for (half, sums) in halves.zip(sums[lane..].as_chunks::<{ ROUNDS / 2 * LANES }>().0) {
                 // `black_box` keeps the words in memory. A step can read a word from there at no extra cost, whereas
                 // extracting it from a vector costs more than the step itself.
-                let words = md5_steps::add_round_constants(half);
+                let words = md5_steps::add_md5_round_constants(half);
                 let (words, sums) = black_box((&words, sums));
                 let md5_before = md5;
                 macro_rules! rounds {

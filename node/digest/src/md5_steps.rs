@@ -48,7 +48,7 @@ pub(crate) fn optimization_barrier(mut value: u32) -> u32 {
 /// Returns the words that the steps of `block` add.
 #[inline]
 #[target_feature(enable = "avx2")]
-pub(crate) fn add_round_constants(block: &[u8; 64]) -> Words {
+pub(crate) fn add_md5_round_constants(block: &[u8; 64]) -> Words {
     let [low, high]: [__m256i; 2] = cast(*block);
     macro_rules! words {
         ($($round:literal)*) => {[$({

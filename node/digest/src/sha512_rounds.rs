@@ -126,7 +126,7 @@ impl Schedule {
     #[target_feature(enable = "avx512f,avx512vl,avx2")]
     pub(crate) fn expand_sha512_blocks(&mut self, blocks: &[[u8; 128]]) -> &[u64] {
         for pair in 0..8 {
-            let [even, odd] = load_word_pair(blocks, pair);
+            let [even, odd] = load_sha512_word_pair(blocks, pair);
             self.set_round_words(2 * pair, even);
             self.set_round_words(2 * pair + 1, odd);
         }
@@ -166,7 +166,7 @@ impl Schedule {
 /// be empty.
 #[inline]
 #[target_feature(enable = "avx2")]
-pub(crate) fn load_word_pair(blocks: &[[u8; 128]], pair: usize) -> [__m256i; 2] {
+pub(crate) fn load_sha512_word_pair(blocks: &[[u8; 128]], pair: usize) -> [__m256i; 2] {
     // Shuffle mask that reverses the bytes of each 64-bit word.
     let swap = cast(0x0706_0504_0302_0100_0f0e_0d0c_0b0a_0908_u128.to_be_bytes());
     let swap = _mm256_set_m128i(swap, swap);

@@ -53,13 +53,13 @@ fn hashes_match_libraries_over_many_blocks() {
 }
 
 #[test]
-fn avx2_is_enough_for_one_pass() {
+fn combined_hasher_is_available_with_avx2() {
     let has_avx2 = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi1");
     assert_eq!(OnePass::new().is_some(), has_avx2);
 }
 
 #[test]
-fn two_threads_are_chosen_only_if_faster() {
+fn hashing_uses_two_threads_only_if_faster() {
     for (one_pass, cores, expected) in [
         (90, 64, true),
         (105, 64, true),

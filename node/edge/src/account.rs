@@ -58,7 +58,7 @@ impl Account {
 
     /// Returns a session for `client` with the token of the latest login. Logs in again first if that login failed, or
     /// if the upstream has rejected its token in the session `refused`. Concurrent callers share one login.
-    pub(crate) async fn session(
+    pub(crate) async fn get_or_renew_session(
         &self,
         client: IpAddr,
         refused: Option<&Session>,
@@ -98,7 +98,7 @@ impl Account {
     }
 
     /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.
-    pub(crate) async fn with_session<T, F: Future<Output = Result<T, EdgeError>>>(
+    pub(crate) async fn run_with_relogin<T, F: Future<Output = Result<T, EdgeError>>>(
         &self,
         session: &Mutex<Session>,
         work: impl Fn(Arc<Caller>) -> F,
@@ -108,7 +108,8 @@ impl Account {
             Err(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {}
             done => return Ok(done?),
         }
-        let second = Box::pin(self.session(first.caller.address, Some(&first))).await?;
+        let second =
+            Box::pin(self.get_or_renew_session(first.caller.address, Some(&first))).await?;
         *session.lock() = second.clone();
         Ok(work(second.caller).await?)
     }

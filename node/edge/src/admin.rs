@@ -29,8 +29,8 @@ struct Admin {
 }
 
 pub(crate) fn admin_router(edge: Arc<Edge>, stopping: CancellationToken) -> Router {
-    let status = get(async |State(admin)| blocking_json_response(admin, Admin::status).await);
-    let sets = get(async |State(admin)| blocking_json_response(admin, Admin::boot_sets).await);
+    let status = get(async |State(admin)| build_json_off_thread(admin, Admin::status).await);
+    let sets = get(async |State(admin)| build_json_off_thread(admin, Admin::boot_sets).await);
     let routes = console::console_router(&edge)
         .fallback(async || error_response(StatusCode::NOT_FOUND, NO_SUCH_ROUTE))
         .route("/reload", post(reload_configuration))
@@ -104,13 +104,13 @@ async fn run_check(State(admin): State<Arc<Admin>>, Path(name): Path<String>) ->
 }
 
 async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
-    let learned = boots::learn_from_recordings(&admin.edge.plane, true).await;
-    blocking_json_response(admin, move |_| json!({ "learned": learned })).await
+    let learned = boots::merge_recordings_into_boot_sets(&admin.edge.plane, true).await;
+    build_json_off_thread(admin, move |_| json!({ "learned": learned })).await
 }
 
 /// Builds a JSON response on a blocking thread, because looking up what is cached is too slow for the threads that
 /// serve requests.
-async fn blocking_json_response(
+async fn build_json_off_thread(
     admin: Arc<Admin>,
     describe: impl FnOnce(&Admin) -> Value + Send + 'static,
 ) -> Response {
@@ -144,7 +144,7 @@ impl Admin {
         // The image table and the local `images` list each hold one reference. A third one means that the image is in
         // use.
         let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
-            let held = self.edge.count_cached(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
+            let held = self.edge.count_cached_chunks(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
             json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})
         });
         json!({

@@ -10,7 +10,7 @@ use std::{
 };
 
 use axum::body::Body;
-use glimpse_protocol::{image_use, tickets::boolean_value};
+use glimpse_protocol::{image_use, tickets::boolean_header_value};
 use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::{
     error::EdgeError,
-    headers::{copy_secret, via_edges},
+    headers::{copy_sensitive_header_value, edge_names_in_via_header},
 };
 
 const CREDENTIALS: [&str; 4] = [
@@ -73,9 +73,11 @@ impl Caller {
             for part in [text.as_bytes(), b"\n", value.as_bytes(), b"\n"] {
                 hash.update(part);
             }
-            kept.extend(copy_secret(value, usize::MAX).map(|value| (name.clone(), value)));
+            kept.extend(
+                copy_sensitive_header_value(value, usize::MAX).map(|value| (name.clone(), value)),
+            );
         }
-        let hops = via_edges(headers).take(MAX_HOPS);
+        let hops = edge_names_in_via_header(headers).take(MAX_HOPS);
         let hops = hops.filter_map(|hop| HeaderValue::try_from(format!("1.1 {hop}")).ok());
         kept.extend(hops.map(|hop| (header::VIA, hop)));
         Arc::new(Self {
@@ -102,7 +104,7 @@ impl Caller {
     }
 
     /// Denies a temporary URL the image with this record if it is deactivated. The upstream would serve an admin.
-    pub(crate) fn check_image_status(&self, record: &[u8]) -> Result<(), EdgeError> {
+    pub(crate) fn reject_temp_url_if_deactivated(&self, record: &[u8]) -> Result<(), EdgeError> {
         let is_deactivated = |record: Value| record["status"] == "deactivated";
         if self.is_temp_url && serde_json::from_slice(record).is_ok_and(is_deactivated) {
             return Err(EdgeError::UpstreamStatus(StatusCode::FORBIDDEN));
@@ -118,7 +120,7 @@ impl Caller {
     }
 
     /// Builds a request with the client's credentials.
-    pub(crate) fn request(&self, method: Method, path: &str) -> Request<Body> {
+    pub(crate) fn build_authenticated_request(&self, method: Method, path: &str) -> Request<Body> {
         let mut request = anonymous_request(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
         request
@@ -126,8 +128,11 @@ impl Caller {
 
     /// Builds a `HEAD` request for an image's data, with the client's credentials and the boolean header `flag` set.
     pub(crate) fn head_request_with_flag(&self, id: ImageId, flag: HeaderName) -> Request<Body> {
-        let mut request = self.request(Method::HEAD, &format!("/v2/images/{id}/file"));
-        request.headers_mut().insert(flag, boolean_value(true));
+        let mut request =
+            self.build_authenticated_request(Method::HEAD, &format!("/v2/images/{id}/file"));
+        request
+            .headers_mut()
+            .insert(flag, boolean_header_value(true));
         request
     }
 
@@ -147,12 +152,12 @@ pub(crate) fn anonymous_request(method: Method, path: &str) -> Request<Body> {
     request.headers_mut().insert(header::USER_AGENT, agent);
     request
         .headers_mut()
-        .insert(image_use::HEADER, boolean_value(false));
+        .insert(image_use::HEADER, boolean_header_value(false));
     request
 }
 
 /// Gives a request a JSON body.
-pub(crate) fn with_json(mut request: Request<Body>, json: &Value) -> Request<Body> {
+pub(crate) fn with_json_body(mut request: Request<Body>, json: &Value) -> Request<Body> {
     let media_type = HeaderValue::from_static("application/json");
     request
         .headers_mut()

@@ -50,7 +50,7 @@ impl Documents {
         }
 
         join_all(SCHEMAS.map(async |path| {
-            let request = || caller.request(Method::GET, path);
+            let request = || caller.build_authenticated_request(Method::GET, path);
             match upstream.get(request, max_bytes).await {
                 Ok(schema) => self.insert(path, &schema),
                 Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}

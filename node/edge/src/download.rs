@@ -21,7 +21,7 @@ use glimpse_cache::{overlapping_chunks, range_in_chunk};
 use glimpse_http::{delivery::Delivery, range::RequestedRange, slots::Slot};
 use glimpse_protocol::{
     batch, delta_base, image_use,
-    tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_value},
+    tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value},
 };
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body::{Frame, SizeHint};
@@ -44,7 +44,7 @@ const MAX_BOOT_READ_BYTES: u64 = 4 << 20;
 const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
-pub(crate) async fn serve_file(
+pub(crate) async fn serve_image_data(
     plane: &Arc<EdgePlane>,
     caller: &Arc<Caller>,
     granted: Authorization,
@@ -53,15 +53,15 @@ pub(crate) async fn serve_file(
     let headers = &head.headers;
     let mut reader = Reader::new(plane, caller, granted.image, Priority::Bulk);
     reader.image.touch();
-    if image_use::is_use(&head.method, &head.headers) {
-        reader.record_use();
+    if image_use::counts_as_image_use(&head.method, &head.headers) {
+        reader.record_image_use();
     }
     match head.method {
         Method::HEAD => reader.image.check_not_corrupt()?,
         _ => reader.wait_until_servable().await?,
     }
     let image = Arc::clone(&reader.image);
-    let (verified_by, etag) = image.verified_by().unzip();
+    let (verified_by, etag) = image.verification_and_etag().unzip();
     let delivery = Delivery {
         length: image.size(),
         etag,
@@ -87,9 +87,9 @@ pub(crate) async fn serve_file(
             if reader.priority == Priority::Boot && !headers.contains_key(TICKET) {
                 reader.record_boot_read(part.clone());
             }
-            let (body, status) = match range_if_ready(&reader, &part) {
+            let (body, status) = match read_range_if_cached(&reader, &part) {
                 Some(bytes) => (bytes.into(), "edge; hit"),
-                None => Box::pin(streaming_body(reader, part)).await?,
+                None => Box::pin(build_range_stream_body(reader, part)).await?,
             };
             let mut response = delivery.build_response(&range, body);
             let status = HeaderValue::from_static(status);
@@ -103,7 +103,7 @@ pub(crate) async fn serve_file(
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, granted.age.as_secs().into());
         if let Some(hides) = granted.hides_properties {
-            out.insert(HIDES_PROPERTIES, boolean_value(hides));
+            out.insert(HIDES_PROPERTIES, boolean_header_value(hides));
         }
         if let Some(Ok(ticket)) = granted.ticket.as_deref().map(HeaderValue::from_str) {
             out.insert(TICKET, ticket);
@@ -130,25 +130,25 @@ fn slice_chunk(chunk: &Bytes, index: u32, part: &Range<u64>) -> Bytes {
 }
 
 /// Returns true for a full download of an unverified image, which must not complete before the image is verified.
-fn awaits_verification(reader: &Reader, part: &Range<u64>) -> bool {
-    *part == (0..reader.image.size()) && reader.image.verified_by().is_none()
+fn is_unverified_full_download(reader: &Reader, part: &Range<u64>) -> bool {
+    *part == (0..reader.image.size()) && reader.image.verification_and_etag().is_none()
 }
 
 /// Returns the requested bytes if they are within one chunk that is available without waiting. Most reads of a boot
 /// take this path.
-fn range_if_ready(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
+fn read_range_if_cached(reader: &Reader, part: &Range<u64>) -> Option<Bytes> {
     let indexes = overlapping_chunks(part);
-    if indexes.len() != 1 || awaits_verification(reader, part) {
+    if indexes.len() != 1 || is_unverified_full_download(reader, part) {
         return None;
     }
     let bytes = slice_chunk(&reader.chunk_if_ready(indexes.start)?, indexes.start, part);
-    reader.count_served(bytes.len(), true);
+    reader.record_served_bytes(bytes.len(), true);
     Some(bytes)
 }
 
 impl Reader {
     /// Adds bytes sent to a client to the metrics.
-    pub(crate) fn count_served(&self, bytes: usize, was_cached: bool) {
+    pub(crate) fn record_served_bytes(&self, bytes: usize, was_cached: bool) {
         let metrics = &self.plane.metrics;
         metrics.edge_served.inc_by(bytes as u64);
         if was_cached {
@@ -172,13 +172,13 @@ impl Reader {
 
 /// Builds a streaming body for the byte range `part`, and returns it with its `Cache-Status` value once the first bytes
 /// are available.
-async fn streaming_body(
+async fn build_range_stream_body(
     reader: Reader,
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
     let slot = reader.acquire_download_slot()?;
     let indexes = overlapping_chunks(&part);
-    let cached = reader.count_cached(indexes.clone());
+    let cached = reader.count_cached_chunks(indexes.clone());
     let status = match cached {
         all if all == indexes.len() => "edge; hit",
         _ if reader.plane.upstream.is_offline() && reader.plane.site.is_none() => {
@@ -187,7 +187,7 @@ async fn streaming_body(
         0 => "edge; fwd=miss",
         _ => "edge; fwd=partial",
     };
-    let verifier = awaits_verification(&reader, &part)
+    let verifier = is_unverified_full_download(&reader, &part)
         .then(|| DownloadVerifier::new(&reader))
         .transpose()?;
     let remaining = part.end - part.start;
@@ -199,7 +199,7 @@ async fn streaming_body(
     let pieces = stream::try_unfold(
         state,
         move |(mut chunks, reader, part, mut verifier, retry_timeout)| async move {
-            let Some(chunk) = chunks.next_within(retry_timeout).await? else {
+            let Some(chunk) = chunks.next_with_retry_timeout(retry_timeout).await? else {
                 return Ok(None);
             };
             if let Some(verifier) = &verifier {
@@ -209,7 +209,7 @@ async fn streaming_body(
                 verifier.finish(&reader).await?;
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
-            reader.count_served(piece.len(), chunk.was_cached);
+            reader.record_served_bytes(piece.len(), chunk.was_cached);
             let retry_timeout = reader.plane.config.edge.link.patience;
             Ok(Some((
                 piece,
@@ -219,7 +219,7 @@ async fn streaming_body(
     );
     let continuation = async {
         if may_outlive_token {
-            reader.request_continuation().await
+            reader.request_continuation_token().await
         } else {
             Ok(())
         }
@@ -274,7 +274,10 @@ impl http_body::Body for DownloadBody {
 
 /// Handles `GET .../glimpse/v1/manifest`.
 pub(crate) fn serve_manifest(granted: &Authorization) -> Result<Response, EdgeError> {
-    let known = granted.image.verified_by().zip(granted.image.manifest());
+    let known = granted
+        .image
+        .verification_and_etag()
+        .zip(granted.image.manifest());
     let ((_, etag), body) = known.ok_or(EdgeError::Uncacheable("it has no manifest yet"))?;
     Ok(([(header::CONTENT_TYPE, OCTETS), (header::ETAG, etag)], body).into_response())
 }
@@ -286,7 +289,7 @@ pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Res
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let indexes = batch::indexes(head.uri.query(), reader.image.chunk_count());
-    let indexes = indexes.filter(|_| reader.image.verified_by().is_some());
+    let indexes = indexes.filter(|_| reader.image.verification_and_etag().is_some());
     let indexes = indexes.ok_or(EdgeError::Uncacheable(
         "the requested chunk indexes are invalid",
     ))?;
@@ -298,16 +301,16 @@ pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Res
     };
     reader.priority = priority.lower_if_requested(&head.headers);
     reader.image.touch();
-    if image_use::is_use(&head.method, &head.headers) {
-        reader.record_use();
+    if image_use::counts_as_image_use(&head.method, &head.headers) {
+        reader.record_image_use();
     }
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (reader.acquire_download_slot()?, chunks, reader);
     let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {
-        let Some(chunk) = chunks.next_within(Duration::ZERO).await? else {
+        let Some(chunk) = chunks.next_with_retry_timeout(Duration::ZERO).await? else {
             return Ok(None);
         };
-        reader.count_served(chunk.bytes.len(), chunk.was_cached);
+        reader.record_served_bytes(chunk.bytes.len(), chunk.was_cached);
         let frame = reader.plane.encoder.frame(chunk.index, chunk.bytes).await;
         let frame = frame.or(Err(EdgeError::Busy))?;
         Ok::<_, EdgeError>(Some((stream::iter(frame.map(Ok)), (slot, chunks, reader))))

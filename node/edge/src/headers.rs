@@ -15,12 +15,12 @@ pub(crate) const OFFLINE: &str = "glimpse-offline";
 const PSEUDONYM: &str = "glimpse-";
 
 /// Generates a random name that identifies this edge process in `Via` headers.
-pub(crate) fn generate_pseudonym() -> String {
+pub(crate) fn generate_via_pseudonym() -> String {
     format!("{PSEUDONYM}{:016x}", rand::random::<u64>())
 }
 
 /// Returns the names, taken from `Via`, of the edges that a request has passed through.
-pub(crate) fn via_edges(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+pub(crate) fn edge_names_in_via_header(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::VIA).iter();
     let words = lists.flat_map(|list| list.as_bytes().split(|byte| b", ".contains(byte)));
     let words = words.filter_map(|word| std::str::from_utf8(word).ok());
@@ -32,7 +32,10 @@ pub(crate) fn via_edges(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 
 /// Copies a secret header value for keeping, because the original keeps the whole read buffer alive. Returns `None` if
 /// the value is longer than `max_bytes`.
-pub(crate) fn copy_secret(value: &HeaderValue, max_bytes: usize) -> Option<HeaderValue> {
+pub(crate) fn copy_sensitive_header_value(
+    value: &HeaderValue,
+    max_bytes: usize,
+) -> Option<HeaderValue> {
     let bytes = Some(value.as_bytes()).filter(|bytes| bytes.len() <= max_bytes)?;
     let mut copy = HeaderValue::from_bytes(bytes).ok()?;
     copy.set_sensitive(true);

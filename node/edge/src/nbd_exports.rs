@@ -18,7 +18,7 @@ use crate::{
     caller::Caller,
     data::{Image, Reader},
     error::EdgeError,
-    nbd::{Counters, Disk, DiskError, Listener, Server, chunk_spans},
+    nbd::{Counters, Disk, DiskError, Listener, Server, split_range_by_chunk},
     upstream::{self, Priority},
 };
 
@@ -118,7 +118,7 @@ impl CachedDisk {
     ) -> Result<Vec<Bytes>, EdgeError> {
         let reader = &self.open_reader(caller).await?;
         reader.image.touch();
-        reader.record_use();
+        reader.record_image_use();
         reader.record_boot_read(range.clone());
         let retry_timeout = reader.plane.config.edge.link.patience;
         let piece = |(index, within): (u32, Range<usize>)| async move {
@@ -127,12 +127,12 @@ impl CachedDisk {
             let was_cached = ready.is_some() || reader.is_cached(index);
             let chunk = match ready {
                 Some(chunk) => chunk,
-                None => Box::pin(reader.chunk(index, retry_timeout)).await?,
+                None => Box::pin(reader.read_chunk_with_retries(index, retry_timeout)).await?,
             };
-            reader.count_served(within.len(), was_cached);
+            reader.record_served_bytes(within.len(), was_cached);
             Ok::<_, EdgeError>(chunk.slice(within))
         };
-        try_join_all(chunk_spans(range).map(piece)).await
+        try_join_all(split_range_by_chunk(range).map(piece)).await
     }
 }
 
@@ -141,11 +141,11 @@ impl Disk for CachedDisk {
 
     async fn open(exports: &Arc<Exports>, id: ImageId, client: IpAddr) -> Result<Self, DiskError> {
         let account = &exports.account;
-        let session = Mutex::new(account.session(client, None).await?);
+        let session = Mutex::new(account.get_or_renew_session(client, None).await?);
         let authorizer = &exports.edge.authorizer;
         let authorize =
             |caller: Arc<Caller>| async move { authorizer.authorize(&caller, id).await };
-        let granted = account.with_session(&session, authorize).await?;
+        let granted = account.run_with_relogin(&session, authorize).await?;
         Ok(Self {
             exports: Arc::clone(exports),
             session,
@@ -160,18 +160,18 @@ impl Disk for CachedDisk {
     async fn check(&self) -> Result<(), DiskError> {
         let authorize = |caller| self.open_reader(caller);
         let account = &self.exports.account;
-        account.with_session(&self.session, authorize).await?;
+        account.run_with_relogin(&self.session, authorize).await?;
         Ok(())
     }
 
     fn is_zero(&self, index: u32) -> bool {
-        self.image.is_zero(index)
+        self.image.is_zero_chunk(index)
     }
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let read = |caller| self.read_range(caller, range.clone());
         let account = &self.exports.account;
-        Ok(account.with_session(&self.session, read).await?)
+        Ok(account.run_with_relogin(&self.session, read).await?)
     }
 }
 

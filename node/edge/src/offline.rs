@@ -42,7 +42,7 @@ pub(crate) fn add_offline_headers(
 }
 
 /// Answers, from cached state, a request that cannot be proxied because the edge is offline.
-pub(crate) async fn serve_offline(
+pub(crate) async fn serve_metadata_offline(
     edge: &Edge,
     caller: &Caller,
     head: &Parts,
@@ -58,11 +58,11 @@ pub(crate) async fn serve_offline(
             if path == "/" {
                 status = StatusCode::MULTIPLE_CHOICES;
             }
-            Links::new(edge, &head.headers).rewrite_versions(edge.documents.get("/")?)
+            Links::new(edge, &head.headers).rewrite_version_list_links(edge.documents.get("/")?)
         }
         ("/v2/images", _) => {
             let mut images = Vec::new();
-            for (granted, record) in authorized_records(edge, caller).await? {
+            for (granted, record) in list_offline_authorized_images(edge, caller).await? {
                 let record = serde_json::from_slice(&record).ok();
                 if let Some(Value::Object(mut record)) = record.filter(|one| {
                     matches_filters(one, head.uri.query(), edge.config.api.name_match)
@@ -89,7 +89,7 @@ pub(crate) async fn serve_offline(
         }
         _ => {
             let document = edge.documents.get(path)?;
-            authorized_records(edge, caller).await?;
+            list_offline_authorized_images(edge, caller).await?;
             document
         }
     };
@@ -103,7 +103,7 @@ pub(crate) async fn serve_offline(
 async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
     let count = tokio::task::spawn_blocking(move || {
-        let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero(*index));
+        let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero_chunk(*index));
         let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
         let known: Vec<_> = names.iter().flatten().copied().collect();
         (cache.count_held(&known), names.len())
@@ -117,7 +117,7 @@ async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> 
 
 /// Returns the authorization and record of every image that the client may download while the edge is offline. Fails
 /// with `Offline` if there are none.
-async fn authorized_records(
+async fn list_offline_authorized_images(
     edge: &Edge,
     caller: &Caller,
 ) -> Result<Vec<(Authorization, Bytes)>, EdgeError> {

@@ -120,5 +120,5 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     let priority = Priority::Boot.lower_if_requested(&head.headers);
     let mut reader = Reader::new(&edge.plane, &caller, image, priority);
     reader.for_peer = true;
-    reader.try_chunk_with_digest(index, name).await.ok()
+    reader.read_chunk_once_with_digest(index, name).await.ok()
 }

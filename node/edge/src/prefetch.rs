@@ -49,10 +49,10 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
         }
     }
     let slot = reader.acquire_download_slot()?;
-    reader.request_continuation().await?;
+    reader.request_continuation_token().await?;
     reader.image.touch();
     let indexes = if only_set {
-        reader.boot_set().await
+        reader.fetch_boot_set_indexes().await
     } else {
         (0..reader.image.chunk_count()).collect()
     };
@@ -65,12 +65,12 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
     let work = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(async move {
         let _slot = slot;
         prefetch_chunks(&reader, &indexes, rate, &counted).await?;
-        if reader.count_cached(indexes.iter().copied()) < indexes.len() {
+        if reader.count_cached_chunks(indexes.iter().copied()) < indexes.len() {
             return Err(EdgeError::Uncacheable("not all of it fits into cache.size"));
         }
         if !only_set {
             reader.plane.boots.invalidate_pins();
-            return reader.verify().await;
+            return reader.start_or_join_verification().await;
         }
         if indexes.is_empty() || reader.pin_boot_set().await {
             Ok(())

@@ -179,7 +179,7 @@ impl RunningEdge {
         if let Some(nova) = &self.edge.nova {
             nova.wait_for_link_removal().await;
         }
-        use_reports::report_before_stop(&self.edge.plane).await;
+        use_reports::report_image_uses_at_shutdown(&self.edge.plane).await;
         self.tasks.shutdown().await;
         let saved = tokio::task::spawn_blocking(move || {
             self.state_saver.save(&self.edge);
@@ -218,8 +218,9 @@ fn spawn_background_tasks(
         tasks.spawn(monitor_upstream(Arc::clone(edge), Arc::clone(endpoint)).boxed());
     }
     tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)).boxed());
-    tasks.spawn(authorization::revalidate_loop(Arc::clone(&edge.authorizer)).boxed());
-    tasks.spawn(authorization::listen_for_changes(Arc::clone(&edge.plane)).boxed());
+    tasks
+        .spawn(authorization::revalidate_authorizations_loop(Arc::clone(&edge.authorizer)).boxed());
+    tasks.spawn(authorization::listen_for_upstream_invalidations(Arc::clone(&edge.plane)).boxed());
     tasks.spawn(boots::learn_boot_sets_periodically(Arc::clone(&edge.plane)).boxed());
     tasks.spawn(Arc::clone(state_saver).run(Arc::clone(&edge.plane)).boxed());
     tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(&edge.plane)).boxed());
@@ -242,7 +243,7 @@ fn build_edge(
     site: Option<Site>,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
-    let pseudonym = headers::generate_pseudonym();
+    let pseudonym = headers::generate_via_pseudonym();
     let folder = persistence::prepare_state_directory(data_dir.root(), &config.edge.upstream);
     let offline = match config.auth.mode {
         AuthMode::Keystone => Some(OfflineAuthorizer {

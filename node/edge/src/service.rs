@@ -32,7 +32,7 @@ use crate::{
     data::{Reader, Tee, VerifiedBy},
     download,
     error::EdgeError,
-    headers::{CACHE_STATUS, VERIFIED, via_edges},
+    headers::{CACHE_STATUS, VERIFIED, edge_names_in_via_header},
     offline, prefetch,
     proxy::{self, fields},
     temp_urls::{Download, serve_temp_url},
@@ -130,7 +130,7 @@ async fn handle_request(
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
     validate_request_target(&head)?;
-    if via_edges(&head.headers).any(|hop| hop == edge.pseudonym) {
+    if edge_names_in_via_header(&head.headers).any(|hop| hop == edge.pseudonym) {
         return Err(ApiError::new(
             StatusCode::LOOP_DETECTED,
             "The request looped back to this edge. Check edge.upstream on each edge in the chain.",
@@ -138,7 +138,7 @@ async fn handle_request(
     }
     fields::remove_hop_by_hop(&mut head.headers);
     let passes_identity = edge.config.auth.mode == AuthMode::TrustedHeaders;
-    fields::remove_proxy_only_headers(&mut head.headers, passes_identity);
+    fields::remove_spoofable_headers(&mut head.headers, passes_identity);
     if let Err(refusal) = cors::check_origin(&edge.config.api, &head.method, &head.headers)
         && !Box::pin(upstream_allows_origin(edge, &head)).await
     {
@@ -147,22 +147,25 @@ async fn handle_request(
     let client = line.client.as_ref();
     let address = client.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
     let temp_url_config = &edge.config.api.temp_urls;
-    if let Some(id) = temp_urls::requested_image(temp_url_config, &head.method, &head.uri) {
+    if let Some(id) = temp_urls::requested_temp_url_image(temp_url_config, &head.method, &head.uri)
+    {
         line.route = temp_urls::ROUTE;
         line.image = Some(id);
-        temp_urls::accept(temp_url_config, id, &mut head)?;
+        temp_urls::verify_and_rewrite_temp_url(temp_url_config, id, &mut head)?;
         check_overload(edge, LocalRoute::File, &head)?;
         let response = match Box::pin(serve_temp_url(edge, id, &head, address)).await? {
             Download::Local(response) => response,
-            Download::Proxied(response) => apply_unverified_policy(edge, &head, response)?,
+            Download::Proxied(response) => {
+                mark_or_reject_unverified_download(edge, &head, response)?
+            }
         };
-        return temp_urls::adapt_response(response);
+        return temp_urls::adapt_temp_url_response(response);
     }
     let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
         let response = Box::pin(proxy_and_invalidate(edge, &head, body, address)).await?;
-        return apply_unverified_policy(edge, &head, response);
+        return mark_or_reject_unverified_download(edge, &head, response);
     };
     line.image = Some(id);
     check_overload(edge, local, &head)?;
@@ -179,7 +182,7 @@ async fn handle_request(
     response
         .headers_mut()
         .append(CACHE_STATUS, HeaderValue::from_static("edge; fwd=bypass"));
-    apply_unverified_policy(edge, &head, response)
+    mark_or_reject_unverified_download(edge, &head, response)
 }
 
 /// Fails with 503 if the edge is overloaded, unless the request is for a small range.
@@ -214,7 +217,7 @@ async fn upstream_allows_origin(edge: &Edge, head: &Parts) -> bool {
 }
 
 /// Marks proxied image data as unverified, or rejects it, depending on `edge.unverified`.
-fn apply_unverified_policy(
+fn mark_or_reject_unverified_download(
     edge: &Edge,
     head: &Parts,
     mut response: Response,
@@ -222,7 +225,7 @@ fn apply_unverified_policy(
     let has_data = [StatusCode::OK, StatusCode::PARTIAL_CONTENT].contains(&response.status());
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
     let is_download =
-        || with_path_segments(head, is_file) || temp_urls::image_in_path(&head.uri).is_some();
+        || with_path_segments(head, is_file) || temp_urls::temp_url_image_id(&head.uri).is_some();
     if head.method != Method::GET || !has_data || !is_download() {
         return Ok(response);
     }
@@ -263,7 +266,7 @@ async fn serve_local_route(
     let (plane, granted) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
     let reader = |image| Reader::new(plane, caller, image, Priority::Prefetch);
     match local {
-        LocalRoute::File => download::serve_file(plane, caller, granted, head).await,
+        LocalRoute::File => download::serve_image_data(plane, caller, granted, head).await,
         LocalRoute::Manifest => download::serve_manifest(&granted),
         LocalRoute::Chunks => Box::pin(download::serve_chunks(reader(granted.image), head)).await,
         LocalRoute::Prefetch => {
@@ -285,7 +288,9 @@ async fn proxy_and_invalidate(
         .filter(|(_, rest)| head.method == Method::PUT && matches!(*rest, "file" | "stage"));
     let tee = upload.and_then(|_| Tee::new(&edge.plane));
     let response = match proxy::proxy_request(edge, head, body, tee.as_ref()).await {
-        Err(EdgeError::Offline) => return offline::serve_offline(edge, &caller(), head).await,
+        Err(EdgeError::Offline) => {
+            return offline::serve_metadata_offline(edge, &caller(), head).await;
+        }
         result => result?,
     };
     if head.method.is_safe() || !response.status().is_success() {
@@ -297,7 +302,8 @@ async fn proxy_and_invalidate(
     if let (Some(tee), Some((id, _))) = (tee, upload) {
         let caller = caller();
         let image = async { Some(edge.authorizer.authorize(&caller, id).await.ok()?.image) };
-        tee.attach_to_image(&edge.plane, &caller, image).await;
+        tee.adopt_upload_if_hash_matches(&edge.plane, &caller, image)
+            .await;
     }
     Ok(response)
 }

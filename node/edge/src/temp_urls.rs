@@ -14,7 +14,7 @@ use http::{StatusCode, request::Parts};
 use crate::{
     Edge,
     account::{AccountError, Session},
-    authorization::fetch_record,
+    authorization::fetch_upstream_image_record,
     download,
     error::EdgeError,
     proxy,
@@ -24,14 +24,14 @@ use crate::{
 /// only if the last one is this old, so that the URL of a deleted image cannot keep the edge logging in.
 const MIN_RELOGIN_AGE: Duration = Duration::from_secs(60);
 
-/// Serves a request that [`glimpse_auth::temp_urls::accept`] has verified and rewritten.
+/// Serves a request that [`glimpse_auth::temp_urls::verify_and_rewrite_temp_url`] has verified and rewritten.
 pub(crate) async fn serve_temp_url(
     edge: &Edge,
     id: ImageId,
     head: &Parts,
     client: IpAddr,
 ) -> Result<Download, ApiError> {
-    match download_with_login(edge, id, head, client).await {
+    match download_with_relogin(edge, id, head, client).await {
         Ok(download) => Ok(download),
         Err(AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::NO_CONTENT))) => {
             Ok(Download::Local(StatusCode::NO_CONTENT.into_response()))
@@ -54,29 +54,29 @@ pub(crate) enum Download {
 }
 
 /// Starts a download. Tries once more after a denial, which may be outdated or due to an expired token.
-async fn download_with_login(
+async fn download_with_relogin(
     edge: &Edge,
     id: ImageId,
     head: &Parts,
     client: IpAddr,
 ) -> Result<Download, AccountError> {
     let account = &edge.temp_url_account;
-    let mut session = account.session(client, None).await?;
-    let denial = match start_download(edge, id, head, &session).await {
+    let mut session = account.get_or_renew_session(client, None).await?;
+    let denial = match start_temp_url_download(edge, id, head, &session).await {
         Err(failure) if failure.is_denial() && !edge.upstream.is_offline() => failure,
         result => return Ok(result?),
     };
     if denial == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)
         || session.logged_in.elapsed() >= MIN_RELOGIN_AGE
     {
-        session = account.session(client, Some(&session)).await?;
+        session = account.get_or_renew_session(client, Some(&session)).await?;
     }
     edge.authorizations
         .clear_denial(id, &session.caller.for_temp_url());
-    Ok(start_download(edge, id, head, &session).await?)
+    Ok(start_temp_url_download(edge, id, head, &session).await?)
 }
 
-async fn start_download(
+async fn start_temp_url_download(
     edge: &Edge,
     id: ImageId,
     head: &Parts,
@@ -84,7 +84,7 @@ async fn start_download(
 ) -> Result<Download, EdgeError> {
     let caller = session.caller.for_temp_url();
     let served = match edge.authorizer.authorize(&caller, id).await {
-        Ok(granted) => download::serve_file(&edge.plane, &caller, granted, head).await,
+        Ok(granted) => download::serve_image_data(&edge.plane, &caller, granted, head).await,
         Err(failure) => Err(failure),
     };
     match served {
@@ -93,7 +93,9 @@ async fn start_download(
         result => return result.map(Download::Local),
     }
     // The edge remembers that an image is uncacheable, and is not told when such an image changes.
-    caller.check_image_status(&fetch_record(&edge.plane, &caller, id).await?)?;
+    caller.reject_temp_url_if_deactivated(
+        &fetch_upstream_image_record(&edge.plane, &caller, id).await?,
+    )?;
     let mut head = head.clone();
     head.headers.extend(caller.headers());
     let response = proxy::proxy_request(edge, &head, Body::empty(), None).await?;

@@ -69,7 +69,7 @@ fn parse_boot_sector(head: &[u8]) -> Option<Detection> {
     if checked.is_err() && needs_no_table {
         return None;
     }
-    Some(Detection::from_stream_size(0).with_check(checked))
+    Some(Detection::from_stream_size(0).with_safety_check_result(checked))
 }
 
 fn check_partition_table(sector: &[u8]) -> Option<Result<(), Violation>> {

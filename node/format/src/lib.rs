@@ -87,20 +87,22 @@ const BOOT_FILES: [&str; 2] = ["aki", "ari"];
 
 /// Returns which of [`VIRTUAL_DISK_FORMATS`] a file is in, judging by its first 512 bytes or more.
 #[doc(hidden)]
-pub fn virtual_disk_format(head: &[u8]) -> Option<&'static str> {
-    detectors(&[]).into_iter().find_map(|mut detector| {
-        let is_match = match detector.update(0, head) {
-            Step::NeedMore => detector.finish().is_some(),
-            Step::NoMatch => false,
-            Step::Match(_) => true,
-        };
-        let name = detector.name();
-        (is_match && VIRTUAL_DISK_FORMATS.contains(&name)).then_some(name)
-    })
+pub fn detect_virtual_disk_format(head: &[u8]) -> Option<&'static str> {
+    create_format_detectors(&[])
+        .into_iter()
+        .find_map(|mut detector| {
+            let is_match = match detector.update(0, head) {
+                Step::NeedMore => detector.finish().is_some(),
+                Step::NoMatch => false,
+                Step::Match(_) => true,
+            };
+            let name = detector.name();
+            (is_match && VIRTUAL_DISK_FORMATS.contains(&name)).then_some(name)
+        })
 }
 
 /// Returns a detector for each format that is recognized by its beginning.
-fn detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
+fn create_format_detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
     vec![
         qcow2::qcow2_detector(),
         qcow2::qcow1_detector(),
@@ -116,7 +118,7 @@ fn detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
 }
 
 /// Returns the end of an error message, which names the setting that waives the checks of `format`, if there is one.
-fn waiver_hint(format: &str) -> &'static str {
+fn safety_check_waiver_hint(format: &str) -> &'static str {
     match format {
         "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
         _ => "",
@@ -202,7 +204,7 @@ impl Detection {
         Self::rejected(Violation::new("complete", "it is truncated"))
     }
 
-    fn with_check(mut self, check: Result<(), Violation>) -> Self {
+    fn with_safety_check_result(mut self, check: Result<(), Violation>) -> Self {
         self.violation = check.err();
         self
     }
@@ -257,7 +259,7 @@ impl Inspector {
     fn for_any_container(mut rules: InspectionRules) -> Self {
         // The disk format of a container describes what is inside it.
         rules.require_match &= rules.container_format == "bare";
-        let mut undecided = detectors(&rules.vmdk_allowed_types);
+        let mut undecided = create_format_detectors(&rules.vmdk_allowed_types);
         if rules.disk_format == "vhd" {
             undecided.push(vhd::fixed_vhd_detector());
         }
@@ -345,7 +347,7 @@ impl Inspector {
                 is_partitioned && !self.waives_check(gpt::MBR),
             )?;
         }
-        if let Some(refused) = self.find_violation() {
+        if let Some(refused) = self.find_safety_violation() {
             return Err(refused);
         }
         // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
@@ -369,13 +371,15 @@ impl Inspector {
 
     /// Fails if the data seen so far must be rejected. Later data never reverses such a rejection.
     fn validate(&mut self) -> Result<(), FormatError> {
-        let refused = self.find_violation().or_else(|| self.find_mismatch());
+        let refused = self
+            .find_safety_violation()
+            .or_else(|| self.find_format_mismatch());
         self.rejection.clone_from(&refused);
         refused.map_or(Ok(()), Err)
     }
 
     /// Returns the error for the first failed safety check that is not tolerated.
-    fn find_violation(&self) -> Option<FormatError> {
+    fn find_safety_violation(&self) -> Option<FormatError> {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
@@ -383,7 +387,7 @@ impl Inspector {
                 *name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
-                let setting = waiver_hint(name);
+                let setting = safety_check_waiver_hint(name);
                 FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))
@@ -399,7 +403,7 @@ impl Inspector {
     }
 
     /// Returns an error if the data is certain not to match the declared format.
-    fn find_mismatch(&self) -> Option<FormatError> {
+    fn find_format_mismatch(&self) -> Option<FormatError> {
         if !self.rules.require_match {
             return None;
         }

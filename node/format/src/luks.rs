@@ -16,6 +16,6 @@ pub(crate) fn luks_detector() -> Box<dyn Detector> {
             1 => Ok(()),
             _ => Err(Violation::new("version", "its version is not 1")),
         };
-        Some(Detection::from_stream_size(u64::from(sectors) * 512).with_check(check))
+        Some(Detection::from_stream_size(u64::from(sectors) * 512).with_safety_check_result(check))
     })
 }

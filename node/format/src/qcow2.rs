@@ -41,7 +41,7 @@ fn parse_qcow1_header(header: &[u8]) -> Option<Detection> {
         0 => Ok(()),
         _ => Err(Violation::new("backing_file", "it has a backing file")),
     };
-    Some(Detection::from_size(be64(header, SIZE)?).with_check(check))
+    Some(Detection::from_size(be64(header, SIZE)?).with_safety_check_result(check))
 }
 
 fn parse_qcow2_header(header: &[u8]) -> Option<Detection> {
@@ -49,7 +49,7 @@ fn parse_qcow2_header(header: &[u8]) -> Option<Detection> {
         return None;
     }
     let size = be64(header, SIZE)?;
-    Some(Detection::from_size(size).with_check(check_qcow2_safety(header)?))
+    Some(Detection::from_size(size).with_safety_check_result(check_qcow2_safety(header)?))
 }
 
 fn check_qcow2_safety(header: &[u8]) -> Option<Result<(), Violation>> {

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn external_file_references_are_rejected() {
+    fn conversion_rejects_images_referring_to_external_files() {
         let allowed = ["streamOptimized".to_owned()];
         let validate = |info: &Value, source| validate_qemu_img_info(info, source, &allowed);
         let good = json!({"format": "qcow2", "virtual-size": 7});

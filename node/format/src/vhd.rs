@@ -62,13 +62,15 @@ impl Detector for FixedVhd {
         let footer = self.footer.data().filter(|data| data.starts_with(MAGIC))?;
         let size = be64(footer, CURRENT_SIZE)?;
         let is_fixed = bytes_at(footer, DISK_TYPE) == Some(FIXED.to_be_bytes());
-        Some(match check_disk_type(footer) {
-            Ok(()) if !is_fixed => detection_from_footer(footer).with_check(Err(Violation::new(
-                "disk_type",
-                "it is dynamic but does not begin with a copy of its footer",
-            ))),
+        Some(match check_vhd_disk_type(footer) {
+            Ok(()) if !is_fixed => {
+                detect_size_from_vhd_footer(footer).with_safety_check_result(Err(Violation::new(
+                    "disk_type",
+                    "it is dynamic but does not begin with a copy of its footer",
+                )))
+            }
             Ok(()) if size > self.length.saturating_sub(FOOTER as u64) => Detection::truncated(),
-            checked => detection_from_footer(footer).with_check(checked),
+            checked => detect_size_from_vhd_footer(footer).with_safety_check_result(checked),
         })
     }
 
@@ -102,9 +104,11 @@ impl Detector for Vhd {
         // footer at the end must be checked too.
         if !was_complete
             && self.copy.is_complete()
-            && let Err(violation) = check_disk_type(copy)
+            && let Err(violation) = check_vhd_disk_type(copy)
         {
-            return Step::Match(detection_from_footer(copy).with_check(Err(violation)));
+            return Step::Match(
+                detect_size_from_vhd_footer(copy).with_safety_check_result(Err(violation)),
+            );
         }
         Step::NeedMore
     }
@@ -119,12 +123,12 @@ impl Detector for Vhd {
         }
         let footer = self.footer.data().unwrap_or_default();
         let checked = if footer.starts_with(MAGIC) {
-            check_disk_type(footer)
+            check_vhd_disk_type(footer)
         } else {
             // The last sector lacks the magic number, so no VHD reader would use it as a footer and it needs no check.
             Ok(())
         };
-        Some(detection_from_footer(copy).with_check(checked))
+        Some(detect_size_from_vhd_footer(copy).with_safety_check_result(checked))
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -132,11 +136,11 @@ impl Detector for Vhd {
     }
 }
 
-fn detection_from_footer(copy: &[u8]) -> Detection {
+fn detect_size_from_vhd_footer(copy: &[u8]) -> Detection {
     be64(copy, CURRENT_SIZE).map_or(Detection::unknown_size(), Detection::from_size)
 }
 
-fn check_disk_type(footer: &[u8]) -> Result<(), Violation> {
+fn check_vhd_disk_type(footer: &[u8]) -> Result<(), Violation> {
     match bytes_at(footer, DISK_TYPE).map(u32::from_be_bytes) {
         Some(FIXED | DYNAMIC) => Ok(()),
         Some(DIFFERENCING) => Err(Violation::new("backing_file", "it has a parent disk")),

@@ -65,7 +65,7 @@ impl Detector for Vhdx {
                 Self::SecondTable { start, table } => {
                     check_second_region_table(*start, table.data())
                 }
-                Self::Metadata { start, table } => parse_metadata_table(*start, table.data()),
+                Self::Metadata { start, table } => parse_vhdx_metadata_table(*start, table.data()),
                 Self::Items { parameters, size } => {
                     Err(detection_from_vhdx_metadata(parameters.data(), size.data()))
                 }
@@ -112,14 +112,14 @@ impl Vhdx {
     }
 }
 
-fn reject_invalid_tables() -> Detection {
+fn invalid_vhdx_tables_rejection() -> Detection {
     Detection::rejected(Violation::new(
         "metadata",
         "its region or metadata tables are invalid",
     ))
 }
 
-fn reject_parent_disk() -> Detection {
+fn parent_disk_rejection() -> Detection {
     Detection::rejected(Violation::new("backing_file", "it has a parent disk"))
 }
 
@@ -127,14 +127,14 @@ fn reject_parent_disk() -> Detection {
 /// table is invalid.
 fn parse_first_region_table(first: &[u8]) -> Result<Vhdx, Detection> {
     Ok(Vhdx::SecondTable {
-        start: metadata_region(first).ok_or_else(reject_invalid_tables)?,
+        start: find_vhdx_metadata_offset(first).ok_or_else(invalid_vhdx_tables_rejection)?,
         table: Region::new(REGION_TABLE_2, TABLE_LENGTH),
     })
 }
 
 fn check_second_region_table(start: u64, second: &[u8]) -> Result<Vhdx, Detection> {
-    if second.starts_with(REGION_MAGIC) && metadata_region(second) != Some(start) {
-        return Err(reject_invalid_tables());
+    if second.starts_with(REGION_MAGIC) && find_vhdx_metadata_offset(second) != Some(start) {
+        return Err(invalid_vhdx_tables_rejection());
     }
     Ok(Vhdx::Metadata {
         start,
@@ -143,7 +143,7 @@ fn check_second_region_table(start: u64, second: &[u8]) -> Result<Vhdx, Detectio
 }
 
 /// Returns the offset of the metadata region, or `None` if the region table is invalid.
-fn metadata_region(table: &[u8]) -> Option<u64> {
+fn find_vhdx_metadata_offset(table: &[u8]) -> Option<u64> {
     if !table.starts_with(REGION_MAGIC) {
         return None;
     }
@@ -154,20 +154,22 @@ fn metadata_region(table: &[u8]) -> Option<u64> {
     (start >= REGION_TABLE_2 + TABLE_LENGTH as u64).then_some(start)
 }
 
-fn parse_metadata_table(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
-    let item = |guid| locate_metadata_item(start, table, guid).ok_or_else(reject_invalid_tables);
+fn parse_vhdx_metadata_table(start: u64, table: &[u8]) -> Result<Vhdx, Detection> {
+    let item = |guid| {
+        locate_vhdx_metadata_item(start, table, guid).ok_or_else(invalid_vhdx_tables_rejection)
+    };
     if item(PARENT_LOCATOR)?.is_some() {
-        return Err(reject_parent_disk());
+        return Err(parent_disk_rejection());
     }
     match (item(FILE_PARAMETERS)?, item(VIRTUAL_DISK_SIZE)?) {
         (Some(parameters), Some(size)) => Ok(Vhdx::Items { parameters, size }),
-        _ => Err(reject_invalid_tables()),
+        _ => Err(invalid_vhdx_tables_rejection()),
     }
 }
 
 /// Returns a region for the first eight bytes of a metadata item. Returns `None` if the table is invalid, and
 /// `Some(None)` if it has no such item.
-fn locate_metadata_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
+fn locate_vhdx_metadata_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Option<Region>> {
     if !table.starts_with(b"metadata") {
         return None;
     }
@@ -186,9 +188,9 @@ fn locate_metadata_item(start: u64, table: &[u8], guid: [u8; 16]) -> Option<Opti
 fn detection_from_vhdx_metadata(parameters: &[u8], size: &[u8]) -> Detection {
     let flags = bytes_at(parameters, 4).map(u32::from_le_bytes);
     match (flags, bytes_at(size, 0)) {
-        (Some(flags), _) if flags & HAS_PARENT != 0 => reject_parent_disk(),
+        (Some(flags), _) if flags & HAS_PARENT != 0 => parent_disk_rejection(),
         (Some(_), Some(size)) => Detection::from_size(u64::from_le_bytes(size)),
-        _ => reject_invalid_tables(),
+        _ => invalid_vhdx_tables_rejection(),
     }
 }
 

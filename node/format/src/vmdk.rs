@@ -86,19 +86,21 @@ impl Detector for Vmdk {
                     header.capture(at, piece);
                     let data = header.data();
                     if data.starts_with(MAGIC_ESX) {
-                        return Step::Match(reject_descriptor("ESX sparse files are not allowed"));
+                        return Step::Match(vmdk_descriptor_rejection(
+                            "ESX sparse files are not allowed",
+                        ));
                     }
                     if !header.is_complete() {
                         return Step::NeedMore;
                     }
                     if !data.starts_with(MAGIC) {
-                        if text::starts_like_descriptor(data) {
-                            return Step::Match(reject_descriptor(STANDALONE));
+                        if text::starts_like_vmdk_descriptor(data) {
+                            return Step::Match(vmdk_descriptor_rejection(STANDALONE));
                         }
                         let mut word = KeywordScanner::new();
                         match word.scan(0, data) {
                             ScanResult::Found => {
-                                return Step::Match(reject_descriptor(STANDALONE));
+                                return Step::Match(vmdk_descriptor_rejection(STANDALONE));
                             }
                             ScanResult::Ended => return Step::NoMatch,
                             ScanResult::NeedMore => *self = Self::Text(word),
@@ -107,13 +109,13 @@ impl Detector for Vmdk {
                     }
                     match SparseVmdk::new(data, std::mem::take(types)) {
                         Ok(sparse) => *self = Self::Sparse(sparse),
-                        Err(reason) => return Step::Match(reject_descriptor(reason)),
+                        Err(reason) => return Step::Match(vmdk_descriptor_rejection(reason)),
                     }
                 }
                 Self::Text(word) => {
                     return match word.scan(at, piece) {
                         ScanResult::NeedMore => Step::NeedMore,
-                        ScanResult::Found => Step::Match(reject_descriptor(STANDALONE)),
+                        ScanResult::Found => Step::Match(vmdk_descriptor_rejection(STANDALONE)),
                         ScanResult::Ended => Step::NoMatch,
                     };
                 }
@@ -129,9 +131,9 @@ impl Detector for Vmdk {
             }
             Self::Start { header, .. } => {
                 let data = header.data();
-                (text::starts_like_descriptor(data)
+                (text::starts_like_vmdk_descriptor(data)
                     || KeywordScanner::new().scan(0, data) == ScanResult::Found)
-                    .then(|| reject_descriptor(STANDALONE))
+                    .then(|| vmdk_descriptor_rejection(STANDALONE))
             }
             Self::Text(_) => None,
             Self::Sparse(sparse) => Some(sparse.finish()),
@@ -150,7 +152,7 @@ impl Detector for Vmdk {
     }
 }
 
-fn reject_descriptor(reason: &'static str) -> Detection {
+fn vmdk_descriptor_rejection(reason: &'static str) -> Detection {
     Detection::rejected(Violation::new("descriptor", reason))
 }
 
@@ -204,8 +206,8 @@ impl SparseVmdk {
             if !self.descriptor.is_complete() {
                 return Step::NeedMore;
             }
-            if let Err(reason) = check_descriptor(self.descriptor.data(), &self.types) {
-                return Step::Match(reject_descriptor(reason));
+            if let Err(reason) = validate_vmdk_descriptor(self.descriptor.data(), &self.types) {
+                return Step::Match(vmdk_descriptor_rejection(reason));
             }
             self.descriptor_is_safe = true;
             self.descriptor = Region::new(SECTOR, 0);
@@ -230,16 +232,16 @@ impl SparseVmdk {
             // The file ends within a sector. QEMU would look for the footer at a different offset, so reject the file.
             Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Detection::truncated(),
             Some(Some(tail)) => {
-                let checked = check_footer(&self.header, tail);
+                let checked = validate_vmdk_footer(&self.header, tail);
                 let checked = checked.map_err(|reason| Violation::new("footer", reason));
-                self.detection().with_check(checked)
+                self.detection().with_safety_check_result(checked)
             }
         }
     }
 }
 
 /// Validates the footer, which a VMDK reader uses in place of the header. The two must therefore agree.
-fn check_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), &'static str> {
+fn validate_vmdk_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), &'static str> {
     let invalid = "it is invalid";
     let (marker, rest) = tail.split_at_checked(512).ok_or(invalid)?;
     let (sector, end) = rest.split_at_checked(512).ok_or(invalid)?;
@@ -276,7 +278,7 @@ fn is_vmdk_marker_sector(sector: &[u8], kind: u32) -> bool {
 
 /// Returns true if `text` has only the characters allowed in the key of a `key=value` descriptor line. With whitespace
 /// in a key, QEMU could parse the line as an extent, which names a data file.
-fn is_descriptor_key(text: &str) -> bool {
+fn is_valid_vmdk_descriptor_key(text: &str) -> bool {
     text.bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
@@ -284,7 +286,7 @@ fn is_descriptor_key(text: &str) -> bool {
 /// Converts the descriptor to lower case. Non-ASCII bytes are allowed only inside quotes, where the file's own name and
 /// its creator's comments appear. QEMU gives them no meaning there, and they are replaced by `?`. Returns `None` if one
 /// occurs elsewhere.
-fn ascii_lowercase(text: &[u8]) -> Option<String> {
+fn lowercase_vmdk_descriptor(text: &[u8]) -> Option<String> {
     let mut is_quoted = false;
     let mut lower = String::with_capacity(text.len());
     for &byte in text {
@@ -301,13 +303,13 @@ fn ascii_lowercase(text: &[u8]) -> Option<String> {
 }
 
 /// Validates a descriptor. Every line must be of a kind that is known to be harmless.
-fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), &'static str> {
+fn validate_vmdk_descriptor(data: &[u8], types: &[String]) -> Result<(), &'static str> {
     // A descriptor ends at the first NUL.
     let text = data.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.len() == data.len() && data.len() < QEMU_DESCRIPTOR {
         return Err("it does not end with a NUL");
     }
-    let text = ascii_lowercase(text).ok_or("it is not ASCII")?;
+    let text = lowercase_vmdk_descriptor(text).ok_or("it is not ASCII")?;
     let mut kinds = text.split("createtype").skip(1);
     let kind = match (kinds.next(), kinds.next()) {
         (Some(rest), None) => rest
@@ -335,7 +337,7 @@ fn check_descriptor(data: &[u8], types: &[String]) -> Result<(), &'static str> {
         }
         if line
             .split_once('=')
-            .is_some_and(|(key, _)| is_descriptor_key(key))
+            .is_some_and(|(key, _)| is_valid_vmdk_descriptor_key(key))
         {
             continue;
         }

@@ -13,7 +13,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
 
 /// Records the commit that the binary was built from. Only the first call has an effect.
-pub fn set_commit(commit: &'static str) {
+pub fn set_build_commit(commit: &'static str) {
     COMMIT.get_or_init(|| commit);
 }
 
@@ -30,12 +30,12 @@ pub fn description() -> String {
 
 /// Returns `VERSION+COMMIT`, or only the version if the commit is unknown. A node's record in the registry has this
 /// form, which every release can read.
-pub fn join_version(version: &str, commit: Option<&str>) -> String {
+pub fn join_version_and_commit(version: &str, commit: Option<&str>) -> String {
     commit.map_or_else(|| version.to_owned(), |it| format!("{version}+{it}"))
 }
 
-/// Splits the result of [`join_version`] into the version and the commit.
-pub fn split_version(joined: &str) -> (String, Option<String>) {
+/// Splits the result of [`join_version_and_commit`] into the version and the commit.
+pub fn split_version_and_commit(joined: &str) -> (String, Option<String>) {
     match joined.split_once('+') {
         Some((version, commit)) => (version.to_owned(), Some(commit.to_owned())),
         None => (joined.to_owned(), None),

@@ -105,7 +105,7 @@ impl CacheAudit {
         let has_readers = || cache.is_waited_for();
         let due = self
             .walk
-            .due_slots(Instant::now(), cache.places(), has_readers);
+            .count_slots_due_for_audit(Instant::now(), cache.places(), has_readers);
         if self.walk.started_at != started_at {
             self.passes += 1;
             self.last_pass = Some(now);
@@ -186,7 +186,12 @@ impl WalkSchedule {
 
     /// Returns how many cache slots are due for an audit. Returns 0 while clients are waiting for chunks, as long as
     /// the audit can still finish in time.
-    fn due_slots(&mut self, now: Instant, slots: u32, has_readers: impl Fn() -> bool) -> u32 {
+    fn count_slots_due_for_audit(
+        &mut self,
+        now: Instant,
+        slots: u32,
+        has_readers: impl Fn() -> bool,
+    ) -> u32 {
         let planned = self.interval.mul_f64(PLANNED_FRACTION);
         let end = self.started_at + planned;
         if now >= end && self.next >= slots {
@@ -243,7 +248,7 @@ mod tests {
         for step in 0..3000 {
             now = begun + MIN_BATCH_INTERVAL * step;
             visited.resize(slot_count(step) as usize, now);
-            let due = walk.due_slots(now, slot_count(step), || busy);
+            let due = walk.count_slots_due_for_audit(now, slot_count(step), || busy);
             largest_batch = largest_batch.max(due);
             for slot in walk.next..walk.next + due {
                 let before = std::mem::replace(&mut visited[slot as usize], now);
@@ -259,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_is_audited_within_interval() {
+    fn every_cache_slot_is_audited_within_interval() {
         let interval = Duration::from_secs(60);
         for busy in [false, true] {
             for late in [0, 100, 300, 449, 451, 1000] {
@@ -289,25 +294,25 @@ mod tests {
     }
 
     #[test]
-    fn slow_audit_is_reported_until_recovery() {
+    fn cache_audit_duration_stays_high_until_faster_pass() {
         let interval = Duration::from_secs(60);
         let begun = Instant::now();
         let mut walk = WalkSchedule::new(interval, begun);
         let after = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(walk.due_slots(after(100), 10, || false), 10);
+        assert_eq!(walk.count_slots_due_for_audit(after(100), 10, || false), 10);
         // Act as if the rate limit had allowed only one slot to be audited.
         walk.next += 1;
         assert_eq!(walk.duration(after(100)), Duration::from_secs(100));
         assert_eq!(
-            walk.due_slots(after(200), 10, || true),
+            walk.count_slots_due_for_audit(after(200), 10, || true),
             9,
             "it cannot give way"
         );
         walk.next += 9;
-        assert_eq!(walk.due_slots(after(200), 10, || false), 0);
+        assert_eq!(walk.count_slots_due_for_audit(after(200), 10, || false), 0);
         assert_eq!(walk.duration(after(201)), Duration::from_secs(200));
         walk.next = 10;
-        walk.due_slots(after(245), 10, || false);
+        walk.count_slots_due_for_audit(after(245), 10, || false);
         assert_eq!(walk.duration(after(245)), Duration::from_secs(45));
     }
 }

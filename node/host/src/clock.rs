@@ -41,10 +41,10 @@ impl glimpse_replication::Clock for SystemClock {
 /// Returns how far the wall clock is behind the latest timestamp in the replicated log. Timestamps never go backwards,
 /// so all image changes get the same timestamp until the clock catches up.
 pub fn clock_lag(registry: &Registry) -> Duration {
-    clock_lag_behind_log(registry.time(), registry.clock())
+    clock_lag_behind_log_timestamp(registry.time(), registry.clock())
 }
 
-fn clock_lag_behind_log(log: Timestamp, clock: Timestamp) -> Duration {
+fn clock_lag_behind_log_timestamp(log: Timestamp, clock: Timestamp) -> Duration {
     log.since(clock)
 }
 
@@ -75,10 +75,16 @@ mod tests {
     fn lag_is_zero_unless_clock_is_behind() {
         let minute = Timestamp(60_000_000);
         assert_eq!(
-            clock_lag_behind_log(minute, Timestamp(0)),
+            clock_lag_behind_log_timestamp(minute, Timestamp(0)),
             Duration::from_secs(60)
         );
-        assert_eq!(clock_lag_behind_log(minute, minute), Duration::ZERO);
-        assert_eq!(clock_lag_behind_log(Timestamp(0), minute), Duration::ZERO);
+        assert_eq!(
+            clock_lag_behind_log_timestamp(minute, minute),
+            Duration::ZERO
+        );
+        assert_eq!(
+            clock_lag_behind_log_timestamp(Timestamp(0), minute),
+            Duration::ZERO
+        );
     }
 }

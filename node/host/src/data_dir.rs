@@ -43,10 +43,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use self::{
     error::path_error,
     files::{
-        create_private_directory, none_if_missing, read_toml, remove_durably, sync_folder,
-        write_toml,
+        create_private_directory, fsync_directory, not_found_as_none, read_checksummed_toml,
+        remove_durably, write_checksummed_toml,
     },
-    identity::{read_identity, supported_format_versions},
+    identity::{read_data_dir_identity, supported_format_versions},
     lock::lock,
 };
 pub use self::{
@@ -122,7 +122,7 @@ impl DataDir {
         now: Duration,
         initial: Option<InitialIdentity>,
     ) -> Result<Self, DataDirError> {
-        if read_identity(root)?.is_none() && root.join(MEMBERS).exists() {
+        if read_data_dir_identity(root)?.is_none() && root.join(MEMBERS).exists() {
             return Err(DataDirError::JoinCut {
                 dir: root.to_owned(),
             });
@@ -139,24 +139,24 @@ impl DataDir {
         match check_data_dir_owner(root) {
             // Accept a directory that belongs to another user if the files that this process creates there get the same
             // owner. Some file systems give all files one owner.
-            Err(DataDirError::Owner { owner, .. }) if creates_files_as(root, owner) => {}
+            Err(DataDirError::Owner { owner, .. }) if new_files_have_owner(root, owner) => {}
             result => result?,
         }
-        if read_identity(root)?.is_none() {
-            check_no_foreign_files(root)?;
+        if read_data_dir_identity(root)?.is_none() {
+            reject_unexpected_directory_entries(root)?;
             create_private_directory(root)?;
         }
         let lock = lock(root)?;
         // Another process may have initialized the directory between the first check and the lock.
-        let identity = match read_identity(root)? {
+        let identity = match read_data_dir_identity(root)? {
             Some(identity) => identity,
             None => {
-                let created = initialize_directory(root, now, initial)?;
+                let created = initialize_data_directory(root, now, initial)?;
                 tracing::warn!(data_dir = %root.display(), "created a new data directory");
                 created
             }
         };
-        let has_registry = check_existing_registry(root)?;
+        let has_registry = detect_and_verify_registry(root)?;
         // Recreate missing subdirectories, with access for the owner only.
         for folder in ["registry", "manifests"] {
             create_private_directory(&root.join(folder))?;
@@ -175,11 +175,11 @@ impl DataDir {
     /// directories, or `None` if the directory is not initialized yet.
     pub fn inspect(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
         check_data_dir_owner(root)?;
-        let Some(identity) = read_identity(root)? else {
-            check_no_foreign_files(root)?;
+        let Some(identity) = read_data_dir_identity(root)? else {
+            reject_unexpected_directory_entries(root)?;
             return Ok(None);
         };
-        check_existing_registry(root)?;
+        detect_and_verify_registry(root)?;
         Ok(Some((identity, read_store_roots(root)?)))
     }
 
@@ -197,7 +197,7 @@ impl DataDir {
     pub fn save_cluster_id(&mut self, cluster_id: String) -> Result<(), DataDirError> {
         self.identity.cluster_id = cluster_id;
         self.identity.is_founding = false;
-        write_toml(&self.root, "FORMAT", &self.identity)
+        write_checksummed_toml(&self.root, "FORMAT", &self.identity)
     }
     /// Returns the path of the data directory.
     pub fn root(&self) -> &Path {
@@ -276,14 +276,14 @@ impl DataDir {
 
     /// Reads the saved state of an unfinished registry import, if any.
     pub fn import<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
-        read_toml(&self.root, IMPORT)
+        read_checksummed_toml(&self.root, IMPORT)
     }
 
     /// Durably saves the state of a registry import. Call this before `root` is initialized as a data directory, or a
     /// node that starts meanwhile could create an empty registry there.
     pub fn save_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
         create_private_directory(root)?;
-        write_toml(root, IMPORT, state)
+        write_checksummed_toml(root, IMPORT, state)
     }
 
     /// The released name of [`Self::save_import`].
@@ -312,15 +312,15 @@ impl DataDir {
         let root = &self.root;
         let registry = self.registry();
         fs::remove_dir_all(&registry).map_err(path_error(&registry))?;
-        write_toml(root, MEMBERS, members)?;
+        write_checksummed_toml(root, MEMBERS, members)?;
         remove_durably(root, IMPORT)?;
         fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(path_error(root))?;
-        sync_folder(root)
+        fsync_directory(root)
     }
 
     /// Reads the members of the cluster, or returns `None` if the node runs alone.
     pub fn members<T: DeserializeOwned>(&self) -> Result<Option<T>, DataDirError> {
-        read_toml(&self.root, MEMBERS)
+        read_checksummed_toml(&self.root, MEMBERS)
     }
 
     /// Creates the data directory of a cluster member. `MEMBERS` is written before `FORMAT`, so that the directory
@@ -331,7 +331,7 @@ impl DataDir {
         initial: InitialIdentity,
         members: &impl Serialize,
     ) -> Result<(), DataDirError> {
-        check_no_foreign_files(root)?;
+        reject_unexpected_directory_entries(root)?;
         create_private_directory(root)?;
         Self::save_members(root, members)?;
         Self::create_or_open(root, now, Some(initial)).map(drop)
@@ -345,7 +345,7 @@ impl DataDir {
 
     /// Durably saves the list that [`DataDir::members`] returns. This process must have `root` open.
     pub fn save_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
-        write_toml(root, MEMBERS, members)
+        write_checksummed_toml(root, MEMBERS, members)
     }
 
     /// The released name of [`Self::save_members`].
@@ -380,17 +380,17 @@ impl DataDir {
 
 /// Reads the directories that each store uses or has used, without locking the data directory.
 pub fn read_store_roots(root: &Path) -> Result<StoreRoots, DataDirError> {
-    Ok(read_toml(root, "STORES")?.unwrap_or_default())
+    Ok(read_checksummed_toml(root, "STORES")?.unwrap_or_default())
 }
 
 /// Reads the cluster ID of a data directory, which may be in use. Returns `None` if it is not initialized.
 pub fn read_cluster_id(root: &Path) -> Result<Option<String>, DataDirError> {
-    Ok(read_identity(root)?.map(|identity| identity.cluster_id))
+    Ok(read_data_dir_identity(root)?.map(|identity| identity.cluster_id))
 }
 
 /// Reads the members of the cluster, without locking the data directory.
 pub fn read_members<T: DeserializeOwned>(root: &Path) -> Result<Option<T>, DataDirError> {
-    read_toml(root, MEMBERS)
+    read_checksummed_toml(root, MEMBERS)
 }
 
 /// Returns true if a replicated registry was ever created here, judging by the `REGISTRY` marker file or by files that
@@ -403,12 +403,12 @@ fn has_registry(root: &Path) -> Result<bool, DataDirError> {
         return Ok(true);
     }
     let manifests = root.join("manifests");
-    let entries = none_if_missing(&manifests, fs::read_dir(&manifests))?;
+    let entries = not_found_as_none(&manifests, fs::read_dir(&manifests))?;
     Ok(entries.is_some_and(|mut entries| entries.next().is_some()))
 }
 
 /// Returns true if a replicated registry was created here. Fails if a part of it is missing.
-fn check_existing_registry(root: &Path) -> Result<bool, DataDirError> {
+fn detect_and_verify_registry(root: &Path) -> Result<bool, DataDirError> {
     let has_registry = has_registry(root)?;
     for path in REGISTRY_PARTS.map(|part| root.join(part)) {
         if has_registry && !fs::exists(&path).map_err(path_error(&path))? {
@@ -422,7 +422,7 @@ fn check_existing_registry(root: &Path) -> Result<bool, DataDirError> {
 fn check_data_dir_owner(root: &Path) -> Result<(), DataDirError> {
     let path = root.join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
-    match none_if_missing(&path, fs::metadata(&path))?.map(|found| found.uid()) {
+    match not_found_as_none(&path, fs::metadata(&path))?.map(|found| found.uid()) {
         Some(owner) if owner != ours => Err(DataDirError::Owner { path, owner, ours }),
         Some(_) | None => Ok(()),
     }
@@ -430,7 +430,7 @@ fn check_data_dir_owner(root: &Path) -> Result<(), DataDirError> {
 
 /// Returns true if a file that this process creates in `root` is owned by `owner`. NFS, CIFS and others may assign an
 /// owner other than the process's user.
-fn creates_files_as(root: &Path, owner: u32) -> bool {
+fn new_files_have_owner(root: &Path, owner: u32) -> bool {
     let path = root.join(format!("OWNER-{:016x}", rand::random::<u64>()));
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
@@ -444,8 +444,8 @@ fn creates_files_as(root: &Path, owner: u32) -> bool {
 
 /// Rejects a non-empty directory without `FORMAT`, which holds unrelated files or is a data directory that lost its
 /// identity. The standard subdirectories are allowed if empty, because an interrupted first start leaves them.
-fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
-    let entries = none_if_missing(root, fs::read_dir(root))?;
+fn reject_unexpected_directory_entries(root: &Path) -> Result<(), DataDirError> {
+    let entries = not_found_as_none(root, fs::read_dir(root))?;
     for entry in entries.into_iter().flatten() {
         let entry = entry.map_err(path_error(root))?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -462,7 +462,7 @@ fn check_no_foreign_files(root: &Path) -> Result<(), DataDirError> {
 }
 
 /// Initializes the data directory durably. `FORMAT` is written last, and atomically.
-fn initialize_directory(
+fn initialize_data_directory(
     root: &Path,
     now: Duration,
     initial: Option<InitialIdentity>,
@@ -480,7 +480,7 @@ fn initialize_directory(
         requires_admin_token: true,
         formats: supported_format_versions(),
     };
-    write_toml(root, "FORMAT", &identity)?;
+    write_checksummed_toml(root, "FORMAT", &identity)?;
     Ok(identity)
 }
 

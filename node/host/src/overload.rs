@@ -114,7 +114,7 @@ impl OverloadDetector {
 
     /// Updates the number of concurrent clients, once per probe. The value rises immediately and decays within a second
     /// or two.
-    fn update_clients(&self, transfers: usize) {
+    fn update_concurrent_client_estimate(&self, transfers: usize) {
         let requests =
             self.request_micros.swap(0, Ordering::Relaxed) / PROBE_INTERVAL.as_millis() as u64;
         let before = self.clients.load(Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl OverloadDetector {
     }
 
     /// Records a probe that runs at `now`, and returns when the next one is due.
-    fn record_probe(&self, now: Duration, limit: Duration) -> Duration {
+    fn record_scheduling_delay_probe(&self, now: Duration, limit: Duration) -> Duration {
         let next = now + PROBE_INTERVAL;
         let due = self.due.swap(millis(next), Ordering::Relaxed);
         let late = millis(now).saturating_sub(due);
@@ -148,15 +148,19 @@ pub async fn watch(
     stopping: CancellationToken,
 ) {
     let mut throttle = LogThrottle::new(LOG_INTERVAL);
-    let mut last = (Instant::now(), average_busy_time());
+    let mut last = (Instant::now(), average_runtime_thread_busy_time());
     loop {
-        let (then, before) = std::mem::replace(&mut last, (Instant::now(), average_busy_time()));
+        let (then, before) = std::mem::replace(
+            &mut last,
+            (Instant::now(), average_runtime_thread_busy_time()),
+        );
         let busy = last.1.saturating_sub(before);
         let elapsed = then.elapsed();
         overload.update_utilization(busy.div_duration_f64(elapsed.max(PROBE_INTERVAL)));
         let (limit, transfers) = now();
-        let due = overload.origin + overload.record_probe(overload.origin.elapsed(), limit);
-        overload.update_clients(transfers);
+        let due = overload.origin
+            + overload.record_scheduling_delay_probe(overload.origin.elapsed(), limit);
+        overload.update_concurrent_client_estimate(transfers);
         if overload.should_reject(limit)
             && let Some(count) = throttle.record(Instant::now())
         {
@@ -178,7 +182,7 @@ pub async fn watch(
 }
 
 /// Returns the average total busy time of the serving threads.
-fn average_busy_time() -> Duration {
+fn average_runtime_thread_busy_time() -> Duration {
     let runtime = tokio::runtime::Handle::current().metrics();
     let threads = runtime.num_workers();
     let all = (0..threads).map(|thread| runtime.worker_total_busy_duration(thread));
@@ -205,10 +209,10 @@ mod tests {
     }
 
     #[test]
-    fn only_cpu_heavy_clients_throttle_workers() {
+    fn client_cpu_share_needs_clients_and_busy_threads() {
         for (transfers, busy, crowding) in [(0, 0.9, 0.0), (50, 0.01, 0.01), (1, 0.4, 0.4)] {
             let overload = OverloadDetector::default();
-            overload.update_clients(transfers);
+            overload.update_concurrent_client_estimate(transfers);
             overload.update_utilization(busy);
             assert_eq!(overload.client_cpu_share(), crowding, "{transfers} {busy}");
         }
@@ -219,17 +223,20 @@ mod tests {
         let overload = OverloadDetector::default();
         let refuses = |now: u64| overload.should_reject_at(ms(now), MAX_DELAY);
         assert!(!refuses(5000), "nobody looks yet");
-        assert_eq!(overload.record_probe(ms(0), MAX_DELAY), ms(100));
-        overload.record_probe(ms(300), MAX_DELAY);
+        assert_eq!(
+            overload.record_scheduling_delay_probe(ms(0), MAX_DELAY),
+            ms(100)
+        );
+        overload.record_scheduling_delay_probe(ms(300), MAX_DELAY);
         assert_eq!(overload.scheduling_delay(), ms(200));
         // The next probe is due at 400 ms.
         assert!(!refuses(1399));
         assert!(refuses(1400));
-        overload.record_probe(ms(1500), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(1500), MAX_DELAY);
         assert!(refuses(1501), "what came meanwhile has waited as long");
-        overload.record_probe(ms(1900), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(1900), MAX_DELAY);
         assert!(!refuses(1901));
-        overload.record_probe(ms(9000), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(9000), MAX_DELAY);
         assert!(refuses(9001));
         overload.reset();
         assert!(!refuses(20_000));
@@ -240,21 +247,21 @@ mod tests {
     fn client_load_decays_over_time() {
         let overload = OverloadDetector::default();
         (0..50).for_each(|_| overload.record_request(ms(2)));
-        overload.update_clients(0);
+        overload.update_concurrent_client_estimate(0);
         assert_eq!(overload.load(), 0.5);
-        overload.update_clients(3);
+        overload.update_concurrent_client_estimate(3);
         assert_eq!(overload.load(), 0.75);
-        (0..20).for_each(|_| overload.update_clients(0));
+        (0..20).for_each(|_| overload.update_concurrent_client_estimate(0));
         assert_eq!(overload.load(), 0.0);
     }
 
     #[test]
     fn machine_pause_is_not_overload() {
         let overload = OverloadDetector::default();
-        overload.record_probe(ms(0), MAX_DELAY);
-        overload.record_probe(ms(101), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(0), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(101), MAX_DELAY);
         assert!(!overload.should_reject_at(ms(3000), MAX_DELAY));
-        overload.record_probe(ms(3000), MAX_DELAY);
+        overload.record_scheduling_delay_probe(ms(3000), MAX_DELAY);
         assert!(!overload.should_reject_at(ms(3001), MAX_DELAY));
     }
 }

@@ -73,7 +73,7 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
         }
     }
     text.parse()
-        .map(targets::with_moved_modules)
+        .map(targets::translate_old_log_targets)
         .map_err(|_| format!("{text:?} is not a valid log filter"))
 }
 
@@ -250,7 +250,7 @@ impl LogWriter {
         let shared = Arc::new(SharedLog::new(capacity));
         let thread = std::thread::Builder::new().name("log".to_owned()).spawn({
             let shared = Arc::clone(&shared);
-            move || run_writer_thread(&shared, sink)
+            move || run_log_writer_thread(&shared, sink)
         });
         let guard = FlushGuard {
             shared: Arc::clone(&shared),
@@ -261,7 +261,7 @@ impl LogWriter {
     }
 }
 
-fn run_writer_thread(shared: &SharedLog, mut sink: impl Write) {
+fn run_log_writer_thread(shared: &SharedLog, mut sink: impl Write) {
     let mut lines = Vec::new();
     loop {
         let stopping = {
@@ -276,7 +276,7 @@ fn run_writer_thread(shared: &SharedLog, mut sink: impl Write) {
         };
         if !lines.is_empty() {
             // Count the lines that could not be written, since the loss cannot be logged if standard error is broken.
-            let lost = write_counting_lost(&mut sink, &lines);
+            let lost = write_and_count_lost_lines(&mut sink, &lines);
             DROPPED.fetch_add(lost, Ordering::Relaxed);
             lines.clear();
             shared.buffer.lock().writing = false;
@@ -288,7 +288,7 @@ fn run_writer_thread(shared: &SharedLog, mut sink: impl Write) {
 }
 
 /// Writes the lines to `sink`, and returns how many could not be written completely.
-fn write_counting_lost(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
+fn write_and_count_lost_lines(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
     while !lines.is_empty() {
         match sink.write(lines) {
             Ok(count) if count > 0 => lines = lines.get(count..).unwrap_or_default(),
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_sink_drops_lines() {
+    fn blocked_log_sink_drops_and_counts_lines() {
         let sink = Sink::default();
         let (writer, guard) = LogWriter::start(1000, sink.clone());
         let before = dropped_lines();
@@ -438,10 +438,10 @@ mod tests {
     }
 
     #[test]
-    fn unwritten_lines_are_counted() {
+    fn log_lines_lost_to_write_error_are_counted() {
         for (taken, lost) in [(0, 3), (3, 2), (4, 2), (9, 0), (99, 0)] {
             assert_eq!(
-                write_counting_lost(&mut ClosingSink(taken), b"a1\nb2\nc3\n"),
+                write_and_count_lost_lines(&mut ClosingSink(taken), b"a1\nb2\nc3\n"),
                 lost,
                 "{taken}"
             );
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn misspelled_levels_are_rejected() {
+    fn misspelled_log_levels_are_rejected() {
         for good in ["info", "warn,glimpse_registry=debug", "off", "TRACE"] {
             assert!(parse_level(good).is_ok(), "{good}");
         }

@@ -48,10 +48,10 @@ pub fn parse(text: &str) -> Option<i128> {
         if rest.consume_byte(b':') || rest.peek().is_some_and(|b| b.is_ascii_digit()) {
             second = rest.parse_digits(1, 2)?;
             if rest.consume_byte(b'.') || rest.consume_byte(b',') {
-                micros = rest.parse_fraction()?;
+                micros = rest.parse_fractional_seconds()?;
             }
         }
-        offset_minutes = rest.parse_zone()?;
+        offset_minutes = rest.parse_utc_offset_minutes()?;
     }
     if !rest.is_empty() || year == 0 {
         return None;
@@ -102,7 +102,7 @@ impl Cursor<'_> {
     }
 
     /// Parses the digits after a decimal point as microseconds, dropping any finer precision.
-    fn parse_fraction(&mut self) -> Option<i64> {
+    fn parse_fractional_seconds(&mut self) -> Option<i64> {
         let mut unit = 100_000;
         let mut value = i64::from(self.parse_digit()?) * unit;
         while let Some(digit) = self.parse_digit() {
@@ -113,7 +113,7 @@ impl Cursor<'_> {
     }
 
     /// Parses a zone (`Z`, `+HH:MM`, `-HHMM`, `+HH` or nothing) into minutes east of UTC.
-    fn parse_zone(&mut self) -> Option<i16> {
+    fn parse_utc_offset_minutes(&mut self) -> Option<i16> {
         if self.is_empty() || self.consume_byte(b'Z') {
             return Some(0);
         }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn formatting_truncates_to_seconds() {
+    fn timestamp_formatting_truncates_to_seconds() {
         assert_eq!(format_micros(0), "1970-01-01T00:00:00Z");
         assert_eq!(format_micros(951_782_399_999_999), "2000-02-28T23:59:59Z");
         assert_eq!(format_micros(951_782_400_000_000), "2000-02-29T00:00:00Z");

@@ -55,7 +55,7 @@ pub enum TlsError {
 
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
-fn load_server_config(
+fn load_tls_config_with_digest(
     cert: &Path,
     key: &Path,
 ) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
@@ -66,7 +66,7 @@ fn load_server_config(
     let mut digest = blake3::Hasher::new();
     digest.update(blake3::hash(&chain).as_bytes());
     digest.update(blake3::hash(&secret).as_bytes());
-    let config = build_server_config(cert, &chain, key, &secret);
+    let config = build_tls_server_config(cert, &chain, key, &secret);
     (digest.finalize(), config)
 }
 
@@ -113,7 +113,7 @@ fn parse_cert_and_key(
     Ok((chain, secret))
 }
 
-fn build_server_config(
+fn build_tls_server_config(
     cert: &Path,
     chain: &[u8],
     key: &Path,
@@ -149,7 +149,7 @@ fn listener_crypto_provider() -> CryptoProvider {
 
 /// Checks that a certificate chain and its key can be used by a listener.
 pub fn check(cert: &Path, key: &Path) -> Result<(), TlsError> {
-    load_server_config(cert, key).1.map(drop)
+    load_tls_config_with_digest(cert, key).1.map(drop)
 }
 
 /// A listener's certificate, which can be reloaded from its files.
@@ -168,7 +168,7 @@ struct LoadedCertificate {
 impl Certificate {
     /// Loads the certificate chain and its key from PEM files.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
-        let (digest, config) = load_server_config(cert, key);
+        let (digest, config) = load_tls_config_with_digest(cert, key);
         Ok(Self {
             cert: cert.to_owned(),
             key: key.to_owned(),
@@ -197,7 +197,7 @@ impl Certificate {
     /// Reloads the certificate for new connections. Returns `None` if the files have not changed since the last call.
     /// If they are unusable, returns the error once and keeps the old certificate. Does blocking I/O.
     pub fn reload(&self) -> Option<Result<(), TlsError>> {
-        let (digest, read) = load_server_config(&self.cert, &self.key);
+        let (digest, read) = load_tls_config_with_digest(&self.cert, &self.key);
         let mut current = self.current.lock();
         if current.digest == digest {
             return None;
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatched_key_is_rejected() {
+    fn tls_key_of_other_certificate_is_rejected() {
         let one = tempfile::tempdir().unwrap();
         let two = tempfile::tempdir().unwrap();
         let ((cert, _), (_, key)) = (write_certificate(one.path()), write_certificate(two.path()));

@@ -21,7 +21,7 @@ const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
     let text = text.trim();
-    let (number, unit) = split_while(text, is_part_of_number);
+    let (number, unit) = split_while(text, is_digit_or_dot);
     // "Mb/s" stays invalid, because it means bits.
     let unit = unit
         .strip_suffix("/s")
@@ -36,16 +36,16 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         "p" | "pb" | "pi" | "pib" => 50,
         _ => return Err(invalid()),
     };
-    let bytes = multiply_decimal(number, 1 << shift).ok_or_else(invalid)?;
+    let bytes = multiply_decimal_string_rounding_up(number, 1 << shift).ok_or_else(invalid)?;
     u64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
 }
 
-fn is_part_of_number(c: &char) -> bool {
+fn is_digit_or_dot(c: &char) -> bool {
     c.is_ascii_digit() || *c == '.'
 }
 
 /// Multiplies a number such as "1.5" by `scale`. Rounds up, because zero turns many settings off.
-fn multiply_decimal(number: &str, scale: u64) -> Option<u128> {
+fn multiply_decimal_string_rounding_up(number: &str, scale: u64) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
@@ -77,7 +77,7 @@ const DURATION_UNITS: [(&str, u64); 5] = [
 ];
 
 /// Returns the length of a duration unit in milliseconds. A month has 30 days, and a year 365.
-fn unit_millis(unit: &str) -> Option<u64> {
+fn duration_unit_in_millis(unit: &str) -> Option<u64> {
     const DAY: u64 = 86_400_000;
     Some(match unit.to_ascii_lowercase().as_str() {
         "ms" | "msec" | "millisecond" | "milliseconds" => 1,
@@ -114,10 +114,10 @@ fn parse_duration_or_zero(text: &str) -> anyhow::Result<Duration> {
     }
     let mut total = 0_u64;
     while !rest.is_empty() {
-        let (number, tail) = split_while(rest, is_part_of_number);
+        let (number, tail) = split_while(rest, is_digit_or_dot);
         let (unit, tail) = split_while(tail.trim_start(), char::is_ascii_alphabetic);
-        let scale = unit_millis(unit).ok_or_else(invalid)?;
-        let millis = multiply_decimal(number, scale).ok_or_else(invalid)?;
+        let scale = duration_unit_in_millis(unit).ok_or_else(invalid)?;
+        let millis = multiply_decimal_string_rounding_up(number, scale).ok_or_else(invalid)?;
         total = u64::try_from(millis)
             .ok()
             .and_then(|part| total.checked_add(part))

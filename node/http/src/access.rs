@@ -176,7 +176,7 @@ impl AccessLogEntry {
     }
 
     /// Copies the facts of the finished request into its span.
-    fn describe_span(&mut self) {
+    fn set_span_attributes(&mut self) {
         let outcome = self.final_outcome();
         let span = &mut self.span;
         // Words such as `unknown` and `proxied` are not route templates.
@@ -210,7 +210,7 @@ impl AccessLogEntry {
 impl Drop for AccessLogEntry {
     fn drop(&mut self) {
         if self.span.is_sampled() {
-            self.describe_span();
+            self.set_span_attributes();
         }
         if !self.log.is_on() {
             return;

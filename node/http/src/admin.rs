@@ -60,7 +60,10 @@ pub fn spawn(admin: AdminServer, mut router: Router) -> RunningListener {
     let AdminServer { server, token } = admin;
     if let Some(token) = token {
         let state = (Arc::new(token), server.address());
-        router = router.layer(middleware::from_fn_with_state(state, auth::check_token));
+        router = router.layer(middleware::from_fn_with_state(
+            state,
+            auth::require_admin_token_for_writes,
+        ));
     }
     server.spawn(router, Mappings::default(), CancellationToken::new())
 }
@@ -77,13 +80,13 @@ pub fn router<S: Clone + Send + Sync + 'static>(
         .route("/ready", ready)
         .route("/metrics", metrics.layer(CompressionLayer::new()))
         .route("/status", status.layer(CompressionLayer::new()))
-        .layer(middleware::from_fn(reject_browser_requests))
+        .layer(middleware::from_fn(reject_browser_write_requests))
         .layer(RequestBodyLimitLayer::new(MAX_BODY_BYTES))
         .layer(CatchPanicLayer::custom(panic_response))
 }
 
 /// Rejects state-changing requests that a browser sent on behalf of a web page, recognized by the `Origin` header.
-async fn reject_browser_requests(request: Request, next: Next) -> Response {
+async fn reject_browser_write_requests(request: Request, next: Next) -> Response {
     if !request.method().is_safe() && request.headers().contains_key(ORIGIN) {
         let message = "the admin listener accepts no changes from web pages";
         return error_response(StatusCode::FORBIDDEN, message);

@@ -91,7 +91,7 @@ pub fn cors_headers(
         granted.push((ACCESS_CONTROL_ALLOW_CREDENTIALS, value));
     }
     if *method == Method::OPTIONS {
-        check_preflight(config, request, &mut granted)?;
+        build_cors_preflight_headers(config, request, &mut granted)?;
     } else if !config.expose_headers.is_empty() {
         let names = HeaderValue::try_from(config.expose_headers.join(",")).ok()?;
         granted.push((ACCESS_CONTROL_EXPOSE_HEADERS, names));
@@ -101,7 +101,7 @@ pub fn cors_headers(
 
 /// Checks a preflight request and appends its response headers to `granted`. Returns `None` if the requested method or
 /// headers are not allowed.
-fn check_preflight(
+fn build_cors_preflight_headers(
     config: &CorsConfig,
     request: &HeaderMap,
     granted: &mut Vec<(HeaderName, HeaderValue)>,
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn named_origin_overrides_wildcard() {
+    fn cors_prefers_named_origin_over_wildcard() {
         let mut config = config(&["*", "https://a"]);
         config.expose_headers.clear();
         let by_name = headers_for(&config, "GET", &[PAGE]).unwrap();

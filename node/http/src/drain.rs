@@ -45,20 +45,20 @@ impl DrainLimits {
     /// Discards `body` until it ends, fails or stalls, or until the size or time limit is reached.
     pub async fn discard(self, body: Body) {
         let permit = LONG_DRAINS.try_acquire();
-        self.read_to_end(body, permit.is_ok()).await;
+        self.discard_body_within_limits(body, permit.is_ok()).await;
     }
 
     /// Like [`Self::discard`], but within the share of `project`. Callers without a project have one share together.
     #[doc(hidden)]
-    pub async fn discard_for_project(self, project: Option<String>, body: Body) {
+    pub async fn discard_body_for_project(self, project: Option<String>, body: Body) {
         let share = PROJECT_DRAINS.for_project(project.as_deref());
         match share.try_acquire_owned() {
             Ok(_permit) => self.discard(body).await,
-            Err(_) => self.read_to_end(body, false).await,
+            Err(_) => self.discard_body_within_limits(body, false).await,
         }
     }
 
-    async fn read_to_end(self, mut body: Body, has_permit: bool) {
+    async fn discard_body_within_limits(self, mut body: Body, has_permit: bool) {
         let reading = async move {
             let mut left = self.size;
             let mut window_bytes = 0;
@@ -107,13 +107,13 @@ mod tests {
         let start = Instant::now();
         let project = project.map(str::to_owned);
         limits
-            .discard_for_project(project, Body::from_stream(pieces))
+            .discard_body_for_project(project, Body::from_stream(pieces))
             .await;
         start.elapsed().as_secs()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_or_excess_drains_end_early() {
+    async fn discarding_slow_or_excess_request_bodies_stops_early() {
         let _serial = SERIAL.lock().await;
         for (bytes_per_second, other_drains, seconds) in
             [(1 << 20, 0, 100), (10, 0, 5), (1 << 20, 32, 5)]
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_project_cannot_take_every_long_drain() {
+    async fn request_body_discard_slots_are_limited_per_project() {
         let _serial = SERIAL.lock().await;
         let flood = |project| join_all((0..32).map(move |_| drained_seconds(project, 1 << 20)));
         let other = async {

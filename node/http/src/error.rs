@@ -172,9 +172,11 @@ impl ApiError {
     pub fn render(self, accept: Option<&HeaderValue>) -> Response {
         let (content_type, body) = match (&self.problem, preferred_format(accept)) {
             (Some(problem), _) => ("application/problem+json", problem.to_string()),
-            (None, ErrorFormat::Plain) => ("text/plain; charset=UTF-8", render_plain(&self)),
-            (None, ErrorFormat::Html) => ("text/html; charset=UTF-8", render_html(&self)),
-            (None, ErrorFormat::Json) => ("application/json", render_json(&self)),
+            (None, ErrorFormat::Plain) => {
+                ("text/plain; charset=UTF-8", render_plain_text_error(&self))
+            }
+            (None, ErrorFormat::Html) => ("text/html; charset=UTF-8", render_html_error(&self)),
+            (None, ErrorFormat::Json) => ("application/json", render_json_error(&self)),
         };
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = self.status;
@@ -323,8 +325,8 @@ pub fn preferred_format(accept: Option<&HeaderValue>) -> ErrorFormat {
     let Some(accept) = accept.and_then(|value| value.to_str().ok()) else {
         return ErrorFormat::Plain;
     };
-    let html = accept_quality(accept, "text", "html");
-    let json = accept_quality(accept, "application", "json");
+    let html = accept_header_quality(accept, "text", "html");
+    let json = accept_header_quality(accept, "application", "json");
     if html > 0 && html >= json {
         ErrorFormat::Html
     } else if json > 0 {
@@ -336,7 +338,7 @@ pub fn preferred_format(accept: Option<&HeaderValue>) -> ErrorFormat {
 
 /// Returns the quality that `accept` gives a media type, in thousandths. The most specific matching range applies (RFC
 /// 9110 12.5.1).
-fn accept_quality(accept: &str, kind: &str, subtype: &str) -> u32 {
+fn accept_header_quality(accept: &str, kind: &str, subtype: &str) -> u32 {
     let mut best = (0, 0);
     for range in accept.split(',') {
         let mut parts = range.split(';');
@@ -359,7 +361,7 @@ fn accept_quality(accept: &str, kind: &str, subtype: &str) -> u32 {
 }
 
 /// Formats a status as, for example, `404 Not Found`.
-fn status_line(status: StatusCode) -> String {
+fn format_http_status(status: StatusCode) -> String {
     format!("{} {}", status.as_u16(), status_reason(status))
 }
 
@@ -372,7 +374,7 @@ fn status_reason(status: StatusCode) -> &'static str {
 const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Returns the error's message, truncated, or a default text for its status if the message is empty.
-fn client_message(error: &ApiError) -> &str {
+fn client_error_message(error: &ApiError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
         let end = message.char_indices().nth(MAX_MESSAGE_CHARS);
@@ -395,24 +397,24 @@ fn client_message(error: &ApiError) -> &str {
     }
 }
 
-fn render_plain(error: &ApiError) -> String {
-    let status = status_line(error.status);
-    format!("{status}\n\n{}\n\n   ", client_message(error))
+fn render_plain_text_error(error: &ApiError) -> String {
+    let status = format_http_status(error.status);
+    format!("{status}\n\n{}\n\n   ", client_error_message(error))
 }
 
-fn render_html(error: &ApiError) -> String {
-    let status = status_line(error.status);
+fn render_html_error(error: &ApiError) -> String {
+    let status = format_http_status(error.status);
     format!(
         "<html>\n <head>\n  <title>{status}</title>\n </head>\n <body>\n  <h1>{status}</h1>\n  \
          {}<br /><br />\n\n\n </body>\n</html>",
-        escape_html(client_message(error))
+        escape_html(client_error_message(error))
     )
 }
 
-fn render_json(error: &ApiError) -> String {
+fn render_json_error(error: &ApiError) -> String {
     serde_json::json!({
-        "message": client_message(error),
-        "code": status_line(error.status),
+        "message": client_error_message(error),
+        "code": format_http_status(error.status),
         "title": status_reason(error.status),
     })
     .to_string()
@@ -471,7 +473,7 @@ mod tests {
     #[test]
     fn html_errors_escape_client_input() {
         let error = ApiError::bad_request("<script>alert('x & \"y\"')</script>");
-        let body = render_html(&error);
+        let body = render_html_error(&error);
         assert!(!body.contains("<script>"), "{body}");
         assert!(body.contains("&lt;script&gt;alert(&#x27;x &amp; &quot;y&quot;&#x27;)"));
     }
@@ -479,13 +481,13 @@ mod tests {
     #[test]
     fn error_message_length_is_bounded() {
         let error = ApiError::bad_request("é".repeat(1 << 20));
-        assert_eq!(client_message(&error), "é".repeat(MAX_MESSAGE_CHARS));
+        assert_eq!(client_error_message(&error), "é".repeat(MAX_MESSAGE_CHARS));
     }
 
     #[test]
     fn json_errors_have_standard_fields() {
         let error = ApiError::no_image("x\"y");
-        let value: serde_json::Value = serde_json::from_str(&render_json(&error)).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&render_json_error(&error)).unwrap();
         assert_eq!(value["code"], "404 Not Found");
         assert_eq!(value["title"], "Not Found");
         assert_eq!(value["message"], "No image found with ID x\"y");

@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName};
 
 /// Parses a header as a boolean, `?0` or `?1`.
 pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
-    match single_item_value(headers, name)? {
+    match single_header_value(headers, name)? {
         "?0" => Some(false),
         "?1" => Some(true),
         _ => None,
@@ -14,12 +14,12 @@ pub fn boolean(headers: &HeaderMap, name: &HeaderName) -> Option<bool> {
 
 /// Parses a header as a non-negative integer of up to 15 digits.
 pub fn integer(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    let digits = single_item_value(headers, name)?;
+    let digits = single_header_value(headers, name)?;
     let is_valid = digits.len() <= 15 && digits.bytes().all(|byte| byte.is_ascii_digit());
     digits.parse().ok().filter(|_| is_valid)
 }
 
-fn single_item_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
+fn single_header_value<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     // RFC 9651 treats a repeated header as a list, not a single item, so ignore it.

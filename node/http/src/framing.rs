@@ -13,12 +13,14 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();
     if hosts.next().is_some() || (host.is_none() && request.version() >= Version::HTTP_11) {
-        return Err(framing_error(
+        return Err(bad_request_closing_connection(
             "A request must have exactly one Host header.",
         ));
     }
     if host.is_some_and(|host| !is_authority(host.as_bytes())) {
-        return Err(framing_error("The Host header must be a host and a port."));
+        return Err(bad_request_closing_connection(
+            "The Host header must be a host and a port.",
+        ));
     }
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
     if let Some(coding) = codings.next() {
@@ -27,7 +29,7 @@ pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
             .trim_ascii()
             .eq_ignore_ascii_case(b"chunked");
         if !chunked || codings.next().is_some() {
-            return Err(framing_error(
+            return Err(bad_request_closing_connection(
                 "The only supported Transfer-Encoding is a single \"chunked\".",
             ));
         }
@@ -52,7 +54,7 @@ pub fn is_authority(host: &[u8]) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(byte))
 }
 
-fn framing_error(message: &str) -> ApiError {
+fn bad_request_closing_connection(message: &str) -> ApiError {
     ApiError::bad_request(message)
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }

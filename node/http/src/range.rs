@@ -60,15 +60,15 @@ pub fn is_small(headers: &HeaderMap) -> bool {
     let Ok(RequestedRange::Part(part)) = requested_range(headers, u64::MAX) else {
         return false;
     };
-    is_small_part(part) && !headers.contains_key(header::IF_RANGE)
+    is_small_byte_range(part) && !headers.contains_key(header::IF_RANGE)
 }
 
 /// Like [`is_small`], for the value of `Range` in a request without `If-Range`.
 pub fn is_small_value(value: &str) -> bool {
-    parse_range(value, u64::MAX).is_some_and(is_small_part)
+    parse_range(value, u64::MAX).is_some_and(is_small_byte_range)
 }
 
-fn is_small_part(part: Range<u64>) -> bool {
+fn is_small_byte_range(part: Range<u64>) -> bool {
     part.end - part.start <= MAX_SMALL_RANGE_BYTES
 }
 
@@ -84,13 +84,13 @@ pub(crate) fn write_content_range(text: &mut Vec<u8>, range: &Range<u64>, length
     let numbers = [range.start, range.end.saturating_sub(1), length];
     for (before, number) in ["bytes ", "-", "/"].into_iter().zip(numbers) {
         text.extend_from_slice(before.as_bytes());
-        write_number(text, number);
+        append_decimal(text, number);
     }
 }
 
 /// Appends a decimal number. It uses serde_json, because `std::fmt` would cost as much as the image lookup of a small
 /// range request.
-pub(crate) fn write_number(text: &mut Vec<u8>, number: u64) {
+pub(crate) fn append_decimal(text: &mut Vec<u8>, number: u64) {
     // Writing to a vector cannot fail.
     let _ = serde_json::to_writer(text, &number);
 }

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_project_cannot_take_every_slot() {
+    fn one_project_cannot_take_every_transfer_slot() {
         let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2);
         let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
         assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Project));

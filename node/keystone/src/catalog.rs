@@ -14,7 +14,7 @@ pub enum Region<'a> {
 }
 
 impl Region<'_> {
-    fn contains(self, endpoint: &Value) -> bool {
+    fn matches_endpoint(self, endpoint: &Value) -> bool {
         let (id, name) = (endpoint["region_id"].as_str(), endpoint["region"].as_str());
         match self {
             Self::IdIgnoringCase("") | Self::IdOrName("") | Self::Name("") => true,
@@ -47,7 +47,7 @@ impl<'a> EndpointFilter<'a> {
                 names.is_none_or(|(wanted, name)| name.is_empty() || name == wanted)
             })
             .flat_map(move |service| items(&service["endpoints"]))
-            .filter(move |endpoint| self.region.contains(endpoint))
+            .filter(move |endpoint| self.region.matches_endpoint(endpoint))
     }
 
     /// Returns the URL of the first matching endpoint with this interface.
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn unnamed_service_matches_any_name() {
+    fn unnamed_catalog_service_matches_any_name_filter() {
         for (name, expected) in [("glance", "first"), ("other", "unnamed")] {
             assert_eq!(public_url(Some(name), Region::Name("")).unwrap(), expected);
         }

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_identity_names_its_method() {
+    fn login_request_has_auth_method_for_each_credential() {
         let user = Reference::Name("u", Domain::Name("Staff"));
         for (identity, expected) in [
             (

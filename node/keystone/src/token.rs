@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_response_yields_available_fields() {
+    fn incomplete_token_response_yields_available_fields() {
         let body = json!({"token": {"user": {"id": "u"}, "project": 1}});
         let fields = TokenFields::new(&body);
         assert_eq!((fields.user_id, fields.project_id), (Some("u"), None));

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_sees_changes_immediately() {
+    fn chunk_map_reader_sees_changes_immediately() {
         let (_directory, layout, map) = create_test_map();
         let reader = ChunkMap::open_shared(&layout, name()).unwrap();
         map.set(0, Data).unwrap();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn map_from_another_boot_is_empty() {
+    fn chunk_map_from_before_reboot_is_empty() {
         let (_directory, _, map) = create_test_map();
         map.set(1, Data).unwrap();
         map.file.write_all_at(b"other", BOOT_ID_AT).unwrap();
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn locked_map_marks_image_open() {
+    fn image_is_open_while_chunk_map_is_locked() {
         let (_directory, layout, _map) = create_test_map();
         assert!(!is_open(&layout, name()).unwrap());
         let reader = ChunkMap::open_shared(&layout, name()).unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_map_is_invalid() {
+    fn truncated_chunk_map_fails_to_open() {
         let (_directory, layout, map) = create_test_map();
         for length in [HEADER_LEN + 2, 10, 0] {
             map.file.set_len(length).unwrap();

@@ -174,7 +174,7 @@ mod tests {
     const NAME: &str = "0a1b2c3d-0000-4000-8000-00000000000f.00112233445566ff";
 
     #[test]
-    fn only_canonical_names_parse() {
+    fn only_canonical_image_file_names_parse() {
         assert_eq!(NAME.parse::<ImageName>().unwrap().to_string(), NAME);
         let upper = NAME.to_uppercase();
         let map = format!("{NAME}.map");

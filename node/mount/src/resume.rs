@@ -20,7 +20,7 @@ const NOTIFY_RESEND: [u32; 4] = [16, 7, 0, 0];
 const INIT: [u32; 14] = [56, 26, 1, 1, 0, 0, 0, 0, 0, 0, 7, 31, 0, 0];
 
 /// Has the kernel send all requests again that were read but not answered. Fails before Linux 6.9.
-pub(crate) fn resend_requests(connection: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn resend_pending_fuse_requests(connection: BorrowedFd<'_>) -> io::Result<()> {
     let message = NOTIFY_RESEND.map(u32::to_ne_bytes);
     rustix::io::write(connection, message.as_flattened())?;
     Ok(())
@@ -30,7 +30,7 @@ pub(crate) fn resend_requests(connection: BorrowedFd<'_>) -> io::Result<()> {
 ///
 /// fuser starts every session by reading `FUSE_INIT`, which the kernel sends only once. It therefore reads that
 /// request from a socket, and the connection then takes the socket's descriptor number.
-pub(crate) fn resume_session<F: Filesystem>(
+pub(crate) fn resume_fuse_session<F: Filesystem>(
     filesystem: F,
     connection: BorrowedFd<'_>,
     config: Config,

@@ -78,7 +78,7 @@ impl MountPoint {
         let session =
             Session::new(filesystem, &directory, &options.config()).map_err(add_mount_hint)?;
         let device = device_of(&directory)?;
-        raise_read_ahead(device);
+        raise_kernel_read_ahead(device);
         Ok((session, Self { directory, device }))
     }
 
@@ -223,7 +223,7 @@ fn add_mount_hint(error: io::Error) -> io::Error {
 
 /// Raises the kernel's read-ahead from 128 KiB to one chunk. FUSE's own protocol can only lower it, and only root may
 /// change it here.
-fn raise_read_ahead((major, minor): (u32, u32)) {
+fn raise_kernel_read_ahead((major, minor): (u32, u32)) {
     let path = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
     if let Err(cause) = fs::write(path, (CHUNK_SIZE / 1024).to_string()) {
         tracing::debug!(%cause, "cannot raise the kernel's read-ahead");

@@ -13,13 +13,13 @@ pub(crate) async fn wait_until_killed(thread: u32) {
     let path = format!("/proc/{thread}/status");
     while !tokio::fs::read(&path)
         .await
-        .is_ok_and(|status| is_killed(&status))
+        .is_ok_and(|status| has_pending_sigkill(&status))
     {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn is_killed(status: &[u8]) -> bool {
+fn has_pending_sigkill(status: &[u8]) -> bool {
     // The thread's name need not be UTF-8.
     let status = String::from_utf8_lossy(status);
     let pending = status.lines().find_map(|line| line.strip_prefix("SigPnd:"));

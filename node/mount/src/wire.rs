@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_round_trip() {
+    fn mount_protocol_messages_round_trip() {
         for request in [Request::Need(0), Request::WasRead(u32::MAX)] {
             assert_eq!(Request::decode(request.encode()), Ok(request));
         }

@@ -48,7 +48,7 @@ impl Error {
     }
 
     /// Returns the limit from RabbitMQ's `message size 70000 is larger than configured max size 65536`.
-    fn max_message_bytes(&self) -> Option<usize> {
+    fn parse_broker_size_limit(&self) -> Option<usize> {
         let (_, sizes) = self.broker_close_reason()?.split_once("message size ")?;
         sizes.split_once("max size ")?.1.parse().ok()
     }
@@ -85,14 +85,18 @@ impl AmqpPublisher {
         }
     }
 
-    pub(crate) async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<()> {
+    pub(crate) async fn publish_events(
+        &mut self,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<()> {
         // The session is put back only after a success, so that it never has unconfirmed messages from an earlier call.
         let mut session = match self.session.take().filter(Session::is_open) {
             Some(session) => session,
-            None => self.connect().await?,
+            None => self.connect_to_next_broker().await?,
         };
         let published = session
-            .publish(&self.config, events, &mut self.confirmed, delivery)
+            .publish_events(&self.config, events, &mut self.confirmed, delivery)
             .await;
         if let Err(error) = published {
             if error.requires_durable_queues() {
@@ -102,7 +106,7 @@ impl AmqpPublisher {
                 );
                 self.config.amqp.durable_queues = true;
             }
-            let error = if session.is_blocked() {
+            let error = if session.is_blocked_by_broker() {
                 Error::Blocked
             } else {
                 error
@@ -118,7 +122,7 @@ impl AmqpPublisher {
     }
 
     /// Tries each broker once, and returns a session with the first that accepts the login.
-    async fn connect(&mut self) -> Result<Session> {
+    async fn connect_to_next_broker(&mut self) -> Result<Session> {
         let brokers = self.config.amqp.brokers().map_err(anyhow::Error::msg)?;
         // The files are read for each connection, so that renewed certificates need no restart.
         let amqp = self.config.amqp.clone();

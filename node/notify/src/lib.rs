@@ -49,8 +49,8 @@ impl Destination {
     /// is also correct after an error or if the future is dropped. The error contains no secret.
     pub async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<(), String> {
         let sent = match &mut self.0 {
-            Transport::Amqp(publisher) => publisher.send(events, delivery).await,
-            Transport::Webhook(webhook) => webhook.send(events, delivery).await,
+            Transport::Amqp(publisher) => publisher.publish_events(events, delivery).await,
+            Transport::Webhook(webhook) => webhook.post_events(events, delivery).await,
         };
         sent.map_err(|error| error.to_string())
     }
@@ -77,7 +77,7 @@ pub struct Delivery {
 
 impl Delivery {
     /// Gives up an event that `destination` will never accept, so that it does not hold up the later ones.
-    fn drop_oversized(&mut self, destination: &str, event: &Event) {
+    fn record_oversized_event(&mut self, destination: &str, event: &Event) {
         self.oversized += 1;
         tracing::error!(
             destination,

@@ -23,7 +23,7 @@ pub(crate) fn format_event_json(event: &Event, publisher_id: &str, unique_id: Uu
 }
 
 /// Wraps a message in the envelope of driver `messagingv2`.
-pub(crate) fn wrap_in_envelope(message: &str) -> String {
+pub(crate) fn wrap_in_oslo_envelope(message: &str) -> String {
     json!({"oslo.version": "2.0", "oslo.message": message}).to_string()
 }
 
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn envelope_holds_message_as_string() {
+    fn oslo_envelope_holds_event_as_json_string() {
         let event = Event {
             sequence: 1,
             id: "0a1b2c3d-0000-4000-8000-00000000000f".parse().unwrap(),
@@ -50,7 +50,8 @@ mod tests {
             image: None,
             payload: r#""the store is full""#.to_owned(),
         };
-        let envelope = wrap_in_envelope(&format_event_json(&event, "a \"quoted\" host", event.id));
+        let envelope =
+            wrap_in_oslo_envelope(&format_event_json(&event, "a \"quoted\" host", event.id));
         let envelope: Value = serde_json::from_str(&envelope).unwrap();
         assert_eq!(envelope["oslo.version"], "2.0");
         let message: Value =

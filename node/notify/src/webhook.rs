@@ -13,7 +13,7 @@ use ring::hmac;
 
 use crate::{Delivery, message::format_event_json};
 
-/// After this time, [`Webhook::send`] starts no further request, so that the worker can record its progress.
+/// After this time, [`Webhook::post_events`] starts no further request, so that the worker can record its progress.
 const MAX_SEND_TIME: Duration = Duration::from_secs(1);
 
 /// The status with which a receiver refuses a request for its size.
@@ -48,7 +48,11 @@ impl Webhook {
         &self.config.name
     }
 
-    pub(crate) async fn send(&self, events: &[Event], delivery: &mut Delivery) -> Result<()> {
+    pub(crate) async fn post_events(
+        &self,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<()> {
         let secret = self.config.signing_key().map_err(anyhow::Error::msg)?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
         let begun = Instant::now();
@@ -91,7 +95,7 @@ impl Webhook {
         match self.outbound.post(url, headers, body, self.timeout).await {
             Ok(()) => delivery.sent += 1,
             Err(FetchError::Status(CONTENT_TOO_LARGE)) if is_large => {
-                delivery.drop_oversized(self.name(), event)
+                delivery.record_oversized_event(self.name(), event)
             }
             Err(FetchError::Status(status)) => {
                 bail!("the receiver responded with status {status}");

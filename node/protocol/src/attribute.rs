@@ -154,7 +154,7 @@ pub fn set(
     formats: &ImageFormatConfig,
 ) -> Result<(), AttributeError> {
     if kind(name)? == AttributeKind::Custom {
-        let value = parse_property(name, value, formats)?;
+        let value = parse_custom_property_value(name, value, formats)?;
         attributes.properties.insert(name.to_owned(), value);
         return Ok(());
     }
@@ -185,7 +185,7 @@ pub fn set(
 
 /// Validates a single tag, as given in `PUT /v2/images/{id}/tags/{tag}`.
 pub fn check_tag(tag: &str) -> Result<(), AttributeError> {
-    check_length("tags", tag)?;
+    check_max_text_length("tags", tag)?;
     reject_4_byte_chars(tag)
 }
 
@@ -286,7 +286,7 @@ pub fn reject_4_byte_chars(text: &str) -> Result<(), AttributeError> {
     }
 }
 
-fn check_length(name: &str, text: &str) -> Result<(), AttributeError> {
+fn check_max_text_length(name: &str, text: &str) -> Result<(), AttributeError> {
     // Check the byte length first: it is cheaper, and never less than the character count.
     if text.len() > MAX_TEXT_CHARS && text.chars().count() > MAX_TEXT_CHARS {
         let reason = format!("longer than {MAX_TEXT_CHARS} characters");
@@ -295,9 +295,9 @@ fn check_length(name: &str, text: &str) -> Result<(), AttributeError> {
     Ok(())
 }
 
-fn parse_text<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
+fn parse_string_attribute<'v>(name: &str, value: &'v Value) -> Result<&'v str, AttributeError> {
     let text = value.as_str();
-    let text = text.ok_or_else(|| bad_value(name, value, "is not a string"))?;
+    let text = text.ok_or_else(|| invalid_attribute_value_error(name, value, "is not a string"))?;
     reject_4_byte_chars(text)?;
     Ok(text)
 }
@@ -306,15 +306,15 @@ fn parse_optional_text(name: &str, value: &Value) -> Result<Option<String>, Attr
     if value.is_null() {
         return Ok(None);
     }
-    let text = parse_text(name, value)?;
-    check_length(name, text)?;
+    let text = parse_string_attribute(name, value)?;
+    check_max_text_length(name, text)?;
     Ok(Some(text.to_owned()))
 }
 
 fn parse_boolean(name: &str, value: &Value) -> Result<bool, AttributeError> {
     value
         .as_bool()
-        .ok_or_else(|| bad_value(name, value, "is not a boolean"))
+        .ok_or_else(|| invalid_attribute_value_error(name, value, "is not a boolean"))
 }
 
 fn parse_integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
@@ -325,7 +325,7 @@ fn parse_integer(name: &str, value: &Value) -> Result<u32, AttributeError> {
         Some(number) if is_valid(number) => Ok(number as u32),
         _ => {
             let problem = format!("is not an integer from 0 to {MAX_INTEGER}");
-            Err(bad_value(name, value, &problem))
+            Err(invalid_attribute_value_error(name, value, &problem))
         }
     }
 }
@@ -342,18 +342,19 @@ fn parse_allowed_image_format(
         Some(text) if allowed.iter().any(|format| format == text) => Ok(Some(text.to_owned())),
         _ => {
             let problem = format!("is not one of {}", allowed.join(", "));
-            Err(bad_value(name, value, &problem))
+            Err(invalid_attribute_value_error(name, value, &problem))
         }
     }
 }
 
 fn parse_tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
     let list = value.as_array();
-    let list = list.ok_or_else(|| bad_value("tags", value, "is not an array"))?;
+    let list =
+        list.ok_or_else(|| invalid_attribute_value_error("tags", value, "is not an array"))?;
     let mut tags = BTreeSet::new();
     for tag in list {
-        let tag = parse_text("tags", tag)?;
-        check_length("tags", tag)?;
+        let tag = parse_string_attribute("tags", tag)?;
+        check_max_text_length("tags", tag)?;
         tags.insert(tag.to_owned());
     }
     Ok(tags)
@@ -361,7 +362,7 @@ fn parse_tags(value: &Value) -> Result<BTreeSet<String>, AttributeError> {
 
 /// Validates the value of a custom property. It must be a string, or null where that is allowed, and match the
 /// property's definition if there is one.
-fn parse_property(
+fn parse_custom_property_value(
     name: &str,
     value: &Value,
     formats: &ImageFormatConfig,
@@ -369,15 +370,15 @@ fn parse_property(
     if value.is_null() && formats.properties.is_nullable(name) {
         return Ok(None);
     }
-    let text = parse_text(name, value)?;
+    let text = parse_string_attribute(name, value)?;
     match formats.properties.check(name, text) {
         Ok(()) => Ok(Some(text.to_owned())),
-        Err(problem) => Err(bad_value(name, value, &problem)),
+        Err(problem) => Err(invalid_attribute_value_error(name, value, &problem)),
     }
 }
 
 /// Creates the error for a value that violates the schema. The message shows at most 64 bytes of the value.
-fn bad_value(name: &str, value: &Value, problem: &str) -> AttributeError {
+fn invalid_attribute_value_error(name: &str, value: &Value, problem: &str) -> AttributeError {
     let mut text = value.to_string();
     if text.len() > 64 {
         text.truncate(text.floor_char_boundary(64));

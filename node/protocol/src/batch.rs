@@ -218,7 +218,7 @@ pub fn frame_len(bytes: &[u8], index: u32, len: u32) -> Result<usize, BadFrame> 
 }
 
 /// Returns the coding and the payload of exactly one frame.
-fn split_frame(frame: &[u8], index: u32, len: u32) -> Result<(u8, &[u8]), BadFrame> {
+fn frame_coding_and_payload(frame: &[u8], index: u32, len: u32) -> Result<(u8, &[u8]), BadFrame> {
     let (head, payload) = frame.split_first_chunk::<HEADER_BYTES>().ok_or(BadFrame)?;
     let is_whole = frame_len(head, index, len)? == frame.len();
     is_whole.then_some((head[4], payload)).ok_or(BadFrame)
@@ -231,7 +231,7 @@ pub fn is_delta(frame: &[u8]) -> bool {
 
 /// Decodes exactly one frame, which must hold a block delta for the `len` bytes of the chunk at `index`.
 fn parse_delta_frame(frame: &[u8], index: u32, len: u32) -> Result<PartialChunk, BadFrame> {
-    match split_frame(frame, index, len)? {
+    match frame_coding_and_payload(frame, index, len)? {
         (DELTA, delta) => PartialChunk::decode(delta, len as usize).ok_or(BadFrame),
         _ => Err(BadFrame),
     }
@@ -274,7 +274,7 @@ pub async fn rebuild<E, F: Future<Output = Result<Bytes, E>>>(
 /// Decodes exactly one frame, which must hold the `len` bytes of the chunk at `index`. The caller must still verify the
 /// digest.
 pub fn decode(frame: &Bytes, index: u32, len: u32) -> Result<Bytes, BadFrame> {
-    let (coding, rest) = split_frame(frame, index, len)?;
+    let (coding, rest) = frame_coding_and_payload(frame, index, len)?;
     let len = len as usize;
     let bytes = match coding {
         PLAIN => frame.slice(HEADER_BYTES..),
@@ -358,13 +358,13 @@ mod tests {
     }
 
     #[test]
-    fn frame_cannot_expand_beyond_chunk() {
+    fn frame_decompressing_beyond_chunk_length_is_rejected() {
         let frame = Bytes::from(encode(0, vec![1; 1 << 20].into()).concat());
         assert_eq!(decode(&frame, 0, 1000), Err(BadFrame));
     }
 
     #[test]
-    fn requested_indexes_are_bounded() {
+    fn invalid_or_excessive_chunk_indexes_are_rejected() {
         assert_eq!(indexes(Some("x=1&at=3,0%2C4"), 5), Some(vec![3, 0, 4]));
         let many = format!("at={}0", "0,".repeat(MAX_CHUNKS_PER_REQUEST));
         for bad in ["at=5", "at=", "at=1,,2", "at=-1", "", &many] {

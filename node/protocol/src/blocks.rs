@@ -137,7 +137,7 @@ impl BlockIndex {
                 literals.extend_from_slice(block);
             }
             match runs.last_mut() {
-                Some((first, blocks)) if continues_run(*first, *blocks, source) => *blocks += 1,
+                Some((first, blocks)) if extends_block_run(*first, *blocks, source) => *blocks += 1,
                 Some(_) | None => runs.push((source, 1)),
             }
         }
@@ -153,7 +153,7 @@ impl BlockIndex {
 }
 
 /// Returns true if a block from `source` extends the run of `blocks` blocks from `first`.
-fn continues_run(first: u32, blocks: u16, source: u32) -> bool {
+fn extends_block_run(first: u32, blocks: u16, source: u32) -> bool {
     if first.max(source) >= ZEROS {
         source == first
     } else {

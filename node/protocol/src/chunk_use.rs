@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn unordered_chunks_merge_into_one_run() {
+    fn adjacent_chunk_misses_merge_despite_arrival_order() {
         let all = record_chunks(&[0, 2, 1, 3, 5, 4, 7]);
         all.record_miss_cause(6, Cause::Evicted, None);
         let runs: Vec<_> = all.runs().iter().map(|r| (r.first, r.count)).collect();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn recorded_runs_are_bounded() {
+    fn recorded_chunk_ranges_per_download_are_capped() {
         let all = record_chunks(&(0..1000).map(|number| number * 4).collect::<Vec<_>>());
         (0..1000).for_each(|number| all.record_hit(number * 4 + 2, None));
         assert_eq!(all.runs().len(), 2 * MAX_RUNS);

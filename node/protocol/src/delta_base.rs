@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explicit_base_ranks_first() {
+    fn delta_bases_rank_by_property_owner_name_age() {
         let id = |number: u8| ImageId([number; 16]);
         let records = [
             json!({"name": "named"}),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn base_offer_round_trips_longest_ranges() {
+    fn delta_base_query_keeps_longest_cached_chunk_ranges() {
         let held = Vec::from_iter((0..200).step_by(2).chain(300..310));
         let offer = BaseOffer::partial(ImageId([1; 16]), &held);
         assert!(offer.holds(0) && offer.holds(309) && !offer.holds(1) && !offer.holds(198));

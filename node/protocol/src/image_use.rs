@@ -10,7 +10,7 @@ pub const HEADER: HeaderName = HeaderName::from_static("glimpse-use");
 
 /// Returns true if a request for an image's data or locations counts as a use. Edges of earlier versions report no
 /// uses, so their authorization checks count instead.
-pub fn is_use(method: &Method, headers: &HeaderMap) -> bool {
+pub fn counts_as_image_use(method: &Method, headers: &HeaderMap) -> bool {
     match headers.get(HEADER) {
         Some(value) => value != "?0",
         None => *method == Method::GET || headers.contains_key(tickets::HEADER),

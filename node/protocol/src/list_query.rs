@@ -100,13 +100,13 @@ pub fn parse(
             "limit" => limit = parse_limit(value)?,
             "sort" => sorting.both = Some(value),
             "sort_key" => sorting.keys.push(parse_sort_key(value)?),
-            "sort_dir" => sorting.directions.push(parse_direction(value)?),
+            "sort_dir" => sorting.directions.push(parse_sort_direction(value)?),
             "member_status" => {
                 member = match value.to_ascii_lowercase().as_str() {
                     "all" => MemberFilter::All,
                     other => MemberStatus::parse(other)
                         .map(MemberFilter::Only)
-                        .ok_or_else(|| invalid_value("member_status", value))?,
+                        .ok_or_else(|| invalid_parameter_error("member_status", value))?,
                 };
             }
             "visibility" => {
@@ -114,7 +114,7 @@ pub fn parse(
                     "all" => VisibilityFilter::All,
                     other => Visibility::parse(other)
                         .map(VisibilityFilter::Only)
-                        .ok_or_else(|| invalid_value("visibility", value))?,
+                        .ok_or_else(|| invalid_parameter_error("visibility", value))?,
                 };
             }
             "os_hidden" => hidden = parse_boolean("os_hidden", &value.to_ascii_lowercase())?,
@@ -170,7 +170,7 @@ impl Listing {
                     Filter::Number(..) | Filter::Time(..) | Filter::CollatedName(_)
                 )
             })
-            && query.filters.iter().map(value_count).sum::<usize>() <= MAX_CHEAP_ITEMS
+            && query.filters.iter().map(count_filter_values).sum::<usize>() <= MAX_CHEAP_ITEMS
     }
 
     /// Appends the link to the first page, which has no marker.
@@ -203,7 +203,7 @@ impl Listing {
 }
 
 /// Returns the number of values that a filter looks up.
-fn value_count(filter: &Filter) -> usize {
+fn count_filter_values(filter: &Filter) -> usize {
     match filter {
         Filter::Text(_, values) | Filter::CollatedName(values) => values.len(),
         Filter::Id(ids) => ids.len(),
@@ -244,7 +244,7 @@ pub fn decode(query: &str) -> Result<Vec<(String, String)>, BadQuery> {
         .collect())
 }
 
-fn invalid_value(name: &'static str, value: &str) -> BadQuery {
+fn invalid_parameter_error(name: &'static str, value: &str) -> BadQuery {
     BadQuery::Value {
         name,
         value: value.to_owned(),
@@ -252,7 +252,9 @@ fn invalid_value(name: &'static str, value: &str) -> BadQuery {
 }
 
 fn parse_boolean(name: &'static str, value: &str) -> Result<bool, BadQuery> {
-    value.parse().map_err(|_| invalid_value(name, value))
+    value
+        .parse()
+        .map_err(|_| invalid_parameter_error(name, value))
 }
 
 /// Parses the `limit` parameter, which must be a non-negative integer.
@@ -297,7 +299,7 @@ impl Sorting<'_> {
                 keys.push(parse_sort_key(key)?);
                 directions.push(match dir {
                     "" => Direction::Descending,
-                    dir => parse_direction(dir)?,
+                    dir => parse_sort_direction(dir)?,
                 });
             }
         }
@@ -338,7 +340,7 @@ fn parse_sort_key(value: &str) -> Result<SortKey, BadQuery> {
     }
 }
 
-fn parse_direction(value: &str) -> Result<Direction, BadQuery> {
+fn parse_sort_direction(value: &str) -> Result<Direction, BadQuery> {
     match value.trim() {
         "asc" => Ok(Direction::Ascending),
         "desc" => Ok(Direction::Descending),
@@ -390,10 +392,10 @@ impl Filters {
 fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     let bound = || parse_integer(value).ok_or(BadQuery::Range);
     if let Some(column) = name.strip_suffix("_min") {
-        return range_filter(column, bound()?, i128::MAX).map(Some);
+        return build_numeric_range_filter(column, bound()?, i128::MAX).map(Some);
     }
     if let Some(column) = name.strip_suffix("_max") {
-        return range_filter(column, 0, bound()?).map(Some);
+        return build_numeric_range_filter(column, 0, bound()?).map(Some);
     }
     let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
     let formats = |column| parse_in_or_eq_filter(value, |all| case_insensitive_filter(column, all));
@@ -402,7 +404,7 @@ fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
         _ => Filter::Nothing,
     };
     Ok(Some(match name {
-        "name" if has_operator(value) => {
+        "name" if has_filter_operator_prefix(value) => {
             parse_in_or_eq_filter(value, |values| Filter::Text(TextColumn::Name, values))?
         }
         "name" => Filter::Text(TextColumn::Name, vec![value.to_owned()]),
@@ -446,14 +448,14 @@ fn case_insensitive_filter(column: TextColumn, values: Vec<String>) -> Filter {
 
 /// Returns whether the value of a `name=` filter starts with an operator, such as `in:`. If not, as in `base:24.04`,
 /// the whole value is the image name.
-fn has_operator(value: &str) -> bool {
+fn has_filter_operator_prefix(value: &str) -> bool {
     const OPERATORS: [&str; 7] = ["in", "eq", "neq", "gt", "gte", "lt", "lte"];
     let first = value.split_once(':');
     first.is_some_and(|(operator, _)| OPERATORS.contains(&operator))
 }
 
 /// Builds an `X_min=` or `X_max=` filter from inclusive bounds.
-fn range_filter(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
+fn build_numeric_range_filter(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery> {
     let column = match column {
         "size" => NumberColumn::Size,
         "virtual_size" => NumberColumn::VirtualSize,
@@ -470,7 +472,7 @@ fn range_filter(column: &str, low: i128, high: i128) -> Result<Filter, BadQuery>
 }
 
 /// Splits a value into operator and operand, defaulting to `eq`. A bare timestamp is not split at its own colons.
-fn split_operator(value: &str) -> (&str, &str) {
+fn split_operator_and_operand(value: &str) -> (&str, &str) {
     match value.split_once(':') {
         Some(parts) if timestamp::parse(value).is_none() => parts,
         _ => ("eq", value),
@@ -482,12 +484,12 @@ fn parse_in_or_eq_filter(
     value: &str,
     make: impl FnOnce(Vec<String>) -> Filter,
 ) -> Result<Filter, BadQuery> {
-    let filter = match split_operator(value) {
+    let filter = match split_operator_and_operand(value) {
         ("in", list) => make(split(list)?),
         ("eq", value) => make(vec![value.to_owned()]),
         (other, _) => return Err(BadQuery::Operator(other.to_owned())),
     };
-    let is_empty = value_count(&filter) == 0;
+    let is_empty = count_filter_values(&filter) == 0;
     Ok(if is_empty { Filter::Nothing } else { filter })
 }
 
@@ -532,7 +534,7 @@ fn parse_time_filter(
     value: &str,
 ) -> Result<Option<Filter>, BadQuery> {
     const SECOND: i128 = 1_000_000;
-    let (operator, operand) = split_operator(value);
+    let (operator, operand) = split_operator_and_operand(value);
     let comparison = match operator {
         "gt" => Comparison::Gt,
         "gte" => Comparison::Gte,

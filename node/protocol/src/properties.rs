@@ -172,8 +172,8 @@ impl Rule {
                     rule.choices =
                         Some(choices.context("`enum` is not a list of strings")?.clone());
                 }
-                "minLength" => rule.min_length = Some(parse_length(keyword, value)?),
-                "maxLength" => rule.max_length = Some(parse_length(keyword, value)?),
+                "minLength" => rule.min_length = Some(parse_schema_length_limit(keyword, value)?),
+                "maxLength" => rule.max_length = Some(parse_schema_length_limit(keyword, value)?),
                 "pattern" => {
                     let text = value.as_str().context("`pattern` is not a string")?;
                     let pattern = regex::RegexBuilder::new(text)
@@ -197,7 +197,7 @@ impl Rule {
     }
 }
 
-fn parse_length(keyword: &str, value: &Value) -> anyhow::Result<usize> {
+fn parse_schema_length_limit(keyword: &str, value: &Value) -> anyhow::Result<usize> {
     let number = value
         .as_u64()
         .and_then(|number| usize::try_from(number).ok());
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn default_definitions_are_valid() {
+    fn built_in_property_definitions_parse() {
         let shipped = Properties::parse(default_property_schemas()).unwrap();
         assert_eq!(shipped.definitions.len(), 9);
         assert!(shipped.is_nullable("kernel_id") && !shipped.is_nullable("os_distro"));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_validated_against_definitions() {
+    fn property_values_are_validated_against_schema() {
         let properties = Properties::parse(json!({
             "a": {"enum": ["x", null], "type": ["string", "null"]},
             "b": {"minLength": 2, "maxLength": 3},

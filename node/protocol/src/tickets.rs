@@ -22,7 +22,7 @@ pub const HIDES_PROPERTIES: HeaderName = HeaderName::from_static("glimpse-hides-
 
 /// Returns the value of a boolean header (RFC 9651).
 #[doc(hidden)]
-pub const fn boolean_value(value: bool) -> HeaderValue {
+pub const fn boolean_header_value(value: bool) -> HeaderValue {
     HeaderValue::from_static(if value { "?1" } else { "?0" })
 }
 

@@ -4,7 +4,7 @@ use glimpse_cluster::health::{ClusterHealth, CopyCounts};
 use glimpse_data::{copies::roster, services::Services};
 use glimpse_host::metrics::PeerLabel;
 use glimpse_registry::cluster::FEATURES;
-use glimpse_workers::{Finding, replicator::copy_totals};
+use glimpse_workers::{Finding, replicator::count_images_lacking_copies};
 use serde::Serialize;
 
 /// The fields of `/status` that describe the cluster and the images' copies.
@@ -32,7 +32,7 @@ struct Membership {
 }
 
 /// Returns `None` on a standalone node.
-fn read_membership(services: &Services) -> Option<Membership> {
+fn read_cluster_membership_health(services: &Services) -> Option<Membership> {
     Some(Membership {
         health: services.cluster.as_ref()?.health(&services.registry),
         draining: roster::draining_nodes(&services.registry.read_local()).unwrap_or_default(),
@@ -43,16 +43,16 @@ pub(super) fn build_cluster_report(services: &Services) -> ClusterReport {
     ClusterReport {
         feature_level: FEATURES,
         images: ImageCounts {
-            copies: copy_totals(services),
+            copies: count_images_lacking_copies(services),
             unavailable: services.metrics.images_unavailable.get(),
         },
-        cluster: read_membership(services),
+        cluster: read_cluster_membership_health(services),
     }
 }
 
 /// Copies the state of the peers and of the quorum into the metrics. The series of former peers disappear.
 pub(super) fn update_cluster_metrics(services: &Services) {
-    let Some(Membership { health, draining }) = read_membership(services) else {
+    let Some(Membership { health, draining }) = read_cluster_membership_health(services) else {
         return;
     };
     let metrics = &services.metrics;

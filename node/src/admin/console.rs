@@ -18,7 +18,7 @@ use glimpse_registry::image::Timestamp;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Admin, doctor, unavailable_response, usage};
+use super::{Admin, doctor, service_unavailable_response, usage};
 use crate::app::App;
 
 pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
@@ -27,16 +27,20 @@ pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
         .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()
         .route("/console/api/cache", get(cache::list_cached_images))
-        .route("/console/api/doctor", get(doctor::list_checks))
-        .route("/console/api/doctor/{check}", get(doctor::run_check))
-        .route("/console/api/usage", get(usage::show_usage))
+        .route("/console/api/doctor", get(doctor::list_doctor_checks))
+        .route("/console/api/doctor/{check}", get(doctor::run_doctor_check))
+        .route("/console/api/usage", get(usage::show_storage_usage))
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));
-    console::router(public, tenant_data, History::start(app, traffic_totals))
+    console::router(
+        public,
+        tenant_data,
+        History::start(app, cache_and_download_totals),
+    )
 }
 
-fn traffic_totals(app: &App) -> Totals {
+fn cache_and_download_totals(app: &App) -> Totals {
     let cache = app.cache.stats();
     Totals {
         hits: cache.hits,
@@ -47,13 +51,13 @@ fn traffic_totals(app: &App) -> Totals {
 }
 
 /// Responds with the JSON, or with 503 if the registry could not be read.
-fn json_or_unavailable(result: glimpse_registry::Result<Value>) -> Response {
+fn json_response_or_503(result: glimpse_registry::Result<Value>) -> Response {
     match result {
         Ok(body) => json(StatusCode::OK, &body),
-        Err(error) => unavailable_response(error),
+        Err(error) => service_unavailable_response(error),
     }
 }
 
-fn unix_seconds(time: Timestamp) -> u64 {
+fn timestamp_to_unix_seconds(time: Timestamp) -> u64 {
     time.0 / 1_000_000
 }

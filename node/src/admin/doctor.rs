@@ -26,7 +26,7 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::{Admin, NO_LEADER, holds, unavailable_response, workers::is_local_request};
+use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
 use crate::readiness::Found;
 
 type CheckResult = Result<Vec<Finding>, StepError>;
@@ -35,14 +35,14 @@ type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
 /// All checks, by name. Worker-specific checks are implemented in the worker's own module.
 const CHECKS: &[(&str, CheckFn)] = &[
     (ADVICE, |admin| {
-        Box::pin(async { Ok(check_configuration(admin)) })
+        Box::pin(async { Ok(diagnose_configuration(admin)) })
     }),
-    ("node", |admin| Box::pin(check_node(admin))),
+    ("node", |admin| Box::pin(diagnose_node_health(admin))),
     ("cluster", |admin| {
         Box::pin(async { Ok(super::cluster::diagnose_cluster(&admin.app).await) })
     }),
     ("workers", |admin| {
-        Box::pin(async { Ok(check_workers(admin)) })
+        Box::pin(async { Ok(diagnose_worker_states(admin)) })
     }),
     ("sites", |admin| {
         Box::pin(glimpse_workers::site_replicator::diagnose_sites(&admin.app))
@@ -50,12 +50,19 @@ const CHECKS: &[(&str, CheckFn)] = &[
     ("cache", |admin| {
         Box::pin(async { Ok(glimpse_workers::prefetcher::diagnose_pins(&admin.app)) })
     }),
-    ("registry", |admin| Box::pin(check_registry(admin))),
+    ("registry", |admin| {
+        Box::pin(diagnose_registry_and_schema(admin))
+    }),
     ("audit", |admin| {
-        Box::pin(async { Ok(worker_findings(admin, &[StoreAuditor::NAME])) })
+        Box::pin(async { Ok(collect_named_workers_findings(admin, &[StoreAuditor::NAME])) })
     }),
     ("upkeep", |admin| {
-        Box::pin(async { Ok(worker_findings(admin, &[Updater::NAME, Purger::NAME])) })
+        Box::pin(async {
+            Ok(collect_named_workers_findings(
+                admin,
+                &[Updater::NAME, Purger::NAME],
+            ))
+        })
     }),
     ("snapshots", |admin| {
         let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
@@ -82,12 +89,12 @@ pub(crate) fn new_doctor_semaphore() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
 
-pub(super) async fn list_checks() -> Response {
+pub(super) async fn list_doctor_checks() -> Response {
     let names = Vec::from_iter(CHECKS.iter().map(|(name, _)| name));
     json(StatusCode::OK, &names)
 }
 
-pub(super) async fn run_check(
+pub(super) async fn run_doctor_check(
     State(admin): State<Arc<Admin>>,
     Path(name): Path<String>,
     request: Request,
@@ -100,15 +107,15 @@ pub(super) async fn run_check(
         return error_response(StatusCode::NOT_FOUND, "there is no such check");
     };
     let Ok(_permit) = admin.examining.try_acquire() else {
-        return unavailable_response("too many checks are running");
+        return service_unavailable_response("too many checks are running");
     };
     match admin.stopping.run_until_cancelled(examine(&admin)).await {
         Some(Ok(findings)) => {
             let body = build_doctor_report(&admin, &name, findings);
             json(StatusCode::OK, &body)
         }
-        Some(Err(error)) => unavailable_response(error),
-        None => unavailable_response("the node is stopping"),
+        Some(Err(error)) => service_unavailable_response(error),
+        None => service_unavailable_response("the node is stopping"),
     }
 }
 
@@ -127,7 +134,7 @@ fn build_doctor_report(
     check: &str,
     found: Vec<Finding>,
 ) -> CheckReport<NamedFinding> {
-    let mut findings = coverage::skipped_store_findings(admin, check);
+    let mut findings = coverage::unavailable_store_findings(admin, check);
     findings.extend(found);
     let mut kind = check;
     if findings.is_empty() {
@@ -141,15 +148,15 @@ fn build_doctor_report(
     }));
     let view = admin.app.registry.read_local();
     for entry in named.iter_mut().take(Report::MOST_FINDINGS) {
-        let subject = add_image_names(&view, &entry.finding.subject);
+        let subject = annotate_image_ids_with_names(&view, &entry.finding.subject);
         entry.named_subject = (subject != entry.finding.subject).then_some(subject);
-        entry.finding.wrong = add_image_names(&view, &entry.finding.wrong);
+        entry.finding.wrong = annotate_image_ids_with_names(&view, &entry.finding.wrong);
     }
     CheckReport::new(kind, named, Report::MOST_FINDINGS)
 }
 
 /// Adds the image's name after each word of `text` that is the ID of an image with a name.
-fn add_image_names(view: &View, text: &str) -> String {
+fn annotate_image_ids_with_names(view: &View, text: &str) -> String {
     let with_name = |word: &str| {
         let id = word.trim_end_matches([',', ';', ':', '.']);
         let image = view.image(id.parse::<ImageId>().ok()?).ok()??;
@@ -162,7 +169,7 @@ fn add_image_names(view: &View, text: &str) -> String {
     Vec::from_iter(words).join(" ")
 }
 
-fn add_findings(
+fn add_problems_as_findings(
     found: &mut Vec<Finding>,
     problems: impl IntoIterator<Item = Problem>,
     remedy: &str,
@@ -172,12 +179,12 @@ fn add_findings(
     }
 }
 
-fn check_configuration(admin: &Admin) -> Vec<Finding> {
+fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
     let remedy = "change the setting, unless it is intentional";
-    add_findings(&mut found, admin.app.advice(), remedy);
+    add_problems_as_findings(&mut found, admin.app.advice(), remedy);
     let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
-    add_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
+    add_problems_as_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
     let metrics = &admin.app.metrics;
     if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
         let problem = "has not applied all of its last reload";
@@ -188,7 +195,7 @@ fn check_configuration(admin: &Admin) -> Vec<Finding> {
 }
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
-async fn check_node(admin: &Admin) -> CheckResult {
+async fn diagnose_node_health(admin: &Admin) -> CheckResult {
     let Found { reasons, warnings } = admin.disks.check_directories().await;
     let not_ready = |why: String| {
         let remedy = if why.starts_with(NO_LEADER) {
@@ -201,19 +208,19 @@ async fn check_node(admin: &Admin) -> CheckResult {
     };
     let mut found = Vec::from_iter(admin.not_ready_reasons(reasons).into_iter().map(not_ready));
     let remedy = "repair that disk, and restart the node";
-    add_findings(&mut found, admin.disk_cache_problems(warnings), remedy);
+    add_problems_as_findings(&mut found, admin.disk_cache_problems(warnings), remedy);
     let remedy = "check the latest changes, and run `glimpse doctor orphans` once no image is `saving`; then remove that file";
-    add_findings(&mut found, admin.app.torn_write_warnings(), remedy);
+    add_problems_as_findings(&mut found, admin.app.torn_write_warnings(), remedy);
     let remedy = "see \"A full disk\" in docs/reference/sizing.md";
-    add_findings(&mut found, admin.app.full_registry_warning(), remedy);
+    add_problems_as_findings(&mut found, admin.app.full_registry_warning(), remedy);
     let remedy = "make it available again; work that needs it waits until then";
-    add_findings(&mut found, admin.app.outages(), remedy);
+    add_problems_as_findings(&mut found, admin.app.outages(), remedy);
     Ok(found)
 }
 
 /// Runs the registry auditor's check. With a database backend, also checks that the schema is still one that a node can
 /// start on.
-async fn check_registry(admin: &Admin) -> CheckResult {
+async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
     let mut found = glimpse_workers::registry_auditor::diagnose_registry(&admin.app).await?;
     if let Ok(Some(database)) = admin.app.config.registry.database() {
         // The future is not `Send`, so it runs on a blocking thread.
@@ -236,7 +243,7 @@ async fn check_registry(admin: &Admin) -> CheckResult {
 }
 
 /// Reports what the named workers have found, or have so far failed to process.
-fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
+fn collect_named_workers_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
     let workers = admin
         .workers
         .iter()
@@ -245,7 +252,7 @@ fn worker_findings(admin: &Admin, names: &[&str]) -> Vec<Finding> {
 }
 
 /// Reports workers that are paused, in dry-run mode or failing, or that have quarantined items.
-fn check_workers(admin: &Admin) -> Vec<Finding> {
+fn diagnose_worker_states(admin: &Admin) -> Vec<Finding> {
     let registry = &admin.app.registry;
     let mut found = Vec::new();
     for worker in &admin.workers {

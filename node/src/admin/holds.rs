@@ -19,7 +19,7 @@ use http::StatusCode;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::{Admin, unavailable_response, workers::is_local_request};
+use super::{Admin, service_unavailable_response, workers::is_local_request};
 
 /// How many images a warning names.
 const MAX_NAMED_IMAGES: usize = 3;
@@ -29,7 +29,10 @@ fn forbidden_response() -> Response {
     error_response(StatusCode::FORBIDDEN, message)
 }
 
-pub(super) async fn list_holds(State(admin): State<Arc<Admin>>, request: Request) -> Response {
+pub(super) async fn list_held_images(
+    State(admin): State<Arc<Admin>>,
+    request: Request,
+) -> Response {
     if !is_local_request(&admin, &request) {
         return forbidden_response();
     }
@@ -46,11 +49,11 @@ pub(super) async fn list_holds(State(admin): State<Arc<Admin>>, request: Request
     };
     match view.and_then(|view| holds::held_images(&view, registry.clock())) {
         Ok(images) => json(StatusCode::OK, &Vec::from_iter(images.iter().map(describe))),
-        Err(error) => unavailable_response(error),
+        Err(error) => service_unavailable_response(error),
     }
 }
 
-pub(super) async fn end_holds(
+pub(super) async fn release_image_holds(
     State(admin): State<Arc<Admin>>,
     Path(image): Path<String>,
     request: Request,
@@ -61,14 +64,14 @@ pub(super) async fn end_holds(
     let Ok(id) = image.parse() else {
         return error_response(StatusCode::BAD_REQUEST, "the image must be given by its ID");
     };
-    match holds::end(&admin.app.registry, id).await {
+    match holds::end_image_holds(&admin.app.registry, id).await {
         Ok(0) => error_response(StatusCode::NOT_FOUND, "the image has no hold"),
         Ok(count) => {
             tracing::info!(image.id = %id, count, "an operator ended the holds on an image");
             admin.app.data.reaper_wake.send_replace(());
             json(StatusCode::OK, &json!({"image": image, "ended": count}))
         }
-        Err(error) => unavailable_response(error),
+        Err(error) => service_unavailable_response(error),
     }
 }
 

@@ -28,7 +28,7 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use super::{Admin, unavailable_response};
+use super::{Admin, service_unavailable_response};
 
 pub(super) async fn list_workers(State(admin): State<Arc<Admin>>) -> Response {
     worker_status_response(&admin, &admin.workers)
@@ -44,7 +44,7 @@ pub(super) async fn show_worker(
     }
 }
 
-pub(super) async fn run_command(
+pub(super) async fn handle_worker_command(
     State(admin): State<Arc<Admin>>,
     Path((name, order)): Path<(String, String)>,
     request: Request,
@@ -87,9 +87,13 @@ pub(super) async fn run_command(
             // Bring the local registry up to date first, so that a setting changed through another node is not
             // overwritten.
             if let Err(error) = registry.read().await {
-                return unavailable_response(error);
+                return service_unavailable_response(error);
             }
-            match apply_settings_query(notes::settings(registry, &name), &query, worker) {
+            match update_worker_settings_from_query(
+                notes::settings(registry, &name),
+                &query,
+                worker,
+            ) {
                 Ok(settings) => notes::set_settings(registry, &name, &settings).await,
                 Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
             }
@@ -107,12 +111,12 @@ pub(super) async fn run_command(
         Err(Error::Rejected(Rejection::NodeTooOld)) => {
             conflict("this command is available only after all nodes of the cluster are upgraded")
         }
-        Err(error) => unavailable_response(error),
+        Err(error) => service_unavailable_response(error),
     }
 }
 
 /// Applies the `key=value` pairs of a query string to a worker's settings. An empty value removes the override.
-fn apply_settings_query(
+fn update_worker_settings_from_query(
     mut settings: Settings,
     query: &str,
     worker: &WorkerControl,
@@ -198,11 +202,11 @@ fn unknown_worker_response(admin: &Admin, name: &str) -> Response {
 }
 
 fn worker_status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
-    json(StatusCode::OK, &describe_workers(admin, workers))
+    json(StatusCode::OK, &worker_statuses_json(admin, workers))
 }
 
 /// Returns the status and the settings of each worker.
-pub(super) fn describe_workers(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
+pub(super) fn worker_statuses_json(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
     let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
     let entries = workers.iter().map(|worker| {
         let status = worker.status();
@@ -228,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_own_addresses_are_local() {
+    fn only_loopback_or_listen_address_counts_as_local() {
         for (client, listen, expected) in [
             ("127.0.0.1", "0.0.0.0:1", true),
             ("::1", "[::]:1", true),

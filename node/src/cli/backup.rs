@@ -12,7 +12,7 @@ use glimpse_cli::{
     arguments::{ConfigAndOutput, OutputFormat},
     client::runtime,
     output::{CommandError, CommandResult, Output, show},
-    packaged::{NODE_FILE, admin_is_listening, find_usable},
+    packaged::{NODE_FILE, admin_is_listening, find_usable_config},
 };
 use glimpse_config::Config;
 use glimpse_host::{clock::SystemClock, timestamp};
@@ -94,12 +94,13 @@ pub(super) enum SnapshotCommand {
 pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
     let now = SystemClock::default().wall();
     match command {
-        SnapshotCommand::Inspect { file, output } => inspect_backup(file, output.output),
-        SnapshotCommand::List { common } => {
-            list_scheduled_snapshots(&common.config.or_packaged().load_node()?, common.output())
-        }
+        SnapshotCommand::Inspect { file, output } => print_backup_summary(file, output.output),
+        SnapshotCommand::List { common } => list_scheduled_snapshots(
+            &common.config.or_packaged_config().load_node()?,
+            common.output(),
+        ),
         SnapshotCommand::Fetch { name, file, common } => {
-            let config = common.config.or_packaged().load_node()?;
+            let config = common.config.or_packaged_config().load_node()?;
             fetch_scheduled_snapshot(&config, name, file, common.output())
         }
         SnapshotCommand::Save {
@@ -109,21 +110,21 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             common,
         } => {
             let config = if *salvage {
-                common.config.or_packaged().load_node()?
+                common.config.or_packaged_config().load_node()?
             } else {
-                find_usable(common.config.load_node()?, &[NODE_FILE], admin_is_listening)
+                find_usable_config(common.config.load_node()?, &[NODE_FILE], admin_is_listening)
             };
             if *skip_damaged {
-                return salvage_damaged(&config, file, now, common.output());
+                return back_up_skipping_damaged_rows(&config, file, now, common.output());
             }
             let text = if *salvage {
                 backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
                 format!("saved the salvaged snapshot to {}\n", file.display())
             } else {
-                save_snapshot(&config, file)?;
+                save_running_node_snapshot(&config, file)?;
                 String::new()
             };
-            let report = describe_saved_file(file);
+            let report = file_path_and_size_json(file);
             Ok(common.output().print(&report, 0, || text))
         }
         SnapshotCommand::Restore { file, common } => {
@@ -140,12 +141,17 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
 }
 
 /// Describes a saved snapshot for `-o json`.
-fn describe_saved_file(file: &Path) -> Value {
+fn file_path_and_size_json(file: &Path) -> Value {
     let bytes = file.metadata().ok().map(|metadata| metadata.len());
     json!({"file": file.to_string_lossy(), "bytes": bytes})
 }
 
-fn salvage_damaged(config: &Config, file: &Path, now: Duration, output: Output) -> CommandResult {
+fn back_up_skipping_damaged_rows(
+    config: &Config,
+    file: &Path,
+    now: Duration,
+    output: Output,
+) -> CommandResult {
     // redb may panic on a damaged page, and the salvage continues without that page. Print such a panic as a warning.
     std::panic::set_hook(Box::new(|panic| {
         let cause = panic.payload_as_str().unwrap_or_default();
@@ -157,7 +163,7 @@ fn salvage_damaged(config: &Config, file: &Path, now: Duration, output: Output) 
     let images = Vec::from_iter(left_out.images.iter().map(ToString::to_string));
     let tables = left_out.tables.iter();
     let tables = Vec::from_iter(tables.map(|(name, rows)| json!({"table": name, "rows": rows})));
-    let mut report = describe_saved_file(file);
+    let mut report = file_path_and_size_json(file);
     report["left_out"] = json!({"images": images, "tables": tables});
     Ok(output.print(&report, 0, || describe_salvage_losses(&left_out)))
 }
@@ -181,7 +187,7 @@ fn describe_salvage_losses(left_out: &RescueLosses) -> String {
 
 /// Asks the running node to write a backup to its data directory, where only the node's user can read it, and then
 /// moves the backup to `file`.
-fn save_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
+fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), CommandError> {
     if file.exists() {
         return Err(format!("{} already exists", file.display()).into());
     }
@@ -276,7 +282,7 @@ error.to_string()
     Ok((report, text))
 }
 
-fn inspect_backup(file: &Path, output: Output) -> CommandResult {
+fn print_backup_summary(file: &Path, output: Output) -> CommandResult {
     let (head, summary) = backup::inspect(file).map_err(|error| error.to_string())?;
     let time = |seconds: u64| timestamp::text(Timestamp(seconds.saturating_mul(1_000_000)));
     let rows = |name: &str| {

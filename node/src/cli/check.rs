@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use glimpse_auth::policy::{Policy, Sources};
 use glimpse_cli::arguments::{ConfigAndOutput, EXIT_USAGE};
 use glimpse_config::{Config, ConfigError, Override, Problem};
-use glimpse_text::{messages::reword, terminal::escape_inline};
+use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_workers::notifier;
 use serde::Serialize;
 
@@ -26,7 +26,7 @@ struct CheckReport<'a> {
 }
 
 pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
-    common.config.mention_packaged();
+    common.config.print_packaged_config_hint();
     let (mut problems, config) = match common.config.load() {
         Ok(config) => (Vec::new(), Some(config)),
         Err(ConfigError::Invalid(problems)) => (problems, None),
@@ -45,8 +45,8 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             }
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
-        warnings.extend(host_checks::host_warnings(config));
-        match dropped_stores::check_dropped_stores(config) {
+        warnings.extend(host_checks::check_config_against_machine(config));
+        match dropped_stores::check_removed_stores_are_unused(config) {
             Ok(found) => problems.extend(found),
             Err(error) => warnings.push(Problem::new(
                 "stores",
@@ -62,11 +62,11 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         problems,
     };
     let code = if report.ok { 0 } else { EXIT_USAGE };
-    let text = || format_report(&report);
+    let text = || format_config_check_report(&report);
     common.output().print(&report, code, text)
 }
 
-fn format_report(report: &CheckReport<'_>) -> String {
+fn format_config_check_report(report: &CheckReport<'_>) -> String {
     let mut text = String::new();
     for Override { key, variable } in report.overrides {
         text += &format!("note     {key}: overridden by {variable}\n");
@@ -80,5 +80,5 @@ fn format_report(report: &CheckReport<'_>) -> String {
     if report.ok {
         text.push_str("ok\n");
     }
-    reword(&text)
+    simplify_library_error_message(&text)
 }

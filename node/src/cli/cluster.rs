@@ -12,7 +12,8 @@ use glimpse_cli::{
     progress::WaitNotice,
 };
 use glimpse_cluster::{
-    AdminRequest, ClusterStatus, request_drain_backlog, request_local_status, request_sole_data,
+    AdminRequest, ClusterStatus, query_images_only_on_node, request_drain_backlog,
+    request_local_status,
 };
 use glimpse_host::build;
 use indicatif::HumanBytes;
@@ -121,14 +122,16 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
     match command {
         ClusterCommand::Snapshot(command) => {
             if let SnapshotCommand::Restore { common, .. } = command {
-                common.config.mention_packaged();
+                common.config.print_packaged_config_hint();
                 setup::ensure_ca_for_restore(&common.config)?;
             }
             backup::run_snapshot_command(command)
         }
-        ClusterCommand::Status(common) => block_on(show_status(common)),
-        ClusterCommand::Init { replace_ca, common } => setup::init_cluster(common, *replace_ca),
-        ClusterCommand::Token { count, common } => setup::print_new_tokens(common, *count),
+        ClusterCommand::Status(common) => block_on(show_cluster_status(common)),
+        ClusterCommand::Init { replace_ca, common } => {
+            setup::create_ca_and_join_tokens(common, *replace_ca)
+        }
+        ClusterCommand::Token { count, common } => setup::run_cluster_token_command(common, *count),
         ClusterCommand::Join(join) => block_on(join.run()),
         ClusterCommand::Drain {
             node,
@@ -143,11 +146,16 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
         } => block_on(remove_node(common, node, *lose_data)),
         ClusterCommand::Promote { node, common } => {
             let request = AdminRequest::Promote(node.clone());
-            block_on(change_membership(common, request, Some(node), "promoted"))
+            block_on(request_cluster_membership_change(
+                common,
+                request,
+                Some(node),
+                "promoted",
+            ))
         }
         ClusterCommand::Transfer { node, common } => {
             let request = AdminRequest::Transfer(node.clone());
-            block_on(change_membership(
+            block_on(request_cluster_membership_change(
                 common,
                 request,
                 node.as_deref(),
@@ -157,8 +165,8 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
     }
 }
 
-async fn show_status(common: &ConfigAndOutput) -> CommandResult {
-    let config = common.config.or_packaged().load_node()?;
+async fn show_cluster_status(common: &ConfigAndOutput) -> CommandResult {
+    let config = common.config.or_packaged_config().load_node()?;
     let notice = WaitNotice::start("this node and the leader to report the status");
     let status = request_local_status(&config, AdminRequest::Status).await?;
     drop(notice);
@@ -175,13 +183,13 @@ async fn show_status(common: &ConfigAndOutput) -> CommandResult {
 }
 
 /// Sends a request that changes the role of `node`. Only `-o json` prints anything on success.
-async fn change_membership(
+async fn request_cluster_membership_change(
     common: &ConfigAndOutput,
     request: AdminRequest,
     node: Option<&str>,
     result: &str,
 ) -> CommandResult {
-    let config = common.config.or_packaged().load_node()?;
+    let config = common.config.or_packaged_config().load_node()?;
     let _notice =
         WaitNotice::start("the cluster to carry out the change, which needs a quorum and a leader");
     request_local_status(&config, request).await?;
@@ -193,11 +201,11 @@ async fn change_membership(
 async fn remove_node(common: &ConfigAndOutput, node: &str, lose_data: bool) -> CommandResult {
     if !lose_data {
         let request = AdminRequest::Remove(node.to_owned());
-        return change_membership(common, request, Some(node), "removed").await;
+        return request_cluster_membership_change(common, request, Some(node), "removed").await;
     }
-    let config = common.config.or_packaged().load_node()?;
+    let config = common.config.or_packaged_config().load_node()?;
     let notice = WaitNotice::start(format!("the check of which images only {node} has"));
-    let warning = match request_sole_data(&config, node).await {
+    let warning = match query_images_only_on_node(&config, node).await {
         Ok(None) => None,
         Ok(Some(images)) => Some(format!(
             "only {node} had the data of {images}; this node's log has every ID"
@@ -208,7 +216,7 @@ async fn remove_node(common: &ConfigAndOutput, node: &str, lose_data: bool) -> C
     };
     drop(notice);
     let request = AdminRequest::Abandon(node.to_owned());
-    let code = change_membership(common, request, Some(node), "removed").await?;
+    let code = request_cluster_membership_change(common, request, Some(node), "removed").await?;
     if let Some(warning) = warning {
         eprintln!("glimpse: warning: {warning}");
     }
@@ -225,9 +233,12 @@ async fn drain_node(
 ) -> CommandResult {
     if cancel {
         let request = AdminRequest::Drain(node.to_owned(), false);
-        return change_membership(common, request, Some(node), "cancelled").await;
+        return request_cluster_membership_change(common, request, Some(node), "cancelled").await;
     }
-    let (config, output) = (common.config.or_packaged().load_node()?, common.output());
+    let (config, output) = (
+        common.config.or_packaged_config().load_node()?,
+        common.output(),
+    );
     let notice = WaitNotice::start(format!("the cluster to drain {node}, which needs a quorum"));
     request_local_status(&config, AdminRequest::Drain(node.to_owned(), true)).await?;
     drop(notice);
@@ -314,7 +325,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
             },
             match node.version.as_str() {
                 "" => "?".to_owned(),
-                version => build::join_version(version, node.commit.as_deref()),
+                version => build::join_version_and_commit(version, node.commit.as_deref()),
             },
             or_unknown(node.feature_level.map(|level| level.to_string())),
             format_node_conditions(&[

@@ -17,7 +17,7 @@ use socket2::{Domain, Socket, Type};
 
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
 /// size.
-pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
+pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut warn = |key: &str, problem: Option<String>| {
         found.extend(problem.map(|message| Problem::new(key, message)));
@@ -27,13 +27,13 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     let invalid = data.as_ref().err().map(ToString::to_string);
     warn(
         "node.data_dir",
-        check_directory(data_dir, false).or(invalid),
+        check_directory_writable_or_creatable(data_dir, false).or(invalid),
     );
     for (index, store) in config.stores.iter().enumerate() {
         let key = |name: &str| format!("stores[{index}].{name}");
         warn(&key("metadata_file"), stores::metadata_problem(store));
         for (path, _) in store.weighted_directories() {
-            let problem = check_directory(path, true);
+            let problem = check_directory_writable_or_creatable(path, true);
             let message = problem.or_else(|| {
                 // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.
                 let data = data.as_ref().ok()?.as_ref();
@@ -46,7 +46,7 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     }
     check_configured_paths(config, &mut warn);
     let log_file = config.log.file.as_deref();
-    warn("log.file", log_file.and_then(check_log_file));
+    warn("log.file", log_file.and_then(check_log_file_writable));
     let cache = &config.cache;
     warn("cache.size", check_cache_fits_disk(data_dir, cache.size));
     warn("cache.memory", check_cache_fits_memory(cache.memory));
@@ -58,7 +58,7 @@ pub(super) fn host_warnings(config: &Config) -> Vec<Problem> {
     ] {
         // An unparsable address is reported by configuration validation.
         if let Ok(address) = listen.parse()
-            && let Err(cause) = try_bind(address)
+            && let Err(cause) = check_address_is_bindable(address)
         {
             warn(key, Some(format!("{address}: {cause}")));
         }
@@ -94,22 +94,22 @@ fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<Str
         }
     }
     if let Some(path) = &config.workers.snapshotter.directory {
-        let problem = missing(path).or_else(|| check_directory(path, false));
+        let problem = missing(path).or_else(|| check_directory_writable_or_creatable(path, false));
         warn("workers.snapshotter.directory", problem);
     }
     let import = &config.import;
     if !import.staging_dir.starts_with(&config.node.data_dir) {
-        let problem = check_directory(&import.staging_dir, true);
+        let problem = check_directory_writable_or_creatable(&import.staging_dir, true);
         warn("import.staging_dir", problem);
     }
     if import.plugins.iter().any(|name| name == "image_conversion") {
-        let problem = check_program(&import.conversion.program);
+        let problem = check_program_is_installed(&import.conversion.program);
         warn("import.conversion.program", problem);
     }
 }
 
 /// Returns a warning unless `program` is the path of an executable file, or the name of one in `PATH`.
-fn check_program(program: &str) -> Option<String> {
+fn check_program_is_installed(program: &str) -> Option<String> {
     let can_run = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
     let is_found = if program.contains('/') {
         can_run(Path::new(program))
@@ -122,7 +122,10 @@ fn check_program(program: &str) -> Option<String> {
 
 /// Returns the problem, if any, with a directory that the node creates when it is missing. `makes_parents` says whether
 /// the node also creates its parents.
-pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String> {
+pub(super) fn check_directory_writable_or_creatable(
+    path: &Path,
+    makes_parents: bool,
+) -> Option<String> {
     let display_path = path.display();
     match path.metadata() {
         Ok(found) if !found.is_dir() => Some(format!("{display_path} is not a directory")),
@@ -147,7 +150,7 @@ pub(super) fn check_directory(path: &Path, makes_parents: bool) -> Option<String
 }
 
 /// Returns the problem, if any, with the log file. The node creates the file, but not its directory.
-fn check_log_file(path: &Path) -> Option<String> {
+fn check_log_file_writable(path: &Path) -> Option<String> {
     let display_path = path.display();
     match path.metadata() {
         Ok(found) if found.is_dir() => Some(format!("{display_path} is a directory")),
@@ -155,7 +158,7 @@ fn check_log_file(path: &Path) -> Option<String> {
             let cause = access(path, Access::WRITE_OK).err()?;
             Some(format!("{display_path} cannot be written: {cause}"))
         }
-        Err(_) => check_directory(path, false),
+        Err(_) => check_directory_writable_or_creatable(path, false),
     }
 }
 
@@ -205,7 +208,7 @@ pub(crate) fn check_cache_fits_memory(cache: u64) -> Option<String> {
 }
 
 /// Briefly binds the address as the node would, without listening on it.
-fn try_bind(address: SocketAddr) -> io::Result<()> {
+fn check_address_is_bindable(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())
@@ -226,7 +229,7 @@ mod tests {
     }
 
     fn warning_keys(config: &Config) -> Vec<String> {
-        host_warnings(config)
+        check_config_against_machine(config)
             .into_iter()
             .map(|found| found.key)
             .collect()
@@ -236,12 +239,12 @@ mod tests {
     fn valid_host_setup_gives_no_warnings() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         std::fs::create_dir(&config.node.data_dir).unwrap();
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
         config.admin.listen.clear();
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
         assert_eq!(config.node.data_dir.read_dir().unwrap().count(), 0);
     }
 
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_store_directory_causes_warning() {
+    fn store_directory_with_other_owner_causes_warning() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.stores[0].path = dir.path().join("images");
@@ -268,7 +271,7 @@ mod tests {
         std::fs::create_dir(&images).unwrap();
         std::fs::write(images.join("old"), "").unwrap();
         let refused = |text: &str| {
-            let found = host_warnings(&config);
+            let found = check_config_against_machine(&config);
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(found[0].key, "stores[0].path");
             assert!(found[0].message.contains(text), "{found:?}");
@@ -276,7 +279,7 @@ mod tests {
         refused("is not empty");
         assert_eq!(images.read_dir().unwrap().count(), 1);
         std::fs::write(images.join(MARKER), "").unwrap();
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
         let others = "version = 1\ncluster = c\nstore = local\n";
         std::fs::write(images.join(MARKER), others).unwrap();
         refused("belongs to store");
@@ -291,7 +294,7 @@ mod tests {
             ours.replace("local", &config.stores[0].name),
         )
         .unwrap();
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
         drop(data);
         std::fs::write(config.node.data_dir.join("FORMAT"), "").unwrap();
         assert_eq!(warning_keys(&config), ["node.data_dir"]);
@@ -317,7 +320,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.cache.size = 1 << 60;
-        let found = host_warnings(&config);
+        let found = check_config_against_machine(&config);
         assert_eq!(warning_keys(&config), ["cache.size"]);
         assert!(
             found[0].message.starts_with("1048576TiB is more"),
@@ -332,11 +335,11 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         config.api.listen = taken.local_addr().unwrap().to_string();
         config.admin.listen = "192.0.2.1:1".to_owned();
-        let found = host_warnings(&config);
+        let found = check_config_against_machine(&config);
         assert_eq!(warning_keys(&config), ["api.listen", "admin.listen"]);
         assert!(found[0].message.contains("in use"), "{found:?}");
         drop(taken);
         config.admin.listen.clear();
-        assert_eq!(host_warnings(&config), []);
+        assert_eq!(check_config_against_machine(&config), []);
     }
 }

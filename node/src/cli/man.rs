@@ -127,7 +127,7 @@ pub(super) fn write_manual_pages(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result<()> {
-    let usage = format_synopsis(command);
+    let usage = format_command_synopsis(command);
     // clap_mangen would reflow the examples into one paragraph, so they get their own section below.
     let without_examples = command.clone().after_help(None::<&'static str>);
     Man::new(without_examples.override_usage(usage))
@@ -159,7 +159,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
     let mut text = Roff::new();
     text.control("SH", ["EXAMPLES"]);
     text.control("nf", []);
-    for line in example_lines(command) {
+    for line in help_example_lines(command) {
         text.text([roman(line)]);
     }
     text.control("fi", []);
@@ -175,7 +175,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
 }
 
 /// Returns the lines of the examples at the end of a command's help, without their heading and indentation.
-pub(super) fn example_lines(command: &Command) -> Vec<String> {
+pub(super) fn help_example_lines(command: &Command) -> Vec<String> {
     let help = command.get_after_help().map(ToString::to_string);
     let help = help.unwrap_or_default();
     let lines = help.lines().map(str::trim);
@@ -186,13 +186,13 @@ pub(super) fn example_lines(command: &Command) -> Vec<String> {
 }
 
 /// Builds the synopsis line of a command, with its options and their value names.
-fn format_synopsis(command: &Command) -> String {
+fn format_command_synopsis(command: &Command) -> String {
     let mut usage = command
         .get_bin_name()
         .unwrap_or(command.get_name())
         .to_owned();
     for argument in command.get_arguments() {
-        let value = value_placeholder(argument);
+        let value = argument_value_placeholder(argument);
         usage.push_str(&match (argument.get_short(), argument.get_long()) {
             (Some(short), Some(long)) => format!(" [-{short}|--{long}{value}]"),
             (Some(short), None) => format!(" [-{short}{value}]"),
@@ -208,7 +208,7 @@ fn format_synopsis(command: &Command) -> String {
 
 /// Returns an argument's value placeholder with a leading space, such as ` FILE`, or an empty string if it takes no
 /// value.
-pub(super) fn value_placeholder(argument: &Arg) -> String {
+pub(super) fn argument_value_placeholder(argument: &Arg) -> String {
     if !argument.get_action().takes_values() {
         return String::new();
     }

@@ -48,7 +48,7 @@ impl MountCommand {
     pub(super) fn run(&self) -> CommandResult {
         let mut config = match self.server.config_file().load() {
             // A standby needs only the log settings, and the file may have changed since the mount started.
-            Err(_) if is_standby() => Config::default(),
+            Err(_) if is_standby_mount_process() => Config::default(),
             loaded => loaded?,
         };
         if self.nova {
@@ -79,7 +79,7 @@ impl MountCommand {
         });
         let mut mount = tokio::select! {
             mount = self.mount(config) => mount?,
-            _ = terminate.recv(), if !is_standby() => return Ok(ExitCode::SUCCESS),
+            _ = terminate.recv(), if !is_standby_mount_process() => return Ok(ExitCode::SUCCESS),
             _ = interrupt.recv() => return Ok(ExitCode::SUCCESS),
         };
         let directory = mount.directory().display().to_string();
@@ -90,7 +90,7 @@ impl MountCommand {
             .output()
             .print(&report, 0, || format!("Mounted {directory}\n"));
         systemd::notify_systemd_ready("Mounted").await;
-        let mut is_detached = is_standby();
+        let mut is_detached = is_standby_mount_process();
         loop {
             tokio::select! {
                 result = mount.wait() => {
@@ -116,10 +116,11 @@ impl MountCommand {
     }
 
     async fn mount(&self, config: &Config) -> Result<Mount, CommandError> {
-        if is_standby() {
+        if is_standby_mount_process() {
             // Without a name of its own, the process would appear as `exe`.
             let _ = std::fs::write("/proc/self/comm", "glimpse-standby");
-            let standby = tokio::task::spawn_blocking(|| run_standby(standby_command())).await;
+            let standby =
+                tokio::task::spawn_blocking(|| run_standby(build_standby_mount_command())).await;
             let mount = standby.map_err(std::io::Error::from).flatten();
             return mount.map_err(|cause| format!("the mount's standby failed: {cause}").into());
         }
@@ -138,20 +139,20 @@ impl MountCommand {
             }
             (None, Some(instances)) => (
                 Layout::new(instances).view(),
-                mount_nova_with_standby(instances, standby_command()),
+                mount_nova_with_standby(instances, build_standby_mount_command()),
             ),
         };
         mounted.map_err(|cause| format!("cannot mount {}: {cause}", directory.display()).into())
     }
 }
 
-fn is_standby() -> bool {
+fn is_standby_mount_process() -> bool {
     std::env::var_os(STANDBY_VARIABLE).is_some()
 }
 
 /// Returns the command that starts a standby. It runs this very executable, also after an upgrade has replaced the
 /// file.
-fn standby_command() -> Command {
+fn build_standby_mount_command() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("glimpse-standby")

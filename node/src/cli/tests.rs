@@ -20,7 +20,7 @@ fn missing_command_defaults_to_serve() {
 }
 
 #[test]
-fn arguments_are_read_as_documented() {
+fn cli_parses_check_flags_and_rejects_invalid_arguments() {
     let cli = Cli::try_parse_from(["glimpse", "check", "--config", "a.toml", "-o", "json"]);
     let Some(Command::Check(common)) = cli.unwrap().command else {
         panic!("another command");

@@ -52,7 +52,7 @@ pub(crate) async fn export_registry_to_database(
 ) -> Result<Exported> {
     let started = Instant::now();
     node.start_recording_changes()?;
-    let (cluster_id, copy) = node.snapshot(scratch)?;
+    let (cluster_id, copy) = node.fetch_registry_snapshot(scratch)?;
     let source = copy.view();
     // Do not reword this text. It is stored in the registry as the reason for closing it, and a repeated export
     // recognizes its earlier attempt, perhaps made by an older version, by comparing the text.
@@ -78,7 +78,7 @@ pub(crate) async fn export_registry_to_database(
     if done.is_cut_over || (until == ExportStage::Checked && readiness != Readiness::Open) {
         return Ok(done);
     }
-    let mut export = copy_and_verify(to, &cluster_id, &source, scratch, REFUSED).await?;
+    let mut export = export_and_verify_registry(to, &cluster_id, &source, scratch, REFUSED).await?;
     done.times
         .push(("copying_and_comparing", started.elapsed()));
     for _ in 0..MAX_CATCH_UP_ROUNDS {
@@ -93,22 +93,26 @@ pub(crate) async fn export_registry_to_database(
     done.left_out = export.left_out().to_vec();
     if done.is_cut_over {
         let started = Instant::now();
-        cut_over(node, export, &why).await?;
+        switch_registry_to_database(node, export, &why).await?;
         done.times.push(("cutting_over", started.elapsed()));
     }
     Ok(done)
 }
 
-async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()> {
+async fn switch_registry_to_database(
+    mut node: Client,
+    mut export: Export,
+    why: &str,
+) -> Result<()> {
     let in_doubt = |error| {
         let advice = "the registry may be closed now: run this command again, or run `glimpse registry reopen`";
         Error::Refused(format!("{}\n{advice}", Error::format_with_findings(&error)))
     };
-    node.set_closed(Some(why)).map_err(in_doubt)?;
+    node.close_or_reopen_registry(Some(why)).map_err(in_doubt)?;
     if let Err(error) = export_remaining_changes(&mut node, &mut export).await {
         // Reopen the replicated registry only if the database is certainly not in use yet. Another export may have
         // opened the database, and the two must never serve at the same time.
-        let is_undone = export.is_still_held().await && node.set_closed(None).is_ok();
+        let is_undone = export.is_still_held().await && node.close_or_reopen_registry(None).is_ok();
         return Err(if is_undone { error } else { in_doubt(error) });
     }
     export.open().await.map_err(|error| {
@@ -120,14 +124,14 @@ async fn cut_over(mut node: Client, mut export: Export, why: &str) -> Result<()>
 
 /// Copies a snapshot of the registry to the database, verifies every row against it, and returns the unfinished export.
 /// `if_refused` is the advice to show if the database rejects any records.
-pub(crate) async fn copy_and_verify(
+pub(crate) async fn export_and_verify_registry(
     to: &glimpse_sql::Config,
     cluster_id: &str,
     source: &View,
     scratch: &ScratchDir,
     if_refused: &'static str,
 ) -> Result<Export> {
-    let (path, memory) = scratch.allocate_path();
+    let (path, memory) = scratch.new_path_with_memory_budget();
     let clock = Arc::new(SystemClock::default());
     let mut export = Export::begin(to, cluster_id, source, (&path, memory), clock).await?;
     export.copy(source).await?;
@@ -140,7 +144,7 @@ pub(crate) async fn copy_and_verify(
 /// Copies changed records to the database until no changes are left.
 async fn export_remaining_changes(node: &mut Client, export: &mut Export) -> Result<()> {
     loop {
-        let records = node.fetch_changes()?;
+        let records = node.fetch_registry_changes()?;
         let more = records.more;
         export.store_batch(records).await?;
         if !more {

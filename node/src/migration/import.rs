@@ -67,7 +67,7 @@ pub(crate) async fn import_registry_from_database(
 ) -> Result<Imported> {
     let started = Instant::now();
     let mut done = Imported::default();
-    let (data_dir, mut state) = prepare_import(config, from).await?;
+    let (data_dir, mut state) = prepare_registry_import(config, from).await?;
     // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
     // is always full, because the disk never keeps up with an import.
     let name = state.name.to_string();
@@ -177,7 +177,7 @@ pub(crate) fn find_stores_missing_files(config: &Config, view: &View) -> Result<
 
 /// Installs Glimpse's triggers in the Glance database, and opens the data directory. The directory must be new or
 /// belong to a node that uses this database.
-async fn prepare_import(
+async fn prepare_registry_import(
     config: &Config,
     from: &glimpse_sql::Config,
 ) -> Result<(DataDir, ImportState)> {
@@ -229,7 +229,7 @@ async fn prepare_import(
 }
 
 /// Waits until no import into the data directory is in progress.
-pub(crate) async fn wait_for_import(config: &Config) {
+pub(crate) async fn wait_for_registry_import(config: &Config) {
     let is_in_progress =
         || !config.registry.is_database() && DataDir::is_importing(&config.node.data_dir);
     if is_in_progress() {

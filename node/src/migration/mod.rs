@@ -88,14 +88,14 @@ impl ScratchDir {
     }
 
     /// Returns an unused file path and the memory budget for a registry copy stored there.
-    pub(crate) fn allocate_path(&self) -> (PathBuf, usize) {
+    pub(crate) fn new_path_with_memory_budget(&self) -> (PathBuf, usize) {
         let name = format!("{:016x}", rand::random::<u64>());
         (self.folder.path().join(name), self.memory)
     }
 
     /// Creates an empty registry copy in the directory.
-    pub(crate) fn create_mirror(&self) -> Result<Mirror, OpenError> {
-        let (path, memory) = self.allocate_path();
+    pub(crate) fn create_empty_registry_copy(&self) -> Result<Mirror, OpenError> {
+        let (path, memory) = self.new_path_with_memory_budget();
         Mirror::open(&path, memory)
     }
 }

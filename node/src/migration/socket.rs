@@ -51,7 +51,7 @@ enum SocketRequest {
     SetClosed(Option<String>),
 }
 
-fn check_peer_user(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
+fn require_trusted_socket_peer(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
     let user = rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw();
     let trusted = [
         0,
@@ -92,13 +92,17 @@ pub(crate) fn serve_migration_socket(
     let listener = listen();
     async move {
         match listener {
-            Ok(listener) => accept_connections(listener, app, cluster_id).await,
+            Ok(listener) => accept_registry_socket_connections(listener, app, cluster_id).await,
             Err(cause) => tracing::warn!(%cause, "`glimpse registry` cannot reach this node"),
         }
     }
 }
 
-async fn accept_connections(listener: tokio::net::UnixListener, app: Arc<App>, cluster_id: String) {
+async fn accept_registry_socket_connections(
+    listener: tokio::net::UnixListener,
+    app: Arc<App>,
+    cluster_id: String,
+) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let accepted = listener.accept().await;
@@ -106,7 +110,7 @@ async fn accept_connections(listener: tokio::net::UnixListener, app: Arc<App>, c
             tokio::time::sleep(app.config.registry.tick).await;
             continue;
         };
-        if check_peer_user(&stream, &app.config.node.data_dir).is_err() {
+        if require_trusted_socket_peer(&stream, &app.config.node.data_dir).is_err() {
             continue;
         }
         let mut session = SocketSession {
@@ -200,7 +204,7 @@ impl Client {
         let connect = || {
             let address = SocketAddr::from_abstract_name(fs::read(data_dir.join(SOCKET))?)?;
             let stream = UnixStream::connect_addr(&address)?;
-            check_peer_user(&stream, data_dir)?;
+            require_trusted_socket_peer(&stream, data_dir)?;
             stream.set_read_timeout(Some(timeout))?;
             Ok(Self(BufReader::new(stream)))
         };
@@ -237,8 +241,11 @@ impl Client {
 
     /// Returns the node's cluster ID and a copy of its registry that includes every write acknowledged before this
     /// call.
-    pub(crate) fn snapshot(&mut self, scratch: &ScratchDir) -> Result<(String, Mirror)> {
-        let mut copy = scratch.create_mirror()?;
+    pub(crate) fn fetch_registry_snapshot(
+        &mut self,
+        scratch: &ScratchDir,
+    ) -> Result<(String, Mirror)> {
+        let mut copy = scratch.create_empty_registry_copy()?;
         let cluster_id =
             String::from_utf8_lossy(&self.send_request(&SocketRequest::Snapshot)?).into_owned();
         copy.load(&mut self.0)?;
@@ -251,13 +258,13 @@ impl Client {
     }
 
     /// Fetches the next batch of the registry changes that the node has recorded for this connection.
-    pub(super) fn fetch_changes(&mut self) -> Result<Records> {
+    pub(super) fn fetch_registry_changes(&mut self) -> Result<Records> {
         let bytes = self.send_request(&SocketRequest::Changes)?;
         Ok(Records::decode(&bytes)?)
     }
 
     /// Closes the node's registry with the reason `why`, or reopens it. See [`glimpse_registry::Registry::set_closed`].
-    pub(crate) fn set_closed(&mut self, why: Option<&str>) -> Result<()> {
+    pub(crate) fn close_or_reopen_registry(&mut self, why: Option<&str>) -> Result<()> {
         self.send_request(&SocketRequest::SetClosed(why.map(str::to_owned)))
             .map(drop)
     }

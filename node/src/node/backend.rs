@@ -21,14 +21,18 @@ pub(super) enum MetadataBackend {
     Database(Box<glimpse_sql::Config>, String),
 }
 
-fn database_error(database: &glimpse_sql::Config) -> impl FnOnce(glimpse_sql::Error) -> StartError {
+fn map_database_start_error(
+    database: &glimpse_sql::Config,
+) -> impl FnOnce(glimpse_sql::Error) -> StartError {
     let url = database.target.to_string();
     move |cause| StartError::Database { url, cause }
 }
 
 async fn is_database_registry_open(database: &glimpse_sql::Config) -> Result<bool, StartError> {
     let closed = glimpse_sql::closed(database).await;
-    Ok(closed.map_err(database_error(database))?.is_none())
+    Ok(closed
+        .map_err(map_database_start_error(database))?
+        .is_none())
 }
 
 impl MetadataBackend {
@@ -41,7 +45,7 @@ impl MetadataBackend {
         };
         tracing::info!(database = %database.target, "connecting to the database");
         let cluster_id = glimpse_sql::identify(&database).await;
-        let cluster_id = cluster_id.map_err(database_error(&database))?;
+        let cluster_id = cluster_id.map_err(map_database_start_error(&database))?;
         Ok(Self::Database(Box::new(database), cluster_id))
     }
 
@@ -110,7 +114,7 @@ impl MetadataBackend {
         let clock = Arc::new(clock);
         if let Self::Database(database, cluster_id) = self {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
-            return opened.map_err(database_error(database));
+            return opened.map_err(map_database_start_error(database));
         }
         let registry = match cluster {
             Some(cluster) => Registry::open_among(settings, clock, cluster.transport()),

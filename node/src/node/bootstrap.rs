@@ -23,10 +23,13 @@ use crate::systemd;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Fails if the node is about to found a cluster alone, while the members of another cluster call its address.
-pub(super) async fn refuse_former_member(config: &Config) -> Result<(), StartError> {
+pub(super) async fn fail_if_former_cluster_member(config: &Config) -> Result<(), StartError> {
     let (root, listen) = (&config.node.data_dir, &config.cluster.listen);
     let is_new = matches!(DataDir::inspect(root), Ok(None));
-    if is_new && !listen.is_empty() && glimpse_cluster::is_called_by_members(config).await {
+    if is_new
+        && !listen.is_empty()
+        && glimpse_cluster::detect_incoming_member_connections(config).await
+    {
         return Err(StartError::Home(format!(
             "{} has no registry, but the members of a cluster connect to {listen}: if this node has lost its disk, rejoin with \
              `glimpse cluster join --replace`; otherwise choose another cluster.listen",

@@ -14,7 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SLACK_BYTES: u64 = 8 << 20;
 
 /// Lets file stores take space from the cache, and keeps `node.keep_free` free for the registry until `stopping`.
-pub(super) async fn yield_cache_space_on_demand(app: Arc<App>, stopping: CancellationToken) {
+pub(super) async fn shrink_cache_when_disk_fills(app: Arc<App>, stopping: CancellationToken) {
     let root = &app.config.node.data_dir;
     let cache_dir = root.join("cache");
     let shares_with_registry = same_file_system(&cache_dir, &root.join("registry"));
@@ -32,7 +32,9 @@ pub(super) async fn yield_cache_space_on_demand(app: Arc<App>, stopping: Cancell
     });
     while shares_with_registry && !stopping.is_cancelled() {
         let Some(cache) = cache.upgrade() else { return };
-        drop(tokio::task::spawn_blocking(move || cache.make_room_up_to(keep_free)).await);
+        drop(
+            tokio::task::spawn_blocking(move || cache.free_disk_space_best_effort(keep_free)).await,
+        );
         stopping
             .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))
             .await;

@@ -54,27 +54,30 @@ pub(super) fn build_app(
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
-    let (stores, roots) = log_if_slow("the stores", || {
+    let (stores, roots) = run_and_log_if_slow("the stores", || {
         glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
-    let staging = open_staging(&config, data_dir)?;
+    let staging = open_staging_directory(&config, data_dir)?;
     let pool = cache_config(&config, data_dir);
     // Open both in parallel: they are independent, and a large cache takes as long to open as a large registry.
     let (cache, registry) = std::thread::scope(|scope| {
         let cache = scope.spawn(|| {
-            log_if_slow("the cache and its index", || {
+            run_and_log_if_slow("the cache and its index", || {
                 glimpse_cache::Cache::open(pool)
             })
         });
-        let registry = log_if_slow("the registry: tables and replay of the log", || {
+        let registry = run_and_log_if_slow("the registry: tables and replay of the log", || {
             opened.map_or_else(|| backend.open(&config, data_dir, cluster, clock), Ok)
         });
         (cache.join(), registry)
     });
     let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let registry = registry?;
-    let dropped =
-        dropped_stores::find_dropped_stores(&config, &known_roots, &registry.read_local());
+    let dropped = dropped_stores::find_needed_unconfigured_stores(
+        &config,
+        &known_roots,
+        &registry.read_local(),
+    );
     let dropped = dropped.map_err(|error| StartError::Home(error.to_string()))?;
     if let Some(problem) = dropped.first() {
         return Err(StartError::Home(problem.to_string()));
@@ -83,8 +86,8 @@ pub(super) fn build_app(
         data_dir.save_store_roots(&roots)?;
     }
     stores.attach(&registry);
-    if config.auth.has_project_shares() {
-        staging.space.share_among_projects(registry.clone());
+    if config.auth.enables_per_project_resource_limits() {
+        staging.space.enable_per_project_limits(registry.clone());
     }
     registry_slot.get_or_init(|| registry.clone());
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
@@ -118,7 +121,7 @@ pub(super) fn build_app(
     }))
 }
 
-fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
+fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
     let dir = &config.import.staging_dir;
     let keep_free = if glimpse_data::stores::same_file_system(dir, data_dir.root()) {
         config.node.keep_free
@@ -136,7 +139,7 @@ fn open_staging(config: &Config, data_dir: &DataDir) -> Result<Staging, StartErr
 }
 
 /// Runs a startup step, and logs its duration if it was slow.
-fn log_if_slow<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
+fn run_and_log_if_slow<T>(part: &'static str, work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let done = work();
     let took = started.elapsed();

@@ -14,7 +14,7 @@ use glimpse_data::{
     copies::roster,
     peers::{peer_server, sole_data},
 };
-use glimpse_workers::replicator::{copy_totals, draining};
+use glimpse_workers::replicator::{count_images_lacking_copies, draining};
 use http::Request;
 
 use crate::app::App;
@@ -56,6 +56,6 @@ impl PeerHandler for NodePeerHandler {
     }
 
     fn copy_counts(&self) -> CopyCounts {
-        copy_totals(&self.app)
+        count_images_lacking_copies(&self.app)
     }
 }

@@ -57,7 +57,8 @@ impl Node {
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
         self.transfer_leadership().await;
-        let leaderless = AbortOnDropHandle::new(tokio::spawn(stop_if_leaderless(self.app.clone())));
+        let leaderless =
+            AbortOnDropHandle::new(tokio::spawn(stop_registry_if_leaderless(self.app.clone())));
         let mut first_error = None;
         let mut record = |part: &'static str, cause: &dyn Display| {
             tracing::error!(part, %cause, "a component did not stop cleanly");
@@ -125,7 +126,7 @@ impl Node {
 /// During shutdown, stops the registry if there is no sign of a leader for about two election timeouts, or for half of
 /// `limits.drain_timeout` while an upload might still finish. Otherwise requests and workers would wait for a leader
 /// and time out one after another.
-async fn stop_if_leaderless(app: Arc<App>) {
+async fn stop_registry_if_leaderless(app: Arc<App>) {
     let config = &app.config;
     let max_wait = || {
         if app.data.is_busy() {

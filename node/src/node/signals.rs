@@ -47,7 +47,7 @@ pub async fn serve(
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
-        let _hangups = reload_on_hangup(hangup, edge.reloader());
+        let _hangups = spawn_sighup_reload_task(hangup, edge.reloader());
         stop.run_until_cancelled(systemd::notify_systemd_ready("Serving"))
             .await;
         let part = "the cache";
@@ -56,7 +56,7 @@ pub async fn serve(
     }
     tokio::select! {
         biased;
-        () = migration::import::wait_for_import(&config) => {}
+        () = migration::import::wait_for_registry_import(&config) => {}
         () = stop.cancelled() => return Ok(()),
     }
     let node = match Node::start_unless_stopped(config, stop.cancelled()).await {
@@ -73,13 +73,13 @@ pub async fn serve(
             .await;
     }));
     let app = Arc::clone(&node.app);
-    let _hangups = reload_on_hangup(hangup, move || drop(reload::reload(&app)));
+    let _hangups = spawn_sighup_reload_task(hangup, move || drop(reload::reload(&app)));
     Ok(node.run(stop.cancelled()).await?)
 }
 
 /// Calls `reload` on a blocking thread after each SIGHUP, until the returned handle is dropped. The reload logs its own
 /// result.
-fn reload_on_hangup(
+fn spawn_sighup_reload_task(
     mut hangup: Signal,
     reload: impl Fn() + Clone + Send + 'static,
 ) -> AbortOnDropHandle<()> {

@@ -137,7 +137,7 @@ async fn unmounted_store_serves_only_cached_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_marker_assigns_new_store_directory() {
+async fn empty_marker_file_lets_node_claim_store_directory() {
     let temp = tempfile::tempdir().unwrap();
     let config = config(temp.path());
     let images = config.stores[0].path.clone();
@@ -261,7 +261,7 @@ async fn renamed_store_keeps_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn store_parents_are_created_only_once() {
+async fn only_first_start_creates_store_parent_directories() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = config(temp.path());
     let disk = temp.path().join("disk");

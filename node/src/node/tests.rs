@@ -283,7 +283,7 @@ async fn start_fails_if_registry_directory_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn store_settings_reach_driver() {
+async fn uploaded_file_gets_configured_file_mode() {
     use std::os::unix::fs::PermissionsExt as _;
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());

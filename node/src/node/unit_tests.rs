@@ -63,7 +63,7 @@ fn denied_system_call_does_not_kill_qemu_img() {
 }
 
 #[test]
-fn service_group_reads_only_image_files() {
+fn systemd_unit_restricts_umask_and_state_directory_mode() {
     assert_eq!(unit_values("UMask"), ["0027"]);
     assert_eq!(unit_values("StateDirectoryMode"), ["0700"]);
 }
@@ -75,7 +75,7 @@ fn systemd_waits_indefinitely_for_readiness() {
 }
 
 #[test]
-fn edge_unit_differs_only_in_paths() {
+fn edge_systemd_unit_matches_node_unit_except_paths() {
     let settings = |unit: &str| -> Vec<String> {
         let ignored = ["#", "Description=", "RuntimeDirectory="];
         unit.lines()

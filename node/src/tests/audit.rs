@@ -90,7 +90,7 @@ async fn node_with_read_fault(fault: Fault) -> (TestNode, Arc<Faults>) {
 }
 
 #[tokio::test]
-async fn transient_store_error_clears_on_recheck() {
+async fn audit_suspicion_from_transient_error_clears_on_recheck() {
     let (rig, _) = node_with_read_fault(Fault::Fails(StoreError::NotFound)).await;
     assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 1]));
     let metrics = &rig.app.metrics;
@@ -118,7 +118,7 @@ async fn hung_audit_read_does_not_block_shutdown() {
 }
 
 #[tokio::test]
-async fn lost_copy_stays_marked_until_verified() {
+async fn audit_marks_image_lost_until_recheck_succeeds() {
     let faults = Arc::<Faults>::default();
     let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::clone(&faults)),

@@ -167,7 +167,7 @@ async fn store_failure_leaves_upload_retryable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conflicting_object_is_not_removed() {
+async fn upload_conflict_keeps_existing_store_object() {
     let (rig, _) = node_with_faulty_store();
     let id = rig.image().await;
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();
@@ -262,7 +262,7 @@ async fn create_leftover(rig: &TestNode, id: ImageId) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unremovable_upload_does_not_block_others() {
+async fn reaper_continues_after_failing_to_remove_one_upload() {
     let (rig, faults) = node_with_faulty_store();
     for number in 0..4 {
         let id = rig.image().await;
@@ -292,7 +292,7 @@ async fn unremovable_upload_does_not_block_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listing_failure_does_not_block_other_stores() {
+async fn store_listing_failure_does_not_block_other_reapers() {
     let rig = TestNode::with_config(|config| {
         config.workers.reaper.orphan_grace = Duration::ZERO;
         config.workers.reaper.sweep_interval = Duration::ZERO;
@@ -330,7 +330,7 @@ async fn orphans_are_remembered_during_registry_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upload_blocked_by_non_file_returns_conflict() {
+async fn upload_returns_409_if_directory_occupies_object_path() {
     let rig = TestNode::new();
     let (id, other) = (rig.image().await, rig.image().await);
     let place = rig.dir.path().join("images").join(id.to_string());

@@ -113,7 +113,7 @@ async fn unsupported_locations_stay_until_image_deletion() {
 }
 
 #[tokio::test]
-async fn old_store_deletion_waits_for_image_deletion() {
+async fn object_under_old_store_name_stays_until_image_deletion() {
     let rig = TestNode::new();
     let (id, url) = upload_image(&rig).await;
     rig.locate(id, &[("before", &url)]).await;

@@ -28,7 +28,7 @@ async fn read_without_retaining_chunks(answer: Response) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_overflow_memory_returns_503() {
+async fn download_returns_503_when_cache_overflow_memory_is_full() {
     let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
         config.cache.unpooled_memory = MIB as u64;

@@ -168,7 +168,7 @@ async fn registry_audit_resumes_after_restart() {
 }
 
 #[tokio::test]
-async fn immediate_recheck_repairs_nothing() {
+async fn registry_audit_repairs_nothing_before_recheck_delay() {
     let rig = TestNode::new();
     corrupt_usage_count(&rig, rig.image().await).await;
     let registry = &rig.app.registry;
@@ -245,7 +245,7 @@ async fn updater_continues_past_unusable_data() {
 }
 
 #[tokio::test]
-async fn scheduled_pass_resumes_after_restart() {
+async fn interrupted_updater_pass_resumes_after_restart() {
     let rig =
         TestNode::with_config(|config| config.workers.updater.checkpoint_interval = Duration::ZERO);
     upload_with_edited_record(&rig, b"one", clear_derived_fields).await;

@@ -151,7 +151,7 @@ async fn rejected_download_builds_no_manifest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_object_spares_identical_images_manifest() {
+async fn failed_manifest_rebuild_does_not_block_identical_image() {
     let rig = TestNode::new();
     let data = random_bytes(4, LENGTH);
     let (lost, sound) = (rig.image().await, rig.image().await);
@@ -168,7 +168,7 @@ async fn missing_object_spares_identical_images_manifest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manifest_write_failure_matches_data_write_failure() {
+async fn manifest_write_failure_fails_upload_with_retryable_503() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let manifests = rig.dir.path().join("manifests");

@@ -29,7 +29,7 @@ async fn queued_image_with_orphan(rig: &TestNode) -> ImageId {
 }
 
 #[tokio::test]
-async fn incomplete_quarantine_copy_is_not_trusted() {
+async fn quarantine_fails_if_existing_copy_is_truncated() {
     let rig = TestNode::new();
     let id = queued_image_with_orphan(&rig).await;
     let named = rig.app.stores.get("local").unwrap();
@@ -67,7 +67,7 @@ impl Layer for DeniesOnce {
 }
 
 #[tokio::test]
-async fn unexamined_object_is_not_deleted() {
+async fn denied_quarantine_keeps_object_for_retry() {
     let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::new(DeniesOnce::default())),
         |_| (),
@@ -80,7 +80,7 @@ async fn unexamined_object_is_not_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn orphan_scan_spares_shared_object() {
+async fn reaper_keeps_object_referenced_by_another_image() {
     let rig = TestNode::new();
     let registry = &rig.app.registry;
     let first = queued_image_with_orphan(&rig).await;

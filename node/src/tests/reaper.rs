@@ -280,7 +280,7 @@ async fn sweep_removes_failed_upload_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leftover_data_does_not_block_new_upload() {
+async fn upload_succeeds_after_reaper_quarantines_leftover_object() {
     let rig = TestNode::new();
     let id = rig.image().await;
     let mut write = rig.store().put(&id.to_string(), None).await.unwrap();

@@ -16,7 +16,7 @@ use super::harness::{MIB, TestNode, random_bytes, read_body};
 const FULL_DOWNLOAD_CHUNKS: usize = 6;
 
 #[tokio::test]
-async fn range_verification_precedes_full_download() {
+async fn chunk_verification_prioritizes_range_over_full_download() {
     let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
         config.cache.max_fills = 1;

@@ -60,7 +60,7 @@ fn assert_starts_with(answer: &[u8], with: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_sees_rejection_after_sending_body() {
+async fn client_receives_upload_rejection_after_sending_whole_body() {
     let rig = node_without_auth();
     let address = serve(&rig);
     let id = rig.image().await;

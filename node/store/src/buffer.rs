@@ -88,13 +88,13 @@ impl Block {
     }
 
     /// Returns an empty block of `size` bytes for a direct read, and reuses an idle one if possible.
-    pub(crate) fn for_read(size: usize) -> Self {
+    pub(crate) fn reuse_or_create_read_buffer(size: usize) -> Self {
         let idle = (size == BLOCK).then(|| IDLE_READ_BLOCKS.lock().pop());
         idle.flatten().unwrap_or_else(|| Self::with_size(size))
     }
 
     /// Returns the first `len` bytes, which a read must have overwritten. The block becomes idle when they are dropped.
-    pub(crate) fn finish_read(mut self, len: usize) -> Bytes {
+    pub(crate) fn into_pooled_bytes(mut self, len: usize) -> Bytes {
         self.len = len.min(self.size);
         Bytes::from_owner(BorrowedBlock {
             block: self,
@@ -274,12 +274,12 @@ mod tests {
     #[test]
     fn read_block_yields_only_bytes_read() {
         for (byte, filled) in [(1, BLOCK), (2, 10), (3, 0), (4, BLOCK)] {
-            let mut block = Block::for_read(BLOCK);
+            let mut block = Block::reuse_or_create_read_buffer(BLOCK);
             let room = block.unfilled_mut();
             assert_eq!(room.len(), BLOCK);
             assert_eq!(room.as_ptr().addr() % DIRECT_ALIGNMENT, 0);
             room[..filled].fill(byte);
-            assert!(block.finish_read(filled) == vec![byte; filled]);
+            assert!(block.into_pooled_bytes(filled) == vec![byte; filled]);
         }
     }
 
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn larger_buffers_keep_total_size() {
+    fn larger_buffers_stay_within_pool_memory_limit() {
         let fill = |buffers: &mut Buffers| {
             let mut buffer = buffers.take().now_or_never()?;
             buffer.fill(&mut Bytes::from(vec![1; 100]));

@@ -123,7 +123,7 @@ impl StoreError {
 }
 
 /// Returns true if a read of an open file failed because of a bad sector or a file system checksum error.
-pub(crate) fn is_media_error(error: &io::Error) -> bool {
+pub(crate) fn is_disk_media_error(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
 }

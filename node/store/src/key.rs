@@ -15,32 +15,32 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Returns true if `key` is a valid key: 1 to 128 ASCII letters, digits and dashes.
-pub(crate) fn is_valid_key(key: &str) -> bool {
+pub(crate) fn is_valid_object_key(key: &str) -> bool {
     (1..=MAX_KEY_BYTES).contains(&key.len())
         && key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
 }
 
 /// Returns `key` if it is valid, and `BadLocation` otherwise.
 pub(crate) fn validate_key(key: &str) -> Result<&str> {
-    is_valid_key(key)
+    is_valid_object_key(key)
         .then_some(key)
         .ok_or(StoreError::BadLocation)
 }
 
 /// Returns true if `name` identifies a single item on a server and cannot be interpreted as a path or a command
 /// (OSSA-2014-012).
-pub(crate) fn is_valid_name(name: &str) -> bool {
+pub(crate) fn is_safe_path_segment(name: &str) -> bool {
     let is_forbidden = |c: char| c.is_control() || "/\\@;`?#".contains(c);
     !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(is_forbidden)
 }
 
 /// Percent-decodes a URL segment. Returns `None` if the result is not a valid name.
-pub(crate) fn decode_name(part: &str) -> Option<String> {
+pub(crate) fn percent_decode_name(part: &str) -> Option<String> {
     let name = percent_decode_str(part).decode_utf8().ok()?;
-    is_valid_name(&name).then(|| name.into_owned())
+    is_safe_path_segment(&name).then(|| name.into_owned())
 }
 
 /// Percent-encodes a name for use as a URL segment.
-pub(crate) fn encode_name(name: &str) -> impl std::fmt::Display {
+pub(crate) fn percent_encode_name(name: &str) -> impl std::fmt::Display {
     utf8_percent_encode(name, RESERVED)
 }

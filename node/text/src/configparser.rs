@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_deeper_indentation_continues_values() {
+    fn only_deeper_indentation_continues_ini_values() {
         let text = "[a]\n  K = 1\n  l: 2\n# note\n    [3]\n m = 4\n [[b]]\n\t\tn = 5\n";
         let mut found = Vec::new();
         for Section { name, entries, .. } in parse(text).unwrap() {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_only_line_numbers() {
+    fn ini_errors_show_line_number_without_content() {
         let error = |text| parse(text).err().unwrap().to_string();
         assert_eq!(error("key = secret"), "line 1: expected [section]");
         assert_eq!(error("[a]\n k =\n secret"), "line 3: expected key = value");

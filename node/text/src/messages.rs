@@ -43,7 +43,7 @@ const PHRASES: &[(&str, &str)] = &[
 ];
 
 /// Returns `message` without Rust's type names and error numbers.
-pub fn reword(message: &str) -> String {
+pub fn simplify_library_error_message(message: &str) -> String {
     let mut text = message.to_owned();
     for (phrase, plain) in PHRASES {
         text = text.replace(phrase, plain);

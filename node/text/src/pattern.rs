@@ -1,7 +1,7 @@
 //! Shell-style patterns for image names.
 
 /// Matches text against a pattern with `*` and `?`, in time proportional to the product of their lengths.
-pub fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub fn matches_glob_pattern(pattern: &str, text: &str) -> bool {
     let text: Vec<char> = text.chars().collect();
     // `matched[n]` is true if the pattern so far matches the first `n` characters.
     let mut matched = vec![false; text.len() + 1];
@@ -25,10 +25,10 @@ pub fn matches_pattern(pattern: &str, text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::matches_pattern;
+    use super::matches_glob_pattern;
 
     #[test]
-    fn pattern_matches_whole_name() {
+    fn glob_pattern_must_match_whole_name() {
         for (pattern, name, expected) in [
             ("*", "", true),
             ("debian-*", "debian-13", true),
@@ -39,7 +39,11 @@ mod tests {
             ("a*b", "abc", false),
             ("x*", "y", false),
         ] {
-            assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
+            assert_eq!(
+                matches_glob_pattern(pattern, name),
+                expected,
+                "{pattern} {name}"
+            );
         }
     }
 }

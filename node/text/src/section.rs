@@ -109,12 +109,12 @@ pub struct Key {
 impl Key {
     /// Returns the key's name in dotted form.
     pub fn path(&self) -> String {
-        dotted(&self.section, self.name)
+        join_dotted_key(&self.section, self.name)
     }
 }
 
 /// Returns the dotted form of a key. The top level is the empty section.
-pub fn dotted(section: &str, name: &str) -> String {
+pub fn join_dotted_key(section: &str, name: &str) -> String {
     match section {
         "" => name.to_owned(),
         _ => format!("{section}.{name}"),
@@ -197,10 +197,10 @@ impl<'a, T: Any> Entry<'a, T> {
 
     /// Rejects a value with `message` unless it is valid.
     pub fn require(self, is_valid: fn(&T) -> bool, message: &'static str) -> Self {
-        self.check_bound(Bound::Other(message), is_valid)
+        self.record_bound_violation(Bound::Other(message), is_valid)
     }
 
-    fn check_bound(mut self, bound: Bound, is_valid: impl Fn(&T) -> bool) -> Self {
+    fn record_bound_violation(mut self, bound: Bound, is_valid: impl Fn(&T) -> bool) -> Self {
         if !is_valid(self.value) {
             self.key.violated_bound = Some(bound);
         }
@@ -218,21 +218,21 @@ impl<'a, T: Any> Entry<'a, T> {
 impl<T: Any + Copy + TryInto<u64>> Entry<'_, T> {
     /// Rejects a smaller number.
     pub fn min(self, min: u64) -> Self {
-        self.check_number(Bound::Min(min), |number| number >= min)
+        self.check_numeric_bound(Bound::Min(min), |number| number >= min)
     }
 
     /// Rejects a smaller size in bytes.
     pub fn min_size(self, min: u64) -> Self {
-        self.check_number(Bound::MinSize(min), |bytes| bytes >= min)
+        self.check_numeric_bound(Bound::MinSize(min), |bytes| bytes >= min)
     }
 
     /// Rejects a larger number.
     pub fn max(self, max: u64) -> Self {
-        self.check_number(Bound::Max(max), |number| number <= max)
+        self.check_numeric_bound(Bound::Max(max), |number| number <= max)
     }
 
-    fn check_number(self, bound: Bound, is_valid: impl Fn(u64) -> bool) -> Self {
-        self.check_bound(bound, |&value| value.try_into().is_ok_and(&is_valid))
+    fn check_numeric_bound(self, bound: Bound, is_valid: impl Fn(u64) -> bool) -> Self {
+        self.record_bound_violation(bound, |&value| value.try_into().is_ok_and(&is_valid))
     }
 }
 

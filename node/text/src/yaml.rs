@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn scalars_stay_text_through_aliases() {
+    fn yaml_scalars_stay_strings_through_aliases() {
         let text = "
             base: &base {auth_url: http://a, project_id: 0012}
             clouds:

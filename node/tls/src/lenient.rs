@@ -19,7 +19,9 @@ use x509_cert::{
 };
 
 /// Returns the reason if this server certificate has a property that rustls rejects but OpenSSL accepts.
-pub(crate) fn strict_rejection_reason(certificate: &Certificate) -> Option<&'static str> {
+pub(crate) fn rustls_certificate_rejection_reason(
+    certificate: &Certificate,
+) -> Option<&'static str> {
     let fields = certificate.tbs_certificate();
     let constraints = fields.get_extension::<BasicConstraints>();
     if fields.version() == Version::V1 {
@@ -99,7 +101,7 @@ pub(crate) fn check_server_certificate(
         }
     }
     match fields.subject().common_name() {
-        Ok(Some(common)) if matches_host(&common.value(), &name.to_str()) => Ok(()),
+        Ok(Some(common)) if common_name_matches_host(&common.value(), &name.to_str()) => Ok(()),
         _ => Err(CertificateError::NotValidForName.into()),
     }
 }
@@ -110,7 +112,7 @@ fn lacks_alt_names(fields: &TbsCertificate) -> bool {
 
 /// Matches a common name against a host. A wildcard matches the first label of a DNS name that has at least three
 /// labels.
-fn matches_host(common_name: &str, host: &str) -> bool {
+fn common_name_matches_host(common_name: &str, host: &str) -> bool {
     let (pattern, host) = match (common_name.strip_prefix("*."), host.split_once('.')) {
         (Some(domain), Some((_, rest)))
             if rest.contains('.') && host.parse::<IpAddr>().is_err() =>

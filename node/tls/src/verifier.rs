@@ -70,7 +70,8 @@ impl Verifier {
             return Err(strict_error);
         };
         if !self.trusted.iter().any(|trusted| trusted[..] == der[..]) {
-            let defect = lenient::strict_rejection_reason(&certificate).ok_or(strict_error)?;
+            let defect =
+                lenient::rustls_certificate_rejection_reason(&certificate).ok_or(strict_error)?;
             let is_issuer = |issuer: &CertificateDer<'_>| {
                 lenient::is_signed_by(&certificate, issuer, self.algorithms.all)
             };

@@ -169,7 +169,7 @@ fn openssl_default_certificates_need_trusted_ca() {
 }
 
 #[test]
-fn trusted_certificate_is_still_validated() {
+fn trusted_but_expired_or_invalid_certificate_is_rejected() {
     let changes: [fn(&mut CertificateParams); 5] = [
         |params| params.not_after = date_time_ymd(2001, 1, 1),
         |params| params.not_before = date_time_ymd(4000, 1, 1),

@@ -52,7 +52,7 @@ impl TraceParent {
     }
 
     /// Returns the remote span, with the `tracestate` of `headers` if that is valid.
-    pub(crate) fn with_state(self, headers: &HeaderMap) -> SpanContext {
+    pub(crate) fn build_span_context(self, headers: &HeaderMap) -> SpanContext {
         let flags = TraceFlags::default().with_sampled(self.is_sampled);
         let state = parse_tracestate(headers).unwrap_or_default();
         SpanContext::new(self.trace_id, self.span_id, flags, true, state)
@@ -81,7 +81,7 @@ pub fn inject(headers: &mut HeaderMap) {
         write_trace_headers(&current, headers);
     } else if let Some(mut forwarded) = TraceParent::from_headers(headers) {
         forwarded.is_sampled = false;
-        write_trace_headers(&forwarded.with_state(headers), headers);
+        write_trace_headers(&forwarded.build_span_context(headers), headers);
     }
 }
 
@@ -118,12 +118,12 @@ mod tests {
 
     fn rewritten(mut headers: HeaderMap) -> HeaderMap {
         let parent = TraceParent::from_headers(&headers).unwrap();
-        write_trace_headers(&parent.with_state(&headers), &mut headers);
+        write_trace_headers(&parent.build_span_context(&headers), &mut headers);
         headers
     }
 
     #[test]
-    fn valid_context_is_rewritten_as_version_0() {
+    fn valid_traceparent_is_rewritten_as_version_0() {
         for (version, rest, flags) in [
             ("00", "01", "01"),
             ("00", "00", "00"),
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_tracestate_is_dropped_alone() {
+    fn invalid_tracestate_is_dropped_but_traceparent_kept() {
         let parent = format!("00-{IDS}-01");
         let long = format!("a={0},b={0},c={0}", "x".repeat(200));
         for state in ["no value", "A=1", "a=é", long.as_str()] {

@@ -15,12 +15,12 @@ impl Span {
     #[inline]
     pub fn api_server<B>(request: &Request<B>) -> Self {
         match TRACER.get() {
-            Some(tracer) => Self::sample_request(tracer, request),
+            Some(tracer) => Self::start_server_span_if_sampled(tracer, request),
             None => Self::default(),
         }
     }
 
-    fn sample_request<B>(tracer: &Tracer, request: &Request<B>) -> Self {
+    fn start_server_span_if_sampled<B>(tracer: &Tracer, request: &Request<B>) -> Self {
         let parent = match TraceContext::current().0 {
             // A peer has sampled the request and forwarded it.
             Some(current) => Some((*current).clone()),
@@ -29,10 +29,10 @@ impl Span {
                 if !tracer.should_sample(remote.map(|remote| remote.is_sampled)) {
                     return Self::default();
                 }
-                remote.map(|remote| remote.with_state(request.headers()))
+                remote.map(|remote| remote.build_span_context(request.headers()))
             }
         };
-        let method = method_name(request.method());
+        let method = standard_http_method_name(request.method());
         let name = if method == OTHER_METHOD {
             "HTTP"
         } else {
@@ -54,10 +54,13 @@ impl Span {
         let Some(remote) = remote.filter(|remote| remote.is_sampled) else {
             return Self::default();
         };
-        let parent = remote.with_state(request.headers());
+        let parent = remote.build_span_context(request.headers());
         let name = peer_span_name(request);
         let mut span = Self::start(name.into(), SpanKind::Server, Some(&parent));
-        span.set_text("http.request.method", method_name(request.method()));
+        span.set_text(
+            "http.request.method",
+            standard_http_method_name(request.method()),
+        );
         span
     }
 
@@ -68,7 +71,9 @@ impl Span {
 
     /// Starts the client span of an edge's request to its upstream, and writes its context into the request.
     pub fn upstream_client<B>(request: &mut Request<B>) -> Self {
-        let name = |request: &Request<B>| format!("upstream {}", method_name(request.method()));
+        let name = |request: &Request<B>| {
+            format!("upstream {}", standard_http_method_name(request.method()))
+        };
         let mut span = Self::start_client_span(request, name);
         span.set_text("url.path", request.uri().path());
         span
@@ -83,7 +88,10 @@ impl Span {
             Some(parent) => Self::start(name(request).into(), SpanKind::Client, Some(&*parent)),
             None => Self::default(),
         };
-        span.set_text("http.request.method", method_name(request.method()));
+        span.set_text(
+            "http.request.method",
+            standard_http_method_name(request.method()),
+        );
         span.fail("no response");
         span.context()
             .sync_scope(|| headers::inject(request.headers_mut()));
@@ -114,7 +122,7 @@ impl Span {
 /// The name that the semantic conventions give to all methods that are not standard.
 const OTHER_METHOD: &str = "_OTHER";
 
-fn method_name(method: &Method) -> &'static str {
+fn standard_http_method_name(method: &Method) -> &'static str {
     let known = [
         "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT", "TRACE",
     ];
@@ -126,6 +134,6 @@ fn method_name(method: &Method) -> &'static str {
 fn peer_span_name<B>(request: &Request<B>) -> String {
     let mut segments = request.uri().path().split('/');
     let resource = segments.find(|segment| !matches!(*segment, "" | "v1" | "v2"));
-    let method = method_name(request.method());
+    let method = standard_http_method_name(request.method());
     format!("peer {method} /{:.32}", resource.unwrap_or_default())
 }

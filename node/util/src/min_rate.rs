@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_window_fails_despite_earlier_burst() {
+    fn minimum_transfer_rate_ignores_earlier_burst() {
         let window = Duration::from_secs(10);
         let wait = Duration::from_secs(6);
         let mut meter = MinRateMeter::default();

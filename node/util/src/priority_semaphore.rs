@@ -69,7 +69,7 @@ impl<P: PermitPolicy> PrioritySemaphore<P> {
     }
 
     fn grant_permits(self: &Arc<Self>) {
-        while let Some(waiter) = self.admit_next() {
+        while let Some(waiter) = self.admit_next_waiter() {
             if let Err(mut permit) = waiter.send(Permit(Some(Arc::clone(self)))) {
                 // The waiter was cancelled. Release the permit by hand, since its `Drop` would call this function
                 // recursively.
@@ -79,7 +79,7 @@ impl<P: PermitPolicy> PrioritySemaphore<P> {
         }
     }
 
-    fn admit_next(&self) -> Option<Waiter<P>> {
+    fn admit_next_waiter(&self) -> Option<Waiter<P>> {
         let State { policy, in_use } = &mut *self.0.lock();
         let waiter = policy.dequeue(*in_use)?;
         *in_use += 1;

@@ -7,7 +7,12 @@ use tokio::time::Instant;
 
 /// Returns when more work is allowed, after work that began at `start` and must take at least `cost`. `previous` is the
 /// last result. Idle time is credited up to `burst`.
-pub fn next_allowed(previous: Instant, start: Instant, cost: Duration, burst: Duration) -> Instant {
+pub fn next_rate_limited_instant(
+    previous: Instant,
+    start: Instant,
+    cost: Duration,
+    burst: Duration,
+) -> Instant {
     previous.max(start.checked_sub(burst).unwrap_or(start)) + cost
 }
 
@@ -29,7 +34,7 @@ impl RateLimiter {
         (bytes_per_second > 0).then(|| {
             let cost = Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
             let mut due = self.due.lock();
-            *due = next_allowed(*due, Instant::now(), cost, self.burst);
+            *due = next_rate_limited_instant(*due, Instant::now(), cost, self.burst);
             *due
         })
     }

@@ -47,19 +47,19 @@ impl<K: Ord, E> Retries<K, E> {
         cause: E,
         adjust: impl FnOnce(&K, u32, Duration) -> Duration,
     ) {
-        let count = self.count(&item).saturating_add(1);
+        let count = self.failure_count(&item).saturating_add(1);
         let delay = backoff(count - 1, self.first_delay, self.max_delay);
         let due = Instant::now() + adjust(&item, count, delay);
         self.failures.insert(item, Failure { cause, count, due });
     }
 
     /// Returns why the item's latest attempt failed, if it did.
-    pub fn cause(&self, item: &K) -> Option<&E> {
+    pub fn last_failure_cause(&self, item: &K) -> Option<&E> {
         self.failures.get(item).map(|failure| &failure.cause)
     }
 
     /// Returns the item's number of consecutive failures.
-    pub fn count(&self, item: &K) -> u32 {
+    pub fn failure_count(&self, item: &K) -> u32 {
         self.failures.get(item).map_or(0, |failure| failure.count)
     }
 
@@ -96,12 +96,15 @@ mod tests {
     }
 
     #[test]
-    fn success_clears_failures() {
+    fn successful_attempt_clears_retry_backoff() {
         let hour = Duration::from_secs(3600);
         let mut retries = Retries::new(hour, hour);
         retries.record(7, Err("first"));
         retries.record(7, Err("second"));
-        assert_eq!((retries.count(&7), retries.cause(&7)), (2, Some(&"second")));
+        assert_eq!(
+            (retries.failure_count(&7), retries.last_failure_cause(&7)),
+            (2, Some(&"second"))
+        );
         assert!(!retries.is_due(&7) && retries.is_due(&8));
         retries.record(7, Ok(()));
         assert!(retries.is_due(&7) && retries.failures.is_empty());

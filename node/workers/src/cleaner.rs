@@ -39,7 +39,7 @@ impl Cleaner {
 
 /// Returns true if a cached image is neither pinned nor queued and has been unused for `max_unread`. Timestamps are
 /// in microseconds.
-fn is_idle_and_unwanted(
+fn is_idle_and_unpinned(
     stats: &AccessStats,
     is_wanted: bool,
     now: u64,
@@ -50,14 +50,16 @@ fn is_idle_and_unwanted(
 }
 
 /// Returns the images to evict from the cache, each with the reason.
-async fn select_evictions(services: &Services) -> Result<BTreeMap<ImageId, String>, StepError> {
+async fn select_cached_images_to_evict(
+    services: &Services,
+) -> Result<BTreeMap<ImageId, String>, StepError> {
     let cached = &services.data.cached;
     let max_unread = services.config.workers.cleaner.max_unread;
     let now = services.registry.clock();
     let wanted = [cached.pins(), cached.queue()].concat();
     let mut evictions = BTreeMap::new();
     for (id, stats) in cached.accounts() {
-        if is_idle_and_unwanted(&stats, wanted.contains(&id), now.0, max_unread) {
+        if is_idle_and_unpinned(&stats, wanted.contains(&id), now.0, max_unread) {
             let reason = format!("was not read for {}", format_duration(max_unread));
             evictions.insert(id, reason);
         }
@@ -80,7 +82,7 @@ impl Worker for Cleaner {
         if !self.schedule.is_due(services.registry.clock()) {
             return Ok(Progress::Idle);
         }
-        let evictions = select_evictions(services).await?;
+        let evictions = select_cached_images_to_evict(services).await?;
         let count = evictions.len() as u64;
         self.totals.findings.clear();
         if notes::settings(&services.registry, Self::NAME).dry_run {
@@ -102,7 +104,7 @@ impl Worker for Cleaner {
     }
 
     fn hurry(&mut self) {
-        self.schedule.run_now();
+        self.schedule.request_pass();
     }
 
     fn report(&self) -> Report {
@@ -160,7 +162,7 @@ mod tests {
             };
             let max_idle = Duration::from_micros(max_idle);
             assert_eq!(
-                is_idle_and_unwanted(&access, is_wanted, 100, max_idle),
+                is_idle_and_unpinned(&access, is_wanted, 100, max_idle),
                 expected,
                 "{access:?}"
             );

@@ -49,7 +49,9 @@ impl Importer {
     /// Creates an importer with no running jobs.
     pub fn from_services(services: Arc<Services>) -> Self {
         Self {
-            schedule: PassSchedule::immediate(services.config.workers.reaper.sweep_interval),
+            schedule: PassSchedule::periodic_starting_now(
+                services.config.workers.reaper.sweep_interval,
+            ),
             services,
             jobs: JoinSet::new(),
             suspects: Vec::new(),
@@ -70,7 +72,7 @@ impl Importer {
         if open.is_empty() {
             return Ok(());
         }
-        let open = self.skip_if_token_is_elsewhere(open).await;
+        let open = self.skip_tasks_with_remote_token(open).await;
         let view = self.services.registry.read_local();
         let config = &self.services.config;
         for task in open {
@@ -86,7 +88,7 @@ impl Importer {
             }
             let node = self.services.registry.node();
             if !may_claim_task(&task, node, view.time().0)
-                || !can_reach_staged_data(&view, &task, node)?
+                || !staging_node_is_self_or_removed(&view, &task, node)?
             {
                 continue;
             }
@@ -107,7 +109,7 @@ impl Importer {
 
     /// Removes the unclaimed `glance-download` tasks whose caller's token another node may hold, because they would
     /// fail here. Once no node has reported the token for `limits.upload_lease`, this node claims and fails the task.
-    async fn skip_if_token_is_elsewhere(&mut self, mut tasks: Vec<Task>) -> Vec<Task> {
+    async fn skip_tasks_with_remote_token(&mut self, mut tasks: Vec<Task>) -> Vec<Task> {
         let services = &self.services;
         let config = &self.services.config;
         let lacks_token = |task: &&Task| {
@@ -134,7 +136,7 @@ impl Importer {
         tasks
     }
 
-    async fn expire_tasks(&self) -> Result<(), StepError> {
+    async fn delete_expired_tasks(&self) -> Result<(), StepError> {
         let registry = &self.services.registry;
         let expired = registry
             .read_local()
@@ -163,7 +165,7 @@ impl Importer {
         Ok(())
     }
 
-    async fn sweep_staging(&mut self) -> Result<(), StepError> {
+    async fn remove_unused_staged_files(&mut self) -> Result<(), StepError> {
         if !self.schedule.is_interval_over() {
             return Ok(());
         }
@@ -205,7 +207,7 @@ fn may_claim_task(task: &Task, node: u64, now: u64) -> bool {
 
 /// Returns true unless the task's data is staged on another node. If that node has been removed from the cluster, also
 /// returns true, so that any node can claim the task and mark it as failed.
-fn can_reach_staged_data(
+fn staging_node_is_self_or_removed(
     view: &View,
     task: &Task,
     node: u64,
@@ -225,9 +227,9 @@ impl Worker for Importer {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let results = [
-            self.sweep_staging().await,
+            self.remove_unused_staged_files().await,
             self.start_jobs().await,
-            self.expire_tasks().await,
+            self.delete_expired_tasks().await,
         ];
         results.into_iter().collect::<Result<(), _>>()?;
         Ok(Progress::Idle)
@@ -242,7 +244,7 @@ impl Worker for Importer {
     }
 
     fn hurry(&mut self) {
-        self.schedule.run_now();
+        self.schedule.request_pass();
     }
 
     fn report(&self) -> Report {

@@ -152,7 +152,7 @@ impl Worker for Notifier {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let services = Arc::clone(&self.services);
         let (registry, config) = (&services.registry, &services.config.notifications);
-        let is_held = self.lease.acquire(registry).await?;
+        let is_held = self.lease.acquire_or_renew(registry).await?;
         self.refresh_destination_status()?;
         if !is_held {
             self.destination.disconnect();

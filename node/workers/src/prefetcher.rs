@@ -80,13 +80,13 @@ impl Prefetcher {
     /// Creates the prefetcher. Its first step pins the images that match `workers.prefetcher.pinned_sets`.
     pub fn from_services(services: Arc<Services>) -> Self {
         if services.data.cached.pins().is_empty() {
-            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin_chunks` does nothing when
+            // The cache restores the pinned chunks from its last clean shutdown. `Self::pin_chunks_of_pinned_images` does nothing when
             // no image is pinned and would never release them, so release them here.
             services.cache.pin([]);
         }
         let config = &services.config.workers.prefetcher;
         let mut schedule = PassSchedule::new(&config.schedule, services.registry.clock());
-        schedule.run_now();
+        schedule.request_pass();
         Self {
             services,
             schedule,
@@ -101,7 +101,7 @@ impl Prefetcher {
     }
 
     /// Does one step of work on the first image in the queue.
-    async fn step_first_queued_image(&mut self) -> Result<Progress, StepError> {
+    async fn continue_prefetching_next_image(&mut self) -> Result<Progress, StepError> {
         let Some(id) = self.services.data.cached.next() else {
             self.job = None;
             self.attempts.clear();
@@ -126,7 +126,7 @@ impl Prefetcher {
             }
             Err(cause) => {
                 self.job = None;
-                return self.handle_failure(id, cause).await;
+                return self.requeue_or_abandon_image(id, cause).await;
             }
         }
         Ok(Progress::Did(Work { bytes, items: 0 }))
@@ -191,7 +191,7 @@ impl Prefetcher {
     async fn open_prefetch_job(&self, image: Arc<Image>) -> Result<PrefetchJob, PrefetchError> {
         let services = &self.services;
         let reader = ImageReader::open(services, &image, Reader::BACKGROUND).await;
-        let mut reader = reader.map_err(transient)?;
+        let mut reader = reader.map_err(transient_prefetch_error)?;
         let local_url = reader.locations.near().map(|place| place.url.clone());
         let stats = services.cache.stats();
         let (slots, key) = match reader.locations.keep() {
@@ -200,7 +200,9 @@ impl Prefetcher {
         };
         if services.data.cached.pins().contains(&image.id) {
             // Pin again, because this image's chunks are known only from its manifest, which may have just loaded.
-            self.pin_chunks().await.map_err(transient)?;
+            self.pin_chunks_of_pinned_images()
+                .await
+                .map_err(transient_prefetch_error)?;
         }
         if local_url.is_none() && reader.digests.manifest.names().len() as u64 > slots {
             let cause = format!("the image is larger than the cache ({key})");
@@ -219,7 +221,7 @@ impl Prefetcher {
     }
 
     /// Moves a failed image to the back of the queue, or abandons it if the failure is permanent or no attempts remain.
-    async fn handle_failure(
+    async fn requeue_or_abandon_image(
         &mut self,
         id: ImageId,
         failed: PrefetchError,
@@ -248,7 +250,7 @@ impl Prefetcher {
     }
 
     /// Tells the cache to keep the chunks of the pinned images.
-    async fn pin_chunks(&self) -> Result<(), StepError> {
+    async fn pin_chunks_of_pinned_images(&self) -> Result<(), StepError> {
         let services = Arc::clone(&self.services);
         let known = services.data.cached.pins();
         if known.is_empty() {
@@ -271,7 +273,7 @@ enum PrefetchError {
     Permanent(String),
 }
 
-fn transient(cause: impl ToString) -> PrefetchError {
+fn transient_prefetch_error(cause: impl ToString) -> PrefetchError {
     PrefetchError::Transient(cause.to_string())
 }
 
@@ -300,11 +302,13 @@ impl PrefetchJob {
         let fetched = stream::iter(fetches)
             .buffer_unordered(MAX_CONCURRENT_FETCHES)
             .try_for_each(|_| std::future::ready(Ok(())));
-        fetched.await.map_err(transient)?;
+        fetched.await.map_err(transient_prefetch_error)?;
         let ended = self.next == manifest.chunk_count();
         let names = manifest.names();
         if ended && !is_local && services.cache.count_held(names) < names.len() {
-            return Err(transient("the cache did not keep all chunks of the image"));
+            return Err(transient_prefetch_error(
+                "the cache did not keep all chunks of the image",
+            ));
         }
         Ok(ended)
     }
@@ -317,18 +321,18 @@ impl Worker for Prefetcher {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         if Instant::now() >= self.next_pinning {
-            self.pin_chunks().await?;
+            self.pin_chunks_of_pinned_images().await?;
             self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
         }
         let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
         if is_dry != self.would_pin.is_some() {
             self.would_pin = is_dry.then(Vec::new);
-            self.schedule.run_now();
+            self.schedule.request_pass();
         }
         if self.schedule.is_due(self.services.registry.clock()) {
             match &mut self.would_pin {
                 Some(unpinned) => *unpinned = sets::find_images_to_pin(&self.services).await?,
-                None => sets::sync_pinned_sets(&self.services).await?,
+                None => sets::update_pins_from_queries(&self.services).await?,
             }
             self.schedule.record_pass(self.services.registry.clock());
         }
@@ -336,7 +340,7 @@ impl Worker for Prefetcher {
         if is_dry {
             return Ok(Progress::Idle);
         }
-        let progress = self.step_first_queued_image().await;
+        let progress = self.continue_prefetching_next_image().await;
         self.update_backlog();
         progress
     }
@@ -356,7 +360,7 @@ impl Worker for Prefetcher {
 
     fn hurry(&mut self) {
         self.next_pinning = Instant::now();
-        self.schedule.run_now();
+        self.schedule.request_pass();
     }
 
     fn pace(&self) -> RateLimit {
@@ -375,7 +379,7 @@ impl Worker for Prefetcher {
         };
         let failures = self.services.data.cached.failures().into_iter();
         let findings = failures
-            .map(abandoned_finding)
+            .map(describe_failed_prefetch)
             .chain(self.dry_run_findings());
         Report {
             cursor: self.job.as_ref().map(cursor),
@@ -393,10 +397,10 @@ impl Worker for Prefetcher {
 pub fn diagnose_pins(services: &Services) -> Vec<Finding> {
     let (mut failures, pins) = (services.data.cached.failures(), services.data.cached.pins());
     failures.retain(|failure| pins.contains(&failure.image));
-    failures.into_iter().map(abandoned_finding).collect()
+    failures.into_iter().map(describe_failed_prefetch).collect()
 }
 
-fn abandoned_finding(failure: cached::PrefetchFailure) -> Finding {
+fn describe_failed_prefetch(failure: cached::PrefetchFailure) -> Finding {
     let wrong = format!("was not fetched into the cache: {}", failure.cause);
     let remedy = "fix the cause, then queue the image again";
     Finding::for_image(failure.image, wrong, remedy)

@@ -110,9 +110,9 @@ impl Reaper {
             retention => (retention / 16).min(MAX_DELETION_LAG),
         };
         Self {
-            manifest_sweeps: PassSchedule::immediate(config.sweep_interval),
-            purges: PassSchedule::immediate(purge_interval),
-            staging_sweeps: PassSchedule::immediate(config.sweep_interval),
+            manifest_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
+            purges: PassSchedule::periodic_starting_now(purge_interval),
+            staging_sweeps: PassSchedule::periodic_starting_now(config.sweep_interval),
             config,
             collector,
             wake: services.data.reaper_wake.subscribe(),
@@ -138,7 +138,7 @@ impl Reaper {
             let due = due.pending_delete_images(until, self.config.batch)?;
             // Delete nothing while a node has a torn write in its Raft log. The lost write may have restored one of
             // these images.
-            if !due.is_empty() && self.collector.storage.has_torn_write().await? {
+            if !due.is_empty() && self.collector.storage.any_node_has_torn_write().await? {
                 break;
             }
             for image in &due {
@@ -169,8 +169,8 @@ impl Reaper {
     ///
     /// Upload leases expire by the time of the Raft log, which advances only with commands. On an idle registry, this
     /// therefore sends a no-op command, so that the next step sees the lease as expired.
-    async fn clean_up_uploads(&mut self) -> Result<(), StepError> {
-        let (dead, overdue) = self.dead_uploads().await?;
+    async fn clean_up_abandoned_uploads(&mut self) -> Result<(), StepError> {
+        let (dead, overdue) = self.find_abandoned_uploads().await?;
         let registry = &self.services.registry;
         if overdue {
             registry.data_reaped(Vec::new()).await?;
@@ -209,7 +209,7 @@ impl Reaper {
 
     /// Returns the uploads that can no longer complete, and whether another upload's lease has expired by this node's
     /// clock but not yet by the time of the Raft log.
-    async fn dead_uploads(&self) -> Result<(Vec<DeadUpload>, bool), StepError> {
+    async fn find_abandoned_uploads(&self) -> Result<(Vec<DeadUpload>, bool), StepError> {
         let local = self.services.registry.read_local();
         if local.uploads(None, 1)?.is_empty() {
             return Ok((Vec::new(), false));
@@ -283,7 +283,7 @@ impl Reaper {
 
     /// Removes the registry's records of delete requests that a store's server never answered, once they are so old
     /// that the server cannot still carry them out. Also removes expired holds.
-    async fn forget_expired_late_deletes(&self) -> Result<(), StepError> {
+    async fn expire_holds_and_unanswered_deletes(&self) -> Result<(), StepError> {
         if self.store().is_none() {
             late_deletes::forget_expired(&self.services.registry).await?;
             let ttl = self.services.config.api.hold_ttl;
@@ -293,7 +293,7 @@ impl Reaper {
     }
 
     /// Removes the orphaned objects that uploads have reported because they occupy the key that the upload needs.
-    async fn remove_reported_orphans(&mut self) -> Result<(), StepError> {
+    async fn remove_orphans_blocking_uploads(&mut self) -> Result<(), StepError> {
         let mut outcome = Ok(());
         let data = &self.services.data;
         let mut left = data.take_leftovers(|store| self.collector.handles_store(store));
@@ -301,7 +301,7 @@ impl Reaper {
             && let Some((name, id)) = left.pop_first()
         {
             self.collector.step_removals += 1;
-            match self.collector.remove_reported_orphan(&name, id).await {
+            match self.collector.quarantine_and_remove_orphan(&name, id).await {
                 Err(error @ StepError::Registry(_)) => {
                     left.insert((name, id));
                     data.return_leftovers(left);
@@ -322,28 +322,33 @@ impl Worker for Reaper {
     async fn step(&mut self) -> Result<Progress, StepError> {
         // Every kind of cleanup runs even if an earlier one fails. All share one limit on removals per step, so the
         // earlier ones have priority.
-        let mut results = vec![self.remove_reported_orphans().await];
+        let mut results = vec![self.remove_orphans_blocking_uploads().await];
         if self.store().is_none() && !self.collector.is_suspended() {
             results.extend([
                 self.evict_deleted_images().await,
-                self.sweep_manifests().await,
+                self.remove_unreferenced_manifests().await,
                 self.purge_staging_quarantine().await,
             ]);
         }
         results.push(self.collector.sweep_orphans(SweepScope::PerNode).await);
-        match self.collector.lease.acquire(&self.services.registry).await {
+        match self
+            .collector
+            .lease
+            .acquire_or_renew(&self.services.registry)
+            .await
+        {
             Ok(false) => self.collector.failed.retain(|_| false),
             Ok(true) => results.extend([
                 self.purge_soft_deleted().await,
-                self.clean_up_uploads().await,
+                self.clean_up_abandoned_uploads().await,
                 self.collector.process_deletes().await,
                 self.collector.sweep_orphans(SweepScope::Shared).await,
-                self.forget_expired_late_deletes().await,
+                self.expire_holds_and_unanswered_deletes().await,
             ]),
             Err(error) => results.push(Err(error)),
         }
         let is_cut_short = !self.collector.may_remove_more();
-        let progress = self.collector.end_step();
+        let progress = self.collector.take_removal_progress();
         match results.into_iter().collect::<Result<(), _>>() {
             // The step stopped with work left. Log the error but report progress, so that the backoff for one recurring
             // failure does not slow down a long queue.
@@ -366,10 +371,10 @@ impl Worker for Reaper {
 
     /// Makes all of the reaper's scans and retries due now. Grace periods are not shortened.
     fn hurry(&mut self) {
-        self.collector.run_now();
-        self.manifest_sweeps.run_now();
-        self.purges.run_now();
-        self.staging_sweeps.run_now();
+        self.collector.schedule_scans_and_retries_now();
+        self.manifest_sweeps.request_pass();
+        self.purges.request_pass();
+        self.staging_sweeps.request_pass();
     }
 
     fn store(&self) -> Option<&str> {
@@ -377,7 +382,7 @@ impl Worker for Reaper {
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit::items(self.config.removals_per_second)
+        RateLimit::from_items_per_second(self.config.removals_per_second)
     }
 
     fn report(&self) -> Report {

@@ -72,7 +72,7 @@ impl Sharer {
     }
 
     /// Recomputes the wanted permissions if the registry has changed.
-    async fn refresh_desired_readers(&mut self) -> Result<(), Error> {
+    async fn recompute_desired_acls(&mut self) -> Result<(), Error> {
         let view = self.services.registry.read().await?;
         let services = Arc::clone(&self.services);
         let index = Some(view.applied_index());
@@ -82,7 +82,7 @@ impl Sharer {
         }
         // The blocking task can fail if the runtime is shutting down. Leave the permissions as they are then.
         let Ok(all) =
-            tokio::task::spawn_blocking(move || collect_object_readers(&services, &view)).await
+            tokio::task::spawn_blocking(move || compute_object_read_acls(&services, &view)).await
         else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ impl Sharer {
 
 /// Returns who may read each object in the stores with per-project accounts. Objects queued for deletion are included
 /// with nobody allowed to read them, because their removal may take a long time.
-fn collect_object_readers(
+fn compute_object_read_acls(
     services: &Services,
     view: &View,
 ) -> Result<BTreeMap<SharedObject, Readers>, Error> {
@@ -133,7 +133,7 @@ fn collect_object_readers(
     for page in view.pages(PAGE) {
         for image in page? {
             for object in image.locations.iter().filter_map(|at| object(image.id, at)) {
-                all.insert(object, allowed_readers(view, &image)?);
+                all.insert(object, projects_allowed_to_download(view, &image)?);
             }
         }
     }
@@ -141,7 +141,7 @@ fn collect_object_readers(
 }
 
 /// Returns who may download the image besides its owner: everyone, or a list of projects.
-fn allowed_readers(view: &View, image: &Image) -> Result<Readers, Error> {
+fn projects_allowed_to_download(view: &View, image: &Image) -> Result<Readers, Error> {
     let members = match (image.status, image.attributes.visibility) {
         (Status::Active, Visibility::Public | Visibility::Community) => return Ok(Readers::All),
         (Status::Active, Visibility::Shared) => view.members(image.id)?,
@@ -158,7 +158,7 @@ async fn update_object_acl(
     object: &SharedObject,
     wanted: &mut DesiredReaders,
 ) {
-    let Some(projects) = healthy_project_store(services, object) else {
+    let Some(projects) = multi_tenant_store_if_healthy(services, object) else {
         return;
     };
     let result = projects.share(&object.url, &wanted.readers).await;
@@ -198,7 +198,7 @@ fn next_acl_update_delay(
     backoff(before, config.first_backoff, max_delay)
 }
 
-fn healthy_project_store<'a>(
+fn multi_tenant_store_if_healthy<'a>(
     services: &'a Services,
     object: &SharedObject,
 ) -> Option<&'a dyn Projects> {
@@ -215,15 +215,15 @@ impl Worker for Sharer {
             // Without the lease, another node may have changed the stores' permissions, so forget what this node sent.
             (self.desired, self.as_of) = Default::default();
         }
-        if !self.lease.acquire(&self.services.registry).await? {
+        if !self.lease.acquire_or_renew(&self.services.registry).await? {
             return Ok(Progress::Idle);
         }
-        self.refresh_desired_readers().await?;
+        self.recompute_desired_acls().await?;
         let services = &self.services;
         let began = Instant::now();
         let mut due = Vec::from_iter(&mut self.desired);
         due.retain(|(object, wanted)| {
-            wanted.due <= Some(began) && healthy_project_store(services, object).is_some()
+            wanted.due <= Some(began) && multi_tenant_store_if_healthy(services, object).is_some()
         });
         due.sort_by_key(|(_, wanted)| wanted.due);
         for batch in due.chunks_mut(MAX_CONCURRENT_REQUESTS) {

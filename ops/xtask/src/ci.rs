@@ -189,13 +189,13 @@ mod tests {
     }
 
     #[test]
-    fn changed_page_prioritizes_its_stage() {
+    fn changed_doc_page_prioritizes_its_ci_stage() {
         let order = order_stages(|_| passed_at(1), |_| vec!["docs/backup.md".to_owned()], 0);
         assert_eq!(names_with_priority(&order, Priority::Changed), ["manual"]);
     }
 
     #[test]
-    fn commit_hash_rotates_stages_without_history() {
+    fn commit_hash_rotates_ci_stage_order_without_history() {
         let rotation = |seed| {
             let order = order_stages(|_| Record::default(), |_| Vec::new(), seed);
             names_with_priority(&order, Priority::Rotation)

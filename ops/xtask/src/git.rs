@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
-    fn changes_come_from_branch_or_recent_commits() {
+    fn changed_files_come_from_branch_or_recent_commits() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
         let change = || changed_since(root, &guess_base_commit(root)?);

@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn options_select_stages() {
+    fn xtask_flags_select_test_stages() {
         assert_eq!(selected_stage_names("xtask test").unwrap(), ["unit", "api"]);
         assert_eq!(
             selected_stage_names("xtask test --all").unwrap().len(),

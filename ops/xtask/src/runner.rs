@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
-    fn resume_skips_only_passes_on_unchanged_checkout() {
+    fn resume_skips_passed_stages_only_on_unchanged_checkout() {
         let root = tempfile::tempdir().unwrap();
         let target = tempfile::tempdir().unwrap();
         let workspace = Workspace {

@@ -706,7 +706,7 @@ mod tests {
 
     /// A path that was renamed would silently stop selecting its stage.
     #[test]
-    fn every_path_of_stage_matches_file() {
+    fn every_ci_stage_trigger_path_exists() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         for stage in STAGES {
             for (index, path) in stage.paths.iter().enumerate() {

@@ -57,14 +57,14 @@ pub(crate) struct Shared {
 impl Shared {
     /// Updates the database's health from the result of a read (`is_read`) or a write, and passes the result through.
     /// The outer error is fatal for the node.
-    pub(crate) fn record_health<T>(
+    pub(crate) fn update_database_health<T>(
         &self,
         result: Result<T>,
         is_read: bool,
     ) -> Result<Result<T>, Fault> {
         let error = match &result {
             Ok(_) => {
-                self.mark_healthy();
+                self.mark_database_available();
                 if !is_read {
                     self.last_logged.lock().clear();
                 }
@@ -99,7 +99,7 @@ impl Shared {
         self.is_invalid.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn mark_healthy(&self) {
+    pub(crate) fn mark_database_available(&self) {
         if self.unavailable_reason.lock().take().is_some() {
             self.is_invalid.store(false, Ordering::Relaxed);
             self.last_logged.lock().clear();
@@ -143,7 +143,13 @@ pub fn open(
     let work = async move |shared: &Shared| {
         let path = settings.dir.join(MIRROR);
         let mirror = (path.as_path(), settings.table_cache_bytes);
-        let opening = open_session(&config, &cluster_id, mirror, own_clock, Checkpoints::Paced);
+        let opening = open_synced_database_session(
+            &config,
+            &cluster_id,
+            mirror,
+            own_clock,
+            Checkpoints::Paced,
+        );
         let mut session = match opening.await {
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
@@ -152,7 +158,7 @@ pub fn open(
         let mark = Arc::clone(&session.mark);
         tokio::select! {
             ended = writes::serve_write_requests(&mut session, &mut requests_out, shared) => ended?,
-            () = reads::serve_queued_reads(config, mark, &mut reads_out, shared) => {}
+            () = reads::confirm_freshness_for_queued_reads(config, mark, &mut reads_out, shared) => {}
         }
         session.db.close().await;
         session.mirror.checkpoint()
@@ -199,7 +205,7 @@ pub(crate) enum Checkpoints {
 }
 
 /// Returns a session with an up-to-date mirror. A mirror that is damaged or too far behind is rebuilt.
-pub(crate) async fn open_session(
+pub(crate) async fn open_synced_database_session(
     config: &Config,
     cluster_id: &str,
     (path, memory): (&Path, usize),
@@ -223,11 +229,11 @@ pub(crate) async fn open_session(
         Err(error) => error.to_string(),
     };
     tracing::warn!(cause, "rebuilding the local mirror of the database");
-    start(recreate_mirror(path, memory)?).await
+    start(recreate_empty_mirror_file(path, memory)?).await
 }
 
 /// Creates an empty mirror at `path`, replacing any existing file.
-pub(crate) fn recreate_mirror(path: &Path, memory: usize) -> Result<Mirror, Fault> {
+pub(crate) fn recreate_empty_mirror_file(path: &Path, memory: usize) -> Result<Mirror, Fault> {
     const WHAT: &str = "creating the local mirror of the database";
     if path.exists() {
         fs::remove_file(path)
@@ -244,7 +250,7 @@ struct SqlBackend {
 impl SqlBackend {
     /// Queues a request and waits for its response. `build` builds the request from its deadline and the response
     /// channel.
-    async fn send_request<Q, A>(
+    async fn send_and_await_response<Q, A>(
         &self,
         queue: &mpsc::Sender<Q>,
         build: impl FnOnce(Instant, oneshot::Sender<A>) -> Q,
@@ -293,7 +299,8 @@ impl glimpse_registry::home::Home for SqlBackend {
                 responder,
             }))
         };
-        self.send_request(&self.shared.requests, write).await?
+        self.send_and_await_response(&self.shared.requests, write)
+            .await?
     }
 
     async fn read_index(&self) -> Result<LogIndex, Unavailable> {
@@ -301,7 +308,8 @@ impl glimpse_registry::home::Home for SqlBackend {
             deadline,
             responder: Some(responder),
         };
-        self.send_request(&self.shared.reads, read).await?
+        self.send_and_await_response(&self.shared.reads, read)
+            .await?
     }
 
     fn last_outage_start(&self) -> Option<Instant> {

@@ -83,8 +83,8 @@ impl Session {
     }
 
     async fn verify_mirror_once(&mut self) -> Result<CheckReport> {
-        let first = self.start_snapshot().await?;
-        let second = self.start_snapshot().await?;
+        let first = self.begin_synced_snapshot_transaction().await?;
+        let second = self.begin_synced_snapshot_transaction().await?;
         let recorded = second.view.notes_under(FLAW, MAX_FINDINGS)?;
         let flaws = Mutex::new(BTreeMap::from_iter(recorded));
         let [lower, upper] = IdRange::HALVES;
@@ -103,10 +103,10 @@ impl Session {
 
     /// Starts a snapshot transaction and updates the mirror to the state that it sees. The returned value takes over
     /// the session's connection, and the session gets a new one.
-    async fn start_snapshot(&mut self) -> Result<CheckSnapshot> {
+    async fn begin_synced_snapshot_transaction(&mut self) -> Result<CheckSnapshot> {
         self.db.begin_snapshot().await?;
-        let head = ledger::read_head(&mut self.db, false).await?;
-        self.sync_mirror(&head).await?;
+        let head = ledger::read_last_commit(&mut self.db, false).await?;
+        self.advance_mirror_to_commit(&head).await?;
         let waiting = ledger::read_inbox(&mut self.db, usize::MAX >> 1).await?;
         let waiting = (waiting.into_iter()).map(|it| (it.kind, it.subject.to_ascii_lowercase()));
         let another = Connection::new(&self.config.target, &self.config);
@@ -132,7 +132,7 @@ impl CheckSnapshot {
                 Key::Task(id) => (TASK, id.to_string()),
                 Key::Namespace(_) | Key::ResourceType(_) => (METADEFS, String::new()),
                 Key::Delete(_) | Key::Cluster | Key::Note(_) => {
-                    return change.track_inconsistency(&mut flaws.lock());
+                    return change.update_inconsistency_map(&mut flaws.lock());
                 }
             };
             if !self.pending.contains(&(kind.to_owned(), subject)) && stale.len() < MAX_FINDINGS {
@@ -141,7 +141,7 @@ impl CheckSnapshot {
             }
         };
         let verified = scan
-            .scan_range(range, &mut self.db, &self.view, on_change)
+            .diff_records_in_range(range, &mut self.db, &self.view, on_change)
             .await?;
         let flaws = find_orphaned_rows(&mut self.db, range, verified).await?;
         self.db.close().await;

@@ -26,13 +26,13 @@ use crate::{
     glance::{
         LoadedRows, RecordChange, Subjects,
         cache::{self, CACHE_NOTE_PREFIX, CacheNotes},
-        soft_deleted::find_missing_rows,
+        soft_deleted::find_missing_soft_deleted_rows,
     },
     id_range::IdRange,
     id_scan::{IdScan, ScanOrder, retain_ids_without_rows},
     ledger,
     migrate::{
-        check_encryption_key, check_revision_and_key, connect_existing_database,
+        check_encryption_key, check_migration_finished_and_compatible, connect_existing_database,
         verify_glance_schema,
     },
     schema::{GLANCE_TABLES, IMAGE, METADEFS, TASK},
@@ -87,7 +87,7 @@ impl<'c> RowScan<'c> {
     /// already be in a snapshot transaction.
     ///
     /// Returns the first and the last image ID if the scan has shown that no orphaned row lies between them.
-    pub(crate) async fn scan_range(
+    pub(crate) async fn diff_records_in_range(
         &self,
         range: &IdRange,
         db: &mut Connection,
@@ -104,7 +104,7 @@ impl<'c> RowScan<'c> {
             let rows = LoadedRows::load(db, subjects, false).await?;
             may_have_orphans |= rows.may_have_orphans;
             let view = view.clone();
-            let next = BackgroundWork::spawn(move || dry_run_changes(&rows, &view, now));
+            let next = BackgroundWork::spawn(move || diff_rows_against_records(&rows, &view, now));
             let changes = std::mem::replace(&mut dry_run, next).join().await?;
             changes.into_iter().for_each(&mut on_change);
             Ok(())
@@ -127,7 +127,7 @@ impl<'c> RowScan<'c> {
                     last_image = ids.last().cloned();
                 }
                 for id in &ids {
-                    compared.extend(key_from_lowercase_uuid(kind, id));
+                    compared.extend(record_key_from_lowercase_uuid(kind, id));
                 }
                 let more = ids.len() as u64;
                 let total = self.seen.fetch_add(more, Relaxed) + more;
@@ -174,7 +174,7 @@ impl<'c> RowScan<'c> {
 }
 
 /// Returns the key of the image or task whose row has this ID, if the ID is a UUID in lower case.
-fn key_from_lowercase_uuid(kind: &str, id: &str) -> Option<Key> {
+fn record_key_from_lowercase_uuid(kind: &str, id: &str) -> Option<Key> {
     match kind {
         _ if id.bytes().any(|byte| byte.is_ascii_uppercase()) => None,
         IMAGE => id.parse().ok().map(Key::Image),
@@ -183,7 +183,11 @@ fn key_from_lowercase_uuid(kind: &str, id: &str) -> Option<Key> {
 }
 
 /// Returns the records that would change if `rows` were applied to `view`.
-fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec<RecordChange>> {
+fn diff_rows_against_records(
+    rows: &LoadedRows,
+    view: &View,
+    now: Timestamp,
+) -> Result<Vec<RecordChange>> {
     let mut draft = Draft::over(view)?;
     let mut keys = Vec::from_iter(rows.apply_to_draft(&mut draft, now)?.into_keys());
     keys.extend(rows.tasks_with_mismatched_status(&draft.view())?);
@@ -199,14 +203,17 @@ fn dry_run_changes(rows: &LoadedRows, view: &View, now: Timestamp) -> Result<Vec
 
 /// Connects to a Glance database and starts a snapshot transaction. Also returns whether the database has Glimpse's own
 /// tables.
-async fn open_snapshot(config: &Config) -> Result<(Connection, bool)> {
+async fn connect_and_begin_snapshot(config: &Config) -> Result<(Connection, bool)> {
     let mut db = connect_existing_database(config).await?;
     let tables = db.schema_object_names("table").await?;
     verify_glance_schema(&mut db, &tables).await?;
     db.begin_snapshot().await?;
     let is_migrated = tables.contains("glimpse_head");
     if is_migrated {
-        check_revision_and_key(&ledger::read_head(&mut db, false).await?, config)?
+        check_migration_finished_and_compatible(
+            &ledger::read_last_commit(&mut db, false).await?,
+            config,
+        )?
     } else {
         check_encryption_key(&mut db).await?
     }
@@ -216,7 +223,7 @@ async fn open_snapshot(config: &Config) -> Result<(Connection, bool)> {
 /// Fills an empty mirror (a local copy of the registry) from one snapshot of a database, without modifying the
 /// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
-    let (mut db, is_migrated) = open_snapshot(config).await?;
+    let (mut db, is_migrated) = connect_and_begin_snapshot(config).await?;
     let mut order = ScanOrder::OldestFirst;
     if is_migrated {
         let mut cursor = (0, String::new());
@@ -227,7 +234,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
                 ledger::read_records_into_draft(&mut db, &mut draft, &mut cursor, config.page)
                     .await?;
             if !has_more {
-                draft.advance_to(ledger::read_head(&mut db, false).await?.mark)?;
+                draft.advance_to(ledger::read_last_commit(&mut db, false).await?.mark)?;
             }
             mirror.publish(draft)?;
             (config.progress)("images read", mirror.view().image_count());
@@ -247,7 +254,10 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         page = scan.next_page(&mut db).await?;
     }
     let mut draft = mirror.draft()?;
-    for (key, note) in diff_cache_rows(&mirror.view(), &cache::load_cache_rows(&mut db).await?)? {
+    for (key, note) in diff_glance_cache_rows(
+        &mirror.view(),
+        &cache::load_glance_cache_rows(&mut db).await?,
+    )? {
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
@@ -257,13 +267,13 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
     }
     let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, None).await?;
-    findings.extend(recorded_inconsistencies(&mirror.view())?);
+    findings.extend(read_recorded_row_inconsistencies(&mirror.view())?);
     db.close().await;
     Ok(findings)
 }
 
 /// Finds property, tag, member and location rows whose image has no row, as can happen if foreign keys are not
-/// enforced. Skips the image IDs from the first to the second of `verified`, the result of [`RowScan::scan_range`].
+/// enforced. Skips the image IDs from the first to the second of `verified`, the result of [`RowScan::diff_records_in_range`].
 pub(crate) async fn find_orphaned_rows(
     db: &mut Connection,
     range: &IdRange,
@@ -296,22 +306,22 @@ pub(crate) async fn find_orphaned_rows(
 }
 
 /// Returns the inconsistencies that were found in Glance's rows when they were loaded. The registry stores that list.
-pub(crate) fn recorded_inconsistencies(view: &View) -> Result<Vec<Finding>> {
+pub(crate) fn read_recorded_row_inconsistencies(view: &View) -> Result<Vec<Finding>> {
     let notes = view.notes_under(FLAW, MAX_FINDINGS)?.into_iter();
     Ok(notes.map(|(row, wrong)| Finding::new(row, wrong)).collect())
 }
 
-pub(crate) fn saved_cache_rows(view: &View) -> Result<CacheNotes> {
+pub(crate) fn read_saved_glance_cache_rows(view: &View) -> Result<CacheNotes> {
     let notes = view.notes_under(CACHE_NOTE_PREFIX, usize::MAX)?;
     Ok(notes.into_iter().collect())
 }
 
 /// Returns the record changes that make the registry's saved copy of Glance's cache tables equal to `rows`.
-pub(crate) fn diff_cache_rows(
+pub(crate) fn diff_glance_cache_rows(
     view: &View,
     rows: &CacheNotes,
 ) -> Result<Vec<(Key, Option<Record>)>> {
-    let known = saved_cache_rows(view)?;
+    let known = read_saved_glance_cache_rows(view)?;
     let gone = known.keys().filter(|key| !rows.contains_key(*key));
     let changed = rows.keys().filter(|key| known.get(*key) != rows.get(*key));
     let record = |key| {
@@ -329,34 +339,36 @@ pub async fn compare(
     names: [&str; 2],
     now: Timestamp,
 ) -> Result<Vec<Finding>> {
-    let (mut db, _) = open_snapshot(config).await?;
+    let (mut db, _) = connect_and_begin_snapshot(config).await?;
     let mut findings = Vec::new();
     let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?);
     let on_change = |change: RecordChange| {
-        change.report_difference(names, &mut findings);
-        change.track_inconsistency(&mut flaws);
+        change.add_difference_to_findings(names, &mut findings);
+        change.update_inconsistency_map(&mut flaws);
     };
     RowScan::new(config, config.page, now)
-        .scan_range(&IdRange::ALL, &mut db, view, on_change)
+        .diff_records_in_range(&IdRange::ALL, &mut db, view, on_change)
         .await?;
     // An inconsistent row is always a difference, because no registry can represent it exactly.
     for (row, wrong) in flaws {
         findings.push(Finding::new(row, format!("is invalid: {wrong}")));
     }
-    for (key, after) in diff_cache_rows(view, &cache::load_cache_rows(&mut db).await?)? {
+    for (key, after) in
+        diff_glance_cache_rows(view, &cache::load_glance_cache_rows(&mut db).await?)?
+    {
         let before = view.record_of(&key)?;
-        RecordChange { key, before, after }.report_difference(names, &mut findings);
+        RecordChange { key, before, after }.add_difference_to_findings(names, &mut findings);
     }
     // Report only the soft-deleted rows that the database lacks. Extra ones are normal, because a database keeps rows
     // for things of which a registry keeps nothing after a delete.
-    let mut page = soft_deleted::read_saved_page(view, None, config.page)?;
+    let mut page = soft_deleted::read_saved_soft_deleted_page(view, None, config.page)?;
     while let Some((last, _)) = page.last() {
         let remaining = MAX_FINDINGS.saturating_sub(findings.len());
-        let missing = find_missing_rows(&mut db, &page).await?;
+        let missing = find_missing_soft_deleted_rows(&mut db, &page).await?;
         for row in missing.iter().take(remaining) {
             findings.push(row.to_finding(names[1]));
         }
-        page = soft_deleted::read_saved_page(view, Some(last), config.page)?;
+        page = soft_deleted::read_saved_soft_deleted_page(view, Some(last), config.page)?;
     }
     db.close().await;
     Ok(findings)
@@ -371,7 +383,7 @@ pub fn differences([one, other]: [&View; 2], names: [&str; 2]) -> Result<Vec<Fin
         let before = one.record_of(&key)?;
         let after = other.record_of(&key)?;
         if before != after && (is_from_first || before.is_none()) {
-            RecordChange { key, before, after }.report_difference(names, &mut findings);
+            RecordChange { key, before, after }.add_difference_to_findings(names, &mut findings);
         }
     }
     findings.sort();
@@ -391,7 +403,7 @@ impl RecordChange {
 
     /// Updates `flaws`, the inconsistencies by subject, if this change adds, replaces or removes a stored
     /// inconsistency.
-    pub(crate) fn track_inconsistency(self, flaws: &mut BTreeMap<String, String>) {
+    pub(crate) fn update_inconsistency_map(self, flaws: &mut BTreeMap<String, String>) {
         let Key::Note(key) = &self.key else { return };
         let Some(subject) = key.strip_prefix(FLAW) else {
             return;
@@ -404,7 +416,11 @@ impl RecordChange {
 
     /// Adds this change to `findings`, unless the record is specific to one metadata backend: the cluster record, or an
     /// internal key-value record that does not describe Glance's caches.
-    pub(crate) fn report_difference(&self, [one, other]: [&str; 2], findings: &mut Vec<Finding>) {
+    pub(crate) fn add_difference_to_findings(
+        &self,
+        [one, other]: [&str; 2],
+        findings: &mut Vec<Finding>,
+    ) {
         let is_own = self.key == Key::Cluster
             || matches!(&self.key, Key::Note(key) if !key.starts_with(CACHE_NOTE_PREFIX));
         let wrong = match (&self.before, &self.after) {
@@ -414,7 +430,7 @@ impl RecordChange {
             (Some(Record::Image(a)), Some(Record::Image(b))) => match (&a.image, &b.image) {
                 (None, Some(_)) => format!("deleted in {one}"),
                 (Some(_), None) => format!("deleted in {other}"),
-                _ => format!("differs in {}", differing_fields(a, b).join(", ")),
+                _ => format!("differs in {}", differing_image_fields(a, b).join(", ")),
             },
             _ => "differs".to_owned(),
         };
@@ -423,7 +439,7 @@ impl RecordChange {
 }
 
 /// Returns the names of the fields in which two image records differ.
-fn differing_fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
+fn differing_image_fields(a: &ImageRecord, b: &ImageRecord) -> Vec<&'static str> {
     let mut fields = Vec::new();
     macro_rules! compare_fields {
         ($a:expr, $b:expr; $($field:ident)*) => {

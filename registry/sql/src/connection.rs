@@ -127,13 +127,13 @@ impl Connection {
     }
 
     /// Formats a timestamp for a time column of this database.
-    pub(crate) fn time_cell(&self, time: Timestamp) -> Cell {
-        times::format_time(time, self.dialect()).into()
+    pub(crate) fn timestamp_to_sql_value(&self, time: Timestamp) -> Cell {
+        times::format_sql_timestamp(time, self.dialect()).into()
     }
 
     /// Returns the query suffix that locks the selected rows. It is empty for SQLite, where a writer locks the whole
     /// database.
-    pub(crate) const fn for_update(&self) -> &'static str {
+    pub(crate) const fn row_lock_sql_suffix(&self) -> &'static str {
         match self.dialect() {
             Dialect::Sqlite => "",
             Dialect::MySql => " FOR UPDATE",
@@ -296,7 +296,7 @@ impl Connection {
         }
         if let Some(said) = self.stale_trigger_error.take() {
             // If the reload fails, the next attempt hits the same error and gets here again.
-            let outcome = self.reread_triggers(&said).await;
+            let outcome = self.force_server_trigger_reload(&said).await;
             tracing::warn!(
                 said,
                 ?outcome,
@@ -307,12 +307,12 @@ impl Connection {
 
     /// Makes the server close and reopen the table of the trigger named in `message`, or every table
     /// with a trigger if the message names none. Returns the names of those tables.
-    async fn reread_triggers(&mut self, message: &str) -> Result<Vec<String>> {
+    async fn force_server_trigger_reload(&mut self, message: &str) -> Result<Vec<String>> {
         let sql = "SELECT DISTINCT event_object_table FROM information_schema.triggers \
                    WHERE trigger_schema = DATABASE() AND ? IN ('', trigger_name)";
         let name = (message.strip_prefix("Trigger '")).and_then(|rest| rest.split('\'').next());
         let values = cells![name.unwrap_or_default()];
-        let tables = self.query_texts(sql, &values).await?;
+        let tables = self.query_text_column(sql, &values).await?;
         for table in &tables {
             // On InnoDB, REPAIR only reopens the table. Unlike FLUSH it needs no global privilege.
             let table = table.replace('`', "``");
@@ -337,7 +337,7 @@ impl Connection {
         let script = sqlx::raw_sql(AssertSqlSafe(sql));
         let result = async { with_raw!(open, it => script.execute(it).await.map(drop)) };
         let result = with_timeout(timeout, result).await;
-        self.update_state_from_result(result)
+        self.track_connection_errors(result)
     }
 
     /// Runs a statement and returns the number of rows it matched.
@@ -355,7 +355,7 @@ impl Connection {
             // duplicate key may then come from the winning transaction, and a parent row may have been rolled back.
             self.check_not_rolled_back().await?;
         }
-        self.update_state_from_result(result)
+        self.track_connection_errors(result)
     }
 
     /// Runs a query and returns all rows. Time columns must be cast to text in the query.
@@ -363,7 +363,7 @@ impl Connection {
         let timeout = self.timeout;
         let open = self.connection_if_statement_fits(sql, values)?;
         let rows = with_timeout(timeout, fetch_rows(open, sql, values)).await;
-        self.update_state_from_result(rows)
+        self.track_connection_errors(rows)
     }
 
     /// Runs a query and returns its first row, if any.
@@ -372,7 +372,11 @@ impl Connection {
     }
 
     /// Runs a query and returns the first column of each row as text.
-    pub(crate) async fn query_texts(&mut self, sql: &str, values: &[Cell]) -> Result<Vec<String>> {
+    pub(crate) async fn query_text_column(
+        &mut self,
+        sql: &str,
+        values: &[Cell],
+    ) -> Result<Vec<String>> {
         let rows = self.query(sql, values).await?.into_iter();
         Ok(rows.map(|mut row| row.text_or_empty()).collect())
     }
@@ -390,7 +394,11 @@ impl Connection {
                 "SELECT {kind}_name FROM information_schema.{kind}s WHERE {kind}_schema = DATABASE()"
             ),
         };
-        Ok(self.query_texts(&sql, &[]).await?.into_iter().collect())
+        Ok(self
+            .query_text_column(&sql, &[])
+            .await?
+            .into_iter()
+            .collect())
     }
 
     /// Runs `<head> VALUES (...), (...) <tail>`, split into as few statements as the size limits allow.
@@ -439,7 +447,7 @@ impl Connection {
 
     /// Updates the connection's state from a statement's result. Drops the connection if it is lost or the server is
     /// read-only, because after a failover only a new connection to the same address reaches the new primary.
-    fn update_state_from_result<T>(&mut self, result: Result<T>) -> Result<T> {
+    fn track_connection_errors<T>(&mut self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Lost(_) | Error::ReadOnly(_))) {
             self.disconnect();
         }
@@ -466,13 +474,13 @@ fn fetch_rows<'a>(
     Box::pin(async move {
         with_raw!(open, it => {
             // Decode each row as it arrives, while the server produces the next.
-            let rows = bound!(sql, values).try_map(|row| decode_row(&row));
+            let rows = bound!(sql, values).try_map(|row| decode_sql_row(&row));
             rows.fetch_all(it).await
         })
     })
 }
 
-fn decode_row<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>
+fn decode_sql_row<R: sqlx::Row>(row: &R) -> sqlx::Result<Row>
 where
     usize: ColumnIndex<R>,
     for<'r> i64: Decode<'r, R::Database>,
@@ -483,7 +491,7 @@ where
         let value = row.try_get_raw(column)?;
         let cell = if value.is_null() {
             Ok(Cell::Null)
-        } else if is_integer_type(value.type_info().name()) {
+        } else if is_sql_integer_type(value.type_info().name()) {
             Decode::decode(value).map(Cell::Int)
         } else {
             Decode::decode(value).map(Cell::Bytes)
@@ -493,7 +501,7 @@ where
     Ok(Row(cells.into_iter()))
 }
 
-fn is_integer_type(kind: &str) -> bool {
+fn is_sql_integer_type(kind: &str) -> bool {
     matches!(kind, "INTEGER" | "BOOLEAN") || kind.ends_with("INT") || kind.ends_with("INT UNSIGNED")
 }
 

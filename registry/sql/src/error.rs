@@ -80,8 +80,10 @@ impl From<sqlx::Error> for Error {
             return kind(append_error_advice(error.to_string()));
         };
         let kind = match reported.try_downcast_ref::<MySqlDatabaseError>() {
-            Some(reported) => classify_mysql(reported.number(), reported.message()),
-            None => classify_sqlite(reported.code().map_or(0, |code| code.parse().unwrap_or(0))),
+            Some(reported) => classify_mysql_error(reported.number(), reported.message()),
+            None => {
+                classify_sqlite_error(reported.code().map_or(0, |code| code.parse().unwrap_or(0)))
+            }
         };
         kind(append_error_advice(reported.message().to_owned()))
     }
@@ -113,7 +115,7 @@ fn append_error_advice(message: String) -> String {
 }
 
 /// Classifies a MySQL or MariaDB error by its number. Galera reports a failed certification as a deadlock.
-fn classify_mysql(number: u16, message: &str) -> fn(String) -> Error {
+fn classify_mysql_error(number: u16, message: &str) -> fn(String) -> Error {
     match number {
         1020 | 1205 | 1213 | 1412 => Error::Conflict,
         // The savepoint does not exist, so its transaction has been rolled back.
@@ -132,7 +134,7 @@ fn classify_mysql(number: u16, message: &str) -> fn(String) -> Error {
 }
 
 /// Classifies an SQLite error by its extended result code, whose low byte is the primary code.
-fn classify_sqlite(code: u32) -> fn(String) -> Error {
+fn classify_sqlite_error(code: u32) -> fn(String) -> Error {
     match (code & 0xff, code) {
         (5 | 6, _) => Error::Conflict,
         (8, _) => Error::ReadOnly,
@@ -164,7 +166,7 @@ impl Error {
     }
 
     /// Prefixes the message with `subject` if the error was caused by the values being stored.
-    pub(crate) fn with_subject(mut self, subject: impl std::fmt::Display) -> Self {
+    pub(crate) fn prefix_value_error_message(mut self, subject: impl std::fmt::Display) -> Self {
         if let Self::Unstorable(cause) | Self::Duplicate(cause) = &mut self {
             *cause = format!("{subject}: {cause}");
         }

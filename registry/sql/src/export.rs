@@ -20,8 +20,8 @@ use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,
-    backend::{Checkpoints, open_session, recreate_mirror},
-    compare::{MAX_FINDINGS, RowScan, saved_cache_rows},
+    backend::{Checkpoints, open_synced_database_session, recreate_empty_mirror_file},
+    compare::{MAX_FINDINGS, RowScan, read_saved_glance_cache_rows},
     connection::Isolation,
     error::{Error, Result},
     fence,
@@ -30,10 +30,10 @@ use crate::{
     import::IMPORTED_BY,
     ledger,
     migrate::{
-        connect_existing_database, key_fingerprint, migrate, retry_on_conflict,
-        verify_glance_schema, with_connection,
+        connect_and_retry_on_conflict, connect_existing_database, key_fingerprint, migrate,
+        retry_on_conflict, verify_glance_schema,
     },
-    put::{Put, note_record},
+    put::{Put, build_key_value_record},
     session::Session,
     soft_deleted,
     target::Address,
@@ -87,7 +87,7 @@ impl Export {
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         retry_on_conflict(&mut db, config, fence::check_trigger_privilege).await?;
         let tables = db.schema_object_names("table").await?;
-        let head = ledger::read_head_if_present(&mut db, &tables).await?;
+        let head = ledger::read_last_commit_if_present(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
             Some(head) if head.cluster_id == cluster_id => {
                 let is_closed = ledger::read_note(&mut db, CLOSED).await?.is_some();
@@ -121,7 +121,7 @@ impl Export {
             }
         };
         db.close().await;
-        readiness.map_err(unusable_target_error)
+        readiness.map_err(unusable_export_target_error)
     }
 
     /// The released name of [`Self::check_readiness`].
@@ -143,20 +143,26 @@ impl Export {
     ) -> Result<Self> {
         let readiness = Self::check_readiness(config, cluster_id, source).await?;
         if readiness == Readiness::Open {
-            return Err(unusable_target_error(
+            return Err(unusable_export_target_error(
                 "the database is in use, and changes written to it would be lost",
             ));
         }
         migrate(config, false).await?;
         let is_empty = readiness == Readiness::Empty;
         let mut session = if is_empty {
-            claim_database(config, cluster_id, source).await?;
+            assign_empty_database_to_cluster(config, cluster_id, source).await?;
             // Do not load the existing rows until the database is closed. Otherwise an interrupted export would
             // leave a database that looks as if it were in use.
-            Session::new(config, cluster_id, recreate_mirror(scratch, memory)?, clock)?
+            Session::new(
+                config,
+                cluster_id,
+                recreate_empty_mirror_file(scratch, memory)?,
+                clock,
+            )?
         } else {
             let mirror = (scratch, memory);
-            open_session(config, cluster_id, mirror, clock, Checkpoints::Paced).await?
+            open_synced_database_session(config, cluster_id, mirror, clock, Checkpoints::Paced)
+                .await?
         };
         let reason = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
         let importer = source.note(IMPORTED_BY)?;
@@ -166,11 +172,13 @@ impl Export {
             } else {
                 view.note(CLOSED)?.is_some() && view.note(IMPORTED_BY)? == importer
             };
-            is_unchanged.then_some(()).ok_or_else(already_claimed_error)
+            is_unchanged
+                .then_some(())
+                .ok_or_else(database_already_claimed_error)
         };
         let notes = [
-            note_record(CLOSED, Some(&reason)),
-            note_record(IMPORTED_BY, importer.as_deref()),
+            build_key_value_record(CLOSED, Some(&reason)),
+            build_key_value_record(IMPORTED_BY, importer.as_deref()),
         ];
         session.put_records(&notes, source.mark(), &guard).await?;
         session.block_glance_writes().await?;
@@ -188,7 +196,7 @@ impl Export {
     /// Lets Glance write again to a database that is [`Readiness::Open`]. This completes an export that was interrupted
     /// after it had opened the database to the nodes.
     pub async fn conclude(config: &Config) -> Result<()> {
-        with_connection(config, fence::drop_fence).await
+        connect_and_retry_on_conflict(config, fence::drop_write_blocking_trigger).await
     }
 
     /// Returns the number of records written so far.
@@ -240,10 +248,10 @@ impl Export {
             (self.session.config.progress)("records copied", seen);
         }
         self.copy_soft_deleted(source).await?;
-        let notes = saved_cache_rows(source)?;
+        let notes = read_saved_glance_cache_rows(source)?;
         let store = async |session: &mut Session| {
             session.db.begin(Isolation::ReadCommitted).await?;
-            cache::restore_cache_rows(&mut session.db, &notes).await?;
+            cache::restore_glance_cache_rows(&mut session.db, &notes).await?;
             session.db.commit().await
         };
         retry_transaction(&mut self.session, None, store).await
@@ -251,16 +259,17 @@ impl Export {
 
     async fn copy_soft_deleted(&mut self, source: &View) -> Result<()> {
         let session = &mut self.session;
-        let guard = require_close_reason(&self.close_reason);
+        let guard = export_ownership_guard(&self.close_reason);
         let mut seen = 0;
-        let mut page = soft_deleted::read_saved_page(source, None, session.page_size)?;
+        let mut page = soft_deleted::read_saved_soft_deleted_page(source, None, session.page_size)?;
         while let Some((last, _)) = page.last() {
-            let rejected = session.put_soft_deleted(&page, &guard).await?;
+            let rejected = session.write_soft_deleted_rows(&page, &guard).await?;
             (self.left_out).extend(rejected.iter().map(|it| it.to_finding("the database")));
             self.left_out.truncate(MAX_FINDINGS);
             seen += page.len() as u64;
             (session.config.progress)("images and tasks with soft-deleted rows copied", seen);
-            page = soft_deleted::read_saved_page(source, Some(last), session.page_size)?;
+            page =
+                soft_deleted::read_saved_soft_deleted_page(source, Some(last), session.page_size)?;
         }
         Ok(())
     }
@@ -272,10 +281,10 @@ impl Export {
             let now = session.now();
             session.db.begin_snapshot().await?;
             let on_change = |change: RecordChange| {
-                change.report_difference(["the registry", "the database"], &mut findings)
+                change.add_difference_to_findings(["the registry", "the database"], &mut findings)
             };
             RowScan::new(&session.config, session.page_size, now)
-                .scan_range(&IdRange::ALL, &mut session.db, source, on_change)
+                .diff_records_in_range(&IdRange::ALL, &mut session.db, source, on_change)
                 .await?;
             session.db.commit().await.map(|()| findings)
         };
@@ -298,14 +307,14 @@ impl Export {
             }
             self.refused.remove(key);
             let before = target.record_of(key)?;
-            if before.is_some_and(|before| needs_delete_first(&before, record.as_ref())) {
+            if before.is_some_and(|before| needs_delete_before_rewrite(&before, record.as_ref())) {
                 deletions.push((key.clone(), None));
             }
         }
         // Delete namespaces before the resource types that they refer to.
         deletions.reverse();
-        self.put_isolating_rejected(&deletions).await?;
-        self.put_isolating_rejected(&records).await
+        self.write_records_skipping_rejected(&deletions).await?;
+        self.write_records_skipping_rejected(&records).await
     }
 
     /// The released name of [`Self::store_batch`].
@@ -314,10 +323,10 @@ impl Export {
         self.store_batch(batch).await
     }
 
-    async fn put_isolating_rejected(&mut self, records: &[Put]) -> Result<()> {
+    async fn write_records_skipping_rejected(&mut self, records: &[Put]) -> Result<()> {
         let mut batches = vec![records];
         while let Some(batch) = batches.pop().filter(|batch| !batch.is_empty()) {
-            let guard = require_close_reason(&self.close_reason);
+            let guard = export_ownership_guard(&self.close_reason);
             let result = self.session.put_records(batch, self.source, &guard).await;
             match (result, batch) {
                 (Ok(written), _) => self.written += written as u64,
@@ -335,13 +344,13 @@ impl Export {
     /// Returns true if the database is reachable and still closed by this export.
     pub async fn is_still_held(&mut self) -> bool {
         self.session.catch_up().await.is_ok()
-            && require_close_reason(&self.close_reason)(&self.session.mirror.view()).is_ok()
+            && export_ownership_guard(&self.close_reason)(&self.session.mirror.view()).is_ok()
     }
 
     /// Opens the database to nodes and to Glance. The source must be closed, and all of its records must have been
     /// stored.
     pub async fn open(mut self) -> Result<()> {
-        let guard = require_close_reason(&self.close_reason);
+        let guard = export_ownership_guard(&self.close_reason);
         self.session.reopen_for_writes(self.source, &guard).await?;
         self.session.db.close().await;
         Ok(())
@@ -349,12 +358,16 @@ impl Export {
 }
 
 /// Assigns an empty database to a cluster. Stores identify their owner by this cluster ID.
-async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Result<()> {
+async fn assign_empty_database_to_cluster(
+    config: &Config,
+    cluster_id: &str,
+    source: &View,
+) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
-    retry_on_conflict(&mut db, config, fence::create_fence).await?;
+    retry_on_conflict(&mut db, config, fence::create_write_blocking_trigger).await?;
     // Check again that the database is empty, because Glance could write until the fence trigger was created.
     if let Err(error) = Export::check_readiness(config, cluster_id, source).await {
-        retry_on_conflict(&mut db, config, fence::drop_fence).await?;
+        retry_on_conflict(&mut db, config, fence::drop_write_blocking_trigger).await?;
         return Err(error);
     }
     let sql = "UPDATE glimpse_head SET cluster_id = ?, key_print = ? WHERE id = 1 AND version = 0";
@@ -364,25 +377,25 @@ async fn claim_database(config: &Config, cluster_id: &str, source: &View) -> Res
     Ok(())
 }
 
-fn require_close_reason(reason: &str) -> impl Fn(&View) -> Result<()> {
+fn export_ownership_guard(reason: &str) -> impl Fn(&View) -> Result<()> {
     move |view| {
         (view.note(CLOSED)?.as_deref() == Some(reason))
             .then_some(())
-            .ok_or_else(already_claimed_error)
+            .ok_or_else(database_already_claimed_error)
     }
 }
 
-fn already_claimed_error() -> Error {
+fn database_already_claimed_error() -> Error {
     Error::InTheWay("another command has claimed the database in the meantime".to_owned())
 }
 
-fn unusable_target_error(reason: &str) -> Error {
+fn unusable_export_target_error(reason: &str) -> Error {
     Error::InTheWay(format!("{reason}; use an empty database"))
 }
 
 /// Returns true if a record's rows must be deleted before `after` is stored, because no single command leads from
 /// `before` to `after`.
-fn needs_delete_first(before: &Record, after: Option<&Record>) -> bool {
+fn needs_delete_before_rewrite(before: &Record, after: Option<&Record>) -> bool {
     match (before, after) {
         (_, None) => true,
         (Record::Namespace(old, _), Some(Record::Namespace(new, _))) => {

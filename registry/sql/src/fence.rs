@@ -13,7 +13,7 @@ const FENCE_MESSAGE: &str = "The image registry has moved: see glimpse registry 
 
 /// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
 /// session, so nodes drop the trigger inside their own transactions.
-pub(crate) async fn create_fence(db: &mut Connection) -> Result<()> {
+pub(crate) async fn create_write_blocking_trigger(db: &mut Connection) -> Result<()> {
     let triggers = db.schema_object_names("trigger").await?;
     if triggers.contains("glimpse_fence") {
         return Ok(());
@@ -31,7 +31,7 @@ pub(crate) async fn create_fence(db: &mut Connection) -> Result<()> {
     db.execute_script(&sql).await
 }
 
-pub(crate) async fn drop_fence(db: &mut Connection) -> Result<()> {
+pub(crate) async fn drop_write_blocking_trigger(db: &mut Connection) -> Result<()> {
     db.execute_script("DROP TRIGGER IF EXISTS glimpse_fence")
         .await
 }

@@ -61,7 +61,7 @@ impl IdScan {
             let ids = match reads_records {
                 false => self.next_row_ids(db, table).await?,
                 true if self.order == ScanOrder::WithRecords => {
-                    self.next_ids_without_rows(db, kind, table).await?
+                    self.next_record_ids_lacking_rows(db, kind, table).await?
                 }
                 true => None,
             };
@@ -114,7 +114,7 @@ impl IdScan {
         Ok((self.after != (time, id)).then_some(ids))
     }
 
-    async fn next_ids_without_rows(
+    async fn next_record_ids_lacking_rows(
         &mut self,
         db: &mut Connection,
         kind: &str,
@@ -125,7 +125,7 @@ impl IdScan {
         let after = format!("{kind}/{}", self.after.1);
         let end = format!("{kind}0");
         let values = cells![after, end, self.page_size as u64];
-        let names = db.query_texts(sql, &values).await?;
+        let names = db.query_text_column(sql, &values).await?;
         let id = |name: &String| Some(name.split_once('/')?.1.to_owned());
         let ids: Vec<_> = names.iter().filter_map(id).collect();
         let Some(last) = ids.last() else {
@@ -145,7 +145,7 @@ pub(crate) async fn retain_ids_without_rows(
     if !ids.is_empty() {
         let (list, values) = db.id_in_clause(&ids);
         let sql = format!("SELECT id FROM {table} WHERE id {list}");
-        let found = db.query_texts(&sql, &values).await?;
+        let found = db.query_text_column(&sql, &values).await?;
         let found = BTreeSet::from_iter(found.iter().map(|id| id.to_ascii_lowercase()));
         ids.retain(|id| !found.contains(id));
     }

@@ -18,14 +18,14 @@ use tokio::time::Instant;
 
 use crate::{
     Config, Finding,
-    backend::{Checkpoints, open_session},
-    compare::{diff_cache_rows, recorded_inconsistencies},
+    backend::{Checkpoints, open_synced_database_session},
+    compare::{diff_glance_cache_rows, read_recorded_row_inconsistencies},
     error::{Error, Result},
     export::EXPORT_IN_PROGRESS,
     glance::cache,
     ledger,
     migrate::{connect_existing_database, identify, require_trigger_privilege},
-    put::note_record,
+    put::build_key_value_record,
     session::{Batch, Session},
     soft_deleted::{COUNT_LABEL, ScanPosition, SoftDeletedTracker},
     target::Dialect,
@@ -72,7 +72,8 @@ impl Import {
         let cluster_id = identify(config).await?;
         // No node serves from this data directory yet, so the import may take all of the disk's time.
         let session =
-            open_session(config, &cluster_id, mirror, clock, Checkpoints::Unpaced).await?;
+            open_synced_database_session(config, &cluster_id, mirror, clock, Checkpoints::Unpaced)
+                .await?;
         let mut import = Self {
             soft_deleted: SoftDeletedTracker::new(&session.mirror, config)?,
             name: name.to_owned(),
@@ -97,7 +98,7 @@ impl Import {
         let reason = ledger::read_note(&mut db, CLOSED).await?;
         let importer = ledger::read_note(&mut db, IMPORTED_BY).await?;
         db.close().await;
-        is_closed_by_import(reason, importer, name)
+        is_closed_by_this_import(reason, importer, name)
     }
 
     /// Returns a view of the records imported so far.
@@ -121,16 +122,16 @@ impl Import {
 
     /// Returns the inconsistent rows, which the mirror cannot represent exactly.
     pub fn flaws(&self) -> Result<Vec<Finding>> {
-        recorded_inconsistencies(&self.view())
+        read_recorded_row_inconsistencies(&self.view())
     }
 
     /// Fetches the database's changes into the mirror until almost nothing is left to fetch or to write to disk.
     pub async fn catch_up(&mut self) -> Result<()> {
         let session = &mut self.session;
-        let guard = |view: &View| check_can_close(view, &self.name);
+        let guard = |view: &View| reject_database_closed_by_others(view, &self.name);
         session.catch_up().await?;
-        let rows = cache::load_cache_rows(&mut session.db).await?;
-        let changes = diff_cache_rows(&session.mirror.view(), &rows)?;
+        let rows = cache::load_glance_cache_rows(&mut session.db).await?;
+        let changes = diff_glance_cache_rows(&session.mirror.view(), &rows)?;
         for page in changes.chunks(session.config.page) {
             session.put_records(page, Mark::default(), &guard).await?;
         }
@@ -219,7 +220,7 @@ impl Import {
     /// Closes the database to writes and fetches its last commits. `reason` is the reason that its nodes will report.
     pub async fn close(&mut self, reason: &str) -> Result<()> {
         let session = &mut self.session;
-        let guard = |view: &View| check_can_close(view, &self.name);
+        let guard = |view: &View| reject_database_closed_by_others(view, &self.name);
         if session.db.dialect() == Dialect::MySql {
             // Block Glance's writes first. Its last changes must be applied to the records before the database is
             // closed.
@@ -227,8 +228,8 @@ impl Import {
             session.catch_up().await?;
         }
         let notes = [
-            note_record(CLOSED, Some(reason)),
-            note_record(IMPORTED_BY, Some(&self.name)),
+            build_key_value_record(CLOSED, Some(reason)),
+            build_key_value_record(IMPORTED_BY, Some(&self.name)),
         ];
         session.put_records(&notes, Mark::default(), &guard).await?;
         self.fetch_changes().await?;
@@ -242,11 +243,11 @@ impl Import {
     }
 }
 
-fn check_can_close(view: &View, name: &str) -> Result<()> {
-    is_closed_by_import(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
+fn reject_database_closed_by_others(view: &View, name: &str) -> Result<()> {
+    is_closed_by_this_import(view.note(CLOSED)?, view.note(IMPORTED_BY)?, name).map(drop)
 }
 
-fn is_closed_by_import(
+fn is_closed_by_this_import(
     closed: Option<String>,
     importer: Option<String>,
     name: &str,
@@ -263,7 +264,9 @@ fn is_closed_by_import(
 /// that mirror's memory budget.
 pub async fn reopen(config: &Config, scratch: (&Path, usize), clock: Arc<dyn Clock>) -> Result<()> {
     let cluster_id = identify(config).await?;
-    let mut session = open_session(config, &cluster_id, scratch, clock, Checkpoints::Paced).await?;
+    let mut session =
+        open_synced_database_session(config, &cluster_id, scratch, clock, Checkpoints::Paced)
+            .await?;
     let guard = |view: &View| match view.note(CLOSED)? {
         Some(reason) if reason.starts_with(EXPORT_IN_PROGRESS) => Err(Error::InTheWay(format!(
             "{EXPORT_IN_PROGRESS}, so it contains only part of the registry; run the export again"

@@ -46,7 +46,7 @@ impl BacklogReader {
         if !std::mem::replace(&mut self.has_tried_to_connect, true) {
             let mut db = Connection::new(&config.target, config);
             // The server may refuse the connection, for example because of `max_user_connections`.
-            if can_join_inbox(writer).await? && db.connect().await.is_ok() {
+            if inbox_collation_matches_images(writer).await? && db.connect().await.is_ok() {
                 self.db = Some(db);
             }
         }
@@ -56,7 +56,9 @@ impl BacklogReader {
         db.begin_snapshot().await?;
         // A proxy may have routed this transaction to a replica that lags.
         let ids = cells![first.id, last.id];
-        if server_and_entry_count(db, &ids).await? != server_and_entry_count(writer, &ids).await? {
+        if query_server_and_inbox_count(db, &ids).await?
+            != query_server_and_inbox_count(writer, &ids).await?
+        {
             self.close().await;
         }
         Ok(self.db.as_mut())
@@ -71,7 +73,7 @@ impl BacklogReader {
 
 /// Returns true if the inbox and Glance's tables use one collation for image IDs. Otherwise a join would fail or ignore
 /// the indexes.
-async fn can_join_inbox(db: &mut Connection) -> Result<bool> {
+async fn inbox_collation_matches_images(db: &mut Connection) -> Result<bool> {
     let sql = "SELECT DISTINCT collation_name FROM information_schema.columns WHERE table_schema = DATABASE() AND \
                (table_name = 'glimpse_inbox' AND column_name = 'subject' OR table_name = 'images' AND column_name = 'id' \
                OR table_name LIKE 'image%' AND column_name = 'image_id')";
@@ -79,15 +81,15 @@ async fn can_join_inbox(db: &mut Connection) -> Result<bool> {
 }
 
 /// Identifies the server, and counts the inbox entries that the transaction sees between two IDs.
-async fn server_and_entry_count(db: &mut Connection, ids: &[Cell]) -> Result<Vec<String>> {
+async fn query_server_and_inbox_count(db: &mut Connection, ids: &[Cell]) -> Result<Vec<String>> {
     let sql =
         "SELECT CONCAT(@@server_id, ' ', COUNT(*)) FROM glimpse_inbox WHERE id BETWEEN ? AND ?";
-    db.query_texts(sql, ids).await
+    db.query_text_column(sql, ids).await
 }
 
 /// Applies the rows that `entries` name to `draft`. In the transaction of `writer`, deletes the entries and writes the
 /// changed records. Also returns whether any record changed. `reader` comes from [`BacklogReader::begin_snapshot`].
-pub(crate) async fn apply_entries(
+pub(crate) async fn apply_inbox_entries(
     writer: &mut Connection,
     reader: Option<&mut Connection>,
     entries: &[InboxEntry],
@@ -112,20 +114,20 @@ pub(crate) async fn apply_entries(
     let has_changes = if let Some(reader) = reader {
         // A stage that fails closes its queues, which ends the others. `try_join!` would abandon a running statement.
         let (loaded, written) = tokio::join!(
-            load_pages(reader, &pages, true, row_sender),
-            write_pages(writer, &pages, record_receiver),
+            load_rows_for_inbox_pages(reader, &pages, true, row_sender),
+            clear_inbox_and_write_records(writer, &pages, record_receiver),
         );
         loaded?;
         reader.commit().await?;
         written?
     } else {
-        load_pages(writer, &pages, false, row_sender).await?;
-        write_pages(writer, &pages, record_receiver).await?
+        load_rows_for_inbox_pages(writer, &pages, false, row_sender).await?;
+        clear_inbox_and_write_records(writer, &pages, record_receiver).await?
     };
     Ok((building.join().await?, has_changes))
 }
 
-async fn load_pages(
+async fn load_rows_for_inbox_pages(
     db: &mut Connection,
     pages: &[&[InboxEntry]],
     joins_inbox: bool,
@@ -141,7 +143,7 @@ async fn load_pages(
 }
 
 /// Deletes the entries and writes each page's records with its version. Returns true if there was any record.
-async fn write_pages(
+async fn clear_inbox_and_write_records(
     db: &mut Connection,
     pages: &[&[InboxEntry]],
     mut receiver: mpsc::UnboundedReceiver<(EncodedRecords, u64)>,
@@ -152,7 +154,7 @@ async fn write_pages(
     let mut has_changes = false;
     while let Some((records, version)) = receiver.recv().await {
         has_changes |= !records.is_empty();
-        ledger::write_records(db, records, version).await?;
+        ledger::upsert_encoded_records(db, records, version).await?;
     }
     Ok(has_changes)
 }

@@ -45,20 +45,20 @@ pub(crate) struct InboxEntry {
     pub(crate) subject: String,
 }
 
-async fn query_head(db: &mut Connection, sql: &str) -> Result<Row> {
+async fn query_last_commit_row(db: &mut Connection, sql: &str) -> Result<Row> {
     let cause = "glimpse_head is empty: run `glimpse registry migrate`";
     let row = db.query_row(sql, &[]).await?;
     row.ok_or_else(|| Error::Schema(cause.to_owned()))
 }
 
 /// Reads the row of `glimpse_head`. With `locked`, locks it until the transaction ends.
-pub(crate) async fn read_head(db: &mut Connection, locked: bool) -> Result<Head> {
+pub(crate) async fn read_last_commit(db: &mut Connection, locked: bool) -> Result<Head> {
     let sql = format!(
         "SELECT revision, cluster_id, key_print, forgotten, version, stamp, clock, newest, next_row, last_sequence \
          FROM glimpse_head WHERE id = 1{}",
-        if locked { db.for_update() } else { "" }
+        if locked { db.row_lock_sql_suffix() } else { "" }
     );
-    let mut row = query_head(db, &sql).await?;
+    let mut row = query_last_commit_row(db, &sql).await?;
     Ok(Head {
         revision: row.number(),
         cluster_id: row.text_or_empty(),
@@ -76,13 +76,13 @@ pub(crate) async fn read_head(db: &mut Connection, locked: bool) -> Result<Head>
 }
 
 /// Reads the head row if it exists. `tables` are the names of the database's tables.
-pub(crate) async fn read_head_if_present(
+pub(crate) async fn read_last_commit_if_present(
     db: &mut Connection,
     tables: &BTreeSet<String>,
 ) -> Result<Option<Head>> {
     let sql = "SELECT 1 FROM glimpse_head";
     if tables.contains("glimpse_head") && db.has_row(sql, &[]).await? {
-        read_head(db, false).await.map(Some)
+        read_last_commit(db, false).await.map(Some)
     } else {
         Ok(None)
     }
@@ -90,7 +90,10 @@ pub(crate) async fn read_head_if_present(
 
 /// Returns the version of the database's last commit and its stamp, a random number that tells equal versions apart.
 /// Returns `None` if `glimpse_inbox` lists changes by other writers that no node has applied yet.
-pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<Option<(u64, i64)>> {
+pub(crate) async fn poll_database_version(
+    db: &mut Connection,
+    is_replica: bool,
+) -> Result<Option<(u64, i64)>> {
     let sql = match db.dialect() {
         Dialect::Sqlite => {
             "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1"
@@ -106,19 +109,19 @@ pub(crate) async fn poll_head(db: &mut Connection, is_replica: bool) -> Result<O
         ((!has_pending_inbox).then_some(commit), is_read_only)
     };
     db.connect().await?;
-    let (commit, is_read_only) = parse(query_head(db, sql).await?);
+    let (commit, is_read_only) = parse(query_last_commit_row(db, sql).await?);
     if !is_read_only || is_replica {
         return Ok(commit);
     }
     // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
     db.disconnect();
     db.connect().await?;
-    let (commit, _) = parse(query_head(db, sql).await?);
+    let (commit, _) = parse(query_last_commit_row(db, sql).await?);
     Ok(commit)
 }
 
 /// Returns true if the commit `mark` is in the history.
-pub(crate) async fn history_contains(db: &mut Connection, mark: Mark) -> Result<bool> {
+pub(crate) async fn history_contains_commit(db: &mut Connection, mark: Mark) -> Result<bool> {
     let sql = "SELECT 1 FROM glimpse_history WHERE version = ? AND stamp = ?";
     db.has_row(sql, &cells![mark.version, mark.stamp]).await
 }
@@ -212,7 +215,7 @@ pub(crate) async fn read_records_into_draft(
     cursor: &mut RecordCursor,
     limit: usize,
 ) -> Result<bool> {
-    let records = read_records(db, cursor, limit).await?;
+    let records = read_record_page(db, cursor, limit).await?;
     let is_full = records.len() == limit;
     put_records_into_draft(draft, records)?;
     Ok(is_full)
@@ -222,7 +225,7 @@ pub(crate) async fn read_records_into_draft(
 pub(crate) type RecordRow = (Key, u64, Option<Record>);
 
 /// Returns up to `limit` records after `cursor`. Advances the cursor unless it fails.
-pub(crate) async fn read_records(
+pub(crate) async fn read_record_page(
     db: &mut Connection,
     cursor: &mut RecordCursor,
     limit: usize,
@@ -302,7 +305,7 @@ pub(crate) type EncodedRecords = BTreeMap<Key, Option<Vec<u8>>>;
 
 /// Writes changed records. `version` must be after the previous commit, and no later than the commit that they belong
 /// to. If a key is configured, records are encrypted, because they contain locations.
-pub(crate) async fn write_records(
+pub(crate) async fn upsert_encoded_records(
     db: &mut Connection,
     records: EncodedRecords,
     version: u64,
@@ -327,7 +330,7 @@ pub(crate) async fn write_records(
 }
 
 /// Writes the head and the history entry of the commit `mark`.
-pub(crate) async fn write_head(db: &mut Connection, mark: Mark) -> Result<()> {
+pub(crate) async fn write_commit_metadata(db: &mut Connection, mark: Mark) -> Result<()> {
     let head = "UPDATE glimpse_head SET version = ?, stamp = ?, clock = ?, newest = ?, next_row = ?, last_sequence = ? \
                 WHERE id = 1";
     let Mark { version, stamp, .. } = mark;
@@ -341,7 +344,11 @@ pub(crate) async fn write_head(db: &mut Connection, mark: Mark) -> Result<()> {
 
 /// Prunes the history entries and the tombstones of removed records that are more than `keep` versions old. Does
 /// nothing until enough have accumulated to be worth the statements.
-pub(crate) async fn prune_history(db: &mut Connection, head: &Head, keep: u64) -> Result<()> {
+pub(crate) async fn prune_commit_history(
+    db: &mut Connection,
+    head: &Head,
+    keep: u64,
+) -> Result<()> {
     let from = head.history_start;
     let step = keep.div_ceil(64);
     if head.mark.version.saturating_sub(keep) < from + step {

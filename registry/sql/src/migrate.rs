@@ -46,7 +46,8 @@ pub struct Migrated {
 
 /// Verifies that a node can use the database, and returns the ID of the cluster that it belongs to.
 pub async fn identify(config: &Config) -> Result<String> {
-    let head = with_connection(config, async |db| verify_schema(db, config).await).await?;
+    let head =
+        connect_and_retry_on_conflict(config, async |db| verify_schema(db, config).await).await?;
     Ok(head.cluster_id)
 }
 
@@ -65,7 +66,7 @@ pub async fn require_glance(config: &Config) -> Result<()> {
 /// Verifies that the database user may create and drop triggers, which a migration and a cut-over require. Changes
 /// nothing.
 pub async fn require_trigger_privilege(config: &Config) -> Result<()> {
-    with_connection(config, fence::check_trigger_privilege).await
+    connect_and_retry_on_conflict(config, fence::check_trigger_privilege).await
 }
 
 /// Returns the reason why the registry in the database is closed, or `None` if it is open.
@@ -77,7 +78,7 @@ pub async fn closed(config: &Config) -> Result<Option<String>> {
 }
 
 /// Runs [`retry_on_conflict`] on a new connection, and closes that.
-pub(crate) async fn with_connection<T>(
+pub(crate) async fn connect_and_retry_on_conflict<T>(
     config: &Config,
     work: impl AsyncFnMut(&mut Connection) -> Result<T>,
 ) -> Result<T> {
@@ -127,8 +128,8 @@ pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Resul
             table.name
         )));
     }
-    let head = ledger::read_head(db, false).await?;
-    check_revision_and_key(&head, config)?;
+    let head = ledger::read_last_commit(db, false).await?;
+    check_migration_finished_and_compatible(&head, config)?;
     match missing_triggers(db).await?.first() {
         Some((name, _)) => Err(migration_needed_error(&format!(
             "the database has no trigger {name}, so Glance's writes would be missed"
@@ -139,16 +140,16 @@ pub(crate) async fn verify_schema(db: &mut Connection, config: &Config) -> Resul
 
 /// Verifies that Glimpse's tables are fully migrated, have a revision that this version supports, and use the
 /// configured encryption key.
-pub(crate) fn check_revision_and_key(head: &Head, config: &Config) -> Result<()> {
+pub(crate) fn check_migration_finished_and_compatible(head: &Head, config: &Config) -> Result<()> {
     if head.revision == 0 {
         return Err(migration_needed_error(
             "the database migration has not finished",
         ));
     }
-    check_compatible(head, config)
+    check_revision_and_encryption_key(head, config)
 }
 
-fn check_compatible(head: &Head, config: &Config) -> Result<()> {
+fn check_revision_and_encryption_key(head: &Head, config: &Config) -> Result<()> {
     let cause = if head.revision > REVISION {
         format!(
             "the glimpse_* tables are at revision {}, but this build supports {REVISION}; use a newer version",
@@ -184,7 +185,7 @@ pub(crate) async fn verify_glance_schema(
     let mut found = Vec::new();
     if tables.contains("alembic_version") {
         let sql = "SELECT version_num FROM alembic_version";
-        found = db.query_texts(sql, &[]).await?;
+        found = db.query_text_column(sql, &[]).await?;
     }
     let is_earlier = EARLIER_REVISIONS.iter().any(|known| found == [*known]);
     if !is_earlier && found != [GLANCE_REVISION] {
@@ -198,7 +199,7 @@ pub(crate) async fn verify_glance_schema(
         if is_earlier && CACHE_TABLES.contains(&table.name) {
             continue;
         }
-        match db.execute_script(&table.probe_sql()).await {
+        match db.execute_script(&table.column_check_query()).await {
             Err(Error::Schema(cause)) => {
                 let name = table.name;
                 return Err(Error::Schema(format!(
@@ -212,14 +213,14 @@ pub(crate) async fn verify_glance_schema(
 }
 
 /// Returns the name and the `CREATE TRIGGER` statement of every trigger on Glance's tables.
-fn all_triggers(dialect: Dialect) -> Vec<(String, String)> {
+fn all_trigger_definitions(dialect: Dialect) -> Vec<(String, String)> {
     let tables = GLANCE_TABLES.iter();
     tables.flat_map(|table| table.triggers(dialect)).collect()
 }
 
 async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
     let existing = db.schema_object_names("trigger").await?;
-    let all = all_triggers(db.dialect()).into_iter();
+    let all = all_trigger_definitions(db.dialect()).into_iter();
     Ok(all.filter(|(name, _)| !existing.contains(name)).collect())
 }
 
@@ -240,15 +241,22 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
             return Err(Error::Refused(cause.to_string()));
         }
     }
-    with_connection(config, async |db| run_migration(db, config, all).await).await
+    connect_and_retry_on_conflict(config, async |db| {
+        create_tables_and_triggers(db, config, all).await
+    })
+    .await
 }
 
-async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Result<Migrated> {
+async fn create_tables_and_triggers(
+    db: &mut Connection,
+    config: &Config,
+    all: bool,
+) -> Result<Migrated> {
     // An earlier attempt may have dropped the connection: SQLite fails the rollback of a transaction that never began.
     db.connect().await?;
     let tables = db.schema_object_names("table").await?;
     let dialect = db.dialect();
-    let head = ledger::read_head_if_present(db, &tables).await?;
+    let head = ledger::read_last_commit_if_present(db, &tables).await?;
     // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
     // shows that this function began it and may complete it. One that another tool left behind is rejected.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
@@ -260,7 +268,7 @@ async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Resul
         verify_glance_schema(db, &tables).await?;
     }
     match &head {
-        Some(head) => check_compatible(head, config)?,
+        Some(head) => check_revision_and_encryption_key(head, config)?,
         None if !made_schema => check_encryption_key(db).await?,
         None => {}
     }
@@ -298,7 +306,7 @@ async fn run_migration(db: &mut Connection, config: &Config, all: bool) -> Resul
     }
     let mut to_adopt = None;
     if all || is_unfinished || !missing.is_empty() {
-        to_adopt = Some(enqueue_all_rows(db, config).await?);
+        to_adopt = Some(queue_all_rows_for_reload(db, config).await?);
     }
     db.execute(revision, &cells![REVISION]).await?;
     Ok(Migrated {
@@ -330,7 +338,7 @@ pub(crate) async fn check_encryption_key(db: &mut Connection) -> Result<()> {
 
 /// Queues every image and task in the inbox, oldest first, including those that have a record but no row any more. Also
 /// queues the metadata definitions. Blocks no other session, and returns the number of images and tasks.
-async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
+async fn queue_all_rows_for_reload(db: &mut Connection, config: &Config) -> Result<u64> {
     let mut last_id = INITIAL_INBOX_ID;
     let mut entries = vec![(METADEFS, String::new())];
     let limit = config.page * QUEUED_PAGES_PER_TRANSACTION;
@@ -339,17 +347,17 @@ async fn enqueue_all_rows(db: &mut Connection, config: &Config) -> Result<u64> {
     while let Some((kind, subjects)) = scan.next_page(db).await? {
         count += subjects.len() as u64;
         if entries.len() + subjects.len() > limit {
-            commit_inbox_entries(db, &mut last_id, std::mem::take(&mut entries)).await?;
+            insert_inbox_entries_atomically(db, &mut last_id, std::mem::take(&mut entries)).await?;
         }
         entries.extend(subjects.into_iter().map(|subject| (kind, subject)));
         (config.progress)("images and tasks found", count);
     }
-    commit_inbox_entries(db, &mut last_id, entries).await?;
+    insert_inbox_entries_atomically(db, &mut last_id, entries).await?;
     Ok(count)
 }
 
 /// Inserts inbox entries in one transaction, with IDs after `last_id`.
-async fn commit_inbox_entries(
+async fn insert_inbox_entries_atomically(
     db: &mut Connection,
     last_id: &mut i64,
     entries: Vec<(&str, String)>,
@@ -380,7 +388,7 @@ async fn commit_inbox_entries(
 pub async fn remove(config: &Config) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
     // Drop the triggers first: without the inbox table they would make Glance's writes fail.
-    for (name, _) in all_triggers(db.dialect()) {
+    for (name, _) in all_trigger_definitions(db.dialect()) {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");
         retry_on_conflict(&mut db, config, async |db| db.execute_script(&sql).await).await?;
     }

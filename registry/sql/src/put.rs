@@ -31,7 +31,7 @@ pub(crate) type Put = (Key, Option<Record>);
 pub(crate) type Guard<'g> = &'g dyn Fn(&View) -> Result<()>;
 
 /// Builds the [`Put`] that sets an internal key-value record, or deletes it if `text` is `None`.
-pub(crate) fn note_record(key: &str, text: Option<&str>) -> Put {
+pub(crate) fn build_key_value_record(key: &str, text: Option<&str>) -> Put {
     let record = text.map(str::to_owned).map(Record::Note);
     (Key::Note(key.to_owned()), record)
 }
@@ -48,12 +48,12 @@ impl Session {
         guard: Guard<'_>,
     ) -> Result<usize> {
         retry_transaction(self, None, async |it| {
-            it.try_put_records(records, source, guard).await
+            it.write_records_once(records, source, guard).await
         })
         .await
     }
 
-    async fn try_put_records(
+    async fn write_records_once(
         &mut self,
         records: &[Put],
         source: Mark,
@@ -80,7 +80,7 @@ impl Session {
             next_row: source.next_row.max(own.next_row),
             last_sequence: source.last_sequence.max(own.last_sequence),
         };
-        let last_inbox_id = self.bypass_fence().await?;
+        let last_inbox_id = self.suspend_write_blocking_trigger().await?;
         let subjects = Subjects::from_changes(&changes, false);
         let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
         rows.write_changes(&mut self.db, &self.config, &changes, mark.time)
@@ -93,16 +93,17 @@ impl Session {
         }
         // Do not prune the history here. The version can jump by a large step, so pruning would make a node that is
         // following the database appear too far behind.
-        ledger::write_records(&mut self.db, records, mark.version).await?;
-        ledger::write_head(&mut self.db, mark).await?;
-        self.restore_fence(last_inbox_id, &draft.view()).await?;
+        ledger::upsert_encoded_records(&mut self.db, records, mark.version).await?;
+        ledger::write_commit_metadata(&mut self.db, mark).await?;
+        self.restore_write_blocking_trigger(last_inbox_id, &draft.view())
+            .await?;
         self.db.commit().await?;
         self.publish_draft(draft, mark)?;
         Ok(changes.len())
     }
 
     /// Stores soft-deleted rows in one transaction. Returns the rows that the database has rejected.
-    pub(crate) async fn put_soft_deleted<'r>(
+    pub(crate) async fn write_soft_deleted_rows<'r>(
         &mut self,
         saved: &'r [(Key, SoftDeletedRows)],
         guard: Guard<'_>,
@@ -111,9 +112,11 @@ impl Session {
             session.begin_locked_transaction().await?;
             let view = session.mirror.view();
             guard(&view)?;
-            let last_inbox_id = session.bypass_fence().await?;
+            let last_inbox_id = session.suspend_write_blocking_trigger().await?;
             let rejected = soft_deleted::restore_soft_deleted_rows(&mut session.db, saved).await?;
-            session.restore_fence(last_inbox_id, &view).await?;
+            session
+                .restore_write_blocking_trigger(last_inbox_id, &view)
+                .await?;
             session.db.commit().await.map(|()| rejected)
         };
         retry_transaction(self, None, put).await
@@ -121,19 +124,23 @@ impl Session {
 
     /// Lets this transaction write Glance's tables, which in SQLite requires dropping the fence trigger. Returns the
     /// highest ID in the inbox.
-    async fn bypass_fence(&mut self) -> Result<Option<i64>> {
+    async fn suspend_write_blocking_trigger(&mut self) -> Result<Option<i64>> {
         if self.db.dialect() == Dialect::Sqlite {
-            fence::drop_fence(&mut self.db).await?;
+            fence::drop_write_blocking_trigger(&mut self.db).await?;
         }
         ledger::last_inbox_id(&mut self.db).await
     }
 
     /// Removes this transaction's own inbox entries, and restores the fence trigger in SQLite if `view` shows the
     /// registry as closed.
-    async fn restore_fence(&mut self, last_inbox_id: Option<i64>, view: &View) -> Result<()> {
+    async fn restore_write_blocking_trigger(
+        &mut self,
+        last_inbox_id: Option<i64>,
+        view: &View,
+    ) -> Result<()> {
         ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         if self.db.dialect() == Dialect::Sqlite && view.note(CLOSED)?.is_some() {
-            fence::create_fence(&mut self.db).await?;
+            fence::create_write_blocking_trigger(&mut self.db).await?;
         }
         Ok(())
     }
@@ -142,14 +149,24 @@ impl Session {
     /// already in the records.
     pub(crate) async fn block_glance_writes(&mut self) -> Result<()> {
         self.db.connect().await?;
-        retry_on_conflict(&mut self.db, &self.config, fence::create_fence).await
+        retry_on_conflict(
+            &mut self.db,
+            &self.config,
+            fence::create_write_blocking_trigger,
+        )
+        .await
     }
 
     /// Reopens the database, first to the nodes and then to Glance.
     pub(crate) async fn reopen_for_writes(&mut self, source: Mark, guard: Guard<'_>) -> Result<()> {
-        self.put_records(&[note_record(CLOSED, None)], source, guard)
+        self.put_records(&[build_key_value_record(CLOSED, None)], source, guard)
             .await?;
-        retry_on_conflict(&mut self.db, &self.config, fence::drop_fence).await
+        retry_on_conflict(
+            &mut self.db,
+            &self.config,
+            fence::drop_write_blocking_trigger,
+        )
+        .await
     }
 
     /// Brings the mirror up to date with everything committed before this call. There is no deadline.

@@ -24,14 +24,17 @@ pub(crate) struct PendingRead {
 }
 
 /// Sends `result` to each read that has a caller waiting for it.
-pub(crate) fn respond_to_all(reads: Vec<PendingRead>, result: &Result<LogIndex, Unavailable>) {
+pub(crate) fn respond_to_pending_reads(
+    reads: Vec<PendingRead>,
+    result: &Result<LogIndex, Unavailable>,
+) {
     for responder in reads.into_iter().filter_map(|read| read.responder) {
         drop(responder.send(result.clone()));
     }
 }
 
 /// Serves queued reads until the future is dropped. `mark` is the mirror's current position.
-pub(crate) async fn serve_queued_reads(
+pub(crate) async fn confirm_freshness_for_queued_reads(
     config: Config,
     mark: Arc<Mutex<Mark>>,
     reads: &mut mpsc::Receiver<PendingRead>,
@@ -49,7 +52,7 @@ pub(crate) async fn serve_queued_reads(
             });
         }
         let before = *mark.lock();
-        let found = ledger::poll_head(&mut db, config.replica.is_some()).await;
+        let found = ledger::poll_database_version(&mut db, config.replica.is_some()).await;
         // Read the mirror's position again, because a write by this node may have finished during the query.
         let now = *mark.lock();
         let is_mirrored = |at: &(u64, i64)| {
@@ -57,8 +60,8 @@ pub(crate) async fn serve_queued_reads(
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
         };
         if !shared.is_database_invalid() && matches!(&found, Ok(Some(at)) if is_mirrored(at)) {
-            shared.mark_healthy();
-            respond_to_all(waiting, &Ok(now.version));
+            shared.mark_database_available();
+            respond_to_pending_reads(waiting, &Ok(now.version));
             continue;
         }
         // Reconnect if the server is behind the mirror, because it may no longer be the primary.
@@ -69,7 +72,7 @@ pub(crate) async fn serve_queued_reads(
         if let Err(full) = shared.requests.try_send(SessionRequest::Refresh(waiting))
             && let SessionRequest::Refresh(waiting) = full.into_inner()
         {
-            respond_to_all(waiting, &Err(Unavailable::Overloaded));
+            respond_to_pending_reads(waiting, &Err(Unavailable::Overloaded));
         }
     }
 }

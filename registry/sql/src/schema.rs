@@ -286,7 +286,7 @@ impl Table {
     }
 
     /// Returns a query that fails if the table lacks one of its columns.
-    pub(crate) fn probe_sql(&self) -> String {
+    pub(crate) fn column_check_query(&self) -> String {
         let columns = self.columns.iter().filter_map(|it| it.split(' ').next());
         let columns: Vec<&str> = columns.collect();
         format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)

@@ -25,7 +25,7 @@ use crate::{
     glance::{LoadedRows, RecordChange, Subjects},
     inbox::{self, BacklogReader},
     ledger::{self, EncodedRecords, Head, RecordCursor},
-    migrate::check_revision_and_key,
+    migrate::check_migration_finished_and_compatible,
 };
 
 /// Maximum number of times that a batch of commands is evaluated. It is evaluated again when the rows that it affects
@@ -107,14 +107,14 @@ impl Session {
     /// the inbox has entries.
     pub(crate) async fn refresh_mirror(&mut self, until: Option<Instant>) -> Result<()> {
         // Reconnect if this connection leads to a demoted primary.
-        ledger::poll_head(&mut self.db, false).await?;
+        ledger::poll_database_version(&mut self.db, false).await?;
         self.db.begin_snapshot().await?;
-        let head = ledger::read_head(&mut self.db, false).await?;
+        let head = ledger::read_last_commit(&mut self.db, false).await?;
         let has_inbox = !ledger::read_inbox(&mut self.db, 1).await?.is_empty();
-        self.sync_mirror(&head).await?;
+        self.advance_mirror_to_commit(&head).await?;
         self.db.commit().await?;
         if has_inbox {
-            self.apply_inbox(until).await?;
+            self.apply_pending_external_changes(until).await?;
         }
         Ok(())
     }
@@ -123,14 +123,14 @@ impl Session {
     /// `until` are left for the next call.
     ///
     /// This locks none of Glance's rows, because a deadlock usually makes Glance respond with status 500.
-    async fn apply_inbox(&mut self, until: Option<Instant>) -> Result<()> {
+    async fn apply_pending_external_changes(&mut self, until: Option<Instant>) -> Result<()> {
         let mut last_applied = None;
         let mut backlog_reader = BacklogReader::default();
         loop {
             self.db.begin(Isolation::RepeatableRead).await?;
             // The snapshot starts at the first read after this lock is taken.
-            let head = ledger::read_head(&mut self.db, true).await?;
-            self.sync_mirror(&head).await?;
+            let head = ledger::read_last_commit(&mut self.db, true).await?;
+            self.advance_mirror_to_commit(&head).await?;
             // Keep one commit within `registry.history` changes, or the other nodes would have to rebuild their
             // mirrors.
             let limit = (self.page_size * PAGES_PER_DRAFT)
@@ -147,11 +147,19 @@ impl Session {
             };
             let draft = self.mirror.draft()?;
             let now = self.now();
-            let applying =
-                inbox::apply_entries(&mut self.db, reader, &entries, self.page_size, draft, now);
+            let applying = inbox::apply_inbox_entries(
+                &mut self.db,
+                reader,
+                &entries,
+                self.page_size,
+                draft,
+                now,
+            );
             // Boxed, because this large future would be part of every read and write.
             let (draft, has_changes) = Box::pin(applying).await?;
-            let mark = self.write_head(&head, &draft, has_changes).await?;
+            let mark = self
+                .record_commit_if_changed(&head, &draft, has_changes)
+                .await?;
             self.db.commit().await?;
             self.publish_draft(draft, mark)?;
             if is_last || until.is_some_and(|until| until < Instant::now()) {
@@ -173,12 +181,12 @@ impl Session {
         // Apply the inbox only once. Entries that arrive later are concurrent with this write, which need not see them.
         if last_inbox_id.is_some() && !batch.may_have_committed() {
             self.db.roll_back().await;
-            self.apply_inbox(until).await?;
+            self.apply_pending_external_changes(until).await?;
             head = self.begin_locked_transaction().await?;
             last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         }
         for (mark, outcomes) in &mut batch.uncertain_commits {
-            if ledger::history_contains(&mut self.db, *mark).await? {
+            if ledger::history_contains_commit(&mut self.db, *mark).await? {
                 self.db.check_not_rolled_back().await?;
                 self.db.roll_back().await;
                 return Ok(std::mem::take(outcomes));
@@ -187,7 +195,7 @@ impl Session {
         let mut draft = self.mirror.draft()?;
         let mut changed = BTreeSet::new();
         let outcomes = self
-            .evaluate_commands(batch, &mut draft, &mut changed)
+            .run_commands_and_write_rows(batch, &mut draft, &mut changed)
             .await?;
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
@@ -199,8 +207,10 @@ impl Session {
         }
         let has_changes = !records.is_empty();
         let version = draft.view().mark().version;
-        ledger::write_records(&mut self.db, records, version).await?;
-        let mark = self.write_head(&head, &draft, has_changes).await?;
+        ledger::upsert_encoded_records(&mut self.db, records, version).await?;
+        let mark = self
+            .record_commit_if_changed(&head, &draft, has_changes)
+            .await?;
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
                 batch.uncertain_commits.push((mark, outcomes));
@@ -215,26 +225,31 @@ impl Session {
     /// date.
     pub(crate) async fn begin_locked_transaction(&mut self) -> Result<Head> {
         self.db.begin(Isolation::ReadCommitted).await?;
-        let head = ledger::read_head(&mut self.db, true).await?;
-        self.sync_mirror(&head).await?;
+        let head = ledger::read_last_commit(&mut self.db, true).await?;
+        self.advance_mirror_to_commit(&head).await?;
         Ok(head)
     }
 
     /// Completes a commit whose records have been written, and returns the database's new version and counters. If
     /// nothing changed, returns those of `head`.
-    async fn write_head(&mut self, head: &Head, draft: &Draft, has_changes: bool) -> Result<Mark> {
+    async fn record_commit_if_changed(
+        &mut self,
+        head: &Head,
+        draft: &Draft,
+        has_changes: bool,
+    ) -> Result<Mark> {
         if !has_changes {
             return Ok(head.mark);
         }
         let mark = draft.mark(rand::random());
-        ledger::write_head(&mut self.db, mark).await?;
-        ledger::prune_history(&mut self.db, head, self.config.history).await?;
+        ledger::write_commit_metadata(&mut self.db, mark).await?;
+        ledger::prune_commit_history(&mut self.db, head, self.config.history).await?;
         Ok(mark)
     }
 
     /// Runs the commands through the state machine, locks the affected rows, and writes the changes to Glance's tables.
     /// Starts over if the locked rows differ from the records.
-    async fn evaluate_commands(
+    async fn run_commands_and_write_rows(
         &mut self,
         batch: &Batch<'_>,
         draft: &mut Draft,
@@ -280,25 +295,29 @@ impl Session {
 
     /// Updates the mirror to the commit `head`. The caller must hold the head row's lock or be in a snapshot
     /// transaction. Readers see the whole update at once. `registry.history` limits its size.
-    pub(crate) async fn sync_mirror(&mut self, head: &Head) -> Result<()> {
+    pub(crate) async fn advance_mirror_to_commit(&mut self, head: &Head) -> Result<()> {
         if head.cluster_id != self.cluster_id {
             let cause = "the database belongs to a different cluster than when this node started";
             return Err(Error::Schema(cause.to_owned()));
         }
-        check_revision_and_key(head, &self.config)?;
+        check_migration_finished_and_compatible(head, &self.config)?;
         let local = *self.mark.lock();
         if local.version == 0 && (self.mirror.applied() > 0 || head.mark.version > 0) {
-            return self.fill_mirror(head).await;
+            return self.load_all_records_into_mirror(head).await;
         }
         if (local.version, local.stamp) == (head.mark.version, head.mark.stamp) {
             return Ok(());
         }
-        self.check_history(head, local.version, local).await?;
+        self.require_commit_in_history(head, local.version, local)
+            .await?;
         let mut draft = self.mirror.draft()?;
         let mut cursor = (local.version + 1, String::new());
         // Limit the number of records as well as versions, because an export stores many records in one version.
         let mut left = self.config.history.saturating_mul(2);
-        while self.read_page(&mut draft, &mut cursor).await? {
+        while self
+            .read_record_page_into_draft(&mut draft, &mut cursor)
+            .await?
+        {
             left = left
                 .checked_sub(self.page_size as u64)
                 .ok_or(Error::Forgotten)?;
@@ -307,17 +326,18 @@ impl Session {
     }
 
     /// Reads all records into an empty mirror, page by page. Resumes an earlier attempt that was interrupted.
-    async fn fill_mirror(&mut self, head: &Head) -> Result<()> {
+    async fn load_all_records_into_mirror(&mut self, head: &Head) -> Result<()> {
         let (began, mut place) = match self.mirror.halfway()? {
             Some(Halfway { began, last, place }) => {
-                self.check_history(head, began, last).await?;
+                self.require_commit_in_history(head, began, last).await?;
                 (began, place)
             }
             None => (head.mark.version, (0, String::new())),
         };
         loop {
             // Read the first page separately, so that a failure without progress saves nothing.
-            let mut page = ledger::read_records(&mut self.db, &mut place, self.page_size).await?;
+            let mut page =
+                ledger::read_record_page(&mut self.db, &mut place, self.page_size).await?;
             let mut draft = self.mirror.draft()?;
             let mut has_more = true;
             let mut failure = None;
@@ -330,7 +350,7 @@ impl Session {
                     Ok(draft)
                 });
                 if has_more && number < PAGES_PER_DRAFT {
-                    match ledger::read_records(&mut self.db, &mut place, self.page_size).await {
+                    match ledger::read_record_page(&mut self.db, &mut place, self.page_size).await {
                         Ok(next) => page = next,
                         Err(error) => failure = Some(error),
                     }
@@ -358,11 +378,16 @@ impl Session {
     }
 
     /// Fails unless the database's history reaches back to version `since` and contains the commit `seen`.
-    async fn check_history(&mut self, head: &Head, since: u64, seen: Mark) -> Result<()> {
+    async fn require_commit_in_history(
+        &mut self,
+        head: &Head,
+        since: u64,
+        seen: Mark,
+    ) -> Result<()> {
         if since < head.history_start {
             return Err(Error::Forgotten);
         }
-        if !ledger::history_contains(&mut self.db, seen).await? {
+        if !ledger::history_contains_commit(&mut self.db, seen).await? {
             // The server lacks a commit that this node has seen. Disconnect, since a new connection may reach the right
             // one.
             self.db.disconnect();
@@ -373,7 +398,11 @@ impl Session {
         Ok(())
     }
 
-    async fn read_page(&mut self, draft: &mut Draft, cursor: &mut RecordCursor) -> Result<bool> {
+    async fn read_record_page_into_draft(
+        &mut self,
+        draft: &mut Draft,
+        cursor: &mut RecordCursor,
+    ) -> Result<bool> {
         let is_full =
             ledger::read_records_into_draft(&mut self.db, draft, cursor, self.page_size).await?;
         self.grow_page_size();

@@ -31,21 +31,29 @@ const PAGE_BYTES: usize = 4 << 20;
 /// Returns the registry's object counts by kind, plus the number of preserved soft-deleted rows. Reads all of those
 /// rows.
 pub fn counts(view: &View) -> Result<Vec<(&'static str, u64)>> {
-    Ok([view.counts()?, vec![(COUNT_LABEL, count_saved_rows(view)?)]].concat())
+    Ok([
+        view.counts()?,
+        vec![(COUNT_LABEL, count_saved_soft_deleted_rows(view)?)],
+    ]
+    .concat())
 }
 
-fn count_saved_rows(view: &View) -> Result<u64> {
+fn count_saved_soft_deleted_rows(view: &View) -> Result<u64> {
     let notes = view.notes(REMAINS, "")?;
     notes
-        .map(|it| Ok(count_rows(&decode_saved_rows(&it?.1)?)))
+        .map(|it| {
+            Ok(sum_table_row_counts(&decode_saved_soft_deleted_rows(
+                &it?.1,
+            )?))
+        })
         .sum()
 }
 
-fn count_rows(remains: &SoftDeletedRows) -> u64 {
+fn sum_table_row_counts(remains: &SoftDeletedRows) -> u64 {
     remains.values().map(|rows| rows.len() as u64).sum()
 }
 
-fn decode_saved_rows(note: &str) -> Result<SoftDeletedRows, Fault> {
+fn decode_saved_soft_deleted_rows(note: &str) -> Result<SoftDeletedRows, Fault> {
     // Discard the parser's message, because it may quote stored values.
     serde_json::from_str(note).map_err(|_| {
         Fault::new(
@@ -57,7 +65,7 @@ fn decode_saved_rows(note: &str) -> Result<SoftDeletedRows, Fault> {
 
 /// Returns the preserved soft-deleted rows of up to `limit` images or tasks after the key `after`. The result is empty
 /// at the end.
-pub(crate) fn read_saved_page(
+pub(crate) fn read_saved_soft_deleted_page(
     view: &View,
     after: Option<&Key>,
     limit: usize,
@@ -67,7 +75,7 @@ pub(crate) fn read_saved_page(
     let mut bytes = 0;
     for note in view.notes(REMAINS, &from)?.take(limit) {
         let (owner, note) = note?;
-        page.push((owner.parse()?, decode_saved_rows(&note)?));
+        page.push((owner.parse()?, decode_saved_soft_deleted_rows(&note)?));
         bytes += note.len();
         if bytes > PAGE_BYTES {
             break;
@@ -90,7 +98,7 @@ pub(crate) enum ScanPosition {
 impl ScanPosition {
     pub(crate) const START: Option<Self> = Some(Self::Notes(None));
 
-    fn at_table(number: usize) -> Self {
+    fn start_of_table(number: usize) -> Self {
         Self::Rows(number, START_CURSOR.to_owned())
     }
 }
@@ -112,7 +120,7 @@ impl SoftDeletedTracker {
         Ok(Self {
             progress: config.progress.clone(),
             cursor: (mirror.applied() + 1, String::new()),
-            rows: count_saved_rows(&mirror.view())?,
+            rows: count_saved_soft_deleted_rows(&mirror.view())?,
             seen: 0,
         })
     }
@@ -130,7 +138,7 @@ impl SoftDeletedTracker {
         while self.cursor.0 <= mirror.applied() {
             let mut cursor = self.cursor.clone();
             let keys = ledger::changed_keys(db, &mut cursor, limit).await?;
-            self.update_mirror(db, mirror, &keys).await?;
+            self.copy_rows_into_mirror(db, mirror, &keys).await?;
             self.cursor = cursor;
             if keys.len() < limit {
                 break;
@@ -152,11 +160,11 @@ impl SoftDeletedTracker {
         let mut owners = Vec::new();
         let next = match at.clone() {
             ScanPosition::Notes(after) => {
-                let preserved = read_saved_page(&view, after.as_ref(), limit)?;
+                let preserved = read_saved_soft_deleted_page(&view, after.as_ref(), limit)?;
                 owners.extend(preserved.into_iter().map(|(owner, _)| owner));
                 match owners.last() {
                     Some(last) => ScanPosition::Notes(Some(Key::clone(last))),
-                    None => ScanPosition::at_table(0),
+                    None => ScanPosition::start_of_table(0),
                 }
             }
             ScanPosition::Rows(number, mut after) => {
@@ -164,7 +172,7 @@ impl SoftDeletedTracker {
                     return Ok(None);
                 };
                 let Some(found) = table.scan_parent_keys(db, &mut after, limit).await? else {
-                    return Ok(Some(ScanPosition::at_table(number + 1)));
+                    return Ok(Some(ScanPosition::start_of_table(number + 1)));
                 };
                 for owner in BTreeSet::from_iter(found) {
                     let is_new = view.note(&remains_of(&owner))?.is_none();
@@ -173,14 +181,14 @@ impl SoftDeletedTracker {
                 ScanPosition::Rows(number, after)
             }
         };
-        self.update_mirror(db, mirror, &owners).await?;
+        self.copy_rows_into_mirror(db, mirror, &owners).await?;
         self.seen += owners.len() as u64;
         (self.progress)("images and tasks with soft-deleted rows checked", self.seen);
         Ok(Some(next))
     }
 
     /// Updates the mirror's copy of the soft-deleted rows of the given images and tasks.
-    async fn update_mirror(
+    async fn copy_rows_into_mirror(
         &mut self,
         db: &mut Connection,
         mirror: &mut Mirror,
@@ -193,10 +201,13 @@ impl SoftDeletedTracker {
             let key = remains_of(owner);
             let after = found.get(owner);
             let saved = view.note(&key)?;
-            let before = saved.as_deref().map(decode_saved_rows).transpose()?;
+            let before = saved
+                .as_deref()
+                .map(decode_saved_soft_deleted_rows)
+                .transpose()?;
             if before.as_ref() != after {
-                self.rows += after.map_or(0, count_rows);
-                self.rows -= before.as_ref().map_or(0, count_rows);
+                self.rows += after.map_or(0, sum_table_row_counts);
+                self.rows -= before.as_ref().map_or(0, sum_table_row_counts);
                 notes.push((key, after.map(|it| serde_json::json!(it).to_string())));
             }
         }
@@ -210,25 +221,25 @@ pub(crate) async fn restore_soft_deleted_rows<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
-    let missing = soft_deleted::find_missing_rows(db, saved).await?;
+    let missing = soft_deleted::find_missing_soft_deleted_rows(db, saved).await?;
     if missing.is_empty() {
         return Ok(missing);
     }
     if !try_write_missing_rows(db, &missing).await? {
         // If a task's row is rejected, skip its `task_info` row, which depends on it.
         let mut refused_tasks = BTreeSet::<&Key>::new();
-        for row in soft_deleted::find_missing_rows(db, saved).await? {
+        for row in soft_deleted::find_missing_soft_deleted_rows(db, saved).await? {
             let owner = row.owner;
             if !refused_tasks.contains(owner) && !try_write_missing_rows(db, &[row]).await? {
                 refused_tasks.extend(matches!(owner, Key::Task(_)).then_some(owner));
             }
         }
     }
-    soft_deleted::find_missing_rows(db, saved).await
+    soft_deleted::find_missing_soft_deleted_rows(db, saved).await
 }
 
 async fn try_write_missing_rows(db: &mut Connection, rows: &[MissingRow<'_>]) -> Result<bool> {
-    match soft_deleted::write_missing_rows(db, rows).await {
+    match soft_deleted::write_missing_soft_deleted_rows(db, rows).await {
         Err(error) if error.is_caused_by_values() => Ok(false),
         stored => stored.map(|()| true),
     }

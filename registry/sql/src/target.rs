@@ -72,7 +72,8 @@ impl Target {
         if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
             options = options.password(&password);
         }
-        let options = apply_url_parameters(options, &url).map_err(|error| error.to_string())?;
+        let options =
+            apply_mysql_url_parameters(options, &url).map_err(|error| error.to_string())?;
         Ok(Self(Address::Server(Box::new(options))))
     }
 
@@ -114,7 +115,7 @@ fn split_url_credentials(url: &str) -> Option<(&str, &str, &str)> {
     Some((scheme, login, rest))
 }
 
-fn apply_url_parameters(
+fn apply_mysql_url_parameters(
     mut options: MySqlConnectOptions,
     url: &Url,
 ) -> Result<MySqlConnectOptions> {
@@ -123,15 +124,15 @@ fn apply_url_parameters(
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
-            "ssl_ca" => match read_pem_with_bom(&value)? {
+            "ssl_ca" => match read_pem_only_if_bom(&value)? {
                 Some(pem) => options.ssl_ca_from_pem(pem),
                 None => options.ssl_ca(&*value),
             },
-            "ssl_cert" => match read_pem_with_bom(&value)? {
+            "ssl_cert" => match read_pem_only_if_bom(&value)? {
                 Some(pem) => options.ssl_client_cert_from_pem(pem),
                 None => options.ssl_client_cert(&*value),
             },
-            "ssl_key" => match read_pem_with_bom(&value)? {
+            "ssl_key" => match read_pem_only_if_bom(&value)? {
                 Some(pem) => options.ssl_client_key_from_pem(pem),
                 None => options.ssl_client_key(&*value),
             },
@@ -169,7 +170,7 @@ fn apply_url_parameters(
 
 /// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
 /// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
-fn read_pem_with_bom(path: &str) -> Result<Option<Vec<u8>>> {
+fn read_pem_only_if_bom(path: &str) -> Result<Option<Vec<u8>>> {
     let text = match glimpse_text::read_pem(path) {
         Ok(text) => text,
         Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_parameters_are_never_ignored() {
+    fn database_url_tls_parameters_are_applied_or_rejected() {
         let mode = |query: &str| {
             let target = Target::parse(&format!("mysql://u:secret@db/g?{query}"), None)?;
             let Address::Server(options) = target.0 else {
@@ -236,13 +237,13 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         std::fs::write(path, b"M\xfcller\r\npem\r\n").unwrap();
-        assert_eq!(read_pem_with_bom(path).unwrap(), None);
+        assert_eq!(read_pem_only_if_bom(path).unwrap(), None);
         std::fs::write(path, "\u{feff}pem\r\n").unwrap();
-        assert_eq!(read_pem_with_bom(path).unwrap(), Some(b"pem\n".to_vec()));
+        assert_eq!(read_pem_only_if_bom(path).unwrap(), Some(b"pem\n".to_vec()));
     }
 
     #[test]
-    fn passwords_are_parsed_like_sqlalchemy() {
+    fn database_url_passwords_are_parsed_like_sqlalchemy() {
         for (password, encoded) in [
             ("p#a/ss?x", "p%23a%2Fss%3Fx"),
             ("12/Secret?a=b", "12%2FSecret%3Fa=b"),

@@ -11,7 +11,7 @@ use crate::target::Dialect;
 const SECOND: u64 = 1_000_000;
 
 /// Formats a timestamp for a time column. For MySQL the fraction is truncated, because the server might round it up.
-pub(crate) fn format_time(time: Timestamp, dialect: Dialect) -> String {
+pub(crate) fn format_sql_timestamp(time: Timestamp, dialect: Dialect) -> String {
     let micros = i64::try_from(time.0).unwrap_or(i64::MAX);
     let moment = jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX);
     let format = match dialect {
@@ -44,9 +44,12 @@ mod tests {
     #[test]
     fn only_sqlite_keeps_fractional_seconds() {
         let time = Timestamp(86_400 * SECOND + 999_000);
-        assert_eq!(format_time(time, Dialect::MySql), "1970-01-02 00:00:00");
         assert_eq!(
-            format_time(time, Dialect::Sqlite),
+            format_sql_timestamp(time, Dialect::MySql),
+            "1970-01-02 00:00:00"
+        );
+        assert_eq!(
+            format_sql_timestamp(time, Dialect::Sqlite),
             "1970-01-02 00:00:00.999000"
         );
         assert_eq!(parse_time_column("1970-01-02 00:00:00.999000"), Some(time));

@@ -62,7 +62,7 @@ impl UnsupportedStores {
         for page in view.pages(PAGE_IMAGES) {
             for image in page?.iter().filter(|image| !image.is_deleted()) {
                 let urls = image.locations.iter().map(|location| location.url.as_str());
-                found.count_image(&image.id, urls);
+                found.count_image_if_unreadable(&image.id, urls);
             }
         }
         Ok(found)
@@ -71,12 +71,12 @@ impl UnsupportedStores {
     /// Counts the images in Glance's tables. The database needs no migration, and is not changed.
     pub async fn from_database(config: &Config) -> Result<Self> {
         let mut db = connect_existing_database(config).await?;
-        let found = Self::scan_rows(&mut db).await;
+        let found = Self::count_from_location_rows(&mut db).await;
         db.close().await;
         found
     }
 
-    async fn scan_rows(db: &mut Connection) -> Result<Self> {
+    async fn count_from_location_rows(db: &mut Connection) -> Result<Self> {
         let sql = format!(
             "SELECT i.id, l.value \
              FROM (SELECT id, deleted FROM images WHERE id > ? AND {} ORDER BY id LIMIT {PAGE_IMAGES}) i \
@@ -109,12 +109,16 @@ impl UnsupportedStores {
                 return Ok(found);
             }
             for (id, urls) in &urls {
-                found.count_image(id, urls.iter().map(String::as_str));
+                found.count_image_if_unreadable(id, urls.iter().map(String::as_str));
             }
         }
     }
 
-    fn count_image<'a>(&mut self, id: &impl ToString, urls: impl Iterator<Item = &'a str>) {
+    fn count_image_if_unreadable<'a>(
+        &mut self,
+        id: &impl ToString,
+        urls: impl Iterator<Item = &'a str>,
+    ) {
         // One location in a supported store makes this `None`.
         let kinds: Option<BTreeSet<_>> = urls.map(unsupported_store_type).collect();
         for kind in kinds.unwrap_or_default() {

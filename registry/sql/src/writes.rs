@@ -14,7 +14,7 @@ use tokio::{
 use crate::{
     backend::Shared,
     error::{Error, Result},
-    reads::{PendingRead, respond_to_all},
+    reads::{PendingRead, respond_to_pending_reads},
     session::{Batch, Session},
 };
 
@@ -72,12 +72,12 @@ pub(crate) async fn serve_write_requests(
             let until = reads.iter().map(|read| read.deadline).max();
             let fresh =
                 retry_transaction(session, until, async |it| it.refresh_mirror(until).await).await;
-            if let Err(error) = shared.record_health(fresh, true)? {
-                respond_to_all(std::mem::take(&mut reads), &Err(error.to_read_error()));
+            if let Err(error) = shared.update_database_health(fresh, true)? {
+                respond_to_pending_reads(std::mem::take(&mut reads), &Err(error.to_read_error()));
             }
         }
         let version = session.mark.lock().version;
-        respond_to_all(reads, &Ok(version));
+        respond_to_pending_reads(reads, &Ok(version));
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;
             written = Instant::now();
@@ -102,21 +102,22 @@ async fn apply_writes_and_respond(
         .map(|it| (it.envelope, it.responder))
         .unzip();
     let (mut done, mut is_uncertain) =
-        write_batch(session, Batch::new(&commands, false), until).await;
+        commit_batch_with_retries(session, Batch::new(&commands, false), until).await;
     let mut responders = responders.into_iter();
     if !is_uncertain && done.as_ref().is_err_and(Error::is_caused_by_values) {
         // Retry each command on its own, so that one rejected value does not fail the others.
         for (command, responder) in commands.chunks(1).zip(&mut responders) {
-            (done, is_uncertain) = write_batch(session, Batch::new(command, true), until).await;
-            send_responses(&done, is_uncertain, [responder]);
+            (done, is_uncertain) =
+                commit_batch_with_retries(session, Batch::new(command, true), until).await;
+            send_write_outcomes(&done, is_uncertain, [responder]);
         }
     }
-    send_responses(&done, is_uncertain, responders);
-    Ok(shared.record_health(done, false)?.is_ok())
+    send_write_outcomes(&done, is_uncertain, responders);
+    Ok(shared.update_database_health(done, false)?.is_ok())
 }
 
 /// Writes a batch with retries. Returns the result, and whether the batch may have been committed despite an error.
-async fn write_batch(
+async fn commit_batch_with_retries(
     session: &mut Session,
     mut batch: Batch<'_>,
     until: Option<Instant>,
@@ -128,7 +129,7 @@ async fn write_batch(
     (done, batch.may_have_committed())
 }
 
-fn send_responses(
+fn send_write_outcomes(
     done: &Result<Vec<Outcome>>,
     is_uncertain: bool,
     responders: impl IntoIterator<Item = oneshot::Sender<glimpse_registry::Result<Outcome>>>,

@@ -315,7 +315,7 @@ async fn events_persist_until_acknowledged(storage: TestStorage) {
 }
 
 #[tokio::test]
-async fn batched_download_events_advance_applied_index() {
+async fn download_event_batch_consumes_several_database_versions() {
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;
     registry.require_event_settings(event_settings());
@@ -617,7 +617,7 @@ async fn superseded_export_writes_nothing() {
 }
 
 #[tokio::test]
-async fn pending_delete_rows_follow_moved_copy() {
+async fn moving_deleted_image_copy_updates_sql_location_rows() {
     use sqlx::Connection as _;
     let storage = TestStorage::sqlite().await;
     let registry = storage.open("first").await;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audit, Flaw, STAGES, first_stage_named};
+use super::{Audit, Flaw, STAGES, find_audit_stage_by_name};
 use crate::changes::Key;
 
 /// The position of an unfinished audit and the inconsistencies it has found so far.
@@ -47,7 +47,7 @@ impl Audit {
     /// Makes a new audit resume from `bookmark`. If this release has no audit stage with the saved name, the audit
     /// starts from the beginning.
     pub fn resume_from(&mut self, bookmark: Bookmark) {
-        let Some(stage) = first_stage_named(&bookmark.part) else {
+        let Some(stage) = find_audit_stage_by_name(&bookmark.part) else {
             return;
         };
         (self.stage, self.after) = (stage, bookmark.after.map(Key::from_vec));

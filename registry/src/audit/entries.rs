@@ -13,7 +13,7 @@ use crate::{
 
 const MISSING_ENTRY: &str = "it is not in the index that it is looked up by";
 
-pub(super) fn repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
+pub(super) fn row_repair_remedy(table: TableSpec, key: &[u8]) -> Remedy {
     let table = table.number;
     let key = key.to_vec();
     Remedy::Command(UpkeepCommand::Mend { table, key })
@@ -32,32 +32,41 @@ impl Audit {
             && self.state.count(index)? == self.state.count(table)? * per_row)
     }
 
-    pub(super) fn report_missing_entry(
+    pub(super) fn report_missing_index_entry(
         &mut self,
         subject: &str,
         table: TableSpec,
         key: &[u8],
     ) -> Result<(), Fault> {
-        self.report_bad_index(subject, MISSING_ENTRY, repair_remedy(table, key))
+        self.report_bad_index(subject, MISSING_ENTRY, row_repair_remedy(table, key))
     }
 
-    pub(super) fn check_id_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn check_image_id_index_entry(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), Fault> {
         let id = ImageId(key.try_into().map_err(fault(tables::IDS.read_context))?);
-        let record = recount::read_image_uncached(&self.state, tables::decode_id_entry(value)?)?;
+        let record =
+            recount::read_image_uncached(&self.state, tables::decode_id_index_row_number(value)?)?;
         if record.is_none_or(|image| image.id != id)
             && !self.report_if_orphaned(tables::IDS, key, value)?
         {
-            self.report_damage(&format!("image {id}"), "its record is missing");
+            self.report_unrepairable_damage(&format!("image {id}"), "its record is missing");
         }
         Ok(())
     }
 
-    pub(super) fn check_task_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn check_task_index_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         self.report_if_orphaned(tables::TASK_INDEX, key, value)
             .map(drop)
     }
 
-    pub(super) fn check_delete_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn check_pending_delete_index_entry(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), Fault> {
         self.report_if_orphaned(tables::DELETES_BY_IMAGE, key, value)
             .map(drop)
     }
@@ -73,7 +82,7 @@ impl Audit {
         if is_orphaned {
             let subject = format!("table {}", index.name);
             let wrong = "an entry refers to a record that does not exist";
-            self.report_bad_index(&subject, wrong, repair_remedy(index, key))?;
+            self.report_bad_index(&subject, wrong, row_repair_remedy(index, key))?;
         }
         Ok(is_orphaned)
     }
@@ -86,9 +95,9 @@ impl Audit {
         wrong: &str,
         repair: Remedy,
     ) -> Result<(), Fault> {
-        match tables::read_cluster(&self.state)?.live().count() {
+        match tables::read_cluster_record(&self.state)?.live().count() {
             0 | 1 => self.add_finding(subject, wrong, repair),
-            _ => self.report_damage(subject, wrong),
+            _ => self.report_unrepairable_damage(subject, wrong),
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::{
     encoding::decode_table_value,
     image::{Image, Member},
     indexing,
-    postings::{Posting, chunk_number},
+    postings::{Posting, bitmap_chunk_of_row},
     query::Direction,
     recount, tables,
     upkeep::UpkeepCommand,
@@ -47,7 +47,7 @@ impl Indexes {
     }
 
     fn expect_row_in_bitmap(&mut self, posting: Posting, row: u32) {
-        let key = (posting, chunk_number(row));
+        let key = (posting, bitmap_chunk_of_row(row));
         let rows = self.expected.entry(key).or_default();
         // Two long values of one image may be truncated to the same index key, so avoid adding the row twice.
         if rows.last() != Some(&row) {
@@ -60,7 +60,7 @@ impl Indexes {
     }
 
     /// Adds `delta` to a row's count of extra entries and returns the new count.
-    fn adjust_surplus(&mut self, row: u32, delta: i32) -> i32 {
+    fn adjust_extra_entry_count(&mut self, row: u32, delta: i32) -> i32 {
         let index = row as usize % self.surplus.len();
         self.surplus[index] = self.surplus[index].wrapping_add(delta);
         self.surplus[index]
@@ -68,15 +68,19 @@ impl Indexes {
 }
 
 impl Audit {
-    pub(super) fn collect_image_postings(&mut self, _: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(super) fn collect_expected_image_index_entries(
+        &mut self,
+        _: &[u8],
+        value: &[u8],
+    ) -> Result<(), Fault> {
         let image: Image = decode_table_value(tables::RECORDS.read_context, value)?;
-        for posting in indexing::all_postings(&image) {
+        for posting in indexing::all_image_index_keys(&image) {
             self.indexes.expect_row_in_bitmap(posting, image.row);
         }
         Ok(())
     }
 
-    pub(super) fn collect_member_postings(
+    pub(super) fn collect_expected_member_index_entries(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -88,7 +92,7 @@ impl Audit {
         Ok(())
     }
 
-    pub(super) fn check_expected_postings(&mut self) {
+    pub(super) fn verify_expected_index_entries(&mut self) {
         for ((posting, chunk), rows) in std::mem::take(&mut self.indexes.expected) {
             // An unreadable bitmap is reported later, when the bitmaps are scanned.
             let Ok(set) = self
@@ -100,7 +104,7 @@ impl Audit {
             };
             for row in rows {
                 if set.contains(row) {
-                    self.indexes.adjust_surplus(row, -1);
+                    self.indexes.adjust_extra_entry_count(row, -1);
                 } else {
                     self.report_misindexed(row, "it is missing from an index", None);
                 }
@@ -122,7 +126,7 @@ impl Audit {
             let checked = set.rows();
             let checked = checked.and_then(|rows| check(self, &key, &rows).map(|()| rows.len()));
             let entries = checked.unwrap_or_else(|fault| {
-                self.report_damage("table postings", fault.to_string());
+                self.report_unrepairable_damage("table postings", fault.to_string());
                 0
             });
             *left = left.saturating_sub(1 + (entries / ENTRIES_PER_ROW) as usize);
@@ -133,26 +137,32 @@ impl Audit {
         Ok(None)
     }
 
-    pub(super) fn count_bitmap(&mut self, _: &[u8], rows: &RoaringBitmap) -> Result<(), Fault> {
+    pub(super) fn count_index_entries_per_row(
+        &mut self,
+        _: &[u8],
+        rows: &RoaringBitmap,
+    ) -> Result<(), Fault> {
         for row in rows {
-            self.indexes.adjust_surplus(row, 1);
+            self.indexes.adjust_extra_entry_count(row, 1);
         }
         Ok(())
     }
 
-    pub(super) fn report_stale_entries(
+    pub(super) fn report_stale_index_entries(
         &mut self,
         key: &[u8],
         rows: &RoaringBitmap,
     ) -> Result<(), Fault> {
         for row in rows {
-            if self.indexes.adjust_surplus(row, 0) == 0 {
+            if self.indexes.adjust_extra_entry_count(row, 0) == 0 {
                 continue;
             }
-            let has_key = |posting: &Posting| *posting.chunk_key(chunk_number(row)) == *key;
-            let expected = recount::expected_postings(&self.state, row)?;
+            let has_key = |posting: &Posting| {
+                *posting.bitmap_chunk_table_key(bitmap_chunk_of_row(row)) == *key
+            };
+            let expected = recount::expected_index_keys_for_row(&self.state, row)?;
             if !expected.iter().any(has_key) {
-                self.indexes.adjust_surplus(row, -1);
+                self.indexes.adjust_extra_entry_count(row, -1);
                 let stale = Some(key.to_vec());
                 self.report_misindexed(row, "an index has a stale entry for it", stale);
             }

@@ -130,11 +130,11 @@ const STAGES: [(&str, Stage); 19] = [
     ("tasks", Stage::Rows(tables::TASKS, Audit::check_task)),
     ("deletes", Stage::Rows(tables::PENDING_DELETES, Audit::check_pending_delete)),
     ("notes", Stage::Rows(tables::META, Audit::check_lease_or_note)),
-    ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::check_id_entry)),
-    ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::check_task_entry)),
-    ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::check_delete_entry)),
-    ("indexes", Stage::Rows(tables::RECORDS, Audit::collect_image_postings)),
-    ("indexes", Stage::Rows(tables::MEMBERS, Audit::collect_member_postings)),
+    ("ids", Stage::Entries(tables::IDS, tables::RECORDS, 1, Audit::check_image_id_index_entry)),
+    ("task index", Stage::Entries(tables::TASK_INDEX, tables::TASKS, 3, Audit::check_task_index_entry)),
+    ("delete index", Stage::Entries(tables::DELETES_BY_IMAGE, tables::PENDING_DELETES, 1, Audit::check_pending_delete_index_entry)),
+    ("indexes", Stage::Rows(tables::RECORDS, Audit::collect_expected_image_index_entries)),
+    ("indexes", Stage::Rows(tables::MEMBERS, Audit::collect_expected_member_index_entries)),
     ("indexes", Stage::CountBitmaps),
     ("indexes", Stage::FindStaleEntries),
     ("counters", Stage::Totals),
@@ -146,7 +146,7 @@ const STAGES: [(&str, Stage); 19] = [
 ];
 
 /// Returns the position in `STAGES` of the first stage with this name.
-fn first_stage_named(part: &str) -> Option<usize> {
+fn find_audit_stage_by_name(part: &str) -> Option<usize> {
     STAGES.iter().position(|(name, _)| *name == part)
 }
 
@@ -167,7 +167,7 @@ impl Audit {
     /// Starts an audit of `view`. Blocks.
     pub fn new(view: &View, terms: Terms) -> Self {
         Self {
-            state: view.state().with_bit_slices(),
+            state: view.state().with_numbers_as_bitmaps(),
             terms,
             stage: 0,
             after: None,
@@ -197,20 +197,22 @@ impl Audit {
                 Stage::Rows(table, check) | Stage::Entries(table, _, _, check) => {
                     self.check_rows(table, check, from, &mut left)?
                 }
-                Stage::CountBitmaps => self.check_bitmaps(Self::count_bitmap, from, &mut left)?,
+                Stage::CountBitmaps => {
+                    self.check_bitmaps(Self::count_index_entries_per_row, from, &mut left)?
+                }
                 Stage::FindStaleEntries if self.indexes.has_no_extra_entries() => None,
                 Stage::FindStaleEntries => {
-                    self.check_bitmaps(Self::report_stale_entries, from, &mut left)?
+                    self.check_bitmaps(Self::report_stale_index_entries, from, &mut left)?
                 }
                 Stage::Totals => {
-                    self.check_totals().unwrap_or_else(|fault| {
-                        self.report_damage("the counters", fault.to_string())
+                    self.check_global_counters().unwrap_or_else(|fault| {
+                        self.report_unrepairable_damage("the counters", fault.to_string())
                     });
                     None
                 }
                 Stage::NextOwners => {
                     if self.report_usage_mismatches() {
-                        next = first_stage_named(part).unwrap_or(next);
+                        next = find_audit_stage_by_name(part).unwrap_or(next);
                     }
                     None
                 }
@@ -236,7 +238,10 @@ impl Audit {
         for entry in state.rows(table, (from, Bound::Unbounded), Direction::Ascending)? {
             let (key, value) = entry?;
             if let Err(fault) = check(self, &key, &value) {
-                self.report_damage(&format!("table {}", table.name), fault.to_string());
+                self.report_unrepairable_damage(
+                    &format!("table {}", table.name),
+                    fault.to_string(),
+                );
             }
             *left -= 1;
             if *left == 0 {
@@ -244,11 +249,11 @@ impl Audit {
                 break;
             }
         }
-        self.check_expected_postings();
+        self.verify_expected_index_entries();
         Ok(stopped)
     }
 
-    fn check_totals(&mut self) -> Result<(), Fault> {
+    fn check_global_counters(&mut self) -> Result<(), Fault> {
         let stored = self.state.meta.counters;
         let expected = recount::recompute_counters(&self.state)?;
         if stored != expected {
@@ -261,7 +266,7 @@ impl Audit {
         Ok(())
     }
 
-    fn report_damage(&mut self, subject: &str, wrong: impl Into<String>) {
+    fn report_unrepairable_damage(&mut self, subject: &str, wrong: impl Into<String>) {
         self.add_finding(subject, wrong, Remedy::OtherTables);
     }
 

@@ -2,7 +2,7 @@
 
 use glimpse_replication::Fault;
 
-use super::{Audit, Remedy, entries::repair_remedy, manual_remedy};
+use super::{Audit, Remedy, entries::row_repair_remedy, manual_remedy};
 use crate::{
     cluster::Cluster,
     encoding::{decode_table_value, fault},
@@ -17,7 +17,7 @@ use crate::{
 const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and delete the image");
 
 /// Describes the problem if the image is in a state that no command can produce.
-fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
+fn invalid_image_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
     let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
     let has_wrong_manifest = image
         .manifest
@@ -26,7 +26,7 @@ fn invalid_state_reason(image: &Image, has_upload: bool) -> Option<&'static str>
         status if has_upload && !status.has_upload() => Some("but has an upload"),
         Status::Saving if !has_upload => Some("without an upload"),
         Status::Uploading if !has_upload && !is_staged => Some("without an upload or staged data"),
-        Status::Importing if image.lock_holder().is_none() => Some("without a task"),
+        Status::Importing if image.locking_task_id().is_none() => Some("without a task"),
         Status::Active | Status::Deactivated if image.locations.is_empty() => {
             Some("without a location")
         }
@@ -50,25 +50,28 @@ impl Audit {
         let image: Image = decode_table_value(tables::RECORDS.read_context, value)?;
         let id = image.id;
         let subject = format!("image {}", image.id);
-        if repair::missing_id_entry(&self.state, key, &image)?.is_some() {
-            self.report_missing_entry(&subject, tables::RECORDS, key)?;
-        } else if self.find_row_uncached(id)? != Some(image.row)
+        if repair::missing_image_id_index_entry(&self.state, key, &image)?.is_some() {
+            self.report_missing_index_entry(&subject, tables::RECORDS, key)?;
+        } else if self.find_image_row_number_uncached(id)? != Some(image.row)
             || key != tables::row_key(image.row)
         {
-            self.report_damage(&subject, "the ID index does not point to its record");
+            self.report_unrepairable_damage(&subject, "the ID index does not point to its record");
         }
         if tables::has_tombstone(&self.state, id)? {
-            self.report_damage(&subject, "it has a record and a tombstone");
+            self.report_unrepairable_damage(&subject, "it has a record and a tombstone");
         }
         let has_upload = self.state.row(tables::UPLOADS, &id.0)?.is_some();
         // A service that shares the database, such as Glance, writes no upload record. In a mirror, an image
         // that is receiving data may therefore lack one.
-        let may_be_foreign = image.status.transfers() && self.state.mirrored_position()?.is_some();
-        if let Some(reason) = invalid_state_reason(&image, has_upload).filter(|_| !may_be_foreign) {
+        let may_be_foreign =
+            image.status.transfers() && self.state.mirrored_database_version()?.is_some();
+        if let Some(reason) =
+            invalid_image_state_reason(&image, has_upload).filter(|_| !may_be_foreign)
+        {
             let wrong = format!("it is {} {reason}", image.status.as_str());
             self.add_finding(&subject, wrong, RECREATE_IMAGE);
         }
-        if let Some(holder) = image.lock_holder()
+        if let Some(holder) = image.locking_task_id()
             && !tables::find_task(&self.state, holder)?.is_some_and(|task| task.is_open())
         {
             let wrong = format!("it is locked by task {holder}, which has ended or does not exist");
@@ -106,8 +109,8 @@ impl Audit {
         let remedy = if repair::is_orphaned(&self.state, tables::MEMBERS, key, value)? {
             // Removing the member is safe even in a cluster: the state machine never reads the members of a deleted
             // image, so they cannot have made this node diverge.
-            repair_remedy(tables::MEMBERS, key)
-        } else if self.find_row_uncached(member.image_id)?
+            row_repair_remedy(tables::MEMBERS, key)
+        } else if self.find_image_row_number_uncached(member.image_id)?
             != Some(tables::row_from_member_key(key)?)
         {
             Remedy::OtherTables
@@ -129,15 +132,15 @@ impl Audit {
         let task: Task = decode_table_value(tables::TASKS.read_context, value)?;
         let subject = format!("task {}", task.id);
         if !repair::missing_index_entries(&self.state, tables::TASKS, key, value)?.is_empty() {
-            self.report_missing_entry(&subject, tables::TASKS, key)?;
+            self.report_missing_index_entry(&subject, tables::TASKS, key)?;
         }
         if task.is_foreign() {
             return Ok(());
         }
         if task.is_open()
-            && let Some(row) = self.find_row_uncached(task.image)?
+            && let Some(row) = self.find_image_row_number_uncached(task.image)?
             && recount::read_image_uncached(&self.state, row)?
-                .is_some_and(|it| it.lock_holder() != Some(task.id))
+                .is_some_and(|it| it.locking_task_id() != Some(task.id))
         {
             let wrong = "it is unfinished but does not hold the lock on its image";
             self.add_finding(&subject, wrong, manual_remedy("cancel the task"));
@@ -151,7 +154,7 @@ impl Audit {
         let id = pending.image_id;
         let table = tables::PENDING_DELETES;
         if !repair::missing_index_entries(&self.state, table, key, value)?.is_empty() {
-            self.report_missing_entry(&format!("pending delete of image {id}"), table, key)?;
+            self.report_missing_index_entry(&format!("pending delete of image {id}"), table, key)?;
         }
         self.check_record_or_tombstone(id, "a pending delete")
     }
@@ -177,7 +180,7 @@ impl Audit {
             // Skip this node's own records: after a restore from a backup, it may have the id of a removed node.
             && node != self.terms.node
         {
-            let nodes = tables::read_cluster(&self.state)?.nodes;
+            let nodes = tables::read_cluster_record(&self.state)?.nodes;
             if nodes.iter().any(|it| it.raft_id == node && it.removed) {
                 self.add_finding(
                     &format!("internal record {note}"),
@@ -192,16 +195,19 @@ impl Audit {
     /// Reports damage if the image has neither a record nor a tombstone. Uploads, tasks and pending deletes may outlive
     /// an image, but never its tombstone.
     fn check_record_or_tombstone(&mut self, id: ImageId, dependent: &str) -> Result<(), Fault> {
-        if self.find_row_uncached(id)?.is_none() && !tables::has_tombstone(&self.state, id)? {
+        if self.find_image_row_number_uncached(id)?.is_none()
+            && !tables::has_tombstone(&self.state, id)?
+        {
             let wrong = format!("it has {dependent} but neither a record nor a tombstone");
-            self.report_damage(&format!("image {id}"), wrong);
+            self.report_unrepairable_damage(&format!("image {id}"), wrong);
         }
         Ok(())
     }
 
     /// Looks up an image's row directly in the table, because the cache could hide damage there.
-    fn find_row_uncached(&self, id: ImageId) -> Result<Option<u32>, Fault> {
+    fn find_image_row_number_uncached(&self, id: ImageId) -> Result<Option<u32>, Fault> {
         let row = self.state.row(tables::IDS, &id.0)?;
-        row.map(|row| tables::decode_id_entry(&row)).transpose()
+        row.map(|row| tables::decode_id_index_row_number(&row))
+            .transpose()
     }
 }

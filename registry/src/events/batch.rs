@@ -36,7 +36,7 @@ impl EventBatch<'_> {
         self.append_encoded_event(event_type, Priority::Info, image, &payload)
     }
 
-    pub(crate) fn add_image(&mut self, event_type: &str, image: &Image) -> Result<(), Fault> {
+    pub(crate) fn add_image_event(&mut self, event_type: &str, image: &Image) -> Result<(), Fault> {
         self.add(event_type, Some(image.id), ImagePayload::new(image))
     }
 
@@ -51,17 +51,25 @@ impl EventBatch<'_> {
     }
 
     /// Adds the events that follow the writing of an image's data to a store.
-    pub(crate) fn add_upload(&mut self, image: &Image, activates: bool) -> Result<(), Fault> {
+    pub(crate) fn add_upload_finished_events(
+        &mut self,
+        image: &Image,
+        activates: bool,
+    ) -> Result<(), Fault> {
         let payload = TransferPayload::new(image, None);
         self.add("image.upload", Some(image.id), payload)?;
         if activates {
-            self.add_image("image.activate", image)?;
+            self.add_image_event("image.activate", image)?;
         }
         Ok(())
     }
 
     /// Adds the error that follows a failed write to a store.
-    pub(crate) fn add_failed_upload(&mut self, image: ImageId, store: &str) -> Result<(), Fault> {
+    pub(crate) fn add_upload_failed_event(
+        &mut self,
+        image: ImageId,
+        store: &str,
+    ) -> Result<(), Fault> {
         let message = format!("Failed to upload image data for image {image} to store {store}");
         self.append_encoded_event("image.upload", Priority::Error, Some(image), &message)
     }
@@ -78,7 +86,7 @@ impl EventBatch<'_> {
         }
         let (process, number) = self.command;
         let header = Header {
-            id: stored::message_id(process, number, self.encoded.len() as u64),
+            id: stored::derive_event_message_id(process, number, self.encoded.len() as u64),
             time: self.now,
             priority,
             event_type,

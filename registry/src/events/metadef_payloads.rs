@@ -29,7 +29,11 @@ const SCHEMA_FIELDS: [&str; 16] = [
 ];
 
 /// Returns the fields of a namespace that was called `old_name` before the change.
-pub(crate) fn namespace_payload(namespace: &Namespace, old_name: &str, now: Timestamp) -> Value {
+pub(crate) fn namespace_event_payload(
+    namespace: &Namespace,
+    old_name: &str,
+    now: Timestamp,
+) -> Value {
     let attributes = &namespace.attributes;
     json!({
         "namespace": attributes.name,
@@ -39,13 +43,13 @@ pub(crate) fn namespace_payload(namespace: &Namespace, old_name: &str, now: Time
         "visibility": attributes.visibility(),
         "owner": attributes.owner,
         "description": attributes.description,
-        "created_at": format_time(namespace.created_at, now),
-        "updated_at": format_time(namespace.updated_at, now),
+        "created_at": format_time_or_now(namespace.created_at, now),
+        "updated_at": format_time_or_now(namespace.updated_at, now),
     })
 }
 
 /// Returns the fields of a definition that was called `old_name` before the change.
-pub(crate) fn definition_payload(
+pub(crate) fn metadef_definition_event_payload(
     namespace: &str,
     kind: Kind,
     definition: &Definition,
@@ -70,18 +74,19 @@ pub(crate) fn definition_payload(
     if kind == Kind::Object {
         let properties = body.get("properties").and_then(Value::as_object);
         let properties = properties.into_iter().flatten();
-        let properties = properties.map(|(name, schema)| object_property(name, schema));
+        let properties =
+            properties.map(|(name, schema)| metadef_object_property_payload(name, schema));
         put("properties", properties.collect());
     }
     if kind != Kind::Property {
-        put("created_at", format_time(definition.created_at, now));
-        put("updated_at", format_time(definition.updated_at, now));
+        put("created_at", format_time_or_now(definition.created_at, now));
+        put("updated_at", format_time_or_now(definition.updated_at, now));
     }
     fields
 }
 
 /// Returns one entry of an object's `properties`. As in Glance, false, zero and empty values become null.
-fn object_property(name: &str, schema: &Value) -> Value {
+fn metadef_object_property_payload(name: &str, schema: &Value) -> Value {
     let is_set = |value: &&Value| match value {
         Value::Null => false,
         Value::Bool(flag) => *flag,
@@ -100,7 +105,7 @@ fn object_property(name: &str, schema: &Value) -> Value {
 }
 
 /// Formats a time. As in Glance, a time that is null in the database shows as `now`.
-fn format_time(time: Timestamp, now: Timestamp) -> Value {
+fn format_time_or_now(time: Timestamp, now: Timestamp) -> Value {
     let time = if time == Timestamp::NEVER { now } else { time };
     json!(IsoTime(time))
 }

@@ -135,7 +135,7 @@ impl<'a> TransferPayload<'a> {
     }
 }
 
-pub(crate) fn member_payload(member: &Member) -> Value {
+pub(crate) fn member_event_payload(member: &Member) -> Value {
     json!({
         "image_id": Text(member.image_id),
         "member_id": member.member_id,
@@ -146,7 +146,7 @@ pub(crate) fn member_payload(member: &Member) -> Value {
 }
 
 /// Returns the fields of a task. As in Glance, a task that has no expiry time yet shows the time `now`.
-pub(crate) fn task_payload(task: &Task, now: Timestamp) -> Value {
+pub(crate) fn task_event_payload(task: &Task, now: Timestamp) -> Value {
     json!({
         "id": Text(task.id),
         "type": task.made.kind.as_str(),

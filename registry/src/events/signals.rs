@@ -25,7 +25,7 @@ impl EventSignals {
     }
 
     /// Marks events as recorded from now on, even before the settings are stored.
-    pub(crate) fn mark_required(&self) {
+    pub(crate) fn mark_recording_required(&self) {
         self.flags.fetch_or(REQUIRED, Ordering::Release);
     }
 

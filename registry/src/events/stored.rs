@@ -57,7 +57,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     /// Returns the index up to which no destination needs the events of a log.
-    pub(crate) fn delivered_index(&self, log: usize, span: Span) -> u64 {
+    pub(crate) fn lowest_acknowledged_index(&self, log: usize, span: Span) -> u64 {
         let acknowledged = self.positions.values().map(|it| it.acknowledged[log]);
         acknowledged.min().unwrap_or(span.last)
     }
@@ -119,7 +119,7 @@ pub struct Outbox {
 
 impl Outbox {
     /// Follows a change of any internal key-value record.
-    pub(crate) fn apply_note_change(
+    pub(crate) fn update_from_stored_record(
         &mut self,
         key: &str,
         value: Option<&str>,
@@ -145,7 +145,7 @@ impl Outbox {
             return false;
         };
         let mut logs = self.spans.into_iter().enumerate();
-        logs.any(|(log, span)| span.removed < queue.delivered_index(log, span))
+        logs.any(|(log, span)| span.removed < queue.lowest_acknowledged_index(log, span))
     }
 
     /// Returns the last index in a log whose event is removed or has at most the sequence number `sequence`. `note`
@@ -209,7 +209,7 @@ impl Header<'_> {
 }
 
 /// Derives a message id from the proposing process and two numbers that are unique within it.
-pub(crate) fn message_id(process: u128, first: u64, second: u64) -> Uuid {
+pub(crate) fn derive_event_message_id(process: u128, first: u64, second: u64) -> Uuid {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&process.to_be_bytes());
     hasher.update(&first.to_be_bytes());

@@ -8,11 +8,13 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_cluster(&mut self, command: &ClusterCommand) -> Decision {
+    pub(super) fn apply_cluster_command(&mut self, command: &ClusterCommand) -> Decision {
         let before = self.view.cluster()?;
         let mut cluster = before.clone();
         match command {
-            ClusterCommand::PutNode { node, replaces } => put_node(&mut cluster, node, *replaces)?,
+            ClusterCommand::PutNode { node, replaces } => {
+                add_or_update_cluster_node(&mut cluster, node, *replaces)?
+            }
             ClusterCommand::RemoveNode { raft_id } => {
                 let mut live = cluster.nodes.iter_mut().filter(|node| !node.removed);
                 let node = live.find(|node| node.raft_id == *raft_id);
@@ -38,7 +40,11 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 }
 
-fn put_node(cluster: &mut Cluster, node: &Node, replaces: bool) -> Result<(), Rejection> {
+fn add_or_update_cluster_node(
+    cluster: &mut Cluster,
+    node: &Node,
+    replaces: bool,
+) -> Result<(), Rejection> {
     if node.features < cluster.features {
         return Err(Rejection::NodeTooOld);
     }

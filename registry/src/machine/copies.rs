@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use glimpse_replication::planted::is_planted;
 
-use super::{Change, CommandContext, Decision, StateView, check_version, quota_bytes};
+use super::{
+    Change, CommandContext, Decision, StateView, check_expected_version, image_bytes_against_quota,
+};
 use crate::{
     command::CopyCommand,
     image::Image,
@@ -16,7 +18,7 @@ use crate::{
 };
 
 impl<V: StateView> CommandContext<'_, V> {
-    pub(super) fn apply_copies(&mut self, command: &CopyCommand) -> Decision {
+    pub(super) fn apply_image_copy_command(&mut self, command: &CopyCommand) -> Decision {
         match command {
             CopyCommand::Set {
                 id,
@@ -27,7 +29,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 let before = if is_planted("copies change whatever the version") {
                     self.require_image(*id)?
                 } else {
-                    self.image_at_version(*id, *expected)?
+                    self.require_image_at_version(*id, *expected)?
                 };
                 let status = before.status;
                 if !matches!(status, Status::Active | Status::Deactivated) {
@@ -36,7 +38,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 }
                 // A running task may delete any object of this image in its target stores, including a new copy, so
                 // allow no changes while it holds the lock.
-                if before.lock_holder().is_some() {
+                if before.locking_task_id().is_some() {
                     return Err(Rejection::ImportLocked.into());
                 }
                 if locations.is_empty() {
@@ -47,9 +49,9 @@ impl<V: StateView> CommandContext<'_, V> {
                     ..Image::clone(&before)
                 };
                 let owner = before.attributes.owner.as_deref();
-                self.update_storage_usage(&before, owner, quota_bytes(&after))?;
+                self.update_storage_usage(&before, owner, image_bytes_against_quota(&after))?;
                 for copy in discarded {
-                    self.queue_delete(*id, copy)?;
+                    self.queue_location_deletion(*id, copy)?;
                 }
                 self.put_image(before, after)?;
             }
@@ -61,12 +63,12 @@ impl<V: StateView> CommandContext<'_, V> {
             } => {
                 let kept = self.view.image(*id)?.filter(|image| image.is_deleted());
                 let before = kept.ok_or(Rejection::ImageNotFound)?;
-                check_version(Some(*expected), before.version)?;
+                check_expected_version(Some(*expected), before.version)?;
                 if locations.is_empty() {
                     return Err(Rejection::LastLocation.into());
                 }
                 for copy in discarded {
-                    self.queue_delete(*id, copy)?;
+                    self.queue_location_deletion(*id, copy)?;
                 }
                 // Keep `updated_at`: it is the time of deletion, from which `workers.reaper.keep_deleted` counts.
                 let after = Arc::new(Image {

@@ -9,7 +9,7 @@
 //! - Data that no location refers to any more is queued for deletion.
 
 use super::{
-    Change, CommandContext, Decision, StateView, image_outcome, quota_bytes,
+    Change, CommandContext, Decision, StateView, image_bytes_against_quota, image_outcome,
     tasks::staged_quota_bytes,
 };
 use crate::{
@@ -32,7 +32,7 @@ impl<V: StateView> CommandContext<'_, V> {
         quota: Option<u64>,
         task: Option<TaskId>,
     ) -> Decision {
-        let before = self.image_at_version(id, expected)?;
+        let before = self.require_image_at_version(id, expected)?;
         let from = before.status;
         let to = data.status;
         let is_allowed = |status| {
@@ -44,11 +44,11 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         if from != to {
             // While a task holds the image's lock, only that task may change the status.
-            let holder = before.lock_holder();
+            let holder = before.locking_task_id();
             if holder.is_some() && holder != task {
                 return Err(Rejection::ImportLocked.into());
             }
-            self.check_transition(from, to)?;
+            self.check_status_transition(from, to)?;
         }
         let formats_set = attributes.disk_format.is_some() && attributes.container_format.is_some();
         if from == Status::Queued && to != Status::Queued && !formats_set {
@@ -74,15 +74,15 @@ impl<V: StateView> CommandContext<'_, V> {
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
-        let bytes = quota_bytes(&after);
-        let added = bytes.saturating_sub(quota_bytes(&before));
+        let bytes = image_bytes_against_quota(&after);
+        let added = bytes.saturating_sub(image_bytes_against_quota(&before));
         if added > 0 {
             self.check_storage_quota(attributes.owner.as_deref(), 0, added, quota)?;
         }
         self.update_storage_usage(&before, attributes.owner.as_deref(), bytes)?;
         for location in &before.locations {
             if !after.locations.iter().any(|kept| kept.url == location.url) {
-                self.queue_delete(id, location)?;
+                self.queue_location_deletion(id, location)?;
             }
         }
         let after = self.put_image(before, after)?;
@@ -99,7 +99,7 @@ impl<V: StateView> CommandContext<'_, V> {
         bytes: u64,
     ) -> Decision<()> {
         let old_owner = before.attributes.owner.as_deref();
-        let old_bytes = quota_bytes(before);
+        let old_bytes = image_bytes_against_quota(before);
         if old_owner == owner {
             if old_bytes != bytes {
                 self.update_usage(owner, |usage| {

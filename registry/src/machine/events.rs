@@ -54,7 +54,7 @@ fn add_command_events(
         && changes.is_empty()
         && let Some(image) = view.image(*id)?
     {
-        return events.add_image("image.update", &image);
+        return events.add_image_event("image.update", &image);
     }
     // A new task is announced before the image that it locks, and the end of a task after the image.
     for change in changes {
@@ -69,7 +69,7 @@ fn add_command_events(
         if let Change::PutImage { before, after } = change {
             match before {
                 Some(before) => add_image_change_events(events, view, command, before, after)?,
-                None => events.add_image("image.create", after)?,
+                None => events.add_image_event("image.create", after)?,
             }
         } else if let Change::RemoveImage { image, at, .. } = change {
             // An image in `pending_delete` was announced as deleted when it got that status.
@@ -79,17 +79,17 @@ fn add_command_events(
                     updated_at: *at,
                     ..Image::clone(image)
                 };
-                events.add_image("image.delete", &deleted)?;
+                events.add_image_event("image.delete", &deleted)?;
             }
         } else if let Change::PutMember { before, after, .. } = change {
             let event_type = match before {
                 Some(_) => "image.member.update",
                 None => "image.member.create",
             };
-            let payload = payloads::member_payload(after);
+            let payload = payloads::member_event_payload(after);
             events.add(event_type, Some(after.image_id), payload)?;
         } else if let Change::RemoveMember { member, .. } = change {
-            let payload = payloads::member_payload(member);
+            let payload = payloads::member_event_payload(member);
             events.add("image.member.delete", Some(member.image_id), payload)?;
         } else if let Change::RemoveTask(task) = change {
             add_task_event(events, "task.delete", task)?;
@@ -125,7 +125,7 @@ fn add_image_change_events(
         return if before.is_deleted() {
             Ok(())
         } else {
-            events.add_image("image.delete", after)
+            events.add_image_event("image.delete", after)
         };
     }
     if let Command::Task { id, command } = command
@@ -134,9 +134,9 @@ fn add_image_change_events(
         return add_import_progress_events(events, &task, command, before, after);
     }
     if matches!(command, Command::FinishUpload { .. }) && after.status == Status::Active {
-        events.add_upload(after, true)?;
+        events.add_upload_finished_events(after, true)?;
     }
-    events.add_image("image.update", after)?;
+    events.add_image_event("image.update", after)?;
     if let Command::BeginUpload { store, .. } = command
         && store != STAGING
     {
@@ -173,11 +173,11 @@ fn add_import_progress_events(
                     (written.size, written.virtual_size) = (Some(data.size), data.virtual_size);
                     written.checksum = Some(data.checksum.clone());
                 }
-                events.add_upload(&written, activates)?;
+                events.add_upload_finished_events(&written, activates)?;
             }
             Step::StoreFailed { store } => {
                 events.add_upload_prepare_event(before, store)?;
-                events.add_failed_upload(before.id, store)?;
+                events.add_upload_failed_event(before.id, store)?;
             }
             Step::Staged { .. } | Step::Sized { .. } | Step::Progress { .. } => {
                 if before.attributes == after.attributes {
@@ -194,10 +194,10 @@ fn add_import_progress_events(
         if let Some(progress) = progress {
             progress.importing = vec![last.location.store.clone()];
         }
-        events.add_upload(&written, activates)?;
-        events.add_image("image.update", &stored)?;
+        events.add_upload_finished_events(&written, activates)?;
+        events.add_image_event("image.update", &stored)?;
     }
-    events.add_image("image.update", after)
+    events.add_image_event("image.update", after)
 }
 
 /// Adds the events of a task's creation or new status. Heartbeats and progress messages have none.
@@ -222,6 +222,6 @@ fn add_task_status_events(
 }
 
 fn add_task_event(events: &mut EventBatch<'_>, event_type: &str, task: &Task) -> Result<(), Fault> {
-    let payload = payloads::task_payload(task, events.now);
+    let payload = payloads::task_event_payload(task, events.now);
     events.add(event_type, Some(task.image), payload)
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::{
-    Change, CommandContext, Decision, StateView, check_limit, check_version, image_outcome,
-    quota_bytes, tasks::staged_quota_bytes,
+    Change, CommandContext, Decision, StateView, check_count_limit, check_expected_version,
+    image_bytes_against_quota, image_outcome, tasks::staged_quota_bytes,
 };
 use crate::{
     encoding::fault,
@@ -56,9 +56,13 @@ impl<V: StateView> CommandContext<'_, V> {
         expected: Version,
         attributes: &Attributes,
     ) -> Decision {
-        let before = self.image_at_version(id, expected)?;
+        let before = self.require_image_at_version(id, expected)?;
         check_format_change_allowed(&before, attributes)?;
-        self.update_storage_usage(&before, attributes.owner.as_deref(), quota_bytes(&before))?;
+        self.update_storage_usage(
+            &before,
+            attributes.owner.as_deref(),
+            image_bytes_against_quota(&before),
+        )?;
         let upload = if before.status.has_upload() {
             self.view.upload(id)?
         } else {
@@ -70,9 +74,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image, or rejects the command if the image is not at version `expected`.
-    pub(super) fn image_at_version(&self, id: ImageId, expected: Version) -> Decision<Arc<Image>> {
+    pub(super) fn require_image_at_version(
+        &self,
+        id: ImageId,
+        expected: Version,
+    ) -> Decision<Arc<Image>> {
         let image = self.require_image(id)?;
-        check_version(Some(expected), image.version)?;
+        check_expected_version(Some(expected), image.version)?;
         Ok(image)
     }
 
@@ -83,17 +91,17 @@ impl<V: StateView> CommandContext<'_, V> {
         let due = |image: &Arc<Image>| image.is_deleted() && Some(image.version) == expected;
         let image = match self.view.image(id)?.filter(due) {
             Some(image) => image,
-            None => self.deletable_image(id, expected)?,
+            None => self.require_deletable_image(id, expected)?,
         };
-        self.check_transition(image.status, Status::Deleted)?;
+        self.check_status_transition(image.status, Status::Deleted)?;
         for location in &image.locations {
-            self.queue_delete(id, location)?;
+            self.queue_location_deletion(id, location)?;
         }
         self.update_image_usage(Some(&image), None)?;
         if let Some(staged) = image.import.as_ref().and_then(|i| i.staged.as_ref()) {
-            self.queue_delete(id, &staged.location)?;
+            self.queue_location_deletion(id, &staged.location)?;
         }
-        let live = quota_bytes(&image);
+        let live = image_bytes_against_quota(&image);
         let reserved = staged_quota_bytes(&image);
         if live > 0 || reserved > 0 {
             self.update_usage(image.attributes.owner.as_deref(), |usage| {
@@ -110,9 +118,13 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Returns the image if it is not protected and is at the expected version, if one is given.
-    fn deletable_image(&self, id: ImageId, expected: Option<Version>) -> Decision<Arc<Image>> {
+    fn require_deletable_image(
+        &self,
+        id: ImageId,
+        expected: Option<Version>,
+    ) -> Decision<Arc<Image>> {
         let image = self.require_image(id)?;
-        check_version(expected, image.version)?;
+        check_expected_version(expected, image.version)?;
         if image.attributes.protected {
             Err(Rejection::Protected.into())
         } else {
@@ -123,7 +135,7 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Moves an active image to `pending_delete`, and deletes any other image immediately. An image without data has
     /// nothing to keep, and a deactivated one would be restored as active.
     pub(super) fn delay_delete(&mut self, id: ImageId, expected: Option<Version>) -> Decision {
-        let before = self.deletable_image(id, expected)?;
+        let before = self.require_deletable_image(id, expected)?;
         if before.status != Status::Active {
             return self.delete_image(id, expected);
         }
@@ -140,13 +152,13 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Changes only the status of an image, and updates what the image counts against its owner's quota.
     fn change_status(&mut self, before: Arc<Image>, to: Status) -> Decision<Arc<Image>> {
-        self.check_transition(before.status, to)?;
+        self.check_status_transition(before.status, to)?;
         let after = Image {
             status: to,
             ..Image::clone(&before)
         };
         let owner = before.attributes.owner.as_deref();
-        self.update_storage_usage(&before, owner, quota_bytes(&after))?;
+        self.update_storage_usage(&before, owner, image_bytes_against_quota(&after))?;
         self.put_image(before, after)
     }
 
@@ -169,7 +181,7 @@ impl<V: StateView> CommandContext<'_, V> {
             return Ok(Outcome::Done);
         }
         let count = before.attributes.tags.len() as u64 + 1;
-        check_limit(CountedThing::Tag, count, quota)?;
+        check_count_limit(CountedThing::Tag, count, quota)?;
         let mut after = Image::clone(&before);
         after.attributes.tags.insert(tag.to_owned());
         self.put_image(before, after)?;
@@ -187,7 +199,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Rejects a status transition that is not allowed.
-    pub(super) fn check_transition(&self, from: Status, to: Status) -> Decision<()> {
+    pub(super) fn check_status_transition(&self, from: Status, to: Status) -> Decision<()> {
         if from.may_become(to) {
             Ok(())
         } else {

@@ -1,8 +1,8 @@
 //! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
 use super::{
-    Change, CommandContext, Counters, Decision, StateView, Usage, is_being_copied, quota_bytes,
-    staged_bytes, tasks::staged_quota_bytes,
+    Change, CommandContext, Counters, Decision, StateView, Usage, image_bytes_against_quota,
+    image_bytes_in_staging, is_task_transferring_data, tasks::staged_quota_bytes,
 };
 use crate::{
     image::{Image, Upload},
@@ -64,12 +64,13 @@ impl<V: StateView> CommandContext<'_, V> {
 
 impl Usage {
     pub(crate) fn add_image(&mut self, image: &Image) {
-        self.live = self.live.saturating_add(quota_bytes(image));
+        self.live = self.live.saturating_add(image_bytes_against_quota(image));
         self.reserved = self.reserved.saturating_add(staged_quota_bytes(image));
         if !image.is_deleted() {
             self.images += 1;
-            self.transfers += u64::from(image.status.transfers() || is_being_copied(image));
-            self.staged = self.staged.saturating_add(staged_bytes(image));
+            self.transfers +=
+                u64::from(image.status.transfers() || is_task_transferring_data(image));
+            self.staged = self.staged.saturating_add(image_bytes_in_staging(image));
         }
     }
 

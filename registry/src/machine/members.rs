@@ -1,6 +1,6 @@
 //! Applies the commands that change an image's members. They never modify the image record.
 
-use super::{Change, CommandContext, Decision, StateView, check_limit};
+use super::{Change, CommandContext, Decision, StateView, check_count_limit};
 use crate::{
     image::{ImageId, Member, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
@@ -17,7 +17,7 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         if quota.is_some() {
             let count = self.view.member_count(image.row)?;
-            check_limit(CountedThing::Member, count + 1, quota)?;
+            check_count_limit(CountedThing::Member, count + 1, quota)?;
         }
         let after = Member {
             image_id: id,

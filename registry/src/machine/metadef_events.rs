@@ -42,20 +42,24 @@ pub(super) fn add_metadef_events(
         | MetadefCommand::RemoveDefinition { .. } => None,
     };
     if let Some(action) = action {
-        let payload =
-            metadef_payloads::namespace_payload(namespace, old_name.unwrap_or(name), events.now);
+        let payload = metadef_payloads::namespace_event_payload(
+            namespace,
+            old_name.unwrap_or(name),
+            events.now,
+        );
         events.add(&format!("metadef_namespace.{action}"), None, payload)?;
     }
     let mut add = |action: &str, kind: Kind, definition: &Definition, old_name: &str| {
-        let mut payload =
-            metadef_payloads::definition_payload(name, kind, definition, old_name, events.now);
+        let mut payload = metadef_payloads::metadef_definition_event_payload(
+            name, kind, definition, old_name, events.now,
+        );
         // Glance reads a deleted object from its database, where an absent list is empty.
         if action == "delete"
             && let Some(required) = payload.get_mut("required").filter(|it| it.is_null())
         {
             *required = Value::Array(Vec::new());
         }
-        let event_type = format!("{}.{action}", event_type_prefix(kind));
+        let event_type = format!("{}.{action}", metadef_event_type_prefix(kind));
         events.add(&event_type, None, payload)
     };
     if let MetadefCommand::RemoveDefinition { id, kind, name, .. } = command
@@ -80,7 +84,7 @@ pub(super) fn add_metadef_events(
 }
 
 /// Returns the part before the dot in the event types of a kind of definition.
-const fn event_type_prefix(kind: Kind) -> &'static str {
+const fn metadef_event_type_prefix(kind: Kind) -> &'static str {
     match kind {
         Kind::ResourceType => "metadef_resource_type",
         Kind::Property => "metadef_property",

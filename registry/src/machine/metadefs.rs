@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 
 use glimpse_replication::Fault;
 
-use super::{Change, CommandContext, Decision, StateView, check_limit, check_version};
+use super::{
+    Change, CommandContext, Decision, StateView, check_count_limit, check_expected_version,
+};
 use crate::{
     image::Version,
     metadef::{
@@ -76,8 +78,8 @@ impl<V: StateView> CommandContext<'_, V> {
             } => self.update_namespace(*id, *expected, attributes),
             MetadefCommand::DeleteNamespace { id, expected } => {
                 let namespace = self.require_namespace(*id)?;
-                check_version(*expected, namespace.version)?;
-                check_unprotected(&namespace)?;
+                check_expected_version(*expected, namespace.version)?;
+                check_namespace_unprotected(&namespace)?;
                 self.push_metadef_change(MetadefChange::RemoveNamespace(Box::new(namespace)));
                 Ok(Outcome::Done)
             }
@@ -89,7 +91,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 let mut namespace = self.require_namespace(*id)?;
                 let added = std::slice::from_ref(definition);
                 self.add_definitions(&mut namespace, None, added, bounds)?;
-                self.bump_version(namespace);
+                self.bump_namespace_version(namespace);
                 let created = self.new_definition(definition, 0);
                 Ok(Outcome::Definition(*id, definition.kind, Box::new(created)))
             }
@@ -104,7 +106,7 @@ impl<V: StateView> CommandContext<'_, V> {
                     self.remove_definitions(&mut namespace, kind)?;
                 }
                 self.add_definitions(&mut namespace, *replace, definitions, bounds)?;
-                self.bump_version(namespace);
+                self.bump_namespace_version(namespace);
                 Ok(Outcome::Done)
             }
             MetadefCommand::UpdateDefinition {
@@ -122,17 +124,17 @@ impl<V: StateView> CommandContext<'_, V> {
             } => {
                 let mut namespace = self.require_namespace(*id)?;
                 let definition = self.require_definition(*id, *kind, name)?;
-                check_version(*expected, definition.version)?;
-                check_unprotected(&namespace)?;
+                check_expected_version(*expected, definition.version)?;
+                check_namespace_unprotected(&namespace)?;
                 self.remove_definition(&mut namespace, *kind, definition);
-                self.bump_version(namespace);
+                self.bump_namespace_version(namespace);
                 Ok(Outcome::Done)
             }
             MetadefCommand::ClearDefinitions { id, kind } => {
                 let mut namespace = self.require_namespace(*id)?;
-                check_unprotected(&namespace)?;
+                check_namespace_unprotected(&namespace)?;
                 self.remove_definitions(&mut namespace, *kind)?;
-                self.bump_version(namespace);
+                self.bump_namespace_version(namespace);
                 Ok(Outcome::Done)
             }
         }
@@ -153,7 +155,7 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::NamespaceExists.into());
         }
         let count = metadefs.namespace_count()? + 1;
-        check_limit(CountedThing::Namespace, count, Some(bounds.namespaces))?;
+        check_count_limit(CountedThing::Namespace, count, Some(bounds.namespaces))?;
         let mut namespace = Namespace {
             id,
             version: self.index,
@@ -174,7 +176,7 @@ impl<V: StateView> CommandContext<'_, V> {
         attributes: &NamespaceAttributes,
     ) -> Decision {
         let namespace = self.require_namespace(id)?;
-        check_version(expected, namespace.version)?;
+        check_expected_version(expected, namespace.version)?;
         let renamed =
             (namespace.attributes.name != attributes.name).then_some(namespace.attributes.name);
         let taken = self.view.metadefs().namespace_named(&attributes.name)?;
@@ -200,7 +202,7 @@ impl<V: StateView> CommandContext<'_, V> {
     ) -> Decision {
         let mut namespace = self.require_namespace(id)?;
         let before = self.require_definition(id, new.kind, name)?;
-        check_version(expected, before.version)?;
+        check_expected_version(expected, before.version)?;
         if new.name != name && self.definition_exists(id, new.kind, &new.name)? {
             let name = new.name.clone();
             return Err(Rejection::DefinitionExists { name }.into());
@@ -212,7 +214,7 @@ impl<V: StateView> CommandContext<'_, V> {
         };
         self.remove_definition(&mut namespace, new.kind, before);
         self.put_definition(&mut namespace, new.kind, after.clone(), bounds)?;
-        self.bump_version(namespace);
+        self.bump_namespace_version(namespace);
         Ok(Outcome::Definition(id, new.kind, Box::new(after)))
     }
 
@@ -238,7 +240,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 && self.view.metadefs().resource_type(&new.name)?.is_none();
             if unknown_type {
                 types += 1;
-                check_limit(
+                check_count_limit(
                     CountedThing::ResourceType,
                     types,
                     Some(bounds.resource_types),
@@ -265,8 +267,8 @@ impl<V: StateView> CommandContext<'_, V> {
         namespace.definitions += 1;
         namespace.bytes = namespace.bytes.saturating_add(definition_size(&definition));
         let (count, bytes) = (namespace.definitions, namespace.bytes);
-        check_limit(CountedThing::Definition, count, Some(bounds.definitions))?;
-        check_limit(CountedThing::DefinitionByte, bytes, Some(bounds.bytes))?;
+        check_count_limit(CountedThing::Definition, count, Some(bounds.definitions))?;
+        check_count_limit(CountedThing::DefinitionByte, bytes, Some(bounds.bytes))?;
         self.push_metadef_change(MetadefChange::PutDefinition(namespace.id, kind, definition));
         Ok(())
     }
@@ -297,7 +299,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 
     /// Gives a namespace a new version after its contents have changed.
-    fn bump_version(&mut self, namespace: Namespace) {
+    fn bump_namespace_version(&mut self, namespace: Namespace) {
         self.push_metadef_change(MetadefChange::PutNamespace {
             renamed: None,
             after: Box::new(Namespace {
@@ -340,7 +342,7 @@ fn definition_size(definition: &Definition) -> u64 {
     (definition.name.len() + definition.body.len()) as u64
 }
 
-fn check_unprotected(namespace: &Namespace) -> Decision<()> {
+fn check_namespace_unprotected(namespace: &Namespace) -> Decision<()> {
     if namespace.attributes.protected {
         Err(Rejection::NamespaceProtected.into())
     } else {

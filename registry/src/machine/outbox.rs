@@ -64,7 +64,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 }
                 for report in reports {
                     let header = Header {
-                        id: stored::message_id(id.client, report.number, u64::MAX),
+                        id: stored::derive_event_message_id(id.client, report.number, u64::MAX),
                         time: report.time,
                         priority: report.priority,
                         event_type: &report.event_type,
@@ -110,14 +110,14 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         let mut spans = before.spans;
         for (log, new) in new.into_iter().enumerate() {
-            spans[log] = self.append_and_trim_log(queue, log, spans[log], new)?;
+            spans[log] = self.append_and_trim_event_log(queue, log, spans[log], new)?;
         }
         Ok(spans)
     }
 
     /// Appends events to a log, and removes its oldest while they are delivered or the log exceeds the bounds. Returns
     /// what the log then holds.
-    fn append_and_trim_log(
+    fn append_and_trim_event_log(
         &mut self,
         queue: &Queue,
         log: usize,
@@ -128,7 +128,7 @@ impl<V: StateView> CommandContext<'_, V> {
         span.last = span.last.saturating_add(new.len() as u64);
         let added: usize = new.iter().map(String::len).sum();
         span.bytes = span.bytes.saturating_add(added as u64);
-        let (delivered, settings) = (queue.delivered_index(log, span), &queue.settings);
+        let (delivered, settings) = (queue.lowest_acknowledged_index(log, span), &queue.settings);
         for _ in 0..MAX_REMOVALS + new.len() {
             let is_over =
                 span.event_count() > settings.max_events || span.bytes > settings.max_bytes;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Change, CommandContext, Decision, StateView, quota_bytes};
+use super::{Change, CommandContext, Decision, StateView, image_bytes_against_quota};
 use crate::{
     command::UploadedData,
     image::{Attributes, Image, ImageId, Timestamp},
@@ -42,7 +42,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 incarnation,
                 lease_until,
                 step,
-            } => self.step_task(id, *incarnation, *lease_until, step),
+            } => self.record_task_step(id, *incarnation, *lease_until, step),
             TaskCommand::End {
                 incarnation,
                 success,
@@ -111,7 +111,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
             }
         }
-        let stolen = self.steal_lock(&import, steal_after)?;
+        let stolen = self.fail_stale_locking_task(&import, steal_after)?;
         let owner = attributes.owner.clone();
         let stores = u64::try_from(plan.stores.len()).unwrap_or(u64::MAX);
         let reserved = size.saturating_mul(stores);
@@ -120,9 +120,9 @@ impl<V: StateView> CommandContext<'_, V> {
             Some(_) | None => 0,
         });
         self.check_storage_quota(owner.as_deref(), freed, reserved, quota)?;
-        self.change_reserved(owner.as_deref(), freed, reserved)?;
+        self.change_reserved_quota_bytes(owner.as_deref(), freed, reserved)?;
         if let Some(old) = stolen.filter(|old| old.owner != owner) {
-            self.change_reserved(old.owner.as_deref(), old.reserved, 0)?;
+            self.change_reserved_quota_bytes(old.owner.as_deref(), old.reserved, 0)?;
         }
         import.task = Some(id);
         let moves_data = !matches!(plan.source, Source::Location { .. });
@@ -158,7 +158,7 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Fails the task that holds the image's lock if it has been inactive for too long, so that a new task can take the
     /// lock. Returns the failed task's execution state, including the bytes it had reserved.
-    fn steal_lock(&mut self, import: &Import, after: u64) -> Decision<Option<Run>> {
+    fn fail_stale_locking_task(&mut self, import: &Import, after: u64) -> Decision<Option<Run>> {
         let holder = import.task.map(|holder| self.view.task(holder));
         let Some(old) = holder.transpose()?.flatten() else {
             return Ok(None);
@@ -173,7 +173,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let mut ended = old.clone();
         ended.run.reserved = 0;
         let message = "The lock of the image was taken by another task.";
-        self.close_task(&mut ended, false, message);
+        self.mark_task_ended(&mut ended, false, message);
         self.put_task(Some(old.clone()), ended);
         Ok(Some(old.run))
     }
@@ -200,7 +200,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(self.put_task(Some(before), after))
     }
 
-    fn step_task(
+    fn record_task_step(
         &mut self,
         id: TaskId,
         incarnation: u128,
@@ -224,7 +224,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 quota,
             } => {
                 after.run.plugins = *plugins;
-                self.record_staged(&mut after, image, staged.as_ref(), change, *quota)?;
+                self.record_staged_import_data(&mut after, image, staged.as_ref(), change, *quota)?;
             }
             Step::Sized { size, quota } => {
                 self.reserve_task_quota(&mut after, *size, *quota)?;
@@ -237,7 +237,7 @@ impl<V: StateView> CommandContext<'_, V> {
             Step::StoreFailed { store } => {
                 after.run.failed.push(store.clone());
                 let mut changed = Image::clone(&image);
-                let progress = progress_mut(&mut changed);
+                let progress = import_progress_mut(&mut changed);
                 progress.importing.retain(|other| other != store);
                 progress.failed.push(store.clone());
                 self.put_image(image, changed)?;
@@ -252,7 +252,7 @@ impl<V: StateView> CommandContext<'_, V> {
         Ok(self.put_task(Some(before), after))
     }
 
-    fn record_staged(
+    fn record_staged_import_data(
         &mut self,
         task: &mut Task,
         before: Arc<Image>,
@@ -264,7 +264,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if let Some(staged) = staged {
             let size = staged.manifest.length;
             self.reserve_task_quota(task, size, quota)?;
-            import_mut(&mut after).staged = Some(staged.clone());
+            import_state_mut(&mut after).staged = Some(staged.clone());
             if after.status == Status::Importing {
                 after.size = Some(size);
             }
@@ -272,8 +272,8 @@ impl<V: StateView> CommandContext<'_, V> {
         // Copying an active image must not change its formats or properties.
         if after.status == Status::Importing {
             let earlier = before.import.as_ref().and_then(|i| i.staged.as_ref());
-            if let Some(staged) = &mut import_mut(&mut after).staged {
-                save_original_attributes(&before.attributes, change, earlier, staged);
+            if let Some(staged) = &mut import_state_mut(&mut after).staged {
+                save_attributes_for_import_rollback(&before.attributes, change, earlier, staged);
             }
             let attributes = &mut after.attributes;
             attributes.disk_format = change.disk_format.clone().or(attributes.disk_format.take());
@@ -299,7 +299,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let old = task.run.reserved;
         let reserved = size.saturating_mul(stores);
         self.check_storage_quota(task.run.owner.as_deref(), old, reserved, quota)?;
-        self.change_reserved(task.run.owner.as_deref(), old, reserved)?;
+        self.change_reserved_quota_bytes(task.run.owner.as_deref(), old, reserved)?;
         task.run.reserved = reserved;
         Ok(())
     }
@@ -316,7 +316,7 @@ impl<V: StateView> CommandContext<'_, V> {
             return Ok(());
         }
         let mut after = Image::clone(&before);
-        progress_mut(&mut after)
+        import_progress_mut(&mut after)
             .importing
             .retain(|other| other != store);
         task.run.done.push(store.clone());
@@ -324,10 +324,11 @@ impl<V: StateView> CommandContext<'_, V> {
             task.run.held.push(data.clone());
         } else {
             add_image_location(&mut after, data);
-            let added = quota_bytes(&after).saturating_sub(quota_bytes(&before));
+            let added = image_bytes_against_quota(&after)
+                .saturating_sub(image_bytes_against_quota(&before));
             let freed = added.min(task.run.reserved);
             task.run.reserved -= freed;
-            self.change_reserved(task.run.owner.as_deref(), freed, 0)?;
+            self.change_reserved_quota_bytes(task.run.owner.as_deref(), freed, 0)?;
             self.update_usage(after.attributes.owner.as_deref(), |usage| {
                 usage.live = usage.live.saturating_add(added);
             })?;
@@ -350,17 +351,17 @@ impl<V: StateView> CommandContext<'_, V> {
         let mut after = before.clone();
         let held = std::mem::take(&mut after.run.held);
         let reserved = std::mem::take(&mut after.run.reserved);
-        self.close_task(&mut after, success, message);
+        self.mark_task_ended(&mut after, success, message);
         let image = self.view.image(before.image)?;
-        let Some(image) = image.filter(|image| image.lock_holder() == Some(id)) else {
+        let Some(image) = image.filter(|image| image.locking_task_id() == Some(id)) else {
             if success {
                 return Err(Rejection::ImageNotFound.into());
             }
-            self.change_reserved(before.run.owner.as_deref(), reserved, 0)?;
+            self.change_reserved_quota_bytes(before.run.owner.as_deref(), reserved, 0)?;
             return Ok(self.put_task(Some(before), after));
         };
         let mut changed = Image::clone(&image);
-        let import = import_mut(&mut changed);
+        let import = import_state_mut(&mut changed);
         import.task = None;
         let staged = import.staged.take();
         import.failure = (!success).then(|| message.to_owned());
@@ -387,7 +388,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             (Status::Importing, false) => {
                 if let Some(staged) = &staged {
-                    restore_original_attributes(staged, &mut changed.attributes);
+                    restore_attributes_after_failed_import(staged, &mut changed.attributes);
                 }
                 // As in Glance, a location whose data was rejected stays on the image until other data arrives. Drop it
                 // if a node could delete its object, which belongs to someone else and would be deleted with the image.
@@ -407,15 +408,15 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             _ => {}
         }
-        self.change_reserved(before.run.owner.as_deref(), reserved, 0)?;
+        self.change_reserved_quota_bytes(before.run.owner.as_deref(), reserved, 0)?;
         let owner = changed.attributes.owner.as_deref();
-        self.update_storage_usage(&image, owner, quota_bytes(&changed))?;
+        self.update_storage_usage(&image, owner, image_bytes_against_quota(&changed))?;
         self.put_image(image, changed)?;
         Ok(self.put_task(Some(before), after))
     }
 
     /// Marks a task as ended and sets the time at which its record expires.
-    fn close_task(&self, task: &mut Task, success: bool, message: &str) {
+    fn mark_task_ended(&self, task: &mut Task, success: bool, message: &str) {
         task.status = if success {
             TaskStatus::Success
         } else {
@@ -484,7 +485,7 @@ const SAVED_ABSENT_PREFIX: &str = "before/absent/";
 /// Saves the image's formats, and the properties that `change` overwrites, in the metadata of `staged`, so that a
 /// failed import can restore them. Values already saved with the `earlier` staged data take precedence. Other
 /// properties are not saved, because users may change them during the import.
-fn save_original_attributes(
+fn save_attributes_for_import_rollback(
     current: &Attributes,
     change: &ImageChange,
     earlier: Option<&Staged>,
@@ -521,7 +522,7 @@ fn save_original_attributes(
     }
 }
 
-fn restore_original_attributes(staged: &Staged, attributes: &mut Attributes) {
+fn restore_attributes_after_failed_import(staged: &Staged, attributes: &mut Attributes) {
     let saved = &staged.location.metadata;
     // An image under import always has both formats, so if they are missing, nothing was saved.
     let Some(disk) = saved.get(SAVED_DISK_FORMAT) else {
@@ -544,12 +545,12 @@ fn restore_original_attributes(staged: &Staged, attributes: &mut Attributes) {
     }
 }
 
-fn import_mut(image: &mut Image) -> &mut Import {
+fn import_state_mut(image: &mut Image) -> &mut Import {
     image.import.get_or_insert_default()
 }
 
-fn progress_mut(image: &mut Image) -> &mut Progress {
-    import_mut(image).progress.get_or_insert_default()
+fn import_progress_mut(image: &mut Image) -> &mut Progress {
+    import_state_mut(image).progress.get_or_insert_default()
 }
 
 /// Returns the bytes that an image's staged data reserves in its owner's storage quota. This is zero once a task has

@@ -50,7 +50,7 @@ impl<V: StateView> CommandContext<'_, V> {
             let from = before.status;
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
-        self.check_transition(before.status, to)?;
+        self.check_status_transition(before.status, to)?;
         let attributes = &before.attributes;
         let unset = attributes.disk_format.is_none() || attributes.container_format.is_none();
         // Staged data is validated at import, so its formats are not needed yet.
@@ -118,7 +118,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if data.location.store == STAGING {
             return self.finish_staging(before, &state, data, quota);
         }
-        self.check_transition(before.status, Status::Active)?;
+        self.check_status_transition(before.status, Status::Active)?;
         let reserved = state.upload.reserved;
         self.check_storage_quota(state.owner.as_deref(), reserved, data.size, quota)?;
         self.update_usage(state.owner.as_deref(), |usage| {
@@ -143,7 +143,7 @@ impl<V: StateView> CommandContext<'_, V> {
     ) -> Decision {
         let (reserved, owner) = (state.upload.reserved, state.owner.as_deref());
         self.check_storage_quota(owner, reserved, data.size, quota)?;
-        self.change_reserved(owner, reserved, data.size)?;
+        self.change_reserved_quota_bytes(owner, reserved, data.size)?;
         self.update_usage(owner, |usage| {
             // Stop counting the upload's reservation as staged: from now on, the image's size is counted instead.
             usage.staged = usage.staged.saturating_sub(reserved);
@@ -184,7 +184,7 @@ impl<V: StateView> CommandContext<'_, V> {
         self.change_upload_reservation(state.owner.as_deref(), &state.upload, reserved, 0)?;
         self.changes.push(Change::RemoveUpload(id));
         if let Some(before) = self.view.image(id)? {
-            self.check_transition(before.status, Status::Queued)?;
+            self.check_status_transition(before.status, Status::Queued)?;
             let after = Image {
                 status: Status::Queued,
                 size: None,

@@ -41,7 +41,10 @@ impl Draft {
     pub fn over(view: &View) -> Result<Self, Fault> {
         let state = view.state().clone();
         Ok(Self {
-            newest: state.mirrored_position()?.unwrap_or_default().newest,
+            newest: state
+                .mirrored_database_version()?
+                .unwrap_or_default()
+                .newest,
             state,
         })
     }
@@ -67,7 +70,7 @@ impl Draft {
             member_counts: &MemberCounts::default(),
         };
         let (changes, outcome) = decide(&state, version, envelope)?;
-        self.state.remember_deletions(&changes);
+        self.state.remember_deleted_pagination_markers(&changes);
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();
         for change in changes {
             if let Change::PutImage {

@@ -91,7 +91,7 @@ impl Mirror {
         let dir = from.parent().unwrap_or(from);
         (fs::File::open(dir).and_then(|dir| dir.sync_all())).map_err(failed)?;
         self.0
-            .replace_tables(|transaction| snapshot::detach_from_backend(transaction, true))
+            .replace_tables(|transaction| snapshot::clear_backend_specific_state(transaction, true))
             .map_err(OpenError::from_table_error)?;
         let log = dir.join("log");
         if log.exists() {
@@ -120,7 +120,11 @@ impl Mirror {
 
     /// Returns the last database state that the mirror holds completely.
     pub fn mark(&self) -> Result<Mark, Fault> {
-        Ok(self.view().state().mirrored_position()?.unwrap_or_default())
+        Ok(self
+            .view()
+            .state()
+            .mirrored_database_version()?
+            .unwrap_or_default())
     }
 
     /// Returns the progress of the initial load, if it has started and not finished.
@@ -193,7 +197,7 @@ impl View {
 
 impl State {
     /// Returns the database state that these tables mirror, or `None` if they are not a mirror.
-    pub(crate) fn mirrored_position(&self) -> Result<Option<Mark>, Fault> {
+    pub(crate) fn mirrored_database_version(&self) -> Result<Option<Mark>, Fault> {
         self.decoded_row(META, MARK_KEY)
     }
 }
@@ -203,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoint_persists_unversioned_notes() {
+    fn mirror_checkpoint_persists_local_key_value_records() {
         let folder = tempfile::tempdir().unwrap();
         let open = || Mirror::open(&folder.path().join("mirror"), 1 << 20).unwrap();
         let mut mirror = open();

@@ -56,7 +56,7 @@ impl Draft {
         match (key, record) {
             (Key::Image(id), Record::Image(record)) => {
                 if let Some(image) = record.image {
-                    (self.state).put_row(META, &tables::out_of_order_key(image.row), None);
+                    (self.state).put_row(META, &tables::out_of_order_image_key(image.row), None);
                     self.apply_change(Change::RemoveImage {
                         image: Arc::new(image),
                         members: record.members,
@@ -126,7 +126,7 @@ impl Draft {
         let row = image.row;
         if record.out_of_order {
             let note = encode_table_value(&(row, image.created_at))?;
-            (self.state).put_row(META, &tables::out_of_order_key(row), Some(note));
+            (self.state).put_row(META, &tables::out_of_order_image_key(row), Some(note));
         }
         for after in record.members {
             let before = None;

@@ -24,22 +24,30 @@ impl Registry {
     /// Counts the `count` events of a change that a project is about to make, of about `bytes` each. Returns false
     /// instead if the project has filled half of the backlog.
     #[doc(hidden)]
-    pub fn admit_change_events(&self, project: &str, count: u64, bytes: u64) -> bool {
-        self.admit_events(CHANGES, project, count, bytes)
+    pub fn charge_project_change_event_quota(&self, project: &str, count: u64, bytes: u64) -> bool {
+        self.charge_project_event_quota(CHANGES, project, count, bytes)
     }
 
     /// Like [`Self::report`] for a download. Counts the event as dropped if the project has filled half of the backlog.
     #[doc(hidden)]
     pub fn report_download(&self, project: Option<&str>, report: Report) {
         let bytes = report.payload.len() as u64;
-        if project.is_none_or(|project| self.admit_events(DOWNLOADS, project, 1, bytes)) {
+        if project
+            .is_none_or(|project| self.charge_project_event_quota(DOWNLOADS, project, 1, bytes))
+        {
             self.report(report);
         } else {
-            self.count_lost_report();
+            self.count_dropped_event();
         }
     }
 
-    fn admit_events(&self, log: usize, project: &str, count: u64, bytes: u64) -> bool {
+    fn charge_project_event_quota(
+        &self,
+        log: usize,
+        project: &str,
+        count: u64,
+        bytes: u64,
+    ) -> bool {
         let outbox = self.reader.outbox();
         let Some(queue) = &outbox.queue else {
             return true;

@@ -24,7 +24,8 @@ impl Registry {
             return Ok(());
         }
         self.require_feature_level(LEVEL_EVENTS).await?;
-        self.propose_events(EventCommand::Configure(settings)).await
+        self.propose_event_queue_command(EventCommand::Configure(settings))
+            .await
     }
 
     /// Returns the stored settings as this node knows them, or `None` if recording is off and no event is left.
@@ -39,7 +40,7 @@ impl Registry {
         if self.reader.outbox().queue.is_none() {
             return Ok(());
         }
-        self.propose_events(EventCommand::Acknowledge(positions))
+        self.propose_event_queue_command(EventCommand::Acknowledge(positions))
             .await
     }
 
@@ -55,7 +56,10 @@ impl Registry {
     }
 
     /// Proposes a command on the queue, and then as many as it takes to remove the events that no destination needs.
-    pub(super) async fn propose_events(&self, mut command: EventCommand) -> Result<()> {
+    pub(super) async fn propose_event_queue_command(
+        &self,
+        mut command: EventCommand,
+    ) -> Result<()> {
         loop {
             self.submit(Command::Events(command), Bounds::default(), None)
                 .await?;

@@ -85,7 +85,7 @@ impl Registry {
         let clock = Arc::clone(&seams.clock);
         let reader = store.reader();
         let group = glimpse_replication::start(config.replication.clone(), seams, store)?;
-        Ok(Self::from_group(group, &config, clock, reader))
+        Ok(Self::from_raft_group(group, &config, clock, reader))
     }
 
     /// Starts a registry without a Raft thread. The caller drives the returned group.
@@ -98,10 +98,10 @@ impl Registry {
         let clock = Arc::clone(&seams.clock);
         let reader = store.reader();
         let (group, driven) = DrivenGroup::start(config.replication.clone(), seams, store)?;
-        Ok((Self::from_group(group, config, clock, reader), driven))
+        Ok((Self::from_raft_group(group, config, clock, reader), driven))
     }
 
-    fn from_group(
+    fn from_raft_group(
         group: Handle<Outcome>,
         config: &Config,
         clock: Arc<dyn Clock>,

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use glimpse_replication::LogIndex;
 use tokio::time::Instant;
 
-use super::{Confirmed, Registry, closed_error};
+use super::{Confirmed, Registry, registry_closed_error};
 use crate::{
     Result,
     encoding::fault,
@@ -22,7 +22,7 @@ impl Registry {
         let requested_at = Instant::now();
         let index = self.backend.read_index().await?;
         if let reason @ Some(_) = self.closed() {
-            return Err(closed_error(reason).into());
+            return Err(registry_closed_error(reason).into());
         }
         let now = Confirmed {
             requested_at,

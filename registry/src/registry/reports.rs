@@ -75,7 +75,7 @@ impl Registry {
     /// before it serves, even without a quorum.
     pub fn require_event_settings(&self, settings: EventSettings) {
         *self.unwritten.settings.lock() = Some(settings);
-        self.reader.event_signals().mark_required();
+        self.reader.event_signals().mark_recording_required();
         self.unwritten.wake.notify_one();
     }
 
@@ -90,7 +90,7 @@ impl Registry {
     }
 
     /// Counts a report as dropped.
-    pub(super) fn count_lost_report(&self) {
+    pub(super) fn count_dropped_event(&self) {
         self.unwritten.reports.lock().lost += 1;
         self.unwritten.wake.notify_one();
     }
@@ -120,7 +120,7 @@ impl Registry {
         let mut is_failing = false;
         loop {
             let written = async {
-                let has_settings = self.store_required_settings().await?;
+                let has_settings = self.store_pending_event_settings().await?;
                 self.flush_event_reports(u64::MAX)
                     .await
                     .map(|()| has_settings)
@@ -147,11 +147,14 @@ impl Registry {
     }
 
     /// Writes what must precede a command's events: the required settings, and the reports of the command's image.
-    pub(super) async fn write_event_prerequisites(&self, command: &Command) -> Result<()> {
+    pub(super) async fn flush_pending_events_before_command(
+        &self,
+        command: &Command,
+    ) -> Result<()> {
         if matches!(command, Command::Cluster(_) | Command::Upkeep(_)) {
             return Ok(());
         }
-        self.store_required_settings().await?;
+        self.store_pending_event_settings().await?;
         let newest = command.image().and_then(|image| {
             let waiting = self.unwritten.reports.lock();
             waiting.newest.get(&image).copied()
@@ -164,12 +167,12 @@ impl Registry {
     }
 
     /// Writes the remaining reports before the registry stops.
-    pub(super) async fn flush_at_stop(&self) {
+    pub(super) async fn flush_events_before_stop(&self) {
         if self.unwritten.reports.lock().is_empty() {
             return;
         }
         let written = async {
-            self.store_required_settings().await?;
+            self.store_pending_event_settings().await?;
             self.flush_event_reports(u64::MAX).await
         };
         drop(tokio::time::timeout(FLUSH_TIMEOUT, written).await);
@@ -181,7 +184,7 @@ impl Registry {
     }
 
     /// Stores the required settings, if there are any. Returns false while a node is too old for them.
-    async fn store_required_settings(&self) -> Result<bool> {
+    async fn store_pending_event_settings(&self) -> Result<bool> {
         let required = self.unwritten.settings.lock().clone();
         let Some(settings) = required else {
             return Ok(true);
@@ -217,7 +220,7 @@ impl Registry {
             let count = reports.len();
             // Without stored settings the reports are discarded, and some node may be unable to decode the command.
             let written = if self.reader.outbox().queue.is_some() {
-                (self.propose_events(EventCommand::Record { reports, lost })).await
+                (self.propose_event_queue_command(EventCommand::Record { reports, lost })).await
             } else {
                 Ok(())
             };

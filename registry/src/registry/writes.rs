@@ -23,7 +23,7 @@ use crate::{
 impl Registry {
     /// Creates an image in status `queued`.
     pub async fn create_image(&self, id: ImageId, attributes: Attributes) -> Result<Image> {
-        self.propose_for_image(Command::CreateImage { id, attributes })
+        self.propose_returning_image(Command::CreateImage { id, attributes })
             .await
     }
 
@@ -34,7 +34,7 @@ impl Registry {
         expected: Version,
         attributes: Attributes,
     ) -> Result<Image> {
-        self.propose_for_image(Command::UpdateImage {
+        self.propose_returning_image(Command::UpdateImage {
             id,
             expected,
             attributes,
@@ -51,7 +51,7 @@ impl Registry {
         data: ImageData,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.propose_for_image(Command::SetData {
+        self.propose_returning_image(Command::SetData {
             id,
             expected,
             attributes,
@@ -63,36 +63,39 @@ impl Registry {
 
     /// Deletes an image.
     pub async fn delete_image(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.propose_for_unit(Command::DeleteImage { id, expected })
+        self.propose_expecting_done(Command::DeleteImage { id, expected })
             .await
     }
 
     /// Hides an active image from clients as if deleted, but keeps its data until `delete_image` is called with the
     /// image's new version. Any other image is deleted immediately.
     pub async fn delay_delete(&self, id: ImageId, expected: Option<Version>) -> Result<()> {
-        self.propose_for_unit(Command::DelayDelete { id, expected })
+        self.propose_expecting_done(Command::DelayDelete { id, expected })
             .await
     }
 
     /// Restores an image that is in `pending_delete`.
     pub async fn restore_image(&self, id: ImageId) -> Result<()> {
-        self.propose_for_unit(Command::RestoreImage { id }).await
+        self.propose_expecting_done(Command::RestoreImage { id })
+            .await
     }
 
     /// Deactivates or reactivates an image.
     pub async fn set_status(&self, id: ImageId, to: Status) -> Result<Image> {
-        self.propose_for_image(Command::SetStatus { id, to }).await
+        self.propose_returning_image(Command::SetStatus { id, to })
+            .await
     }
 
     /// Adds a tag to an image.
     pub async fn add_tag(&self, id: ImageId, tag: String, quota: Option<u64>) -> Result<()> {
-        self.propose_for_unit(Command::AddTag { id, tag, quota })
+        self.propose_expecting_done(Command::AddTag { id, tag, quota })
             .await
     }
 
     /// Removes a tag from an image.
     pub async fn remove_tag(&self, id: ImageId, tag: String) -> Result<()> {
-        self.propose_for_unit(Command::RemoveTag { id, tag }).await
+        self.propose_expecting_done(Command::RemoveTag { id, tag })
+            .await
     }
 
     /// Shares an image with a project.
@@ -102,7 +105,7 @@ impl Registry {
         member: String,
         quota: Option<u64>,
     ) -> Result<Member> {
-        self.propose_for_member(Command::AddMember { id, member, quota })
+        self.propose_returning_member(Command::AddMember { id, member, quota })
             .await
     }
 
@@ -113,13 +116,13 @@ impl Registry {
         member: String,
         status: MemberStatus,
     ) -> Result<Member> {
-        self.propose_for_member(Command::SetMemberStatus { id, member, status })
+        self.propose_returning_member(Command::SetMemberStatus { id, member, status })
             .await
     }
 
     /// Stops sharing an image with a project.
     pub async fn remove_member(&self, id: ImageId, member: String) -> Result<()> {
-        self.propose_for_unit(Command::RemoveMember { id, member })
+        self.propose_expecting_done(Command::RemoveMember { id, member })
             .await
     }
 
@@ -133,7 +136,7 @@ impl Registry {
         reserve: u64,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.propose_for_image(Command::BeginUpload {
+        self.propose_returning_image(Command::BeginUpload {
             id,
             upload,
             node: self.proposer.raft_id,
@@ -141,7 +144,7 @@ impl Registry {
             store,
             reserve,
             quota,
-            lease_until: self.lease_expiry(),
+            lease_until: self.new_lease_expiry(),
         })
         .await
     }
@@ -156,12 +159,12 @@ impl Registry {
         reserve: u64,
         quota: Option<u64>,
     ) -> Result<()> {
-        self.propose_for_unit(Command::ExtendUpload {
+        self.propose_expecting_done(Command::ExtendUpload {
             id,
             upload,
             reserve,
             quota,
-            lease_until: self.lease_expiry(),
+            lease_until: self.new_lease_expiry(),
         })
         .await
     }
@@ -174,7 +177,7 @@ impl Registry {
         data: UploadedData,
         quota: Option<u64>,
     ) -> Result<Image> {
-        self.propose_for_image(Command::FinishUpload {
+        self.propose_returning_image(Command::FinishUpload {
             id,
             upload,
             data,
@@ -191,7 +194,7 @@ impl Registry {
         upload: UploadId,
         lease_seen: Timestamp,
     ) -> Result<()> {
-        self.propose_for_unit(Command::CondemnUpload {
+        self.propose_expecting_done(Command::CondemnUpload {
             id,
             upload,
             lease_seen,
@@ -201,13 +204,13 @@ impl Registry {
 
     /// Aborts an upload and returns the image to `queued`. Also ends the upload of a deleted image.
     pub async fn abort_upload(&self, id: ImageId, upload: UploadId) -> Result<()> {
-        self.propose_for_unit(Command::AbortUpload { id, upload })
+        self.propose_expecting_done(Command::AbortUpload { id, upload })
             .await
     }
 
     /// Removes pending deletes from the queue after the reaper has deleted their data.
     pub async fn data_reaped(&self, sequences: Vec<u64>) -> Result<()> {
-        self.propose_for_unit(Command::DataReaped { sequences })
+        self.propose_expecting_done(Command::DataReaped { sequences })
             .await
     }
 
@@ -234,7 +237,7 @@ impl Registry {
 
     /// Proposes a metadata definition command that returns no record.
     pub async fn change_metadefs(&self, command: MetadefCommand) -> Result<()> {
-        self.propose_for_unit(Command::Metadef(command)).await
+        self.propose_expecting_done(Command::Metadef(command)).await
     }
 
     /// Creates a task and locks its image. See [`TaskCommand::Begin`].
@@ -262,7 +265,7 @@ impl Registry {
         let claim = TaskCommand::Claim {
             node: self.proposer.raft_id,
             incarnation: self.proposer.incarnation,
-            lease_until: self.lease_expiry(),
+            lease_until: self.new_lease_expiry(),
         };
         self.propose_task(id, claim).await
     }
@@ -271,7 +274,7 @@ impl Registry {
     pub async fn step_task(&self, id: TaskId, step: Step) -> Result<Task> {
         let step = TaskCommand::Step {
             incarnation: self.proposer.incarnation,
-            lease_until: self.lease_expiry(),
+            lease_until: self.new_lease_expiry(),
             step,
         };
         self.propose_task(id, step).await
@@ -296,7 +299,8 @@ impl Registry {
     /// Removes a task's record if it has expired.
     pub async fn expire_task(&self, id: TaskId) -> Result<()> {
         let command = TaskCommand::Expire;
-        self.propose_for_unit(Command::Task { id, command }).await
+        self.propose_expecting_done(Command::Task { id, command })
+            .await
     }
 
     /// Registers a cluster node or updates its details. If `replaces` is true, the node replaces any other node with
@@ -327,7 +331,7 @@ impl Registry {
             name: name.to_owned(),
             node: self.proposer.raft_id,
             incarnation: self.proposer.incarnation,
-            lease_until: self.leasing(lease).lease_expiry(),
+            lease_until: self.leasing(lease).new_lease_expiry(),
         };
         self.propose_cluster(ClusterCommand::TakeDuty { duty, stood_still })
             .await
@@ -379,10 +383,10 @@ impl Registry {
     }
 
     async fn propose_cluster(&self, command: ClusterCommand) -> Result<()> {
-        self.propose_for_unit(Command::Cluster(command)).await
+        self.propose_expecting_done(Command::Cluster(command)).await
     }
 
-    async fn propose_for_image(&self, command: Command) -> Result<Image> {
+    async fn propose_returning_image(&self, command: Command) -> Result<Image> {
         let outcome = self.propose(command).await?;
         let Outcome::Image(image) = outcome else {
             return Err(missing_record_error(&outcome, Rejection::ImageNotFound));
@@ -391,7 +395,7 @@ impl Registry {
         Ok(Arc::unwrap_or_clone(image))
     }
 
-    async fn propose_for_member(&self, command: Command) -> Result<Member> {
+    async fn propose_returning_member(&self, command: Command) -> Result<Member> {
         let outcome = self.propose(command).await?;
         let Outcome::Member(member) = outcome else {
             return Err(missing_record_error(&outcome, Rejection::MemberNotFound));
@@ -399,10 +403,10 @@ impl Registry {
         Ok(member)
     }
 
-    async fn propose_for_unit(&self, command: Command) -> Result<()> {
+    async fn propose_expecting_done(&self, command: Command) -> Result<()> {
         let outcome = self.propose(command).await?;
         let Outcome::Done = outcome else {
-            return Err(unexpected_outcome(&outcome));
+            return Err(unexpected_outcome_error(&outcome));
         };
         Ok(())
     }
@@ -417,7 +421,7 @@ impl Registry {
 
     /// Returns the expiry of a lease that starts now. It counts from state machine time if that is ahead of the local
     /// clock.
-    fn lease_expiry(&self) -> Timestamp {
+    fn new_lease_expiry(&self) -> Timestamp {
         self.proposer.now().max(self.reader.time()).plus(self.lease)
     }
 }
@@ -428,12 +432,12 @@ fn missing_record_error(outcome: &Outcome, not_found: Rejection) -> Error {
     if matches!(outcome, Outcome::Done) {
         not_found.into()
     } else {
-        unexpected_outcome(outcome)
+        unexpected_outcome_error(outcome)
     }
 }
 
 /// Returns the error for an outcome of a kind that the command should never produce.
-fn unexpected_outcome(outcome: &Outcome) -> Error {
+fn unexpected_outcome_error(outcome: &Outcome) -> Error {
     let kind = match outcome {
         Outcome::Image(_) => "an image",
         Outcome::Member(_) => "a member",

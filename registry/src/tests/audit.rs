@@ -64,22 +64,28 @@ fn rewrite_image(state: &mut State, row: u32, change: impl FnOnce(&mut Image)) {
 }
 
 #[test]
-fn repairs_change_only_damaged_node() {
+fn audit_repairs_change_only_damaged_node() {
     let damages: [Damage; 8] = [
         |state| {
             let owner = Posting::owner(Some("c"));
-            state.changes_mut().update_posting(&owner, 2, false);
-            state.put_row(tables::USAGE, &tables::owner_key(Some("c")), None);
+            state
+                .changes_mut()
+                .set_row_in_index_bitmap(&owner, 2, false);
+            state.put_row(
+                tables::USAGE,
+                &tables::owner_usage_table_key(Some("c")),
+                None,
+            );
         },
         |state| {
             state
                 .changes_mut()
-                .update_posting(&Posting::tag("t"), 1, true)
+                .set_row_in_index_bitmap(&Posting::tag("t"), 1, true)
         },
         |state| {
             state
                 .changes_mut()
-                .update_posting(&Posting::from_kind(Kind::All), 4, true)
+                .set_row_in_index_bitmap(&Posting::from_kind(Kind::All), 4, true)
         },
         |state| {
             state
@@ -88,14 +94,16 @@ fn repairs_change_only_damaged_node() {
         },
         |state| {
             let pending = Posting::member("m", crate::image::MemberStatus::Pending);
-            state.changes_mut().update_posting(&pending, 0, false);
+            state
+                .changes_mut()
+                .set_row_in_index_bitmap(&pending, 0, false);
         },
         |state| {
             let usage = Usage {
                 images: 1,
                 ..Usage::default()
             };
-            let key = tables::owner_key(Some("nobody"));
+            let key = tables::owner_usage_table_key(Some("nobody"));
             state.put_row(
                 tables::USAGE,
                 &key,
@@ -177,7 +185,7 @@ fn node_with_task(nodes: u64) -> Node {
 }
 
 fn lose_task_keys(state: &mut State) {
-    for key in tables::task_keys(&tables::find_task(state, TASK).unwrap().unwrap()) {
+    for key in tables::task_index_keys(&tables::find_task(state, TASK).unwrap().unwrap()) {
         state.put_row(tables::TASK_INDEX, &key, None);
     }
 }
@@ -188,7 +196,9 @@ fn leave_member_of_deleted_image(state: &mut State) {
         ..tables::read_image_members(state, 0).unwrap().remove(0)
     };
     let posting = Posting::member("m", member.status);
-    state.changes_mut().update_posting(&posting, 4, true);
+    state
+        .changes_mut()
+        .set_row_in_index_bitmap(&posting, 4, true);
     let key = tables::member_key(4, "m");
     state.put_row(
         tables::MEMBERS,
@@ -262,9 +272,13 @@ fn resumed_audit_reports_same_findings() {
         state.put_row(tables::IDS, &image_id(4).0, id_entry(4));
         state
             .changes_mut()
-            .update_posting(&Posting::tag("t"), 1, true);
+            .set_row_in_index_bitmap(&Posting::tag("t"), 1, true);
         for owner in ["a", "c"] {
-            state.put_row(tables::USAGE, &tables::owner_key(Some(owner)), None);
+            state.put_row(
+                tables::USAGE,
+                &tables::owner_usage_table_key(Some(owner)),
+                None,
+            );
         }
     });
     let whole = node.audit_findings();
@@ -290,7 +304,7 @@ fn resumed_audit_reports_same_findings() {
 }
 
 #[test]
-fn unrepairable_damage_is_reported() {
+fn audit_reports_unrepairable_table_damage() {
     let cases: [(Damage, &str); 12] = [
         (
             |s| s.put_row(tables::IDS, &image_id(1).0, id_entry(2)),
@@ -362,7 +376,7 @@ fn unrepairable_damage_is_reported() {
 }
 
 #[test]
-fn large_owners_are_not_recounted() {
+fn usage_recount_skips_owner_above_image_limit() {
     let mut node = populated_node();
     let owner = Some("c".to_owned());
     let bytes = 5;

@@ -8,7 +8,7 @@ use super::fixture::{CACHE, Disk, SECOND, attributes, dedup_limits, entry, image
 use crate::{command::Command, store::Store};
 
 fn open(disk: &Disk) -> Store {
-    Store::open_with(disk.clone(), CACHE, dedup_limits(40), false).unwrap()
+    Store::open_on_storage_backend(disk.clone(), CACHE, dedup_limits(40), false).unwrap()
 }
 
 fn make_image(store: &mut Store, index: u64) {
@@ -25,7 +25,7 @@ fn has_image(store: &Store, index: u64) -> bool {
 }
 
 #[test]
-fn background_checkpoint_counts_only_when_durable() {
+fn durable_index_advances_only_after_checkpoint_sync() {
     let disk = Disk::new();
     let mut store = open(&disk);
     make_image(&mut store, 1);

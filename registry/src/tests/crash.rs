@@ -128,7 +128,8 @@ fn run_workload(rng: &mut StdRng) -> Run {
         slow: Duration::from_micros(if waits { 0 } else { rng.random_range(0..2_000) }),
         ..TracedFile::default()
     };
-    let mut store = Store::open_with(file.clone(), CACHE, dedup_limits(40), waits).unwrap();
+    let mut store =
+        Store::open_on_storage_backend(file.clone(), CACHE, dedup_limits(40), waits).unwrap();
     let mut promised = vec![(file.steps.lock().len(), 0)];
     let mut log = Vec::new();
     let mut clock = 1_000 * SECOND;
@@ -208,7 +209,12 @@ fn power_cut_keeps_acknowledged_writes() {
                 .rev()
                 .find(|(at, _)| *at <= end)
                 .map(|(_, index)| *index);
-            match Store::open_with(TracedFile::from_bytes(file), CACHE, dedup_limits(40), true) {
+            match Store::open_on_storage_backend(
+                TracedFile::from_bytes(file),
+                CACHE,
+                dedup_limits(40),
+                true,
+            ) {
                 Ok(store) => {
                     assert!(store.applied_index() >= promised.unwrap_or(0));
                     replays += usize::from(replay(store, &run));
@@ -246,8 +252,13 @@ fn process_kill_keeps_acknowledged_writes() {
                 Step::Sync => {}
             }
         }
-        let store =
-            Store::open_with(TracedFile::from_bytes(file), CACHE, dedup_limits(40), true).unwrap();
+        let store = Store::open_on_storage_backend(
+            TracedFile::from_bytes(file),
+            CACHE,
+            dedup_limits(40),
+            true,
+        )
+        .unwrap();
         replay(store, &run);
     }
 }

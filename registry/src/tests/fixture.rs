@@ -114,7 +114,7 @@ impl Node {
     }
 
     pub(super) fn from_backend(backend: impl StorageBackend, remember: Remember) -> Self {
-        Self::from_store(Store::open_with(backend, CACHE, remember, true).unwrap())
+        Self::from_store(Store::open_on_storage_backend(backend, CACHE, remember, true).unwrap())
     }
 
     pub(super) fn from_store(store: Store) -> Self {

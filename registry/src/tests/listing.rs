@@ -178,7 +178,7 @@ fn pagination_returns_each_image_once() {
 }
 
 #[test]
-fn locations_count_towards_page_size() {
+fn image_locations_count_towards_page_byte_limit() {
     let small = Node::new().create_active(1, attributes(), 1);
     let (mut long_url, mut large_metadata) = (small.clone(), small.clone());
     long_url.locations[0].url.push_str(&"a".repeat(4096));
@@ -194,9 +194,9 @@ fn locations_count_towards_page_size() {
 }
 
 #[test]
-fn equal_names_are_searched_once() {
+fn names_equal_under_collation_are_deduplicated() {
     let names = ["café", "CAFE  ", "café", "tea"].map(str::to_owned);
-    let distinct = Vec::from_iter(crate::collation::distinct_names(&names));
+    let distinct = Vec::from_iter(crate::collation::dedupe_names_by_collation(&names));
     assert_eq!(distinct, ["CAFE", "TEA"]);
 }
 
@@ -224,7 +224,7 @@ fn collation_treats_spelling_variants_as_equal() {
 }
 
 #[test]
-fn skip_scan_finds_all_equal_names() {
+fn name_filter_finds_all_case_and_accent_variants() {
     const CHARACTERS: [char; 10] = ['a', 'A', 'ä', 's', 'ß', ' ', '\0', '-', 'Ω', '語'];
     let mut rng = seeded_rng();
     let mut random_name = || -> String {

@@ -611,7 +611,8 @@ fn state_machine_matches_model() {
     let mut rng = seeded_rng();
     for has_events in [false, true].repeat(3) {
         let disk = Disk::new();
-        let store = Store::open_with(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
+        let store =
+            Store::open_on_storage_backend(disk.clone(), CACHE, DEDUP_LIMITS, false).unwrap();
         let mut node = Node::from_store(store);
         let mut model = Model::default();
         if has_events {

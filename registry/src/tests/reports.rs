@@ -64,7 +64,7 @@ async fn download_event_precedes_next_change() {
 }
 
 #[tokio::test]
-async fn report_overflow_counts_as_dropped() {
+async fn events_beyond_buffer_limit_count_as_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     registry.require_event_settings(settings());
@@ -85,7 +85,7 @@ async fn report_overflow_counts_as_dropped() {
 }
 
 #[tokio::test]
-async fn shutdown_flushes_remaining_reports() {
+async fn shutdown_flushes_buffered_events() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
     registry.configure_events(settings()).await.unwrap();

@@ -55,7 +55,7 @@ fn rescue_from_bytes(file: &[u8]) -> Option<(Node, RescueLosses)> {
 }
 
 #[test]
-fn intact_tables_are_copied_unchanged() {
+fn rescue_copies_intact_tables_unchanged() {
     let (snapshot, file) = populated_tables();
     let (mut node, left_out) = rescue_from_bytes(&file).unwrap();
     assert!(
@@ -66,7 +66,7 @@ fn intact_tables_are_copied_unchanged() {
 }
 
 #[test]
-fn damaged_key_hides_no_intact_record() {
+fn rescue_recovers_records_with_corrupt_keys() {
     let (_, file) = populated_tables();
     let last_rows = [198_u32, 199].map(u32::to_be_bytes).concat();
     let tombstone = image_id(IMAGES).0;
@@ -83,7 +83,7 @@ fn damaged_key_hides_no_intact_record() {
         for id in [198, 199] {
             assert_eq!(node.image(id).id, image_id(id));
             assert_eq!(
-                recount::deleted_at(node.view().state(), image_id(id)).unwrap(),
+                recount::read_image_deletion_time(node.view().state(), image_id(id)).unwrap(),
                 None
             );
         }

@@ -12,23 +12,23 @@ const MIN_PIPELINED_BATCH: usize = 32;
 
 impl<M: StateMachine> Core<M> {
     /// Passes queued commands and reads to Raft if there is a leader.
-    pub(super) fn submit_queued(&mut self) {
+    pub(super) fn submit_queued_requests_to_raft(&mut self) {
         if self.leader() == 0 {
             return;
         }
         let last = self.raw.raft.raft_log.last_index();
-        if !self.should_hold_commands() {
+        if !self.should_wait_for_larger_batch() {
             self.submit_commands();
         }
         self.broadcast_commit(last);
         // A new leader holds reads back until it has committed an entry in its term, because Raft would silently drop
         // them.
         if (!self.is_leader() || self.raw.raft.commit_to_current_term())
-            && let Some(context) = self.reads.begin_round(self.now)
+            && let Some(context) = self.reads.begin_read_index_round(self.now)
         {
             if is_planted("reads ask nobody") {
                 self.reads
-                    .finish_round(&context, self.machine.applied_index());
+                    .finish_read_index_round(&context, self.machine.applied_index());
             } else {
                 self.raw.read_index(context);
             }
@@ -37,7 +37,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Returns true if the leader should hold new commands until the previous ones are committed, because one round for
     /// many commands costs little more than one for a few. Returns false once enough commands are queued.
-    fn should_hold_commands(&self) -> bool {
+    fn should_wait_for_larger_batch(&self) -> bool {
         let log = &self.raw.raft.raft_log;
         let forwarded = self.forwarded.iter().map(|message| message.entries.len());
         self.is_leader()
@@ -70,7 +70,7 @@ impl<M: StateMachine> Core<M> {
             }
         }
         let mut max_bytes = self.config.max_batch_bytes;
-        if let Some(capacity) = self.remaining_command_bytes() {
+        if let Some(capacity) = self.remaining_log_capacity() {
             let capacity = usize::try_from(capacity).unwrap_or(usize::MAX);
             if capacity <= self.config.max_command_bytes {
                 self.proposals.fail_queued(&Unavailable::Full);

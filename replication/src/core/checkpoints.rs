@@ -24,21 +24,21 @@ impl<M: StateMachine> Core<M> {
 
     /// Starts a checkpoint in the background.
     pub(super) fn begin_checkpoint(&mut self) -> Result<(), Fault> {
-        self.record_checkpoint()?;
+        self.prepare_for_checkpoint()?;
         self.machine.begin_checkpoint()
     }
 
     /// Makes the state machine durable, compacts the log and removes old segments, so that the next startup replays as
     /// little as possible. Used at shutdown and when the disk is almost full.
     pub fn checkpoint(&mut self) -> Result<(), Fault> {
-        self.record_checkpoint()?;
+        self.prepare_for_checkpoint()?;
         self.machine.checkpoint()?;
         self.compact_log()?;
         self.raw.mut_store().remove_obsolete_segments(usize::MAX)
     }
 
     /// Records that a checkpoint is starting, and schedules the next one.
-    fn record_checkpoint(&mut self) -> Result<(), Fault> {
+    fn prepare_for_checkpoint(&mut self) -> Result<(), Fault> {
         if self.disk.own == Space::Full {
             // Delete the log's preallocated segment to make room for the checkpoint. The log allocates it again later.
             self.raw.mut_store().delete_spare_segment()?;

@@ -44,7 +44,7 @@ pub(super) struct DiskWatch {
     accepted_bytes: u64,
 }
 
-fn carries_space_report(message: &Message) -> bool {
+fn message_carries_disk_status(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
         MessageType::MsgAppend
@@ -79,8 +79,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Adds this member's report to an outgoing message.
-    pub(crate) fn report_space(&self, message: &mut Message) {
-        if carries_space_report(message) {
+    pub(crate) fn add_disk_status_to_message(&self, message: &mut Message) {
+        if message_carries_disk_status(message) {
             message.priority = if self.is_leader() {
                 self.is_group_low_on_space().into()
             } else {
@@ -90,8 +90,12 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Notes the sender's report. Returns false if the log has no room for the message, which must then be dropped.
-    pub(super) fn admit_message(&mut self, message: &Message, bytes: usize) -> bool {
-        if carries_space_report(message) {
+    pub(super) fn admit_message_if_space_allows(
+        &mut self,
+        message: &Message,
+        bytes: usize,
+    ) -> bool {
+        if message_carries_disk_status(message) {
             match message.priority {
                 0 => self.disk.peers.remove(&message.from),
                 1 => self.disk.peers.insert(message.from, Space::Low),
@@ -102,7 +106,7 @@ impl<M: StateMachine> Core<M> {
             return self.disk.own != Space::Full;
         }
         let has_commands = message.entries.iter().any(|entry| !entry.data.is_empty());
-        let Some(capacity) = self.remaining_command_bytes().filter(|_| has_commands) else {
+        let Some(capacity) = self.remaining_log_capacity().filter(|_| has_commands) else {
             return true;
         };
         let fits = self.disk.accepted_bytes + bytes as u64 <= capacity;
@@ -111,8 +115,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns how many bytes of commands the log can still take, or `None` if it has another segment.
-    pub(super) fn remaining_command_bytes(&self) -> Option<u64> {
-        let remaining = self.raw.store().remaining_bytes();
+    pub(super) fn remaining_log_capacity(&self) -> Option<u64> {
+        let remaining = self.raw.store().bytes_left_without_spare_segment();
         let remaining = remaining.filter(|_| self.is_disk_low())?;
         // Reserve an eighth of a segment for Raft's own writes.
         Some(remaining.saturating_sub(self.config.segment_bytes / 8))
@@ -126,7 +130,12 @@ impl<M: StateMachine> Core<M> {
         let needed = self.machine.room();
         let is_due = std::mem::take(&mut self.disk.is_check_due)
             || needed > self.disk.checked_need.saturating_add(reserve / 4)
-            || !self.is_disk_low() && self.raw.store().remaining_bytes().is_some();
+            || !self.is_disk_low()
+                && self
+                    .raw
+                    .store()
+                    .bytes_left_without_spare_segment()
+                    .is_some();
         if !is_due {
             return Ok(());
         }
@@ -136,7 +145,13 @@ impl<M: StateMachine> Core<M> {
         let available = log.free_disk_bytes()?;
         let headroom = available.saturating_sub(reserve.saturating_add(self.machine.margin()));
         let before = self.disk.own;
-        self.disk.own = if self.raw.store().remaining_bytes().is_some() || available < reserve {
+        self.disk.own = if self
+            .raw
+            .store()
+            .bytes_left_without_spare_segment()
+            .is_some()
+            || available < reserve
+        {
             Space::Full
         } else if headroom < needed {
             Space::Low

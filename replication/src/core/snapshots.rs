@@ -16,7 +16,7 @@ const SNAPSHOT_TTL_ELECTIONS: u64 = 3;
 
 impl<M: StateMachine> Core<M> {
     /// Creates a snapshot if Raft has asked for one. Raft gets it when it asks again.
-    pub(super) fn make_snapshot(&mut self) -> Result<(), Fault> {
+    pub(super) fn create_snapshot_if_requested(&mut self) -> Result<(), Fault> {
         if !self.raw.store().snapshot_slot().take_request() {
             return Ok(());
         }
@@ -56,7 +56,7 @@ impl<M: StateMachine> Core<M> {
         attached
     }
 
-    pub(super) fn tick_snapshots(&mut self) {
+    pub(super) fn expire_snapshots_and_transfers(&mut self) {
         let timeout_ticks =
             (self.config.election_ticks as u64).saturating_mul(SNAPSHOT_TTL_ELECTIONS);
         let now = self.now;

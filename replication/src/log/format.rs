@@ -92,15 +92,19 @@ impl Header {
 }
 
 /// Starts a frame by clearing `buffer` and reserving space for the header. The caller then appends the payload and
-/// calls [`finish_frame`].
-pub(crate) fn begin_frame(buffer: &mut Vec<u8>) {
+/// calls [`write_frame_header_and_padding`].
+pub(crate) fn reserve_frame_header(buffer: &mut Vec<u8>) {
     buffer.clear();
     buffer.resize(HEADER_BYTES, 0);
 }
 
 /// Completes the frame in `buffer` by writing its header and padding. Returns false if the payload is too long for the
 /// format.
-pub(crate) fn finish_frame(buffer: &mut Vec<u8>, log: u64, sequence: u64) -> bool {
+pub(crate) fn write_frame_header_and_padding(
+    buffer: &mut Vec<u8>,
+    log: u64,
+    sequence: u64,
+) -> bool {
     let payload = buffer.get(HEADER_BYTES..).unwrap_or_default();
     let Ok(length) = u32::try_from(payload.len()) else {
         return false;
@@ -127,7 +131,7 @@ pub(crate) fn segment_name(number: u64) -> String {
 }
 
 /// The number in a segment's file name; `None` for other files.
-pub(crate) fn segment_number(name: &str) -> Option<u64> {
+pub(crate) fn parse_segment_file_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
     let number = u64::from_str_radix(digits, 16).ok()?;
     (segment_name(number) == name).then_some(number)
@@ -144,7 +148,7 @@ pub fn stored_format(dir: &Path) -> io::Result<Option<u32>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        if name.to_str().and_then(segment_number).is_none() {
+        if name.to_str().and_then(parse_segment_file_name).is_none() {
             continue;
         }
         let mut header = [0; HEADER_BYTES];

@@ -108,7 +108,7 @@ impl Log {
         if let Some(fault) = &self.poisoned {
             return Err(fault.clone());
         }
-        self.write(&records)
+        self.write_and_sync_frame(&records)
             .map_err(|error| self.poison("writing the log", &error))?;
         for record in records {
             if let (Record::Entry(entry), Some(segment)) = (&record, self.segments.last_mut()) {
@@ -126,14 +126,14 @@ impl Log {
         for record in records {
             record.encode(&mut self.buffer);
         }
-        if !format::finish_frame(&mut self.buffer, self.id, self.sequence) {
+        if !format::write_frame_header_and_padding(&mut self.buffer, self.id, self.sequence) {
             return Err(std::io::Error::other("a frame is over 4 GiB"));
         }
         Ok(self.buffer.len() as u64)
     }
 
-    fn write(&mut self, records: &[Record]) -> std::io::Result<()> {
-        format::begin_frame(&mut self.buffer);
+    fn write_and_sync_frame(&mut self, records: &[Record]) -> std::io::Result<()> {
+        format::reserve_frame_header(&mut self.buffer);
         let mut size = self.build_frame(records)?;
         if self.end.saturating_add(size) > self.capacity {
             size = self.roll_segment(records)?;
@@ -159,8 +159,8 @@ impl Log {
     /// Starts the next segment file and builds its first frame, which holds the membership, the compaction point, the
     /// hard state and `records`. Returns the frame's size.
     fn roll_segment(&mut self, records: &[Record]) -> std::io::Result<u64> {
-        format::begin_frame(&mut self.buffer);
-        for record in self.state.segment_prelude() {
+        format::reserve_frame_header(&mut self.buffer);
+        for record in self.state.initial_records_for_new_segment() {
             record.encode(&mut self.buffer);
         }
         let size = self.build_frame(records)?;
@@ -237,7 +237,7 @@ impl Log {
 
     /// Returns the bytes left in the current segment, or `None` if they are no limit because the next one is
     /// preallocated.
-    pub(crate) fn remaining_bytes(&self) -> Option<u64> {
+    pub(crate) fn bytes_left_without_spare_segment(&self) -> Option<u64> {
         let remaining = self.capacity.saturating_sub(self.end);
         self.spare.is_none().then_some(remaining)
     }
@@ -286,7 +286,10 @@ impl Log {
 
     /// Records durably that a snapshot is about to replace the state machine. A crash after the state machine is
     /// replaced, but before the log is updated, can then be distinguished from corruption.
-    pub(crate) fn begin_install(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
+    pub(crate) fn record_snapshot_install_start(
+        &mut self,
+        snapshot: &Snapshot,
+    ) -> Result<(), Fault> {
         let (at, members) = snapshot_metadata(snapshot);
         self.append(vec![Record::Installing(at, members)])
     }

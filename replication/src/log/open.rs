@@ -39,7 +39,7 @@ impl Log {
                 Beginning::Group(founders) => founders.as_slice(),
                 Beginning::Joining => &[],
                 Beginning::Over => {
-                    return Err(scan::damage_error(
+                    return Err(scan::damaged_log_error(
                         "log/*.log are missing or empty, but this node has written a log before",
                     ));
                 }
@@ -51,7 +51,7 @@ impl Log {
             }
             return Self::create(disk, options, founders);
         };
-        let unfinished = scanned.state.unfinished_install(applied);
+        let unfinished = scanned.state.interrupted_snapshot_install(applied);
         let base = scanned.state.base.index;
         let last = scanned.state.last_position().index;
         if unfinished.is_none() && !(base..=last).contains(&applied) {
@@ -59,7 +59,7 @@ impl Log {
                 "the log covers entries {base} to {last}, but the tables have applied entries up to {applied}"
             )));
         }
-        let mut log = Self::repair(disk, options, scanned)?;
+        let mut log = Self::open_and_erase_torn_tail(disk, options, scanned)?;
         // An applied entry was committed, even if the log has not recorded that.
         log.state.hard.commit = log.state.hard.commit.max(applied);
         if let Some((at, _)) = &unfinished
@@ -78,13 +78,13 @@ impl Log {
 
     /// Saves and erases a torn write, and removes a segment that has no frames. Both are made durable before any new
     /// frame is written.
-    fn repair(
+    fn open_and_erase_torn_tail(
         disk: Arc<dyn Disk>,
         options: &Options<'_>,
         scanned: Scanned,
     ) -> Result<Self, StartError> {
         let Some(current) = scanned.segments.last() else {
-            return Err(scan::damage_error("the log has no segment"));
+            return Err(scan::damaged_log_error("the log has no segment"));
         };
         // Remove the preallocated next segment. It may hold part of a frame, and replaying the log may need its space.
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
@@ -131,7 +131,7 @@ impl Log {
         let mut log = Self::create_empty(disk, options.segment_bytes, options.id)?;
         let mut records = vec![Record::Membership(0, Default::default())];
         for (voter, index) in founders.iter().zip(1..) {
-            records.push(Record::Entry(add_voter_entry(*voter, index)));
+            records.push(Record::Entry(build_add_voter_entry(*voter, index)));
         }
         log.state.hard = HardState {
             term: if founders.is_empty() { 0 } else { FIRST_TERM },
@@ -145,7 +145,7 @@ impl Log {
 
     /// Removes any old log files and returns a log without frames.
     fn create_empty(disk: Arc<dyn Disk>, segment_bytes: u64, id: u64) -> Result<Self, StartError> {
-        for number in scan::segment_numbers(disk.as_ref())? {
+        for number in scan::list_log_segment_numbers(disk.as_ref())? {
             disk.remove(&format::segment_name(number))?;
         }
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
@@ -211,7 +211,7 @@ fn remove_if_present(disk: &dyn Disk, name: &str) -> std::io::Result<()> {
     }
 }
 
-fn add_voter_entry(voter: u64, index: u64) -> Entry {
+fn build_add_voter_entry(voter: u64, index: u64) -> Entry {
     let change = MemberChange {
         voters: vec![voter],
         ..MemberChange::default()

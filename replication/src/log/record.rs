@@ -38,21 +38,21 @@ pub(crate) enum Record {
     clippy::cast_possible_truncation,
     reason = "a frame over 4 GiB is refused when sealed"
 )]
-fn put_len(out: &mut Vec<u8>, len: usize) {
+fn encode_length(out: &mut Vec<u8>, len: usize) {
     out.put_u32_le(len as u32);
 }
 
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_len(out, bytes.len());
+fn encode_length_prefixed_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    encode_length(out, bytes.len());
     out.extend_from_slice(bytes);
 }
 
-fn put_position(out: &mut Vec<u8>, at: Position) {
+fn encode_log_position(out: &mut Vec<u8>, at: Position) {
     out.put_u64_le(at.index);
     out.put_u64_le(at.term);
 }
 
-fn put_membership(out: &mut Vec<u8>, members: &ConfState) {
+fn encode_raft_membership(out: &mut Vec<u8>, members: &ConfState) {
     let lists = [
         members.get_voters(),
         members.get_learners(),
@@ -60,7 +60,7 @@ fn put_membership(out: &mut Vec<u8>, members: &ConfState) {
         members.get_learners_next(),
     ];
     for list in lists {
-        put_len(out, list.len());
+        encode_length(out, list.len());
         for id in list {
             out.put_u64_le(*id);
         }
@@ -81,8 +81,8 @@ impl Record {
                 });
                 out.put_u64_le(entry.term);
                 out.put_u64_le(entry.index);
-                put_bytes(out, &entry.context);
-                put_bytes(out, &entry.data);
+                encode_length_prefixed_bytes(out, &entry.context);
+                encode_length_prefixed_bytes(out, &entry.data);
             }
             Self::HardState(state) => {
                 out.push(2);
@@ -93,21 +93,21 @@ impl Record {
             Self::Membership(index, members) => {
                 out.push(3);
                 out.put_u64_le(*index);
-                put_membership(out, members);
+                encode_raft_membership(out, members);
             }
             Self::Compacted(at) => {
                 out.push(4);
-                put_position(out, *at);
+                encode_log_position(out, *at);
             }
             Self::Snapshot(at, members) => {
                 out.push(5);
-                put_position(out, *at);
-                put_membership(out, members);
+                encode_log_position(out, *at);
+                encode_raft_membership(out, members);
             }
             Self::Installing(at, members) => {
                 out.push(6);
-                put_position(out, *at);
-                put_membership(out, members);
+                encode_log_position(out, *at);
+                encode_raft_membership(out, members);
             }
         }
     }
@@ -125,8 +125,8 @@ impl Record {
                 },
                 term: payload.try_get_u64_le()?,
                 index: payload.try_get_u64_le()?,
-                context: take_bytes(payload)?,
-                data: take_bytes(payload)?,
+                context: decode_length_prefixed_bytes(payload)?,
+                data: decode_length_prefixed_bytes(payload)?,
                 ..Entry::default()
             }),
             2 => Self::HardState(HardState {
@@ -135,10 +135,16 @@ impl Record {
                 commit: payload.try_get_u64_le()?,
                 ..HardState::default()
             }),
-            3 => Self::Membership(payload.try_get_u64_le()?, take_membership(payload)?),
-            4 => Self::Compacted(take_position(payload)?),
-            5 => Self::Snapshot(take_position(payload)?, take_membership(payload)?),
-            6 => Self::Installing(take_position(payload)?, take_membership(payload)?),
+            3 => Self::Membership(payload.try_get_u64_le()?, decode_raft_membership(payload)?),
+            4 => Self::Compacted(decode_log_position(payload)?),
+            5 => Self::Snapshot(
+                decode_log_position(payload)?,
+                decode_raft_membership(payload)?,
+            ),
+            6 => Self::Installing(
+                decode_log_position(payload)?,
+                decode_raft_membership(payload)?,
+            ),
             _ => return Err(BadRecord("unknown kind of record")),
         })
     }
@@ -155,7 +161,7 @@ impl From<TryGetError> for BadRecord {
     }
 }
 
-fn take_bytes(payload: &mut Bytes) -> Result<Bytes, BadRecord> {
+fn decode_length_prefixed_bytes(payload: &mut Bytes) -> Result<Bytes, BadRecord> {
     let length = payload.try_get_u32_le()? as usize;
     if length > payload.len() {
         return Err(TRUNCATED);
@@ -163,14 +169,14 @@ fn take_bytes(payload: &mut Bytes) -> Result<Bytes, BadRecord> {
     Ok(payload.split_to(length))
 }
 
-fn take_position(payload: &mut Bytes) -> Result<Position, BadRecord> {
+fn decode_log_position(payload: &mut Bytes) -> Result<Position, BadRecord> {
     Ok(Position {
         index: payload.try_get_u64_le()?,
         term: payload.try_get_u64_le()?,
     })
 }
 
-fn take_ids(payload: &mut Bytes) -> Result<Vec<u64>, BadRecord> {
+fn decode_member_ids(payload: &mut Bytes) -> Result<Vec<u64>, BadRecord> {
     let count = payload.try_get_u32_le()? as usize;
     if count > payload.len() / 8 {
         return Err(BadRecord("a list of members is truncated"));
@@ -178,12 +184,12 @@ fn take_ids(payload: &mut Bytes) -> Result<Vec<u64>, BadRecord> {
     Ok((0..count).map(|_| payload.get_u64_le()).collect())
 }
 
-fn take_membership(payload: &mut Bytes) -> Result<ConfState, BadRecord> {
+fn decode_raft_membership(payload: &mut Bytes) -> Result<ConfState, BadRecord> {
     Ok(ConfState {
-        voters: take_ids(payload)?,
-        learners: take_ids(payload)?,
-        voters_outgoing: take_ids(payload)?,
-        learners_next: take_ids(payload)?,
+        voters: decode_member_ids(payload)?,
+        learners: decode_member_ids(payload)?,
+        voters_outgoing: decode_member_ids(payload)?,
+        learners_next: decode_member_ids(payload)?,
         auto_leave: match payload.try_get_u8()? {
             0 => false,
             1 => true,

@@ -5,7 +5,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::{
-    format::{HEADER_BYTES, Header, LOG_FORMAT, SECTOR, segment_name, segment_number},
+    format::{HEADER_BYTES, Header, LOG_FORMAT, SECTOR, parse_segment_file_name, segment_name},
     marker,
     record::Record,
     state::State,
@@ -49,14 +49,18 @@ pub(crate) struct Scanned {
 }
 
 /// Numbers of the segments in `disk`, in order.
-pub(crate) fn segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
+pub(crate) fn list_log_segment_numbers(disk: &dyn Disk) -> io::Result<Vec<u64>> {
     let names = disk.list()?;
-    let mut numbers = Vec::from_iter(names.iter().filter_map(|name| segment_number(name)));
+    let mut numbers = Vec::from_iter(
+        names
+            .iter()
+            .filter_map(|name| parse_segment_file_name(name)),
+    );
     numbers.sort_unstable();
     Ok(numbers)
 }
 
-pub(crate) fn damage_error(what: impl ToString) -> StartError {
+pub(crate) fn damaged_log_error(what: impl ToString) -> StartError {
     StartError::Damaged(what.to_string())
 }
 
@@ -167,7 +171,12 @@ enum Tail {
 }
 
 /// Classifies the bytes from offset `from` on, where the frame with sequence number `bad` was expected.
-fn classify_tail(file: &dyn File, from: u64, log: Option<u64>, bad: u64) -> io::Result<Tail> {
+fn classify_log_segment_tail(
+    file: &dyn File,
+    from: u64,
+    log: Option<u64>,
+    bad: u64,
+) -> io::Result<Tail> {
     let mut tail_kind = Tail::Zeros;
     visit_nonzero_chunks(file, from, |_, chunk| {
         let later = chunk
@@ -186,7 +195,7 @@ pub(crate) fn scan_log_segments(
     disk: &dyn Disk,
     applied: u64,
 ) -> Result<Option<Scanned>, StartError> {
-    let numbers = segment_numbers(disk)?;
+    let numbers = list_log_segment_numbers(disk)?;
     let Some(&first) = numbers.first() else {
         return Ok(None);
     };
@@ -194,7 +203,7 @@ pub(crate) fn scan_log_segments(
         if let [before, after] = pair
             && before.checked_add(1) != Some(*after)
         {
-            return Err(damage_error(format!(
+            return Err(damaged_log_error(format!(
                 "segments between {} and {} are missing",
                 segment_name(*before),
                 segment_name(*after)
@@ -211,7 +220,7 @@ pub(crate) fn scan_log_segments(
     for &number in &numbers {
         let name = segment_name(number);
         if let Some(empty) = empty_segment {
-            return Err(damage_error(format!(
+            return Err(damaged_log_error(format!(
                 "{} contains no frame, but the later segment {name} exists",
                 segment_name(empty)
             )));
@@ -225,37 +234,38 @@ pub(crate) fn scan_log_segments(
         let mut at = 0;
         while let Some((header, mut payload)) = read_frame(&mut reader, at)? {
             if *log.get_or_insert(header.log) != header.log {
-                return Err(damage_error(format!("{name} belongs to another log")));
+                return Err(damaged_log_error(format!("{name} belongs to another log")));
             }
             if segments.is_empty() && at == 0 {
                 sequence = header.sequence;
             }
             if header.sequence != sequence {
-                return Err(damage_error(format!(
+                return Err(damaged_log_error(format!(
                     "{name} at {at}: found frame {}, expected {sequence}",
                     header.sequence
                 )));
             }
             while !payload.is_empty() {
-                let record = Record::decode(&mut payload)
-                    .map_err(|bad| damage_error(format!("{name}: frame {sequence}: {}", bad.0)))?;
+                let record = Record::decode(&mut payload).map_err(|bad| {
+                    damaged_log_error(format!("{name}: frame {sequence}: {}", bad.0))
+                })?;
                 if let Record::Entry(entry) = &record {
                     segment.last_index = segment.last_index.max(entry.index);
                 }
-                state
-                    .apply_log_record(record)
-                    .map_err(|what| damage_error(format!("{name}: frame {sequence}: {what}")))?;
+                state.apply_log_record(record).map_err(|what| {
+                    damaged_log_error(format!("{name}: frame {sequence}: {what}"))
+                })?;
             }
             sequence = sequence
                 .checked_add(1)
-                .ok_or_else(|| damage_error("the sequence numbers are exhausted"))?;
+                .ok_or_else(|| damaged_log_error("the sequence numbers are exhausted"))?;
             at += header.frame_bytes();
         }
         // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
         // first frame must then have the next sequence number.
-        let tail_kind = classify_tail(file.as_ref(), at, log, sequence)?;
+        let tail_kind = classify_log_segment_tail(file.as_ref(), at, log, sequence)?;
         if tail_kind == Tail::LaterFrame {
-            return Err(damage_error(format!(
+            return Err(damaged_log_error(format!(
                 "{name}: frame {sequence} at {at} is corrupt, but a later frame follows"
             )));
         }
@@ -274,7 +284,7 @@ pub(crate) fn scan_log_segments(
         return if first == FIRST_SEGMENT {
             Ok(None)
         } else {
-            Err(damage_error(format!(
+            Err(damaged_log_error(format!(
                 "{} contains no frame, and the earlier segments are missing",
                 segment_name(first)
             )))
@@ -297,7 +307,7 @@ pub(crate) fn scan_log_segments(
             segment_name(last.saturating_add(1)),
         )));
     }
-    state.check_after_replay().map_err(damage_error)?;
+    state.check_after_replay().map_err(damaged_log_error)?;
     Ok(Some(Scanned {
         state,
         log,

@@ -176,7 +176,10 @@ impl State {
     ///
     /// That is the case if the state machine is at the snapshot's index and the log lacks that entry. If the log has
     /// the entry, it arrived by replication after the installation was abandoned.
-    pub(crate) fn unfinished_install(&self, applied: u64) -> Option<(Position, ConfState)> {
+    pub(crate) fn interrupted_snapshot_install(
+        &self,
+        applied: u64,
+    ) -> Option<(Position, ConfState)> {
         self.installing
             .clone()
             .filter(|(at, _)| at.index == applied && self.term(applied) != Some(at.term))
@@ -184,7 +187,7 @@ impl State {
 
     /// Returns the records that start a new segment: the compaction point, the memberships and any unfinished snapshot
     /// installation.
-    pub(crate) fn segment_prelude(&self) -> impl Iterator<Item = Record> + '_ {
+    pub(crate) fn initial_records_for_new_segment(&self) -> impl Iterator<Item = Record> + '_ {
         let members = self.members.iter().cloned();
         let installing = self.installing.iter().cloned();
         std::iter::once(Record::Compacted(self.base))

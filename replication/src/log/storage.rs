@@ -41,7 +41,7 @@ impl SnapshotSlot {
     }
 }
 
-fn entry_size(entry: &Entry) -> u64 {
+fn estimate_log_entry_bytes(entry: &Entry) -> u64 {
     /// Approximate encoded size in bytes of an entry's fields other than data and context.
     const FIELDS: usize = 24;
     (entry.data.len() + entry.context.len() + FIELDS) as u64
@@ -74,7 +74,7 @@ impl Storage for Log {
         let mut entries = Vec::new();
         for index in low..high {
             let entry = self.state.entry(index).ok_or(StorageError::Unavailable)?;
-            size += entry_size(entry);
+            size += estimate_log_entry_bytes(entry);
             // Always return at least one entry, however large.
             if size > limit && !entries.is_empty() {
                 break;

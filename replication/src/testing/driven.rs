@@ -6,7 +6,7 @@ use crate::{
     Config, Fault, Handle, Seams, StartError, StateMachine,
     core::Core,
     driver::Driver,
-    handle::{Shared, create_group},
+    handle::{Shared, create_raft_group},
 };
 
 /// A group that the test drives. Dropping it simulates the end of its process: pending requests never complete
@@ -23,7 +23,7 @@ impl<M: StateMachine> DrivenGroup<M> {
         seams: Seams,
         machine: M,
     ) -> Result<(Handle<M::Outcome>, Self), StartError> {
-        let (handle, driver) = create_group(config, seams, machine)?;
+        let (handle, driver) = create_raft_group(config, seams, machine)?;
         let shared = Arc::clone(handle.shared());
         Ok((handle, Self { driver, shared }))
     }

@@ -192,7 +192,7 @@ async fn stale_reads_work_without_quorum() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_cluster_serves_while_wiped_member_waits() {
+async fn cluster_without_images_keeps_serving_after_rejecting_wiped_member() {
     let (_shared, mut nodes) = start(3).await;
     // A member rejects the new disk only if it has seen the old one.
     for node in &nodes {

@@ -84,7 +84,7 @@ async fn audit_finds_store_defects_despite_cache() {
 }
 
 #[tokio::test]
-async fn scheduled_audits_recheck_suspects_in_bounded_batches() {
+async fn store_audit_pauses_at_limit_of_unconfirmed_defects() {
     let setup = setup()
         .set("workers.store_auditor.interval", "100ms")
         .set("workers.store_auditor.second_look", "1h")

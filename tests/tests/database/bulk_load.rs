@@ -79,7 +79,7 @@ async fn repeated_backlog_entries_are_loaded_once(database: Database) {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn backlog_is_loaded_despite_different_collations() {
+async fn existing_images_load_despite_different_table_collations() {
     let database = Database::mysql().migrated();
     let mut node = queue_backlog(&database).await;
     database.sql("ALTER TABLE glimpse_inbox CONVERT TO CHARACTER SET utf8 COLLATE utf8_unicode_ci");

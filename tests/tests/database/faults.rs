@@ -107,7 +107,7 @@ async fn deadlocked_write_has_bounded_retries() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn misparsed_trigger_is_reloaded() {
+async fn node_makes_database_reload_broken_trigger() {
     let (node, database) = migrate_and_start(Database::mysql()).await;
     // The trigger is so long that the statement timeout fires while the server is parsing it.
     database.sql(&format!(
@@ -313,7 +313,7 @@ async fn replica_reads_include_own_writes() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn node_tolerates_unusual_server_settings() {
+async fn node_tolerates_unusual_database_server_settings() {
     let server = MariaDb::start(
         "max-allowed-packet = 256K\ndefault-time-zone = +09:00\ninit-connect = 'SET timestamp = 86400'",
     );
@@ -513,7 +513,7 @@ async fn node_reconnects_after_primary_demotion() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn reads_stay_complete_during_large_catch_up() {
+async fn reads_return_503_until_external_changes_are_loaded() {
     let database = Database::mysql().migrated();
     let setup = Setup::new()
         .with_database(&database)

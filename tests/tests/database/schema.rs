@@ -302,7 +302,7 @@ async fn missing_trigger_privilege_is_detected_early() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB and openssl: cargo xtask test --servers --stage database"]
-async fn x509_v1_error_suggests_working_remedy() {
+async fn database_x509_v1_certificate_error_suggests_disabling_tls() {
     let folder = tempfile::tempdir().unwrap();
     // Since OpenSSL 3.2, `openssl x509 -req` creates version 3 certificates, and `req -x509v1` is needed for
     // version 1.

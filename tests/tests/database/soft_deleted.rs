@@ -182,7 +182,7 @@ async fn delete_during_cutover_is_migrated() {
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn deleted_rows_of_id_case_variants_stay_separate() {
+async fn import_skips_deleted_row_with_case_colliding_id() {
     let database = with_soft_deleted_rows(Database::sqlite());
     database.sql(&new_image(
         &id(1).to_uppercase(),
@@ -261,7 +261,7 @@ async fn deleted_locations_are_encrypted_where_database_has_key() {
 
 #[tokio::test]
 #[ignore = "needs sqlite3: cargo xtask test --servers --stage database"]
-async fn freeing_image_id_purges_its_rows() {
+async fn purging_image_id_drops_its_soft_deleted_rows() {
     let from = with_soft_deleted_rows(Database::sqlite());
     let to = Database::sqlite();
     let mut node = prepare_replicated_node();

@@ -141,7 +141,7 @@ fn client_with_token(edge: &Node) -> Client {
 
 #[tokio::test]
 #[ignore = "needs nginx: cargo xtask test --stage edge"]
-async fn static_upstream_file_is_fetched_once() {
+async fn edge_fetches_image_from_nginx_only_once() {
     for prefix in ["", "/cloud/image"] {
         let options = Options {
             prefix,

@@ -64,7 +64,7 @@ async fn cache_frees_space_for_incoming_data() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn declared_size_alone_evicts_nothing() {
+async fn declared_upload_size_alone_does_not_shrink_cache() {
     let (node, _disk) = start_with_cached_image().await;
     let id = node.client().create_queued(json!({})).await;
     let _stalled = node.stalled_upload(&id, 36 * MIB).await;
@@ -106,7 +106,7 @@ async fn start_without_reserve(place: impl FnOnce(Setup, &str) -> Setup) -> (Nod
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
-async fn upload_reclaims_cache_space_without_reserve() {
+async fn upload_shrinks_cache_even_without_free_space_reserve() {
     for is_size_declared in [false, true] {
         let (node, _disk) =
             start_without_reserve(|setup, path| setup.set_store_key("path", path)).await;

@@ -197,7 +197,7 @@ async fn import_command_outlives_its_token() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn private_certificate_requires_cacert() {
+async fn cli_needs_cacert_or_insecure_for_untrusted_certificate() {
     let keystone = shared_keystone().await;
     keystone
         .create_user("operator", "office", &["member"])

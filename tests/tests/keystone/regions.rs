@@ -10,7 +10,7 @@ const STAGE: &str = "image_stage_total";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Keystone: cargo xtask test --stage keystone"]
-async fn regionless_limits_apply_as_fallback() {
+async fn regionless_quotas_apply_only_when_region_has_none() {
     let keystone = Keystone::start().await;
     let (_, project) = keystone.create_user("demo", "demo", &["member"]).await;
     let (service, _) = keystone

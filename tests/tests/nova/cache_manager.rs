@@ -51,7 +51,7 @@ fn own_files(host: &Host, id: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
-async fn cache_manager_expires_only_unused_withdrawn_images() {
+async fn nova_cache_manager_removes_only_unused_deleted_images() {
     let mut host = Host::start(true).await;
     let data = random_bytes(2 * MIB, 1);
     let mut offered = BTreeSet::new();
@@ -106,7 +106,7 @@ async fn cache_manager_expires_only_unused_withdrawn_images() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Nova and FUSE: cargo xtask test --stage nova"]
-async fn nova_manages_unselected_images_itself() {
+async fn nova_downloads_and_expires_images_matching_no_rule() {
     let host = Host::start(true).await;
     let data = random_bytes(2 * MIB, 2);
     let id = host.upload("other", "raw", &data).await;

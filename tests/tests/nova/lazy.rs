@@ -332,7 +332,7 @@ async fn guest_keeps_reading_after_access_is_revoked() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn hold_is_renewed_until_copy_completes() {
+async fn edge_renews_upstream_hold_on_incomplete_image() {
     let mut host = Host::start(true).await;
     let data = sparse_disk_data();
     reconfigure_upstream(&mut host, "api.hold_ttl", "1s").await;
@@ -363,7 +363,7 @@ async fn hold_is_renewed_until_copy_completes() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn deleted_image_keeps_fetched_chunks_without_hold() {
+async fn unheld_deleted_image_serves_only_already_fetched_chunks() {
     let host = host_without_holds().await;
     let data = sparse_disk_data();
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
@@ -386,7 +386,7 @@ async fn deleted_image_keeps_fetched_chunks_without_hold() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn deleted_image_uses_chunk_cache_without_hold() {
+async fn unheld_deleted_image_still_serves_cached_chunks() {
     let host = host_without_holds().await;
     let data = sparse_disk_data();
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
@@ -532,7 +532,7 @@ async fn reboot_replaces_only_corrupt_chunks() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn large_image_completes_without_manifest() {
+async fn lazy_image_without_manifest_fills_in_one_download() {
     let mut host = host_without_manifests().await;
     let data = random_bytes(40 * MIB, 3);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;

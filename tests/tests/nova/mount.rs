@@ -322,7 +322,7 @@ sys.exit(libc.read(libc.open(sys.argv[1].encode(), os.O_DIRECT), buffer, 4096) !
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn directory_listing_follows_catalog() {
+async fn mount_shows_new_images_and_drops_deleted_ones() {
     let site = Site::start().await;
     let mount = site.mount().await;
     let id = site.upload_image("disk", &random_bytes(2 * MIB, 5)).await;
@@ -363,7 +363,7 @@ async fn open_files_survive_mount_sigterm() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root: cargo xtask test --stage nova"]
-async fn only_dead_mount_is_replaced() {
+async fn mount_replaces_dead_mount_but_refuses_live_one() {
     let site = Site::start().await;
     let mut dead = site.mount().await;
     dead.process.kill().await.unwrap();
@@ -413,7 +413,7 @@ async fn run_without_devices(folder: &Path, args: &[&str]) -> std::process::Outp
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn edge_still_seeds_without_fuse() {
+async fn edge_prefills_nova_cache_without_fuse() {
     let node = Node::start().await;
     let nova = Compute::new(true);
     let client = node.client();

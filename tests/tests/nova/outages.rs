@@ -133,7 +133,7 @@ async fn waiting_read_appears_in_metric() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn touching_lazy_image_fills_it() {
+async fn touching_lazy_image_triggers_full_download() {
     let mut host = Host::start(true).await;
     let data = random_bytes(4 * MIB, 6);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;

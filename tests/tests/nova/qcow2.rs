@@ -141,7 +141,7 @@ async fn wait_for_disk_usage(host: &Host, mib: usize) {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn unsuitable_images_are_left_to_nova() {
+async fn unsupported_qcow2_images_are_not_served_lazily() {
     let host = Host::start(true).await;
     let data = compressible_data(4 * MIB, 1);
     let mut bad_table = to_qcow2(&data, "-c").to_vec();
@@ -245,7 +245,7 @@ async fn reboot_replaces_only_corrupt_chunks() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn hashing_without_manifest_needs_one_download() {
+async fn qcow2_without_manifest_is_verified_in_one_download() {
     let mut host = host_without_manifests().await;
     let data = Bytes::from(compressible_data(80 * MIB, 4));
     let image = to_qcow2(&data, "-c -o compression_type=zstd");
@@ -275,7 +275,7 @@ async fn image_without_manifest_recovers_after_kill() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn boot_set_lists_chunks_of_qcow2_file() {
+async fn boot_set_records_qcow2_offsets_not_raw_offsets() {
     let host = host_without_completion().await;
     let data = mixed_disk_data();
     let image = to_qcow2(&data, "-c");
@@ -299,7 +299,7 @@ async fn boot_set_lists_chunks_of_qcow2_file() {
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn each_format_has_separate_backing_file() {
+async fn enabling_force_raw_images_switches_backing_file() {
     let mut host = Host::start(false).await;
     let data = mixed_disk_data();
     let id = host

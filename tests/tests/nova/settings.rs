@@ -38,7 +38,7 @@ async fn wait_for_updates(host: &Host) {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn unused_lazy_links_are_removed_while_unservable() {
+async fn edge_removes_unused_symlinks_when_stopped_or_offline() {
     let mut host = Host::start(true).await;
     let unused = host
         .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
@@ -72,7 +72,7 @@ async fn unused_lazy_links_are_removed_while_unservable() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn copied_lazy_link_survives_image_deletion() {
+async fn copied_image_symlink_stays_readable_after_image_deletion() {
     let mut host = Host::start(true).await;
     let data = random_bytes(MIB, 1);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;

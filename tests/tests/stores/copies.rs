@@ -77,7 +77,7 @@ async fn image_moves_through_all_stores() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn store_failure_rolls_back_only_strict_import() {
+async fn import_rolls_back_only_if_all_stores_required() {
     let backends = TestBackend::create_all().await;
     let [rbd, s3, swift] = &backends;
     let node = setup(&backends).start().await;

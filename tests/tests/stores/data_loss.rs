@@ -86,7 +86,7 @@ async fn shared_object_stays_until_last_image_deletion() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn restore_fences_earlier_clusters() {
+async fn backup_restore_blocks_old_cluster_from_shared_stores() {
     let backends = TestBackend::create_all().await;
     let data = small_data();
     let mut old = setup(&backends).start().await;

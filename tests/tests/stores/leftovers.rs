@@ -103,7 +103,7 @@ async fn kill_during_uploads_leaves_no_partial_objects() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn foreign_object_is_never_removed() {
+async fn object_written_by_other_software_is_never_removed() {
     let backends = TestBackend::create_all().await;
     let node = start_with_fast_orphan_scan(&backends).await;
     let stays = async |backend: &TestBackend| {

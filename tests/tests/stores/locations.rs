@@ -119,7 +119,7 @@ async fn admin_cannot_add_unsafe_store_locations() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn cluster_reads_added_location_once() {
+async fn cluster_fetches_added_location_data_only_once() {
     let s3 = TestBackend::s3().await;
     let ports = [free_port(), free_port(), free_port()];
     let nodes = join_all((0..ports.len()).map(|number| {

@@ -123,7 +123,7 @@ pub fn two_segment_data() -> Bytes {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn tenant_images_are_reachable_through_any_trust() {
+async fn swift_access_uses_any_project_members_keystone_trust() {
     let service = User::new("trustee", &["member"]).await;
     let first = User::login("team", "first", &["admin"]).await;
     let second = User::login("team", "second", &["member"]).await;
@@ -317,7 +317,7 @@ async fn killed_upload_leaves_no_container() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
-async fn user_links_cannot_escape_swift_container() {
+async fn swift_symlinks_cannot_expose_data_outside_image_container() {
     let service = User::new("reseller", &["admin", "ResellerAdmin"]).await;
     let thief = User::new("thief", &["member"]).await;
     let node = service

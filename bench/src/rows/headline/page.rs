@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn page_shows_build_noise_and_verdicts() {
+    fn performance_page_shows_noise_and_goal_verdicts() {
         let (root, results) = copy_pages();
         let rate = |first, second| {
             figure("MB/s", first, second)
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_from_another_processor_leave_the_pages() {
+    fn performance_pages_omit_results_from_other_processors() {
         let (root, mut results) = copy_pages();
         let boots = r#"{"processor": "2 cores of X", "figures": [{"what": "Boot", "unit": "s", "peer": "Glance",
             "goal": {"at_most": 0.33}, "samples": {"first": [1], "second": [1], "peer": [4], "baseline": []}}]}"#;
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn binaries_do_not_share_results() {
+    fn benchmark_results_are_stored_per_binary() {
         let dir = tempfile::tempdir().unwrap();
         let open = |binary: &str| Results::open(dir.path(), Path::new(binary)).unwrap();
         open("/bin/true")

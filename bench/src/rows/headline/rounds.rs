@@ -85,7 +85,7 @@ mod tests {
     use super::Rounds;
 
     #[test]
-    fn sides_alternate_and_the_build_runs_twice() {
+    fn benchmark_rounds_reverse_order_and_measure_build_twice() {
         let turn = Cell::new(0);
         let take_turn = |side: char| anyhow::Ok((side, turn.replace(turn.get() + 1)));
         let rounds = Rounds {

@@ -10,7 +10,7 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{fan_out::PeerResponses, run_with_scan_permit};
+use super::{fan_out::PeerResponses, run_cache_scan_with_permit};
 use crate::{ApiResult, state::ApiState};
 
 /// The response body of `GET /v2/cache?detail=true`.
@@ -92,14 +92,19 @@ pub(super) async fn list_local_cache_contents(app: &Arc<ApiState>) -> ApiResult<
     let queued = list_local_prefetch_queue(app);
     let view = app.registry.read().await?;
     let local = cached::verified_local_images(app, &view).await?;
-    let survey = run_with_scan_permit(app, move |app| cached::survey(app, &view, &local)).await??;
+    let survey =
+        run_cache_scan_with_permit(app, move |app| cached::survey(app, &view, &local)).await??;
     let node = &app.config.node.name;
-    let entries =
-        |images: Vec<CachedImage>| images.iter().map(|i| Entry::from_cached(i, node)).collect();
+    let entries = |images: Vec<CachedImage>| {
+        images
+            .iter()
+            .map(|i| Entry::from_cached_image(i, node))
+            .collect()
+    };
     let failed = |failure: &PrefetchFailure| FailedFetch {
         image_id: failure.image.to_string(),
         message: failure.cause.clone(),
-        failed_at: epoch_seconds(failure.at.0),
+        failed_at: micros_to_fractional_seconds(failure.at.0),
         node: node.clone(),
     };
     Ok(CacheContents {
@@ -114,8 +119,8 @@ pub(super) async fn list_local_cache_contents(app: &Arc<ApiState>) -> ApiResult<
 impl CacheContents {
     /// Adds the cached, partly cached, queued and failed images that another node reported.
     fn merge(&mut self, other: Self) {
-        merge_entries_by_image(&mut self.cached_images, other.cached_images);
-        merge_entries_by_image(&mut self.partial_images, other.partial_images);
+        merge_cache_entries_by_image(&mut self.cached_images, other.cached_images);
+        merge_cache_entries_by_image(&mut self.partial_images, other.partial_images);
         let whole = self.cached_images.iter();
         let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
         self.partial_images
@@ -130,13 +135,13 @@ impl CacheContents {
 }
 
 impl Entry {
-    fn from_cached(cached: &CachedImage, node: &str) -> Self {
+    fn from_cached_image(cached: &CachedImage, node: &str) -> Self {
         let CachedImage { account, image, .. } = cached;
         Self {
             image_id: image.id.to_string(),
             hits: account.hits,
-            last_accessed: epoch_seconds(account.accessed),
-            last_modified: epoch_seconds(account.modified),
+            last_accessed: micros_to_fractional_seconds(account.accessed),
+            last_modified: micros_to_fractional_seconds(account.modified),
             size: image.size,
             checksum: image.checksum.clone(),
             chunks: cached.chunks,
@@ -147,7 +152,7 @@ impl Entry {
     }
 }
 
-fn merge_entries_by_image(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
+fn merge_cache_entries_by_image(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
     let ids = merged.iter().map(|entry| entry.image_id.clone());
     let indexes: HashMap<String, usize> = ids.zip(0..).collect();
     for entry in incoming {
@@ -167,7 +172,7 @@ fn merge_entries_by_image(merged: &mut Vec<Entry>, incoming: Vec<Entry>) {
 
 /// Converts microseconds since the Unix epoch to fractional seconds, the time format that clients of the cache API
 /// expect.
-pub(super) fn epoch_seconds(micros: u64) -> f64 {
+pub(super) fn micros_to_fractional_seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 

@@ -11,7 +11,10 @@ use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 use serde::{Deserialize, Serialize};
 
-use super::{check_cache_access, contents::epoch_seconds, fan_out::PeerResponses, path_with_id};
+use super::{
+    check_cache_access, contents::micros_to_fractional_seconds, fan_out::PeerResponses,
+    fill_path_template_id,
+};
 use crate::{ApiResult, authorize, concurrency, state::ApiState};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -39,7 +42,7 @@ struct Explanation {
     chunks: Vec<ChunkStateRun>,
 }
 
-pub(crate) async fn explain_chunks(
+pub(crate) async fn handle_cache_explain_request(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -47,11 +50,11 @@ pub(crate) async fn explain_chunks(
 ) -> ApiResult {
     check_cache_access(app, context, "cache_list")?;
     let explained = match id.parse::<ImageId>() {
-        Ok(_) => vec![explain_image(app, context, id).await?],
-        Err(_) => explain_downloads(app, context, id).await?,
+        Ok(_) => vec![explain_image_chunk_states(app, context, id).await?],
+        Err(_) => explain_download_chunk_sources(app, context, id).await?,
     };
     let mut all = ExplainResponse { explained };
-    let path = path_with_id("/v2/cache/explain/{id}", id);
+    let path = fill_path_template_id("/v2/cache/explain/{id}", id);
     let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, &path).await;
     for body in &peers.bodies {
         if let Ok(other) = serde_json::from_slice::<ExplainResponse>(body) {
@@ -71,7 +74,7 @@ pub(crate) async fn explain_chunks(
 }
 
 /// Reports the recent downloads with this request ID, for images that the caller can see.
-async fn explain_downloads(
+async fn explain_download_chunk_sources(
     app: &Arc<ApiState>,
     context: &Context,
     request: &str,
@@ -83,7 +86,7 @@ async fn explain_downloads(
     let explanations = visible.map(|recent| Explanation {
         node: app.config.node.name.clone(),
         image_id: recent.image.to_string(),
-        ended_at: Some(epoch_seconds(recent.at.0)),
+        ended_at: Some(micros_to_fractional_seconds(recent.at.0)),
         held: Some(recent.chunks.hit_count()),
         missed: recent.chunks.worst_outcome().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
@@ -98,8 +101,12 @@ async fn explain_downloads(
 }
 
 /// Reports where each chunk of an image is on this node.
-async fn explain_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult<Explanation> {
-    let image = authorize::find_current_image(app, context, id).await?;
+async fn explain_image_chunk_states(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> ApiResult<Explanation> {
+    let image = authorize::find_current_visible_image(app, context, id).await?;
     let app = Arc::clone(app);
     concurrency::run_blocking(move || {
         let runs = chunk_runs(&app, &image);

@@ -78,7 +78,7 @@ impl PeerResponses {
         };
         let peers = cluster.others(None);
         let calls = peers.iter().map(|peer| {
-            let relayed = relayed_request(request, method, path);
+            let relayed = build_bodyless_relay_request(request, method, path);
             relay_to_peer(cluster, peer, relayed)
         });
         for (peer, response) in peers.iter().zip(join_all(calls).await) {
@@ -118,11 +118,11 @@ impl PeerResponses {
         let text = serde_json::to_vec(found);
         let text = text.map_err(|error| ApiError::unavailable(error.to_string()))?;
         let response = responses::budgeted_json_response(app.memory.reservation(), text)?;
-        Ok(self.with_missed_header(response))
+        Ok(self.with_missed_nodes_header(response))
     }
 
     /// Adds `x-glimpse-missed-nodes` to a response if any node did not carry out the request.
-    pub(super) fn with_missed_header(&self, mut response: Response) -> Response {
+    pub(super) fn with_missed_nodes_header(&self, mut response: Response) -> Response {
         if !self.missed.is_empty()
             && let Ok(names) = HeaderValue::from_str(&self.missed.join("; "))
         {
@@ -133,7 +133,11 @@ impl PeerResponses {
 }
 
 /// Builds the request to relay. It has the caller's headers but no body, since cache requests do not use one.
-fn relayed_request(request: &Parts, method: &Method, path: &str) -> Option<Request<Body>> {
+fn build_bodyless_relay_request(
+    request: &Parts,
+    method: &Method,
+    path: &str,
+) -> Option<Request<Body>> {
     let mut relayed = Request::new(Body::empty());
     *relayed.method_mut() = method.clone();
     *relayed.uri_mut() = path.parse().ok()?;

@@ -9,11 +9,11 @@ use http::request::Parts;
 use serde_json::json;
 
 use super::{
-    check_active, clear_pool,
+    clear_chunk_cache,
     contents::{self, CacheContents},
     enqueue_prefetch, evict_images,
     fan_out::PeerResponses,
-    save_cache_state,
+    require_active_image, save_cache_state,
 };
 use crate::{ApiResult, authorize, responses, state::ApiState};
 
@@ -21,21 +21,21 @@ use crate::{ApiResult, authorize, responses, state::ApiState};
 pub(crate) const RULE: &str = "manage_image_cache";
 
 /// `GET /v2/cached_images`
-pub(crate) async fn list_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn list_cached_images(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, peers) = collect_cached_images(app, request).await?;
     peers.json_response(app, &json!({ "cached_images": contents.cached_images }))
 }
 
 /// `DELETE /v2/cached_images`
-pub(crate) async fn clear_cached(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
+pub(crate) async fn clear_cached_images(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
     let (contents, _) = collect_cached_images(app, request).await?;
-    clear_pool(app).await?;
+    clear_chunk_cache(app).await?;
     save_cache_state(app).await?;
     Ok(deleted_count_response(contents.cached_images.len()))
 }
 
 /// `DELETE /v2/cached_images/{id}`
-pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
+pub(crate) async fn evict_image_keeping_queued(app: &Arc<ApiState>, id: &str) -> ApiResult {
     // Deleting an image that is not cached succeeds, so an ID that does not parse is not an error either.
     if let Ok(id) = id.parse() {
         let was_queued = app.data.cached.queue().contains(&id);
@@ -50,28 +50,32 @@ pub(crate) async fn drop_cached(app: &Arc<ApiState>, id: &str) -> ApiResult {
 
 /// `GET /v2/queued_images`
 pub(crate) async fn list_queued_images(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, peers) = collect_queued_images(app, request).await;
+    let (contents, peers) = collect_prefetch_queues(app, request).await;
     peers.json_response(app, &json!({ "queued_images": contents.queued_images }))
 }
 
 /// `DELETE /v2/queued_images`
 pub(crate) async fn clear_prefetch_queue(app: &Arc<ApiState>, request: &Parts) -> ApiResult {
-    let (contents, _) = collect_queued_images(app, request).await;
+    let (contents, _) = collect_prefetch_queues(app, request).await;
     app.data.cached.clear_queue();
     save_cache_state(app).await?;
     Ok(deleted_count_response(contents.queued_images.len()))
 }
 
 /// `PUT /v2/queued_images/{id}`
-pub(crate) async fn enqueue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let image = authorize::find_current_image(app, context, id).await?;
-    check_active(&image)?;
+pub(crate) async fn handle_legacy_prefetch_request(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> ApiResult {
+    let image = authorize::find_current_visible_image(app, context, id).await?;
+    require_active_image(&image)?;
     enqueue_prefetch(app, &image).await?;
     Ok(responses::json("null"))
 }
 
 /// `DELETE /v2/queued_images/{id}`
-pub(crate) async fn dequeue_image(app: &Arc<ApiState>, id: &str) -> ApiResult {
+pub(crate) async fn remove_from_prefetch_queue(app: &Arc<ApiState>, id: &str) -> ApiResult {
     if let Ok(id) = id.parse() {
         app.data.cached.dequeue(id);
         save_cache_state(app).await?;
@@ -87,7 +91,10 @@ async fn collect_cached_images(
     Ok(contents::merge_peer_cache_contents(own, app, request, "/v2/cached_images").await)
 }
 
-async fn collect_queued_images(app: &ApiState, request: &Parts) -> (CacheContents, PeerResponses) {
+async fn collect_prefetch_queues(
+    app: &ApiState,
+    request: &Parts,
+) -> (CacheContents, PeerResponses) {
     let own = contents::list_local_prefetch_queue(app);
     contents::merge_peer_cache_contents(own, app, request, "/v2/queued_images").await
 }

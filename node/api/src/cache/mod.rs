@@ -59,20 +59,20 @@ pub(crate) async fn relay_cache_change(
     if changed.as_ref().is_err_and(refused) {
         return changed;
     }
-    let path = path_with_id(resource.route.label, resource.id_parameter());
+    let path = fill_path_template_id(resource.route.label, resource.id_parameter());
     let mut peers = PeerResponses::relay_if_requested(app, request, &request.method, &path).await;
     match changed {
         Err(error) if !peers.bodies.is_empty() => {
             if is_full(&error) {
                 peers.record_missed_node(&app.config.node.name, &error.message);
             }
-            Ok(peers.with_missed_header(responses::no_content()))
+            Ok(peers.with_missed_nodes_header(responses::no_content()))
         }
-        changed => changed.map(|response| peers.with_missed_header(response)),
+        changed => changed.map(|response| peers.with_missed_nodes_header(response)),
     }
 }
 
-fn path_with_id(template: &str, id: &str) -> String {
+fn fill_path_template_id(template: &str, id: &str) -> String {
     let id = utf8_percent_encode(id, NON_ALPHANUMERIC).to_string();
     template.replace("{id}", &id)
 }
@@ -120,14 +120,18 @@ pub(crate) async fn clear_cache_or_queue(
         app.data.cached.clear_queue();
     }
     if pool {
-        clear_pool(app).await?;
+        clear_chunk_cache(app).await?;
     }
     save_cache_state(app).await?;
     Ok(responses::no_content())
 }
 
 /// `PUT /v2/cache/{id}`
-pub(crate) async fn queue_image(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn queue_image_for_caching(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+) -> ApiResult {
     let image = find_cacheable_image(app, context, id).await?;
     enqueue_prefetch(app, &image).await?;
     Ok(StatusCode::ACCEPTED.into_response())
@@ -182,7 +186,7 @@ pub(crate) async fn list_caching_nodes(
     request: &Parts,
 ) -> ApiResult {
     check_cache_access(app, context, "list_cached_nodes")?;
-    let image = authorize::find_current_image(app, context, id).await?;
+    let image = authorize::find_current_visible_image(app, context, id).await?;
     let image = image.id.to_string();
     let own = contents::list_local_cache_contents(app)
         .await?
@@ -191,7 +195,7 @@ pub(crate) async fn list_caching_nodes(
     if own.iter().any(|entry| entry.image_id == image) {
         nodes.push(app.node_base_url(&request.headers));
     }
-    let path = path_with_id("/v2/cache/nodes/{id}", &image);
+    let path = fill_path_template_id("/v2/cache/nodes/{id}", &image);
     let peers = PeerResponses::relay_to_all_peers(app, request, &Method::GET, &path).await;
     for response in &peers.bodies {
         nodes.extend(serde_json::from_slice::<Vec<String>>(response).unwrap_or_default());
@@ -244,11 +248,11 @@ async fn find_cacheable_image(
 ) -> ApiResult<Arc<Image>> {
     check_cache_api_enabled(app, context, "cache_image")?;
     let image = authorize::find_allowed_image(app, context, id, "cache_image").await?;
-    check_active(&image)?;
+    require_active_image(&image)?;
     Ok(image)
 }
 
-fn check_active(image: &Image) -> ApiResult<()> {
+fn require_active_image(image: &Image) -> ApiResult<()> {
     if image.status == Status::Active {
         return Ok(());
     }
@@ -267,7 +271,7 @@ async fn resolve_evictable_image_id(
     let view = app.registry.read().await?;
     let found = authorize::find_visible_image(&view, context, id);
     match &found {
-        Ok(image) => authorize::check_policy(app, "cache_delete", context, image)?,
+        Ok(image) => authorize::enforce_image_policy(app, "cache_delete", context, image)?,
         // The cache may still track a deleted image. Reveal that only to callers who may manage the cache.
         Err(_) => check_project(&app.policy, "cache_delete", context)?,
     }
@@ -285,7 +289,7 @@ async fn enqueue_prefetch(app: &Arc<ApiState>, image: &Image) -> ApiResult<()> {
 }
 
 /// Runs `scan` on a blocking thread, with a permit to scan the whole cache.
-async fn run_with_scan_permit<T: Send + 'static>(
+async fn run_cache_scan_with_permit<T: Send + 'static>(
     app: &Arc<ApiState>,
     scan: impl FnOnce(&ApiState) -> T + Send + 'static,
 ) -> ApiResult<T> {
@@ -302,12 +306,12 @@ async fn run_with_scan_permit<T: Send + 'static>(
 
 async fn evict_images(app: &Arc<ApiState>, images: Vec<ImageId>) -> ApiResult<()> {
     drop(app.registry.read().await?);
-    run_with_scan_permit(app, move |app| cached::evict_images(app, &images)).await??;
+    run_cache_scan_with_permit(app, move |app| cached::evict_images(app, &images)).await??;
     apply_pins(app).await?;
     save_cache_state(app).await
 }
 
-async fn clear_pool(app: &Arc<ApiState>) -> ApiResult<()> {
+async fn clear_chunk_cache(app: &Arc<ApiState>) -> ApiResult<()> {
     app.data.cached.clear();
     apply_pins(app).await?;
     let state = Arc::clone(app);

@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{
     ApiResult,
-    responses::{with_content_type, with_status},
+    responses::{typed_body_response, with_status},
 };
 
 /// Headers that mark a request as having come through a proxy.
@@ -98,7 +98,7 @@ pub(crate) async fn handle_healthcheck(
         return Err(ApiError::not_found("The resource could not be found."));
     }
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-    let (reason, get, head) = match marker_file_failure(config).await.or(failure) {
+    let (reason, get, head) = match health_marker_file_failure(config).await.or(failure) {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
@@ -121,7 +121,7 @@ pub(crate) async fn handle_healthcheck(
                     ("text/plain; charset=UTF-8", reason.to_owned())
                 }
             };
-            Ok(with_status(with_content_type(content_type, body), get))
+            Ok(with_status(typed_body_response(content_type, body), get))
         }
         _ => Err(ApiError::method_not_allowed("GET, HEAD")),
     }
@@ -129,7 +129,7 @@ pub(crate) async fn handle_healthcheck(
 
 /// Returns why the health check must fail, if the configured disable file exists or an enable file is missing. As in
 /// Glance, a file that cannot be accessed counts as missing.
-async fn marker_file_failure(config: &ApiConfig) -> Option<&'static str> {
+async fn health_marker_file_failure(config: &ApiConfig) -> Option<&'static str> {
     let exists = async |path| tokio::fs::try_exists(path).await.unwrap_or(false);
     if let Some(path) = &config.healthcheck_disable_file
         && exists(path).await
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn response_format_follows_accept_header() {
+    async fn healthcheck_format_follows_accept_header() {
         assert_eq!(read_body(None).await, "OK");
         assert_eq!(read_body(Some("*/*")).await, "OK");
         assert_eq!(

@@ -24,7 +24,7 @@ pub(crate) fn list_import_methods(app: &ApiState) -> Response {
 }
 
 /// `GET /v2/info/usage`: the usage and limits of the caller's project. Empty unless unified limits are enabled.
-pub(crate) async fn show_usage(app: &ApiState, context: &Context) -> ApiResult {
+pub(crate) async fn show_project_quota_usage(app: &ApiState, context: &Context) -> ApiResult {
     let project = context.project_id.as_deref();
     let mut rendered = Map::new();
     if let Some(project) = project.filter(|project| !project.is_empty())
@@ -47,23 +47,23 @@ pub(crate) async fn show_usage(app: &ApiState, context: &Context) -> ApiResult {
 
 /// `GET /v2/info/stores`
 pub(crate) fn list_stores(app: &ApiState) -> Response {
-    stores_response(configured_stores(app).map(|store| store_summary(app, store)))
+    stores_response(stores_in_config_order(app).map(|store| store_summary_json(app, store)))
 }
 
 /// `GET /v2/info/stores/detail`
 pub(crate) fn list_store_details(app: &ApiState, context: &Context) -> ApiResult {
     check_project(&app.policy, "stores_info_detail", context)?;
-    Ok(stores_response(configured_stores(app).map(|store| {
-        let mut rendered = store_summary(app, store);
+    Ok(stores_response(stores_in_config_order(app).map(|store| {
+        let mut rendered = store_summary_json(app, store);
         rendered["type"] = store.store.kind().into();
         rendered["weight"] = store.weight.into();
-        rendered["properties"] = store_properties(app, store);
+        rendered["properties"] = store_driver_options_json(app, store);
         rendered
     })))
 }
 
 /// Returns the stores in configuration order, which is how Glance lists them.
-pub(crate) fn configured_stores(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
+pub(crate) fn stores_in_config_order(app: &ApiState) -> impl Iterator<Item = &NamedStore> {
     let configured = &app.config.stores;
     let mut stores: Vec<&NamedStore> = app.stores.by_name.values().collect();
     stores.sort_by_key(|store| configured.iter().position(|it| it.name == store.name));
@@ -74,7 +74,7 @@ fn stores_response(stores: impl Iterator<Item = Value>) -> Response {
     responses::json(json!({ "stores": Value::from_iter(stores) }).to_string())
 }
 
-fn store_summary(app: &ApiState, store: &NamedStore) -> Value {
+fn store_summary_json(app: &ApiState, store: &NamedStore) -> Value {
     let mut rendered = json!({"id": store.name});
     if !store.description.is_empty() {
         rendered["description"] = store.description.as_str().into();
@@ -89,7 +89,7 @@ fn store_summary(app: &ApiState, store: &NamedStore) -> Value {
 }
 
 /// Returns a store's driver options, excluding secrets.
-fn store_properties(app: &ApiState, store: &NamedStore) -> Value {
+fn store_driver_options_json(app: &ApiState, store: &NamedStore) -> Value {
     let mut configured = app.config.stores.iter();
     let Some(config) = configured.find(|config| config.name == store.name) else {
         return json!({});

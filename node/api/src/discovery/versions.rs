@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_versions_get_300() {
+    fn unknown_api_versions_get_300() {
         for path in [
             "",
             "/",
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exactly_one_version_is_current() {
+    async fn exactly_one_api_version_is_current() {
         for (offer, newest, count) in [(ALL, "v2.18", 19), (PLAIN, "v2.17", 16)] {
             let response = versions_response(StatusCode::MULTIPLE_CHOICES, "http://h:1", offer);
             assert_eq!(response.status(), 300);

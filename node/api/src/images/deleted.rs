@@ -12,7 +12,7 @@ use crate::{ApiResult, responses, state::ApiState};
 
 /// Returns one page of restorable images. The pagination marker is the registry's row number, not an image ID, because
 /// an ID would no longer identify a position once its image is purged.
-pub(crate) async fn list_deleted_images(
+pub(crate) async fn list_restorable_deleted_images(
     app: &ApiState,
     context: &Context,
     query: &str,
@@ -42,7 +42,7 @@ pub(crate) async fn list_deleted_images(
         let marker = last.row.saturating_add(1);
         body["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }
-    responses::budgeted_value(app, &body)
+    responses::budgeted_json_value(app, &body)
 }
 
 fn render_deleted_image(app: &ApiState, image: &Image) -> Value {

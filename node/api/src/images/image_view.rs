@@ -53,41 +53,41 @@ pub(crate) fn write_image_json(
     out.extend_from_slice(b"{\"id\":\"");
     out.extend_from_slice(id);
     out.extend_from_slice(b"\",\"name\":");
-    write_optional_string(out, attributes.name.as_deref());
+    write_json_string_or_null(out, attributes.name.as_deref());
     out.extend_from_slice(b",\"status\":\"");
     out.extend_from_slice(image.status.as_str().as_bytes());
     out.extend_from_slice(b"\",\"visibility\":\"");
     out.extend_from_slice(attributes.visibility.as_str().as_bytes());
     out.extend_from_slice(b"\",\"protected\":");
-    write_scalar(out, attributes.protected);
+    write_json_scalar(out, attributes.protected);
     out.extend_from_slice(b",\"os_hidden\":");
-    write_scalar(out, attributes.os_hidden);
+    write_json_scalar(out, attributes.os_hidden);
     out.extend_from_slice(b",\"owner\":");
-    write_optional_string(out, attributes.owner.as_deref());
+    write_json_string_or_null(out, attributes.owner.as_deref());
     out.extend_from_slice(b",\"disk_format\":");
-    write_optional_string(out, attributes.disk_format.as_deref());
+    write_json_string_or_null(out, attributes.disk_format.as_deref());
     out.extend_from_slice(b",\"container_format\":");
-    write_optional_string(out, attributes.container_format.as_deref());
+    write_json_string_or_null(out, attributes.container_format.as_deref());
     out.extend_from_slice(b",\"min_disk\":");
-    write_scalar(out, attributes.min_disk);
+    write_json_scalar(out, attributes.min_disk);
     out.extend_from_slice(b",\"min_ram\":");
-    write_scalar(out, attributes.min_ram);
+    write_json_scalar(out, attributes.min_ram);
     out.extend_from_slice(b",\"size\":");
-    write_scalar(out, image.size);
+    write_json_scalar(out, image.size);
     out.extend_from_slice(b",\"virtual_size\":");
-    write_scalar(out, image.virtual_size);
+    write_json_scalar(out, image.virtual_size);
     out.extend_from_slice(b",\"checksum\":");
-    write_optional_string(out, image.checksum.as_deref());
+    write_json_string_or_null(out, image.checksum.as_deref());
     out.extend_from_slice(b",\"os_hash_algo\":");
-    write_optional_string(out, image.os_hash_algo.as_deref());
+    write_json_string_or_null(out, image.os_hash_algo.as_deref());
     out.extend_from_slice(b",\"os_hash_value\":");
-    write_optional_string(out, image.os_hash_value.as_deref());
+    write_json_string_or_null(out, image.os_hash_value.as_deref());
     out.extend_from_slice(b",\"created_at\":\"");
     timestamp::write(out, image.created_at);
     out.extend_from_slice(b"\",\"updated_at\":\"");
     timestamp::write(out, image.updated_at);
     out.extend_from_slice(b"\",\"tags\":[");
-    write_separated(out, &attributes.tags, |out, tag| {
+    write_comma_separated(out, &attributes.tags, |out, tag| {
         write_json_string(out, tag)
     });
     out.extend_from_slice(b"],\"self\":\"/v2/images/");
@@ -109,9 +109,9 @@ pub(crate) fn write_image_json(
         write_import_properties(out, context, image, import);
     }
     if image.is_lost() && is_owner_or_admin(context, image) {
-        write_data_error_property(out, image);
+        write_data_lost_property(out, image);
     }
-    write_locations(out, app, context, image);
+    write_visible_location_fields(out, app, context, image);
     out.push(b'}');
 }
 
@@ -123,12 +123,12 @@ fn is_owner_or_admin(context: &Context, image: &Image) -> bool {
 
 /// Appends the property `os_glance_data_error`, which tells clients that no intact copy of an active image is left. The
 /// image's other fields are shown unchanged, because a copy may still be restored.
-fn write_data_error_property(out: &mut Vec<u8>, image: &Image) {
+fn write_data_lost_property(out: &mut Vec<u8>, image: &Image) {
     out.extend_from_slice(b",\"os_glance_data_error\":\"No intact copy of the data is left: ");
-    write_separated(out, &image.locations, |out, location| {
-        write_escaped(out, location.defect().unwrap_or_default());
-        write_escaped(out, " in store ");
-        write_escaped(out, &location.store);
+    write_comma_separated(out, &image.locations, |out, location| {
+        write_json_escaped(out, location.defect().unwrap_or_default());
+        write_json_escaped(out, " in store ");
+        write_json_escaped(out, &location.store);
     });
     out.push(b'"');
 }
@@ -144,7 +144,7 @@ fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, 
             out.extend_from_slice(b",\"");
             out.extend_from_slice(name.as_bytes());
             out.extend_from_slice(b"\":\"");
-            write_separated(out, stores, |out, store| write_escaped(out, store));
+            write_comma_separated(out, stores, |out, store| write_json_escaped(out, store));
             out.push(b'"');
         }
     }
@@ -160,7 +160,12 @@ fn write_import_properties(out: &mut Vec<u8>, context: &Context, image: &Image, 
 
 /// Appends `stores`, `direct_url` and `locations` if the caller may see them. Only admins see the locations of a
 /// deactivated image.
-fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: &Image) {
+fn write_visible_location_fields(
+    out: &mut Vec<u8>,
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+) {
     let withheld = image.status == Status::Deactivated && !context.is_admin;
     let sorted;
     let locations: &[Location] = if withheld {
@@ -171,13 +176,13 @@ fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: 
     {
         &image.locations
     } else {
-        sorted = sort_by_weight(app, image.locations.clone());
+        sorted = sort_locations_by_store_weight(app, image.locations.clone());
         &sorted
     };
     if !locations.is_empty() {
         out.extend_from_slice(b",\"stores\":\"");
-        write_separated(out, locations, |out, location| {
-            write_escaped(out, &location.store);
+        write_comma_separated(out, locations, |out, location| {
+            write_json_escaped(out, &location.store);
         });
         out.push(b'"');
     }
@@ -195,13 +200,16 @@ fn write_locations(out: &mut Vec<u8>, app: &ApiState, context: &Context, image: 
     }
     if api.show_multiple_locations {
         out.extend_from_slice(b",\"locations\":[");
-        write_separated(out, locations, write_location);
+        write_comma_separated(out, locations, write_location_json);
         out.push(b']');
     }
 }
 
 /// Sorts locations as clients see them: highest store weight first, equal weights in stored order.
-pub(crate) fn sort_by_weight(app: &ApiState, mut locations: Vec<Location>) -> Vec<Location> {
+pub(crate) fn sort_locations_by_store_weight(
+    app: &ApiState,
+    mut locations: Vec<Location>,
+) -> Vec<Location> {
     locations.sort_by_key(|location| location_sort_key(app, location));
     locations
 }
@@ -213,7 +221,7 @@ fn location_sort_key(app: &ApiState, location: &Location) -> Reverse<i64> {
 }
 
 /// Appends `{"url":..., "metadata":{...}}`.
-pub(crate) fn write_location(out: &mut Vec<u8>, location: &Location) {
+pub(crate) fn write_location_json(out: &mut Vec<u8>, location: &Location) {
     out.extend_from_slice(b"{\"url\":");
     write_json_string(out, &without_credentials(&location.url));
     out.extend_from_slice(b",\"metadata\":{\"store\":");
@@ -227,7 +235,7 @@ pub(crate) fn write_location(out: &mut Vec<u8>, location: &Location) {
 }
 
 /// Appends the items with commas between them.
-pub(crate) fn write_separated<T>(
+pub(crate) fn write_comma_separated<T>(
     out: &mut Vec<u8>,
     items: impl IntoIterator<Item = T>,
     mut write: impl FnMut(&mut Vec<u8>, T),
@@ -243,12 +251,12 @@ pub(crate) fn write_separated<T>(
 /// Appends a JSON string.
 pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
-    write_escaped(out, text);
+    write_json_escaped(out, text);
     out.push(b'"');
 }
 
 /// Appends `text` with JSON escaping but without the surrounding quotes (RFC 8259 7).
-fn write_escaped(out: &mut Vec<u8>, text: &str) {
+fn write_json_escaped(out: &mut Vec<u8>, text: &str) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     if !text
         .bytes()
@@ -280,10 +288,10 @@ fn write_json_property(out: &mut Vec<u8>, name: &str, value: Option<&str>) {
     out.push(b',');
     write_json_string(out, name);
     out.push(b':');
-    write_optional_string(out, value);
+    write_json_string_or_null(out, value);
 }
 
-fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {
+fn write_json_string_or_null(out: &mut Vec<u8>, text: Option<&str>) {
     match text {
         Some(text) => write_json_string(out, text),
         None => out.extend_from_slice(b"null"),
@@ -291,7 +299,7 @@ fn write_optional_string(out: &mut Vec<u8>, text: Option<&str>) {
 }
 
 /// Appends a boolean, a number or null.
-fn write_scalar(out: &mut Vec<u8>, value: impl serde::Serialize) {
+fn write_json_scalar(out: &mut Vec<u8>, value: impl serde::Serialize) {
     // Writing to a `Vec` cannot fail.
     let _ = serde_json::to_writer(out, &value);
 }
@@ -313,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_are_escaped() {
+    fn json_strings_escape_control_characters() {
         let mut out = Vec::new();
         write_json_string(&mut out, "a\"\\\n\r\t\u{1}\u{1f}é");
         assert_eq!(
@@ -328,7 +336,7 @@ mod tests {
         let metadata = [("store", "other"), ("k", "v")]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .into();
-        write_location(
+        write_location_json(
             &mut out,
             &Location {
                 url: "file:///x".into(),
@@ -352,7 +360,7 @@ mod tests {
                 metadata: [].into(),
             };
             let mut out = Vec::new();
-            write_location(&mut out, &old);
+            write_location_json(&mut out, &old);
             let shown: serde_json::Value = serde_json::from_slice(&out).unwrap();
             assert_eq!(shown["url"], format!("{scheme}://host/a/b"));
         }

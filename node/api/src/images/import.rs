@@ -51,24 +51,31 @@ pub(crate) async fn start_import(
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let (body, _reserved) = body::read_json(request, app).await?;
+    let (body, _reserved) = body::read_json_body(request, app).await?;
     let import = parse_import_request(app, &body)?;
-    let image = authorize::find_current_image(app, context, id).await?;
-    check_storage_limit(app, &image).await?;
+    let image = authorize::find_current_visible_image(app, context, id).await?;
+    check_owner_storage_quota(app, &image).await?;
     check_image_importable(&image, &import.source)?;
     let rule = if import.source == Source::Store {
         "copy_image"
     } else {
         "modify_image"
     };
-    authorize::check_policy(app, rule, context, &image)?;
+    authorize::enforce_image_policy(app, rule, context, &image)?;
     check_import_lock(app, &image)?;
-    let Some(stores) = target_stores(app, &image, &import, &headers)? else {
+    let Some(stores) = resolve_import_target_stores(app, &image, &import, &headers)? else {
         return Ok(StatusCode::ACCEPTED.into_response());
     };
-    if let Some(host) = stage_host::find_stage_host(app, &image, &headers) {
+    if let Some(host) = stage_host::find_staging_glance_worker(app, &image, &headers) {
         precondition::check_write_preconditions(&headers, image.version)?;
-        return stage_host::forward_to_stage_host(app, host, &image, &headers, Some(&body)).await;
+        return stage_host::forward_to_staging_glance_worker(
+            app,
+            host,
+            &image,
+            &headers,
+            Some(&body),
+        )
+        .await;
     }
     if let Source::Web { uri } = &import.source {
         check_web_download_uri(app, context, uri).await?;
@@ -96,7 +103,7 @@ pub(crate) async fn start_import(
 
 /// Fails with 413 if the image's owner already exceeds its unified storage limit in Keystone. As in Glance, this comes
 /// before the other checks on the image.
-async fn check_storage_limit(app: &ApiState, image: &Image) -> ApiResult<()> {
+async fn check_owner_storage_quota(app: &ApiState, image: &Image) -> ApiResult<()> {
     let owner = image.attributes.owner.as_deref();
     let Some(owner) = owner.filter(|_| app.config.limits.unified) else {
         return Ok(());
@@ -187,7 +194,7 @@ pub(crate) async fn create_import_task(
     let region = matches!(task.plan.origin(), Source::Region { .. });
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
     let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
-    let max_jobs = max_open_tasks(app, context)?;
+    let max_jobs = open_task_limit_for_caller(app, context)?;
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {
             token: token.clone(),
@@ -221,9 +228,9 @@ pub(crate) async fn create_import_task(
 
 /// Returns the number of open tasks at which the caller may create no more. A project's own tasks count twice, so it
 /// gets half of the room that other projects leave.
-fn max_open_tasks(app: &ApiState, context: &Context) -> ApiResult<u64> {
+fn open_task_limit_for_caller(app: &ApiState, context: &Context) -> ApiResult<u64> {
     let mut limit = app.config.import.max_jobs;
-    if shares::project_subject_to_shares(app, context).is_some() {
+    if shares::project_under_fair_share_limits(app, context).is_some() {
         let open = app.registry.read_local().open_tasks()?;
         let own = open
             .iter()
@@ -251,7 +258,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
             },
             None => return bad("'uri' needs to be set for web-download import method"),
         },
-        Some("glance-download") => parse_region_source(method)?,
+        Some("glance-download") => parse_remote_region_import_source(method)?,
         _ => {
             let name = name
                 .as_str()
@@ -280,7 +287,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
     let mut rendered = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
-            ("method", _) => extract_method_fields(method)?,
+            ("method", _) => extract_import_method_fields(method)?,
             ("stores", Some(_)) => stores.clone().into(),
             (_, Some(value)) => value.clone(),
             (_, None) => continue,
@@ -298,7 +305,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
 
 /// Parses the source of a `glance-download` import, an image in another region. It does not check that the image
 /// exists.
-fn parse_region_source(method: &Value) -> ApiResult<Source> {
+fn parse_remote_region_import_source(method: &Value) -> ApiResult<Source> {
     let text = |key: &str| method.get(key).and_then(Value::as_str);
     let needed = |key: &str| {
         text(key).ok_or_else(|| {
@@ -343,7 +350,7 @@ fn parse_store_names(value: &Value) -> ApiResult<Vec<String>> {
 }
 
 /// Returns the recognized keys of the `method` object, checking that each is a string within the size limit.
-fn extract_method_fields(method: &Value) -> ApiResult<Value> {
+fn extract_import_method_fields(method: &Value) -> ApiResult<Value> {
     const KEYS: [&str; 6] = [
         "name",
         "uri",
@@ -422,7 +429,7 @@ fn check_import_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
 }
 
 /// Returns the stores to import into, or `None` if there is nothing to do.
-fn target_stores(
+fn resolve_import_target_stores(
     app: &ApiState,
     image: &Image,
     import: &ImportRequest,

@@ -73,7 +73,7 @@ impl UseListing {
                 "Only administrators may list images by their last use or their copies.",
             ));
         }
-        let coverage = last_use::sync_with_peers(app).await;
+        let coverage = last_use::merge_last_uses_from_peers(app).await;
         if query.unused_for.is_some() && coverage.tracked_since.is_none() {
             return Err(ApiError::conflict(format!(
                 "It is unknown which images are unused, because these nodes are unreachable or run an earlier version: {}.",
@@ -84,7 +84,7 @@ impl UseListing {
     }
 
     /// Adds the times to the image's JSON object, with which `out` must end.
-    pub(super) fn append_use_times(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
+    pub(super) fn append_last_use_json(&self, out: &mut Vec<u8>, app: &ApiState, image: &Image) {
         let used = app.data.last_use.get(image);
         let times = [used, self.coverage.unused_since(image, used)];
         let [used, since] = times.map(|time| json!(time.map(timestamp::text)));
@@ -95,7 +95,7 @@ impl UseListing {
     }
 
     /// Appends the page's member `last_use`.
-    pub(super) fn write_coverage(&self, out: &mut Vec<u8>) {
+    pub(super) fn write_tracking_coverage_json(&self, out: &mut Vec<u8>) {
         let coverage = json!({
             "tracked_since": self.coverage.tracked_since.map(timestamp::text),
             "missing_nodes": self.coverage.missing_nodes,
@@ -115,6 +115,6 @@ pub(crate) fn show_counts_as_use(
     (api.show_image_direct_url || api.show_multiple_locations)
         && !image.locations.is_empty()
         && (image.status != Status::Deactivated || context.is_admin)
-        && image_use::is_use(&Method::GET, headers)
+        && image_use::counts_as_image_use(&Method::GET, headers)
         && authorize::may_see_locations(&app.policy, context, image)
 }

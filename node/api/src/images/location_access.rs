@@ -27,14 +27,14 @@ impl<'a> LocationAuthorizer<'a> {
     }
 
     /// Returns whether the caller is a service, acting for itself or on behalf of a user.
-    pub(crate) fn is_service(self) -> bool {
+    pub(crate) fn is_service_caller(self) -> bool {
         let mut roles = self.context.roles.iter().chain(&self.context.service_roles);
         roles.any(|role| role == "service")
     }
 
     /// Finds a store that accepts the URL from this caller, and returns it with the URL in its stored form. If `named`
     /// is set, only that store is considered. Otherwise healthy stores are preferred, and then the highest weight.
-    pub(crate) fn find_store<'b>(
+    pub(crate) fn find_store_accepting_url<'b>(
         self,
         app: &'b ApiState,
         url: &str,
@@ -66,7 +66,7 @@ impl<'a> LocationAuthorizer<'a> {
     ) -> Result<Option<&'static str>, Error> {
         let Self { context, image } = self;
         let other = name.get(..IMAGE_ID_LENGTH).and_then(|id| id.parse().ok());
-        Ok(if !context.is_admin && !self.is_service() {
+        Ok(if !context.is_admin && !self.is_service_caller() {
             Some("the caller is neither an admin nor a service")
         } else if name.starts_with(snapshots::name::PREFIX) {
             Some("the object is a snapshot of the registry")
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn objects_pending_deletion_are_rejected() {
+    async fn location_is_rejected_while_store_copy_awaits_deletion() {
         let rig = Fixture::open();
         let admin = user_context("p", &["admin"], true);
         let (id, registry) = (rig.image().await, &rig.services.registry);

@@ -140,7 +140,7 @@ impl LocationChange {
     }
 
     /// Returns the number of locations after this change, given that there are `now` before it.
-    pub(crate) fn count_after(&self, now: usize) -> usize {
+    pub(crate) fn location_count_after(&self, now: usize) -> usize {
         match self {
             Self::Add(..) => now.saturating_add(1),
             Self::Replace(wanted) => wanted.len(),
@@ -271,19 +271,19 @@ impl<'a> LocationPatcher<'a> {
                     .await
                     .map_err(|_| BadLocation::InUse)?;
                 let stores = &self.app.stores;
-                proof::prove_before_removal(stores, data.size, &data.locations, &removed[0])
+                proof::check_location_is_removable(stores, data.size, &data.locations, &removed[0])
                     .await
                     .map_err(BadLocation::from)?;
             }
             LocationChange::Add(at, wanted) => {
-                apply_validation_data(data, std::slice::from_ref(wanted), algorithm)?;
+                apply_client_supplied_hashes(data, std::slice::from_ref(wanted), algorithm)?;
                 let location = self.validate_new_location(image, wanted, data).await?;
                 let end = data.locations.len();
                 data.locations
                     .insert(at.map_or(end, |at| at.min(end)), location);
             }
             LocationChange::Replace(wanted) => {
-                apply_validation_data(data, wanted, algorithm)?;
+                apply_client_supplied_hashes(data, wanted, algorithm)?;
                 if data.locations.is_empty() {
                     for wanted in wanted {
                         let location = self.validate_new_location(image, wanted, data).await?;
@@ -300,18 +300,19 @@ impl<'a> LocationPatcher<'a> {
 
     /// Fails if the file with which an image becomes active is truncated. All locations have the same size, so the
     /// first one stands for the others. The reads count as a name lookup, as in [`Self::query_size`].
-    pub(crate) async fn reject_truncated(
+    pub(crate) async fn reject_truncated_image_file(
         &self,
         disk_format: Option<&str>,
         data: &ImageData,
     ) -> ApiResult<()> {
-        if external::needs_length_check(disk_format)
+        if external::format_needs_truncation_check(disk_format)
             && let Some(size) = data.size
             && let Some(location) = data.locations.first()
             && let Some(store) = self.app.stores.get(&location.store).cloned()
         {
             let url = location.url.clone();
-            let check = async move { external::check_length(&store, &url, size).await };
+            let check =
+                async move { external::check_location_not_truncated(&store, &url, size).await };
             shares::run_url_check_with_permit(self.app, self.context, check)
                 .await?
                 .map_err(|refused| ApiError::bad_request(refused.to_string()))?;
@@ -342,7 +343,11 @@ impl<'a> LocationPatcher<'a> {
         data: &mut ImageData,
     ) -> ApiResult<Location> {
         let authorizer = LocationAuthorizer::new(self.context, image);
-        let found = authorizer.find_store(self.app, &wanted.url, wanted.metadata.get("store"));
+        let found = authorizer.find_store_accepting_url(
+            self.app,
+            &wanted.url,
+            wanted.metadata.get("store"),
+        );
         let url = found.as_ref().map_or(&wanted.url, |(_, url)| url);
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate.into());
@@ -409,7 +414,7 @@ fn replace_location_metadata(
 
 /// Copies the hashes from the locations' `validation_data` into `data`. A hash that the image already has is always
 /// accepted, but a new one only while the image is queued.
-fn apply_validation_data(
+fn apply_client_supplied_hashes(
     data: &mut ImageData,
     wanted: &[RequestedLocation],
     algorithm: Algorithm,

@@ -24,7 +24,7 @@ use crate::{
     ApiResult, authorize,
     images::{
         self,
-        image_view::{self, write_separated},
+        image_view::{self, write_comma_separated},
         import,
         location_access::LocationAuthorizer,
         location_patch::BadLocation,
@@ -38,41 +38,41 @@ use crate::{
 pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let image = authorize::find_allowed_image(app, context, id, "fetch_image_location").await?;
     let withheld = image.status == Status::Deactivated && !context.is_admin;
-    let locations = image_view::sort_by_weight(app, image.locations.clone());
+    let locations = image_view::sort_locations_by_store_weight(app, image.locations.clone());
     if !withheld && !locations.is_empty() {
-        glimpse_data::usage::last_use::record(app, image.id);
+        glimpse_data::usage::last_use::record_image_use(app, image.id);
     }
     let visible = locations.iter().filter(|_| !withheld);
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
-    write_separated(&mut out, visible, image_view::write_location);
+    write_comma_separated(&mut out, visible, image_view::write_location_json);
     out.push(b']');
     responses::budgeted_json_response(app.memory.reservation(), out)
 }
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
-pub(crate) async fn add_location(
+pub(crate) async fn start_add_location_task(
     app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let (Value::Object(members), _reserved) = body::read_json(request, app).await? else {
+    let (Value::Object(members), _reserved) = body::read_json_body(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
-    let (url, hash) = parse_location(&members)?;
-    let image = authorize::find_current_image(app, context, id).await?;
+    let (url, hash) = parse_location_url_and_hash(&members)?;
+    let image = authorize::find_current_visible_image(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
             "It's not allowed to add locations if image status is {}.",
             image.status.as_str()
         )));
     }
-    authorize::check_policy(app, "add_image_location", context, &image)?;
+    authorize::enforce_image_policy(app, "add_image_location", context, &image)?;
     let authorizer = LocationAuthorizer::new(context, &image);
-    let found = authorizer.find_store(app, url, None);
-    if !authorizer.is_service() && found.is_none() {
+    let found = authorizer.find_store_accepting_url(app, url, None);
+    if !authorizer.is_service_caller() && found.is_none() {
         return Err(ApiError::forbidden(
             "http store must be enabled to use location API by normal user.",
         ));
@@ -117,15 +117,17 @@ pub(crate) async fn add_location(
 type ExpectedHash = (String, String);
 
 /// Parses the URL and the expected hash of a location to add.
-fn parse_location(members: &Map<String, Value>) -> ApiResult<(&str, Option<ExpectedHash>)> {
+fn parse_location_url_and_hash(
+    members: &Map<String, Value>,
+) -> ApiResult<(&str, Option<ExpectedHash>)> {
     let url = members.get("url").and_then(Value::as_str);
     let url =
         url.ok_or_else(|| ApiError::bad_request("A location must have a 'url' of type string."))?;
-    Ok((url, parse_validation_data(members)?))
+    Ok((url, parse_expected_location_hash(members)?))
 }
 
 /// Parses `validation_data`, which must have both `os_hash_algo` and `os_hash_value` or neither.
-fn parse_validation_data(members: &Map<String, Value>) -> ApiResult<Option<ExpectedHash>> {
+fn parse_expected_location_hash(members: &Map<String, Value>) -> ApiResult<Option<ExpectedHash>> {
     let invalid = |text: &str| Err(ApiError::bad_request(text));
     let data = match members.get("validation_data") {
         None => return Ok(None),
@@ -160,7 +162,7 @@ fn parse_validation_data(members: &Map<String, Value>) -> ApiResult<Option<Expec
 }
 
 /// `DELETE /v2/stores/{store}/{id}`: removes the copy in that store, unless it is the last whole one.
-pub(crate) async fn remove_from_store(
+pub(crate) async fn remove_image_copy_from_store(
     app: &ApiState,
     context: &Context,
     store: &str,
@@ -174,7 +176,7 @@ pub(crate) async fn remove_from_store(
     }
     for _ in 0..images::MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "get_image_location").await?;
-        authorize::check_policy(app, "delete_image_location", context, &image)?;
+        authorize::enforce_image_policy(app, "delete_image_location", context, &image)?;
         precondition::registry_with_if_match(&app.registry, headers, &image)?;
         if image.status != Status::Active {
             return Err(ApiError::conflict(
@@ -195,7 +197,7 @@ pub(crate) async fn remove_from_store(
         let mut data = ImageData::from_image(&image);
         let removed = [data.locations.remove(position)];
         objects::refuse_cloned(app, &removed).await?;
-        proof::prove_before_removal(&app.stores, data.size, &data.locations, &removed[0])
+        proof::check_location_is_removable(&app.stores, data.size, &data.locations, &removed[0])
             .await
             .map_err(BadLocation::from)?;
         let attributes = image.attributes.clone();
@@ -212,7 +214,7 @@ pub(crate) async fn remove_from_store(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(images::contention_error())
+    Err(images::repeated_write_conflict_error())
 }
 
 #[cfg(test)]
@@ -223,7 +225,7 @@ mod tests {
 
     #[test]
     fn malformed_location_bodies_are_rejected() {
-        let check = |body: Value| parse_location(body.as_object().unwrap()).is_ok();
+        let check = |body: Value| parse_location_url_and_hash(body.as_object().unwrap()).is_ok();
         let md5 = "d41d8cd98f00b204e9800998ecf8427e";
         assert!(check(json!({"url": "http://x/y"})));
         assert!(check(json!({"url": "x", "validation_data": {}})));

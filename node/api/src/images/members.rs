@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::{
     ApiResult, authorize,
-    images::image_view::{write_json_string, write_separated},
+    images::image_view::{write_comma_separated, write_json_string},
     request::{body, precondition},
     responses,
     state::ApiState,
@@ -28,18 +28,18 @@ use crate::{
 const MAX_MEMBER_LENGTH: usize = 255;
 
 /// `GET .../members`
-pub(crate) async fn list_members(app: &ApiState, context: &Context, id: &str) -> ApiResult {
+pub(crate) async fn list_image_members(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let view = app.registry.read().await?;
     let image = authorize::find_visible_image(&view, context, id)?;
     require_shared_image(app, context, &image)?;
-    authorize::check_policy(app, "get_members", context, &image)?;
+    authorize::enforce_image_policy(app, "get_members", context, &image)?;
     let members = view.members(image.id)?;
     let mut out = Vec::with_capacity(64 + members.len() * 256);
     out.extend_from_slice(b"{\"members\":[");
     let visible = members
         .iter()
         .filter(|member| may_see_member(app, context, &image, &member.member_id));
-    write_separated(&mut out, visible, write_member_json);
+    write_comma_separated(&mut out, visible, write_member_json);
     out.extend_from_slice(b"],\"schema\":\"/v2/schemas/members\"}");
     responses::budgeted_json_response(app.memory.reservation(), out)
 }
@@ -53,7 +53,7 @@ pub(crate) async fn add_member(
 ) -> ApiResult {
     let headers = request.headers().clone();
     let expected = "Expected a member in the form: {\"member\": \"project_id\"}";
-    let member = read_string_field(app, request, "member", expected).await?;
+    let member = read_request_body_string_field(app, request, "member", expected).await?;
     if member.is_empty() {
         return Err(ApiError::bad_request("Member can't be empty"));
     }
@@ -63,9 +63,9 @@ pub(crate) async fn add_member(
         )));
     }
     attribute::reject_4_byte_chars(&member)?;
-    let image = authorize::find_current_image(app, context, id).await?;
+    let image = authorize::find_current_visible_image(app, context, id).await?;
     require_shared_image(app, context, &image)?;
-    authorize::check_policy(app, "add_member", context, &image)?;
+    authorize::enforce_image_policy(app, "add_member", context, &image)?;
     let quota = app.config.limits.image_member_quota;
     let added = precondition::registry_with_if_match(&app.registry, &headers, &image)?
         .add_member(image.id, member.clone(), quota)
@@ -79,12 +79,12 @@ pub(crate) async fn add_member(
         })) => Err(ApiError::too_large(format!(
             "Image member limit exceeded for image {id}: attempted: {attempted}, maximum: {limit}."
         ))),
-        result => Ok(member_response(&result?)),
+        result => Ok(image_member_response(&result?)),
     }
 }
 
 /// `GET .../members/{member}`. A denial is reported as 404 rather than 403.
-pub(crate) async fn show_member(
+pub(crate) async fn show_image_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -94,7 +94,7 @@ pub(crate) async fn show_member(
     let image = authorize::find_visible_image(&view, context, id)?;
     require_shared_image(app, context, &image)
         .and_then(|()| find_visible_member(app, context, &view, &image, member))
-        .map(|found| member_response(&found))
+        .map(|found| image_member_response(&found))
         .map_err(|error| match error.status {
             StatusCode::FORBIDDEN => ApiError::not_found(error.message),
             _ => error,
@@ -102,7 +102,7 @@ pub(crate) async fn show_member(
 }
 
 /// `PUT .../members/{member}`
-pub(crate) async fn update_member(
+pub(crate) async fn set_image_member_status(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -111,7 +111,7 @@ pub(crate) async fn update_member(
 ) -> ApiResult {
     let headers = request.headers().clone();
     let expected = "Expected a status in the form: {\"status\": \"status\"}";
-    let status = read_string_field(app, request, "status", expected).await?;
+    let status = read_request_body_string_field(app, request, "status", expected).await?;
     let image = find_image_with_member(app, context, id, member).await?;
     authorize::check_member_policy(&app.policy, "modify_member", context, &image, member)?;
     let status = MemberStatus::parse(&status).ok_or_else(|| {
@@ -122,11 +122,11 @@ pub(crate) async fn update_member(
     let updated = precondition::registry_with_if_match(&app.registry, &headers, &image)?
         .set_member_status(image.id, member.to_owned(), status)
         .await?;
-    Ok(member_response(&updated))
+    Ok(image_member_response(&updated))
 }
 
 /// `DELETE .../members/{member}`
-pub(crate) async fn delete_member(
+pub(crate) async fn delete_image_member(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -152,7 +152,7 @@ async fn find_image_with_member(
     let image = authorize::find_visible_image(&view, context, id)?;
     require_shared_image(app, context, &image)?;
     // Like Glance, return 403 before looking up the member, so that the response does not reveal whether it exists.
-    authorize::check_policy(app, "get_member", context, &image)?;
+    authorize::enforce_image_policy(app, "get_member", context, &image)?;
     find_visible_member(app, context, &view, &image, member)?;
     Ok(image)
 }
@@ -184,7 +184,7 @@ fn may_see_member(app: &ApiState, context: &Context, image: &Image, member: &str
 /// Fails with 403 unless the image is shared. `get_image` is checked first, so that the error reveals nothing about an
 /// image that the caller may not see.
 fn require_shared_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    authorize::check_policy(app, "get_image", context, image)?;
+    authorize::enforce_image_policy(app, "get_image", context, image)?;
     if image.attributes.visibility == Visibility::Shared {
         Ok(())
     } else {
@@ -193,13 +193,13 @@ fn require_shared_image(app: &ApiState, context: &Context, image: &Image) -> Api
 }
 
 /// Reads a JSON object from the request body and returns its string field `name`.
-async fn read_string_field(
+async fn read_request_body_string_field(
     app: &ApiState,
     request: Request<Body>,
     name: &str,
     expected: &str,
 ) -> ApiResult<String> {
-    let (Value::Object(mut members), _) = body::read_json(request, app).await? else {
+    let (Value::Object(mut members), _) = body::read_json_body(request, app).await? else {
         return Err(ApiError::bad_request(expected));
     };
     match members.remove(name) {
@@ -209,7 +209,7 @@ async fn read_string_field(
     }
 }
 
-fn member_response(member: &Member) -> Response {
+fn image_member_response(member: &Member) -> Response {
     let mut out = Vec::with_capacity(256);
     write_member_json(&mut out, member);
     responses::json(out)

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn all_attributes_are_parsed() {
+    fn create_request_parses_all_image_attributes() {
         let image = parse_test_body(&json!({
             "id": "71C675AB-D94F-49CD-A114-E12490B328D9",
             "name": "n", "visibility": "private", "protected": true, "os_hidden": true,
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn null_owner_means_no_owner() {
+    fn null_owner_creates_ownerless_image() {
         assert_eq!(
             parse_test_body(&json!({"owner": null}))
                 .unwrap()
@@ -253,14 +253,14 @@ mod tests {
     }
 
     #[test]
-    fn lengths_count_characters() {
+    fn attribute_length_limits_count_characters_not_bytes() {
         let name = "é".repeat(255);
         assert!(parse_test_body(&json!({"name": name, "tags": [name]})).is_ok());
         assert!(parse_test_body(&json!({name: ""})).is_ok());
     }
 
     #[test]
-    fn whole_floats_are_integers() {
+    fn integer_attribute_accepts_whole_float() {
         assert_eq!(
             parse_test_body(&json!({"min_disk": 3.0}))
                 .unwrap()

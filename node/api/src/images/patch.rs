@@ -33,7 +33,7 @@ pub enum BadPatch {
     Invalid(#[from] AttributeError),
 }
 
-fn malformed_error(message: impl Into<String>) -> BadPatch {
+fn malformed_patch_error(message: impl Into<String>) -> BadPatch {
     BadPatch::Malformed(message.into())
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn parse_patch(
     formats: &ImageFormatConfig,
 ) -> Result<Vec<Change>, BadPatch> {
     let Value::Array(operations) = document else {
-        return Err(malformed_error(
+        return Err(malformed_patch_error(
             "Request body must be a JSON array of operation objects.",
         ));
     };
@@ -127,35 +127,39 @@ pub(crate) fn parse_patch(
     let mut trial = attribute::defaults();
     operations
         .into_iter()
-        .map(|operation| parse_operation(media, operation, &mut trial, formats))
+        .map(|operation| parse_patch_operation(media, operation, &mut trial, formats))
         .collect()
 }
 
-fn parse_operation(
+fn parse_patch_operation(
     media: MediaType,
     operation: Value,
     trial: &mut Attributes,
     formats: &ImageFormatConfig,
 ) -> Result<Change, BadPatch> {
     let Value::Object(mut members) = operation else {
-        return Err(malformed_error("Operations must be JSON objects."));
+        return Err(malformed_patch_error("Operations must be JSON objects."));
     };
     let (kind, pointer) = match media {
         MediaType::V21 => {
             let name = match members.get("op") {
                 Some(Value::String(name)) => name.as_str(),
                 Some(_) => "",
-                None => return Err(malformed_error("Unable to find 'op' in the operation.")),
+                None => {
+                    return Err(malformed_patch_error(
+                        "Unable to find 'op' in the operation.",
+                    ));
+                }
             };
             let Some(&(_, kind)) = OPERATIONS.iter().find(|(known, _)| *known == name) else {
-                return Err(malformed_error(format!(
+                return Err(malformed_patch_error(format!(
                     "Invalid operation: `{name:.32}`. It must be one of the following: \
                      add, remove, replace."
                 )));
             };
             let pointer = members
                 .get("path")
-                .ok_or_else(|| malformed_error("Unable to find 'path' in the operation."))?;
+                .ok_or_else(|| malformed_patch_error("Unable to find 'path' in the operation."))?;
             (kind, pointer)
         }
         MediaType::V20 => {
@@ -165,7 +169,7 @@ fn parse_operation(
             match (named.next(), named.next()) {
                 (Some(one), None) => one,
                 _ => {
-                    return Err(malformed_error(
+                    return Err(malformed_patch_error(
                         "Operation objects must contain exactly one member named \"add\", \
                          \"remove\", or \"replace\".",
                     ));
@@ -175,8 +179,8 @@ fn parse_operation(
     };
     let pointer = pointer
         .as_str()
-        .ok_or_else(|| malformed_error("The path of an operation must be a string."))?;
-    let path = decode_pointer(pointer)?;
+        .ok_or_else(|| malformed_patch_error("The path of an operation must be a string."))?;
+    let path = decode_json_pointer(pointer)?;
     let (name, position) = match (path.as_slice(), kind) {
         ([root], Operation::Replace) if root == "locations" => (root.clone(), None),
         ([root, at], Operation::Add | Operation::Remove) if root == "locations" => {
@@ -184,7 +188,7 @@ fn parse_operation(
         }
         ([root], _) if root != "locations" => (root.clone(), None),
         _ => {
-            return Err(malformed_error(format!(
+            return Err(malformed_patch_error(format!(
                 "Invalid JSON pointer for this resource: '/{:.64}'",
                 path.join("/")
             )));
@@ -197,7 +201,7 @@ fn parse_operation(
         Operation::Remove => Change::Remove { name },
         Operation::Add | Operation::Replace => {
             let value = members.remove("value").ok_or_else(|| {
-                malformed_error("The operation requires a member named \"value\".")
+                malformed_patch_error("The operation requires a member named \"value\".")
             })?;
             if name == "locations" {
                 Change::Locations(LocationChange::parse_add_or_replace(position, &value)?)
@@ -219,9 +223,9 @@ fn parse_operation(
 }
 
 /// Splits a JSON pointer into unescaped tokens. Whitespace around a token is trimmed, and empty tokens are rejected.
-fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
+fn decode_json_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
     let invalid = |problem: &str| {
-        Err(malformed_error(format!(
+        Err(malformed_patch_error(format!(
             "Pointer `{pointer:.64}` {problem}."
         )))
     };
@@ -244,7 +248,7 @@ fn decode_pointer(pointer: &str) -> Result<Vec<String>, BadPatch> {
 }
 
 /// Applies one operation to the attributes of an image whose status is `status`.
-pub(crate) fn apply_change(
+pub(crate) fn apply_attribute_patch_operation(
     change: &Change,
     attributes: &mut Attributes,
     status: Status,

@@ -58,7 +58,11 @@ pub(crate) fn authorize_property_change(
 
 /// Makes filters on properties that the caller may not read match nothing, so that the results do not reveal their
 /// values.
-pub(crate) fn mask_unreadable_filters(policy: &Policy, context: &Context, filters: &mut [Filter]) {
+pub(crate) fn mask_unreadable_property_filters(
+    policy: &Policy,
+    context: &Context,
+    filters: &mut [Filter],
+) {
     for filter in filters {
         if let Filter::Property(name, _) = filter
             && !policy.may(Action::Read, name, context)

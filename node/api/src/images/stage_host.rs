@@ -19,7 +19,7 @@ const FORWARDED_HEADERS: [&str; 3] = ["x-auth-token", "x-service-token", "x-imag
 
 /// Returns the URL of the Glance worker that holds the image's staged data, if the request should be forwarded. Clients
 /// cannot set this URL through either Glance or Glimpse.
-pub(crate) fn find_stage_host<'i>(
+pub(crate) fn find_staging_glance_worker<'i>(
     app: &ApiState,
     image: &'i Image,
     headers: &HeaderMap,
@@ -41,7 +41,7 @@ pub(crate) fn find_stage_host<'i>(
 /// # Errors
 /// 504 if the worker does not respond within the `outbound` timeouts, or the worker's own status if it rejects the
 /// request.
-pub(crate) async fn forward_to_stage_host(
+pub(crate) async fn forward_to_staging_glance_worker(
     app: &ApiState,
     host: &str,
     image: &Image,

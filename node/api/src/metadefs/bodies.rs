@@ -42,15 +42,15 @@ pub(super) struct NewNamespace {
 }
 
 /// Parses a namespace from the request body.
-pub(super) async fn parse_namespace(
+pub(super) async fn read_metadef_namespace_body(
     app: &ApiState,
     request: Request<Body>,
     project: Option<&str>,
 ) -> ApiResult<NewNamespace> {
     let (mut children, reserved) =
-        read_validated_object(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
+        read_schema_validated_body(app, request, &READ_ONLY, &SCHEMAS.namespace).await?;
     let attributes = take_namespace_attributes(&mut children, project)?;
-    let definitions = extract_definitions(&mut children)?;
+    let definitions = extract_namespace_definitions(&mut children)?;
     Ok(NewNamespace {
         attributes,
         definitions,
@@ -60,7 +60,7 @@ pub(super) async fn parse_namespace(
 }
 
 /// Parses one definition of the given kind from the request body. A tag has only a name.
-pub(super) async fn parse_definition(
+pub(super) async fn read_metadef_definition_body(
     app: &ApiState,
     request: Request<Body>,
     kind: Kind,
@@ -71,22 +71,22 @@ pub(super) async fn parse_definition(
         Kind::Tag => (&READ_ONLY_TIMES, &SCHEMAS.tag),
         Kind::ResourceType => (&READ_ONLY_TIMES, &SCHEMAS.resource_type),
     };
-    let (members, _reserved) = read_validated_object(app, request, read_only, schema).await?;
-    to_definition(kind, members)
+    let (members, _reserved) = read_schema_validated_body(app, request, read_only, schema).await?;
+    metadef_definition_from_json(kind, members)
 }
 
 /// Parses a request body of the form `{"tags": [{"name": ...}]}`.
-pub(super) async fn parse_tags(
+pub(super) async fn read_metadef_tags_body(
     app: &ApiState,
     request: Request<Body>,
 ) -> ApiResult<Vec<NewDefinition>> {
     let (members, _reserved) =
-        read_validated_object(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
-    to_definitions(Kind::Tag, members.get("tags"))
+        read_schema_validated_body(app, request, &READ_ONLY_TIMES, &SCHEMAS.tags).await?;
+    metadef_definitions_from_json(Kind::Tag, members.get("tags"))
 }
 
 /// Builds a tag definition, or fails with 400 if the name is invalid.
-pub(super) fn tag_definition(name: &str) -> ApiResult<NewDefinition> {
+pub(super) fn build_metadef_tag(name: &str) -> ApiResult<NewDefinition> {
     check_metadef_name(name)?;
     Ok(NewDefinition {
         kind: Kind::Tag,
@@ -96,19 +96,19 @@ pub(super) fn tag_definition(name: &str) -> ApiResult<NewDefinition> {
 }
 
 /// Reads a JSON object. Fails with 403 if it sets a `read_only` field, and with 400 if it does not match `schema`.
-async fn read_validated_object(
+async fn read_schema_validated_body(
     app: &ApiState,
     request: Request<Body>,
     read_only: &[&str],
     schema: &Value,
 ) -> ApiResult<(Map<String, Value>, MemoryReservation)> {
-    let (value, reserved) = body::read_json(request, app).await?;
+    let (value, reserved) = body::read_json_body(request, app).await?;
     if let Some(name) = read_only.iter().find(|name| value.get(**name).is_some()) {
         return Err(ApiError::forbidden(format!(
             "Attribute '{name}' is read-only."
         )));
     }
-    schema_check::validate_body(schema, &value)?;
+    schema_check::validate_against_json_schema(schema, &value)?;
     let Value::Object(members) = value else {
         return Err(ApiError::bad_request("The body must be a JSON object."));
     };
@@ -137,7 +137,9 @@ fn take_namespace_attributes(
 }
 
 /// Returns the definitions nested in a namespace body, in creation order.
-fn extract_definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDefinition>> {
+fn extract_namespace_definitions(
+    members: &mut Map<String, Value>,
+) -> ApiResult<Vec<NewDefinition>> {
     let mut found = Vec::new();
     for (key, kind) in [
         ("resource_type_associations", Kind::ResourceType),
@@ -151,7 +153,7 @@ fn extract_definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDef
                 item.retain(|name, _| !READ_ONLY.contains(&name.as_str()));
             }
         }
-        found.extend(to_definitions(kind, members.get(key))?);
+        found.extend(metadef_definitions_from_json(kind, members.get(key))?);
     }
     if let Some(Value::Object(properties)) = members.get("properties") {
         for (name, definition) in properties {
@@ -171,15 +173,23 @@ fn extract_definitions(members: &mut Map<String, Value>) -> ApiResult<Vec<NewDef
     Ok(found)
 }
 
-fn to_definitions(kind: Kind, list: Option<&Value>) -> ApiResult<Vec<NewDefinition>> {
+fn metadef_definitions_from_json(
+    kind: Kind,
+    list: Option<&Value>,
+) -> ApiResult<Vec<NewDefinition>> {
     let items = list.and_then(Value::as_array).into_iter().flatten();
     let items = items.filter_map(Value::as_object).cloned();
-    items.map(|item| to_definition(kind, item)).collect()
+    items
+        .map(|item| metadef_definition_from_json(kind, item))
+        .collect()
 }
 
 /// Converts a validated JSON body into a definition, moving the name out of the body. A property also keeps the name in
 /// its body, because the response that lists properties shows it there.
-fn to_definition(kind: Kind, mut body: Map<String, Value>) -> ApiResult<NewDefinition> {
+fn metadef_definition_from_json(
+    kind: Kind,
+    mut body: Map<String, Value>,
+) -> ApiResult<NewDefinition> {
     let name = match kind {
         Kind::Property => body.get("name").cloned(),
         Kind::ResourceType | Kind::Object | Kind::Tag => body.remove("name"),

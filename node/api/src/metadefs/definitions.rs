@@ -15,13 +15,14 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Value, json};
 
 use super::{
-    bodies, check_namespace_policy, conditional_response, expected_version, find_namespace,
-    list::Listing, map_registry_error, metadef_limits, render,
+    bodies, check_namespace_policy, check_preconditions_for_expected_version,
+    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing,
+    metadef_change_api_error, metadef_limits, render,
 };
 use crate::{
     ApiResult,
     request::{forwarded::header_text, precondition::with_etag},
-    responses::{self, budgeted_value, with_status},
+    responses::{self, budgeted_json_value, with_status},
     state::ApiState,
 };
 
@@ -35,7 +36,7 @@ struct KindRules {
     remove: &'static str,
 }
 
-const fn policy_rules_for_kind(kind: Kind) -> KindRules {
+const fn metadef_policy_rule_names(kind: Kind) -> KindRules {
     match kind {
         Kind::Object => KindRules {
             label: "metadata object",
@@ -94,7 +95,7 @@ impl<'a> Definitions<'a> {
             context,
             namespace,
             kind,
-            rules: policy_rules_for_kind(kind),
+            rules: metadef_policy_rule_names(kind),
         }
     }
 
@@ -103,9 +104,9 @@ impl<'a> Definitions<'a> {
         let kind = self.kind;
         let rules = &self.rules;
         let listing = match kind {
-            Kind::Tag => Some(Listing::for_tags(query)?),
+            Kind::Tag => Some(Listing::parse_tag_query(query)?),
             // The query is validated but otherwise ignored: all objects are returned.
-            Kind::Object if Listing::for_tags(query)?.limit == 0 => {
+            Kind::Object if Listing::parse_tag_query(query)?.limit == 0 => {
                 return Err(list_query::BadQuery::Limit("positive").into());
             }
             Kind::Object | Kind::Property | Kind::ResourceType => None,
@@ -114,8 +115,8 @@ impl<'a> Definitions<'a> {
         let mut found = view.definitions(namespace.id, kind)?;
         if let Some(listing) = listing {
             let marker = listing.marker.as_deref();
-            let marker = marker.map(|name| find_definition(&view, &namespace, kind, name));
-            listing.select_page(&mut found, marker.transpose()?.as_ref());
+            let marker = marker.map(|name| find_metadef_definition(&view, &namespace, kind, name));
+            listing.sort_and_paginate(&mut found, marker.transpose()?.as_ref());
         }
         // Lists of objects and of associations show only the items that the `get` rule allows. That rule is evaluated
         // against the namespace, so one check decides for all items.
@@ -123,20 +124,24 @@ impl<'a> Definitions<'a> {
         if hides && check_namespace_policy(self.app, rules.get, self.context, &namespace).is_err() {
             found.clear();
         }
-        budgeted_value(self.app, &render_definition_list(&namespace, kind, &found))
+        budgeted_json_value(
+            self.app,
+            &render_metadef_definition_list(&namespace, kind, &found),
+        )
     }
 
     /// `POST .../{part}` for every kind except tags.
     pub(crate) async fn add_definition(&self, request: Request<Body>) -> ApiResult {
-        let definition = bodies::parse_definition(self.app, request, self.kind).await?;
+        let definition = bodies::read_metadef_definition_body(self.app, request, self.kind).await?;
         let (_, namespace) = self.find_allowed_namespace(self.rules.add).await?;
         self.create_definition(&namespace, "", definition).await
     }
 
     /// `POST .../tags/{tag}`
     pub(crate) async fn add_tag(&self, tag: &str) -> ApiResult {
-        let (_, namespace) = find_namespace(self.app, self.context, self.namespace).await?;
-        let definition = bodies::tag_definition(tag)?;
+        let (_, namespace) =
+            find_visible_metadef_namespace(self.app, self.context, self.namespace).await?;
+        let definition = bodies::build_metadef_tag(tag)?;
         check_namespace_policy(self.app, "add_metadef_tag", self.context, &namespace)?;
         self.create_definition(&namespace, tag, definition).await
     }
@@ -144,11 +149,12 @@ impl<'a> Definitions<'a> {
     /// `POST .../tags`: replaces all tags, or appends to them if `X-Openstack-Append` is true. As in Glance, an empty
     /// list changes nothing.
     pub(crate) async fn replace_or_append_tags(&self, request: Request<Body>) -> ApiResult {
-        let append = header_text(request.headers(), "x-openstack-append").is_some_and(is_true);
-        let definitions = bodies::parse_tags(self.app, request).await?;
+        let append = header_text(request.headers(), "x-openstack-append")
+            .is_some_and(is_truthy_header_value);
+        let definitions = bodies::read_metadef_tags_body(self.app, request).await?;
         let (_, namespace) = self.find_allowed_namespace("add_metadef_tags").await?;
         let names = definitions.iter().map(|tag| tag.name.as_str());
-        let rendered = json!({"tags": render::tags_json(names)});
+        let rendered = json!({"tags": render::tag_names_json(names)});
         if !definitions.is_empty() {
             let command = MetadefCommand::AddDefinitions {
                 id: namespace.id,
@@ -157,9 +163,9 @@ impl<'a> Definitions<'a> {
                 bounds: metadef_limits(self.app),
             };
             let added = self.app.registry.change_metadefs(command).await;
-            added.map_err(|error| self.change_error(error, &namespace, ""))?;
+            added.map_err(|error| self.map_change_error_to_http(error, &namespace, ""))?;
         }
-        let response = budgeted_value(self.app, &rendered)?;
+        let response = budgeted_json_value(self.app, &rendered)?;
         Ok(with_status(response, StatusCode::CREATED))
     }
 
@@ -175,9 +181,9 @@ impl<'a> Definitions<'a> {
         let mut wanted = item;
         if let Some((_, name)) = resource_type {
             check_namespace_policy(app, "get_metadef_resource_type", self.context, &namespace)?;
-            let association = find_definition(&view, &namespace, Kind::ResourceType, name)?;
-            let prefix =
-                render::association_prefix(&association).filter(|prefix| !prefix.is_empty());
+            let association = find_metadef_definition(&view, &namespace, Kind::ResourceType, name)?;
+            let prefix = render::resource_type_property_prefix(&association)
+                .filter(|prefix| !prefix.is_empty());
             let prefix = prefix.as_deref();
             let unprefixed = prefix.and_then(|prefix| item.strip_prefix(prefix));
             wanted = unprefixed.ok_or_else(|| {
@@ -188,39 +194,40 @@ impl<'a> Definitions<'a> {
                 ))
             })?;
         }
-        let found = find_definition(&view, &namespace, kind, wanted)?;
-        let rendered = render_definition(&namespace, kind, &found);
-        conditional_response(app, headers, found.version, &rendered)
+        let found = find_metadef_definition(&view, &namespace, kind, wanted)?;
+        let rendered = render_metadef_definition(&namespace, kind, &found);
+        json_or_not_modified_response(app, headers, found.version, &rendered)
     }
 
     /// `PUT .../{part}/{name}`
     pub(crate) async fn update(&self, item: &str, request: Request<Body>) -> ApiResult {
         let headers = request.headers().clone();
-        let definition = bodies::parse_definition(self.app, request, self.kind).await?;
+        let definition = bodies::read_metadef_definition_body(self.app, request, self.kind).await?;
         let (view, namespace) = self.find_allowed_namespace(self.rules.modify).await?;
-        let found = find_definition(&view, &namespace, self.kind, item)?;
+        let found = find_metadef_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::UpdateDefinition {
             id: namespace.id,
             name: item.to_owned(),
-            expected: expected_version(&headers, found.version)?,
+            expected: check_preconditions_for_expected_version(&headers, found.version)?,
             definition,
             bounds: metadef_limits(self.app),
         };
-        self.commit_change(&namespace, item, command).await
+        self.commit_and_render_definition(&namespace, item, command)
+            .await
     }
 
     /// `DELETE .../{part}/{name}`
     pub(crate) async fn remove(&self, item: &str, headers: &HeaderMap) -> ApiResult {
         let (view, namespace) = self.find_allowed_namespace(self.rules.remove).await?;
-        let found = find_definition(&view, &namespace, self.kind, item)?;
+        let found = find_metadef_definition(&view, &namespace, self.kind, item)?;
         let command = MetadefCommand::RemoveDefinition {
             id: namespace.id,
             kind: self.kind,
             name: item.to_owned(),
-            expected: expected_version(headers, found.version)?,
+            expected: check_preconditions_for_expected_version(headers, found.version)?,
         };
         let removed = self.app.registry.change_metadefs(command).await;
-        removed.map_err(|error| self.change_error(error, &namespace, item))?;
+        removed.map_err(|error| self.map_change_error_to_http(error, &namespace, item))?;
         Ok(responses::no_content())
     }
 
@@ -236,13 +243,14 @@ impl<'a> Definitions<'a> {
         }
         let command = MetadefCommand::ClearDefinitions { id, kind };
         let cleared = self.app.registry.change_metadefs(command).await;
-        cleared.map_err(|error| map_registry_error(error, self.namespace))?;
+        cleared.map_err(|error| metadef_change_api_error(error, self.namespace))?;
         Ok(responses::no_content())
     }
 
     /// Looks up the namespace and checks a policy rule against it.
     async fn find_allowed_namespace(&self, rule: &str) -> ApiResult<(View, Namespace)> {
-        let (view, namespace) = find_namespace(self.app, self.context, self.namespace).await?;
+        let (view, namespace) =
+            find_visible_metadef_namespace(self.app, self.context, self.namespace).await?;
         check_namespace_policy(self.app, rule, self.context, &namespace)?;
         Ok((view, namespace))
     }
@@ -258,32 +266,40 @@ impl<'a> Definitions<'a> {
             definition: new,
             bounds: metadef_limits(self.app),
         };
-        let response = self.commit_change(namespace, item, command).await?;
+        let response = self
+            .commit_and_render_definition(namespace, item, command)
+            .await?;
         Ok(with_status(response, StatusCode::CREATED))
     }
 
     /// Proposes a change to one definition and responds with the resulting definition.
-    async fn commit_change(
+    async fn commit_and_render_definition(
         &self,
         namespace: &Namespace,
         item: &str,
         command: MetadefCommand,
     ) -> ApiResult {
         let changed = self.app.registry.change_definition(command).await;
-        let changed = changed.map_err(|error| self.change_error(error, namespace, item))?;
+        let changed =
+            changed.map_err(|error| self.map_change_error_to_http(error, namespace, item))?;
         let rendered = if self.kind == Kind::Object {
-            render::changed_object_json(namespace, &changed)
+            render::saved_metadef_object_json(namespace, &changed)
         } else {
-            render_definition(namespace, self.kind, &changed)
+            render_metadef_definition(namespace, self.kind, &changed)
         };
-        let response = budgeted_value(self.app, &rendered)?;
+        let response = budgeted_json_value(self.app, &rendered)?;
         Ok(with_etag(response, changed.version))
     }
 
-    fn change_error(&self, error: RegistryError, namespace: &Namespace, item: &str) -> ApiError {
+    fn map_change_error_to_http(
+        &self,
+        error: RegistryError,
+        namespace: &Namespace,
+        item: &str,
+    ) -> ApiError {
         let namespace = &namespace.attributes.name;
         if let Rejected(Rejection::DefinitionNotFound) = error {
-            return definition_not_found(self.kind, item);
+            return metadef_not_found_error(self.kind, item);
         }
         if let Rejected(Rejection::DefinitionExists { name }) = error {
             return ApiError::conflict(format!(
@@ -291,56 +307,63 @@ impl<'a> Definitions<'a> {
                 self.rules.label
             ));
         }
-        map_registry_error(error, namespace)
+        metadef_change_api_error(error, namespace)
     }
 }
 
-fn find_definition(
+fn find_metadef_definition(
     view: &View,
     namespace: &Namespace,
     kind: Kind,
     name: &str,
 ) -> ApiResult<Definition> {
     let found = view.definition(namespace.id, kind, name)?;
-    found.ok_or_else(|| definition_not_found(kind, name))
+    found.ok_or_else(|| metadef_not_found_error(kind, name))
 }
 
 /// Parses a boolean header value the way Glance does.
-fn is_true(text: &str) -> bool {
+fn is_truthy_header_value(text: &str) -> bool {
     let mut words = ["1", "t", "true", "on", "y", "yes"].into_iter();
     words.any(|word| word.eq_ignore_ascii_case(text.trim()))
 }
 
-fn render_definition_list(namespace: &Namespace, kind: Kind, found: &[Definition]) -> Value {
+fn render_metadef_definition_list(
+    namespace: &Namespace,
+    kind: Kind,
+    found: &[Definition],
+) -> Value {
     match kind {
         Kind::Object => {
-            let show = |object: &Definition| render::object_json(namespace, object, "");
+            let show = |object: &Definition| render::metadef_object_json(namespace, object, "");
             let objects: Value = found.iter().map(show).collect();
             // Clients expect this link without a leading slash.
             json!({"objects": objects, "schema": "v2/schemas/metadefs/objects"})
         }
-        Kind::Property => json!({"properties": render::properties_json(found, "")}),
+        Kind::Property => json!({"properties": render::metadef_properties_json(found, "")}),
         Kind::Tag => {
             let names = found.iter().map(|tag| tag.name.as_str());
-            json!({"tags": render::tags_json(names)})
+            json!({"tags": render::tag_names_json(names)})
         }
         Kind::ResourceType => {
-            let found: Value = found.iter().map(render::association_json).collect();
+            let found: Value = found
+                .iter()
+                .map(render::resource_type_association_json)
+                .collect();
             json!({"resource_type_associations": found})
         }
     }
 }
 
-fn render_definition(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
+fn render_metadef_definition(namespace: &Namespace, kind: Kind, definition: &Definition) -> Value {
     match kind {
-        Kind::Object => render::object_json(namespace, definition, ""),
-        Kind::Property => render::property_json(definition),
-        Kind::Tag => render::tag_json(definition),
-        Kind::ResourceType => render::association_json(definition),
+        Kind::Object => render::metadef_object_json(namespace, definition, ""),
+        Kind::Property => render::metadef_property_json(definition),
+        Kind::Tag => render::metadef_tag_json(definition),
+        Kind::ResourceType => render::resource_type_association_json(definition),
     }
 }
 
-fn definition_not_found(kind: Kind, name: &str) -> ApiError {
-    let label = policy_rules_for_kind(kind).label;
+fn metadef_not_found_error(kind: Kind, name: &str) -> ApiError {
+    let label = metadef_policy_rule_names(kind).label;
     ApiError::not_found(format!("Could not find {label} {name}"))
 }

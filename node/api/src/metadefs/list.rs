@@ -12,7 +12,7 @@ use glimpse_registry::{
     metadef::{Definition, Kind, Namespace},
 };
 
-use crate::{ApiResult, responses::page_link};
+use crate::{ApiResult, responses::pagination_link};
 
 /// The value of a sort key. All items of one list, across all its pages, use the same variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,7 +100,7 @@ pub(super) struct Listing {
 
 impl Listing {
     /// Parses the query string of `GET /v2/metadefs/namespaces`, or fails with 400.
-    pub(super) fn for_namespaces(query: &str, limits: &Limits) -> ApiResult<Self> {
+    pub(super) fn parse_namespace_query(query: &str, limits: &Limits) -> ApiResult<Self> {
         let listing = Self::parse(query, &NAMESPACE_SORT_KEYS, &["public", "private"])?;
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
@@ -113,7 +113,7 @@ impl Listing {
     }
 
     /// Parses the query string of `GET .../tags`, or fails with 400. Without a `limit`, all tags are returned.
-    pub(super) fn for_tags(query: &str) -> ApiResult<Self> {
+    pub(super) fn parse_tag_query(query: &str) -> ApiResult<Self> {
         Self::parse(query, &TAG_SORT_KEYS, &["public", "private", "shared"])
     }
 
@@ -200,7 +200,7 @@ impl Listing {
     }
 
     /// Sorts `found` and reduces it to the page after `marker`.
-    pub(super) fn select_page<T: ListItem>(&self, found: &mut Vec<T>, marker: Option<&T>) {
+    pub(super) fn sort_and_paginate<T: ListItem>(&self, found: &mut Vec<T>, marker: Option<&T>) {
         if let Some(marker) = marker {
             found.retain(|one| self.compare_items(one, marker).is_gt());
         }
@@ -220,7 +220,7 @@ impl Listing {
 
     /// Builds the link to the first page, or to the page after `marker`.
     pub(super) fn link_to_page(&self, path: &str, marker: Option<&str>) -> String {
-        page_link(path, &self.parameters, marker.map(str::to_owned))
+        pagination_link(path, &self.parameters, marker.map(str::to_owned))
     }
 }
 
@@ -232,24 +232,25 @@ mod tests {
     fn page_links_keep_parameters_except_marker() {
         let limits = Limits::default();
         let query = "limit=2&foo=b%C3%A9+r&marker=x&resource_types=A::B,C&foo=2";
-        let listing = Listing::for_namespaces(query, &limits).unwrap();
+        let listing = Listing::parse_namespace_query(query, &limits).unwrap();
         let first = "/p?limit=2&foo=b%C3%A9+r&resource_types=A%3A%3AB%2CC&foo=2";
         assert_eq!(listing.link_to_page("/p", None), first);
         assert_eq!(
             listing.link_to_page("/p", Some("a/b")),
             format!("{first}&marker=a%2Fb")
         );
-        let plain = Listing::for_namespaces("", &limits).unwrap();
+        let plain = Listing::parse_namespace_query("", &limits).unwrap();
         assert_eq!(plain.link_to_page("/p", None), "/p");
         assert_eq!(plain.limit, limits.limit_param_default);
-        let twice = Listing::for_namespaces("marker=a&marker=b&limit=1&limit=x", &limits).unwrap();
+        let twice =
+            Listing::parse_namespace_query("marker=a&marker=b&limit=1&limit=x", &limits).unwrap();
         assert_eq!((twice.marker.as_deref(), twice.limit), (Some("a"), 1));
     }
 
     #[test]
-    fn list_parameters_are_validated() {
+    fn metadef_list_parameters_are_validated() {
         let limits = Limits::default();
-        let of = |query: &str| Listing::for_namespaces(query, &limits);
+        let of = |query: &str| Listing::parse_namespace_query(query, &limits);
         assert_eq!(of("limit=100000").unwrap().limit, limits.api_limit_max);
         assert_eq!(of("limit=0").unwrap().limit, 0);
         for bad in [
@@ -262,7 +263,7 @@ mod tests {
         ] {
             assert_eq!(of(bad).map(|_| ()).unwrap_err().status, 400, "{bad}");
         }
-        assert!(Listing::for_tags("visibility=shared&sort_key=name").is_ok());
-        assert!(Listing::for_tags("sort_key=namespace").is_err());
+        assert!(Listing::parse_tag_query("visibility=shared&sort_key=name").is_ok());
+        assert!(Listing::parse_tag_query("sort_key=namespace").is_err());
     }
 }

@@ -18,19 +18,20 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    bodies, check_namespace_policy, conditional_response, expected_version, find_namespace,
-    list::Listing, map_registry_error, metadef_limits, namespace_not_found, render,
+    bodies, check_namespace_policy, check_preconditions_for_expected_version,
+    find_visible_metadef_namespace, json_or_not_modified_response, list::Listing,
+    metadef_change_api_error, metadef_limits, namespace_not_found, render,
 };
 use crate::{
     ApiResult,
     request::precondition::with_etag,
-    responses::{self, budgeted_value},
+    responses::{self, budgeted_json_value},
     state::ApiState,
 };
 
 /// `GET /v2/metadefs/namespaces`
 pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &str) -> ApiResult {
-    let listing = Listing::for_namespaces(query, &app.config.limits)?;
+    let listing = Listing::parse_namespace_query(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
     let view = app.registry.read().await?;
@@ -42,7 +43,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
     });
     let marker = marker.transpose()?;
     listing.filter_namespaces(&view, &mut found)?;
-    listing.select_page(&mut found, marker.as_ref());
+    listing.sort_and_paginate(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
     found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
     let mut rendered = Vec::new();
@@ -55,7 +56,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
             break;
         }
         let mut item = render::namespace_json(namespace);
-        insert_associations_json(&view, namespace, &mut item)?;
+        insert_resource_type_associations(&view, namespace, &mut item)?;
         let item = Value::Object(item);
         bytes += item.to_string().len();
         rendered.push(item);
@@ -72,7 +73,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
             .link_to_page("/v2/metadefs/namespaces", marker)
             .into();
     }
-    budgeted_value(app, &page)
+    budgeted_json_value(app, &page)
 }
 
 /// `POST /v2/metadefs/namespaces`: atomically creates a namespace and its definitions.
@@ -82,7 +83,8 @@ pub(crate) async fn create_namespace(
     request: Request<Body>,
 ) -> ApiResult {
     let base = app.base_url(request.headers());
-    let new = bodies::parse_namespace(app, request, context.project_id.as_deref()).await?;
+    let new =
+        bodies::read_metadef_namespace_body(app, request, context.project_id.as_deref()).await?;
     check_project(&app.policy, "add_metadef_namespace", context)?;
     for (kind, rule) in [
         (Kind::ResourceType, "add_metadef_resource_type_association"),
@@ -115,7 +117,7 @@ pub(crate) async fn create_namespace(
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
     let url = format!("{base}/v2/metadefs/namespaces/{name}");
     let response =
-        responses::created_with_location(budgeted_value(app, &Value::Object(rendered))?, url);
+        responses::created_with_location(budgeted_json_value(app, &Value::Object(rendered))?, url);
     Ok(with_etag(response, created.version))
 }
 
@@ -139,7 +141,7 @@ pub(crate) async fn show_namespace(
             "Invalid visibility value: {other}"
         )));
     }
-    let (view, namespace) = find_namespace(app, context, name).await?;
+    let (view, namespace) = find_visible_metadef_namespace(app, context, name).await?;
     for rule in [
         "get_metadef_namespace",
         "list_metadef_resource_types",
@@ -152,16 +154,17 @@ pub(crate) async fn show_namespace(
     let prefix = match value_of("resource_type").filter(|name| !name.is_empty()) {
         Some(name) => {
             let association = view.definition(namespace.id, Kind::ResourceType, name)?;
-            association.and_then(|found| render::association_prefix(&found))
+            association.and_then(|found| render::resource_type_property_prefix(&found))
         }
         None => None,
     };
-    let rendered = render_full_namespace(&view, &namespace, &prefix.unwrap_or_default())?;
-    conditional_response(app, headers, namespace.version, &Value::Object(rendered))
+    let rendered =
+        render_namespace_with_definitions(&view, &namespace, &prefix.unwrap_or_default())?;
+    json_or_not_modified_response(app, headers, namespace.version, &Value::Object(rendered))
 }
 
 /// Renders a namespace with all its definitions, prepending `prefix` to property names.
-fn render_full_namespace(
+fn render_namespace_with_definitions(
     view: &View,
     namespace: &Namespace,
     prefix: &str,
@@ -173,29 +176,32 @@ fn render_full_namespace(
     let tags = view.definitions(id, Kind::Tag)?;
     if !objects.is_empty() {
         let objects = objects.iter();
-        let objects = objects.map(|object| render::object_json(namespace, object, prefix));
+        let objects = objects.map(|object| render::metadef_object_json(namespace, object, prefix));
         rendered.insert("objects".to_owned(), objects.collect());
     }
     if !properties.is_empty() {
-        let properties = render::properties_json(&properties, prefix);
+        let properties = render::metadef_properties_json(&properties, prefix);
         rendered.insert("properties".to_owned(), properties);
     }
     if !tags.is_empty() {
         let names = tags.iter().rev().map(|tag| tag.name.as_str());
-        rendered.insert("tags".to_owned(), render::tags_json(names));
+        rendered.insert("tags".to_owned(), render::tag_names_json(names));
     }
-    insert_associations_json(view, namespace, &mut rendered)?;
+    insert_resource_type_associations(view, namespace, &mut rendered)?;
     Ok(rendered)
 }
 
-fn insert_associations_json(
+fn insert_resource_type_associations(
     view: &View,
     namespace: &Namespace,
     rendered: &mut Map<String, Value>,
 ) -> ApiResult<()> {
     let found = view.definitions(namespace.id, Kind::ResourceType)?;
     if !found.is_empty() {
-        let found = found.iter().map(render::association_json).collect();
+        let found = found
+            .iter()
+            .map(render::resource_type_association_json)
+            .collect();
         rendered.insert("resource_type_associations".to_owned(), found);
     }
     Ok(())
@@ -210,21 +216,25 @@ pub(crate) async fn update_namespace(
     request: Request<Body>,
 ) -> ApiResult {
     let headers = request.headers().clone();
-    let new = bodies::parse_namespace(app, request, context.project_id.as_deref()).await?;
-    let (_, namespace) = find_namespace(app, context, name).await?;
+    let new =
+        bodies::read_metadef_namespace_body(app, request, context.project_id.as_deref()).await?;
+    let (_, namespace) = find_visible_metadef_namespace(app, context, name).await?;
     check_namespace_policy(app, "modify_metadef_namespace", context, &namespace)?;
     let wanted = new.attributes.name.clone();
     let command = MetadefCommand::UpdateNamespace {
         id: namespace.id,
-        expected: expected_version(&headers, namespace.version)?,
+        expected: check_preconditions_for_expected_version(&headers, namespace.version)?,
         attributes: new.attributes,
     };
     let updated = match app.registry.change_namespace(command).await {
         Err(Rejected(Rejection::NamespaceExists)) => return Err(namespace_exists_error(&wanted)),
-        result => result.map_err(|error| map_registry_error(error, name))?,
+        result => result.map_err(|error| metadef_change_api_error(error, name))?,
     };
     let rendered = Value::Object(render::namespace_json(&updated));
-    Ok(with_etag(budgeted_value(app, &rendered)?, updated.version))
+    Ok(with_etag(
+        budgeted_json_value(app, &rendered)?,
+        updated.version,
+    ))
 }
 
 /// `DELETE /v2/metadefs/namespaces/{namespace}`: deletes the namespace and all its definitions.
@@ -234,14 +244,14 @@ pub(crate) async fn delete_namespace(
     name: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let (_, namespace) = find_namespace(app, context, name).await?;
+    let (_, namespace) = find_visible_metadef_namespace(app, context, name).await?;
     check_namespace_policy(app, "delete_metadef_namespace", context, &namespace)?;
     let command = MetadefCommand::DeleteNamespace {
         id: namespace.id,
-        expected: expected_version(headers, namespace.version)?,
+        expected: check_preconditions_for_expected_version(headers, namespace.version)?,
     };
     let deleted = app.registry.change_metadefs(command).await;
-    deleted.map_err(|error| map_registry_error(error, name))?;
+    deleted.map_err(|error| metadef_change_api_error(error, name))?;
     Ok(responses::no_content())
 }
 

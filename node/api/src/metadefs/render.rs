@@ -26,25 +26,29 @@ pub(super) fn namespace_json(namespace: &Namespace) -> Map<String, Value> {
     put("visibility", attributes.visibility().into());
     put("protected", attributes.protected.into());
     put("created_at", timestamp_json(namespace.created_at));
-    put("self", namespace_path(namespace).into());
+    put("self", metadef_namespace_url_path(namespace).into());
     put("schema", "/v2/schemas/metadefs/namespace".into());
     rendered.extend(updated_at_field(namespace.updated_at));
     rendered
 }
 
 /// Returns the link to a namespace. As in Glance, the name is not escaped.
-fn namespace_path(namespace: &Namespace) -> String {
+fn metadef_namespace_url_path(namespace: &Namespace) -> String {
     format!("/v2/metadefs/namespaces/{}", namespace.attributes.name)
 }
 
 /// Renders an object for the response to a create or update, omitting the fields that the client did not send.
-pub(super) fn changed_object_json(parent: &Namespace, definition: &Definition) -> Value {
-    add_object_metadata(parent, definition, parse_stored_body(definition))
+pub(super) fn saved_metadef_object_json(parent: &Namespace, definition: &Definition) -> Value {
+    with_metadef_object_metadata(parent, definition, parse_stored_metadef_json(definition))
 }
 
 /// Renders an object, prepending `prefix` to its property names.
-pub(super) fn object_json(parent: &Namespace, definition: &Definition, prefix: &str) -> Value {
-    let mut rendered = parse_stored_body(definition);
+pub(super) fn metadef_object_json(
+    parent: &Namespace,
+    definition: &Definition,
+    prefix: &str,
+) -> Value {
+    let mut rendered = parse_stored_metadef_json(definition);
     let mut required = rendered.remove("required").unwrap_or_else(|| json!([]));
     for name in required.as_array_mut().into_iter().flatten() {
         if let Value::String(name) = name {
@@ -60,49 +64,59 @@ pub(super) fn object_json(parent: &Namespace, definition: &Definition, prefix: &
         .map(|(name, property)| (format!("{prefix}{name}"), property));
     rendered.insert("required".to_owned(), required);
     rendered.insert("properties".to_owned(), properties.collect());
-    add_object_metadata(parent, definition, rendered)
+    with_metadef_object_metadata(parent, definition, rendered)
 }
 
-fn add_object_metadata(
+fn with_metadef_object_metadata(
     parent: &Namespace,
     definition: &Definition,
     body: Map<String, Value>,
 ) -> Value {
-    let mut rendered = with_name_and_times(body, definition);
-    rendered["self"] = format!("{}/objects/{}", namespace_path(parent), definition.name).into();
+    let mut rendered = json_with_name_and_timestamps(body, definition);
+    rendered["self"] = format!(
+        "{}/objects/{}",
+        metadef_namespace_url_path(parent),
+        definition.name
+    )
+    .into();
     rendered["schema"] = "/v2/schemas/metadefs/object".into();
     rendered
 }
 
-pub(super) fn property_json(definition: &Definition) -> Value {
-    let mut rendered = parse_stored_body(definition);
+pub(super) fn metadef_property_json(definition: &Definition) -> Value {
+    let mut rendered = parse_stored_metadef_json(definition);
     rendered.insert("name".to_owned(), definition.name.as_str().into());
     Value::Object(rendered)
 }
 
 /// Renders properties as a map keyed by name, prepending `prefix` to each name.
-pub(super) fn properties_json(definitions: &[Definition], prefix: &str) -> Value {
-    let entry = |item: &Definition| (format!("{prefix}{}", item.name), parse_stored_body(item));
+pub(super) fn metadef_properties_json(definitions: &[Definition], prefix: &str) -> Value {
+    let entry = |item: &Definition| {
+        (
+            format!("{prefix}{}", item.name),
+            parse_stored_metadef_json(item),
+        )
+    };
     definitions.iter().map(entry).collect()
 }
 
-pub(super) fn tag_json(definition: &Definition) -> Value {
-    with_name_and_times(Map::new(), definition)
+pub(super) fn metadef_tag_json(definition: &Definition) -> Value {
+    json_with_name_and_timestamps(Map::new(), definition)
 }
 
 /// Renders a list of tags, with names only.
-pub(super) fn tags_json<'n>(names: impl Iterator<Item = &'n str>) -> Value {
+pub(super) fn tag_names_json<'n>(names: impl Iterator<Item = &'n str>) -> Value {
     names.map(|name| json!({"name": name})).collect()
 }
 
 /// Renders a resource type association.
-pub(super) fn association_json(definition: &Definition) -> Value {
-    with_name_and_times(parse_stored_body(definition), definition)
+pub(super) fn resource_type_association_json(definition: &Definition) -> Value {
+    json_with_name_and_timestamps(parse_stored_metadef_json(definition), definition)
 }
 
 /// Returns the property name prefix of a resource type association.
-pub(super) fn association_prefix(association: &Definition) -> Option<String> {
-    match parse_stored_body(association).remove("prefix") {
+pub(super) fn resource_type_property_prefix(association: &Definition) -> Option<String> {
+    match parse_stored_metadef_json(association).remove("prefix") {
         Some(Value::String(prefix)) => Some(prefix),
         _ => None,
     }
@@ -120,7 +134,7 @@ fn updated_at_field(at: Timestamp) -> Option<(String, Value)> {
     (at != Timestamp::NEVER).then(|| ("updated_at".to_owned(), timestamp_json(at)))
 }
 
-fn with_name_and_times(mut body: Map<String, Value>, definition: &Definition) -> Value {
+fn json_with_name_and_timestamps(mut body: Map<String, Value>, definition: &Definition) -> Value {
     body.insert("name".into(), definition.name.as_str().into());
     body.insert("created_at".into(), timestamp_json(definition.created_at));
     body.extend(updated_at_field(definition.updated_at));
@@ -128,7 +142,7 @@ fn with_name_and_times(mut body: Map<String, Value>, definition: &Definition) ->
 }
 
 /// Parses the JSON stored with a definition. Only JSON objects are ever stored, so the empty fallback is never used.
-fn parse_stored_body(definition: &Definition) -> Map<String, Value> {
+fn parse_stored_metadef_json(definition: &Definition) -> Map<String, Value> {
     serde_json::from_str(&definition.body).unwrap_or_default()
 }
 

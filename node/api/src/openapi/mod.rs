@@ -30,14 +30,14 @@ pub(crate) fn build_openapi_document(config: &Config, schemas: &Schemas) -> Byte
         if Resource::from_path(path).is_some_and(|resource| resource.is_disabled(config)) {
             continue;
         }
-        let described = operations::all_operations().filter(|op| op.path == *path);
+        let described = operations::all_openapi_operations().filter(|op| op.path == *path);
         let mut item: Map<String, Value> = described
-            .map(|op| (op.method.to_ascii_lowercase(), describe_operation(op)))
+            .map(|op| (op.method.to_ascii_lowercase(), openapi_operation_json(op)))
             .collect();
-        item.insert("parameters".into(), path_parameters(path));
+        item.insert("parameters".into(), openapi_path_parameters(path));
         paths.insert(format!("/v2/{path}"), item.into());
     }
-    add_unversioned_paths(&mut paths);
+    add_unversioned_openapi_paths(&mut paths);
     let document = json!({
         "openapi": "3.1.0",
         "info": {
@@ -50,7 +50,7 @@ pub(crate) fn build_openapi_document(config: &Config, schemas: &Schemas) -> Byte
         "security": [{"token": []}, {}],
         "paths": paths,
         "components": {
-            "schemas": schemas::component_schemas(schemas),
+            "schemas": schemas::openapi_component_schemas(schemas),
             "securitySchemes": {
                 "token": {"type": "apiKey", "in": "header", "name": "X-Auth-Token"},
             },
@@ -59,19 +59,19 @@ pub(crate) fn build_openapi_document(config: &Config, schemas: &Schemas) -> Byte
     document.to_string().into()
 }
 
-fn describe_operation(op: &Operation) -> Value {
+fn openapi_operation_json(op: &Operation) -> Value {
     let mut responses = Map::new();
     for (status, body) in op.responses.iter().filter(|(status, _)| *status != 0) {
-        let mut response = json!({"description": status_reason(*status)});
-        if let Some(content) = describe_body(*body) {
+        let mut response = json!({"description": http_reason_phrase(*status)});
+        if let Some(content) = openapi_body_content(*body) {
             response["content"] = content;
         }
         responses.insert(status.to_string(), response);
     }
     for status in op.error_statuses.iter().chain(&COMMON_ERROR_STATUSES) {
-        responses.insert(status.to_string(), describe_error_response(*status));
+        responses.insert(status.to_string(), openapi_error_response(*status));
     }
-    let parameters: Vec<Value> = op.parameters.iter().map(describe_parameter).collect();
+    let parameters: Vec<Value> = op.parameters.iter().map(openapi_parameter_json).collect();
     let mut rendered = json!({
         "operationId": format!("{} {}", op.method.to_ascii_lowercase(), op.path),
         "summary": op.summary,
@@ -83,13 +83,13 @@ fn describe_operation(op: &Operation) -> Value {
     if !parameters.is_empty() {
         rendered["parameters"] = parameters.into();
     }
-    if let Some(content) = describe_body(op.body) {
+    if let Some(content) = openapi_body_content(op.body) {
         rendered["requestBody"] = json!({"required": true, "content": content});
     }
     rendered
 }
 
-fn describe_body(body: Body) -> Option<Value> {
+fn openapi_body_content(body: Body) -> Option<Value> {
     let (media, schema) = match body {
         Body::Nothing => return None,
         Body::Json(name) => ("application/json", schema_reference(name)),
@@ -109,9 +109,9 @@ fn schema_reference(name: &str) -> Value {
 }
 
 /// Describes an error response in each format that `Accept` can select.
-fn describe_error_response(status: u16) -> Value {
+fn openapi_error_response(status: u16) -> Value {
     json!({
-        "description": status_reason(status),
+        "description": http_reason_phrase(status),
         "content": {
             "application/json": {"schema": schema_reference("error")},
             "text/plain": {"schema": {"type": "string"}},
@@ -120,14 +120,14 @@ fn describe_error_response(status: u16) -> Value {
     })
 }
 
-fn status_reason(status: u16) -> &'static str {
+fn http_reason_phrase(status: u16) -> &'static str {
     let known = StatusCode::from_u16(status).ok();
     known
         .and_then(|status| status.canonical_reason())
         .unwrap_or("")
 }
 
-fn describe_parameter(parameter: &Parameter) -> Value {
+fn openapi_parameter_json(parameter: &Parameter) -> Value {
     let (location, name, description, schema) = match parameter {
         Parameter::Query(name, text) => ("query", name, text, json!({"type": "string"})),
         Parameter::Integer(name, text) => {
@@ -140,7 +140,7 @@ fn describe_parameter(parameter: &Parameter) -> Value {
 }
 
 /// Describes the `{name}` parameters in a path template.
-fn path_parameters(path: &str) -> Value {
+fn openapi_path_parameters(path: &str) -> Value {
     let names = path
         .split('/')
         .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
@@ -155,10 +155,10 @@ fn path_parameters(path: &str) -> Value {
 }
 
 /// Adds the unauthenticated paths outside `/v2/`.
-fn add_unversioned_paths(paths: &mut Map<String, Value>) {
+fn add_unversioned_openapi_paths(paths: &mut Map<String, Value>) {
     let json_response = |status: u16, schema: Value| {
         json!({
-            "description": status_reason(status),
+            "description": http_reason_phrase(status),
             "content": {"application/json": {"schema": schema}},
         })
     };
@@ -174,7 +174,7 @@ fn add_unversioned_paths(paths: &mut Map<String, Value>) {
     add(
         "/healthcheck",
         "Check whether the node should receive requests",
-        json!({"200": describe_error_response(200), "503": describe_error_response(503)}),
+        json!({"200": openapi_error_response(200), "503": openapi_error_response(503)}),
     );
     let document = json_response(200, json!({"type": "object"}));
     add(PATH, "Get this OpenAPI document", json!({"200": document}));
@@ -188,7 +188,7 @@ mod tests {
     use glimpse_protocol::image_format::ImageFormatConfig;
 
     #[test]
-    fn described_operations_match_route_table() {
+    fn openapi_operations_match_route_table() {
         let routed: BTreeSet<(String, &str)> = PATHS
             .iter()
             .flat_map(|path| {
@@ -196,12 +196,12 @@ mod tests {
                 methods.map(|method| (method.to_owned(), *path))
             })
             .collect();
-        let described: BTreeSet<(String, &str)> = operations::all_operations()
+        let described: BTreeSet<(String, &str)> = operations::all_openapi_operations()
             .map(|op| (op.method.to_owned(), op.path))
             .collect();
         assert_eq!(described, routed);
         assert_eq!(
-            operations::all_operations().count(),
+            operations::all_openapi_operations().count(),
             routed.len(),
             "one is described twice"
         );
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn openapi_references_resolve() {
-        for op in operations::all_operations().filter(|op| !op.rule.is_empty()) {
+        for op in operations::all_openapi_operations().filter(|op| !op.rule.is_empty()) {
             let mut rules = glimpse_auth::policy::defaults::RULES.iter();
             assert!(rules.any(|rule| rule.name == op.rule), "{}", op.rule);
         }

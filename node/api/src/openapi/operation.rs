@@ -48,7 +48,7 @@ pub(super) enum Parameter {
 }
 
 /// Creates an operation with no summary, parameters, body or responses.
-pub(super) const fn new_operation(
+pub(super) const fn api_operation(
     method: &'static str,
     path: &'static str,
     rule: &'static str,

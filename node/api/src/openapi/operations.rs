@@ -7,7 +7,7 @@ use super::operation::{
     Body::{Data, Json, Lines, Nothing, Part, Patch},
     Operation,
     Parameter::{self, Header, Integer, Query},
-    new_operation,
+    api_operation,
 };
 
 const GET: &str = "GET";
@@ -32,24 +32,24 @@ const EVERYWHERE: Parameter = Query("everywhere", "true: apply to the caches of 
 const ONE_OR_SEVERAL: &str = "Exact value, or in:a,b for any of several";
 
 /// Describes a write to an image that honours `If-Match` and has no request or response body.
-const fn describe_image_write(
+const fn openapi_image_write(
     method: &'static str,
     path: &'static str,
     rule: &'static str,
 ) -> Operation {
-    new_operation(method, path, rule)
+    api_operation(method, path, rule)
         .with_parameters(&[IF_MATCH])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409, 412])
 }
 
-pub(super) fn all_operations() -> impl Iterator<Item = &'static Operation> {
+pub(super) fn all_openapi_operations() -> impl Iterator<Item = &'static Operation> {
     OPERATIONS.iter().chain(metadefs::OPERATIONS)
 }
 
 /// All operations except those on metadata definitions, in the order of the router's table.
 const OPERATIONS: &[Operation] = &[
-    new_operation(GET, "images", "get_images")
+    api_operation(GET, "images", "get_images")
         .with_summary("List images")
         .with_parameters(&[
             Integer("limit", "Maximum number of images per page"),
@@ -94,12 +94,12 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("images"))
         .with_errors(&[400, 403, 409]),
-    new_operation(POST, "images", "add_image")
+    api_operation(POST, "images", "add_image")
         .with_summary("Create an image")
         .with_body(Json("image"))
         .with_response(201, Json("image"))
         .with_errors(&[400, 403, 408, 409, 413, 429]),
-    new_operation(GET, "images/{id}", "get_image")
+    api_operation(GET, "images/{id}", "get_image")
         .with_summary("Show an image")
         .with_parameters(&[
             Header(
@@ -111,14 +111,14 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Json("image"))
         .with_response(304, Nothing)
         .with_errors(&[400, 404, 412]),
-    new_operation(PATCH, "images/{id}", "modify_image")
+    api_operation(PATCH, "images/{id}", "modify_image")
         .with_summary("Update an image")
         .with_parameters(&[IF_MATCH])
         .with_body(Patch)
         .with_response(200, Json("image"))
         .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
-    describe_image_write(DELETE, "images/{id}", "delete_image").with_summary("Delete an image"),
-    new_operation(GET, "images/{id}/file", "download_image")
+    openapi_image_write(DELETE, "images/{id}", "delete_image").with_summary("Delete an image"),
+    api_operation(GET, "images/{id}/file", "download_image")
         .with_summary("Download image data")
         .with_parameters(DOWNLOAD)
         .with_response(200, Data)
@@ -126,14 +126,14 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_response(304, Nothing)
         .with_errors(&[400, 403, 404, 412, 416]),
-    new_operation(HEAD, "images/{id}/file", "download_image")
+    api_operation(HEAD, "images/{id}/file", "download_image")
         .with_summary("Get the headers of a download without the data")
         .with_parameters(DOWNLOAD)
         .with_response(200, Nothing)
         .with_response(204, Nothing)
         .with_response(304, Nothing)
         .with_errors(&[400, 403, 404, 412, 416]),
-    new_operation(PUT, "images/{id}/file", "upload_image")
+    api_operation(PUT, "images/{id}/file", "upload_image")
         .with_summary("Upload image data")
         .with_parameters(&[
             IF_MATCH,
@@ -150,15 +150,15 @@ const OPERATIONS: &[Operation] = &[
         .with_response(204, Nothing)
         .with_response(201, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    new_operation(GET, "images/{id}/uploads/{upload}", "upload_image")
+    api_operation(GET, "images/{id}/uploads/{upload}", "upload_image")
         .with_summary("Get the offset of a resumable upload")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(HEAD, "images/{id}/uploads/{upload}", "upload_image")
+    api_operation(HEAD, "images/{id}/uploads/{upload}", "upload_image")
         .with_summary("Get the offset of a resumable upload")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(PATCH, "images/{id}/uploads/{upload}", "upload_image")
+    api_operation(PATCH, "images/{id}/uploads/{upload}", "upload_image")
         .with_summary("Append a part to a resumable upload")
         .with_parameters(&[
             IF_MATCH,
@@ -177,9 +177,9 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Part)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    describe_image_write(DELETE, "images/{id}/uploads/{upload}", "upload_image")
+    openapi_image_write(DELETE, "images/{id}/uploads/{upload}", "upload_image")
         .with_summary("Cancel a resumable upload"),
-    new_operation(GET, "images/{id}/glimpse/v1/manifest", "download_image")
+    api_operation(GET, "images/{id}/glimpse/v1/manifest", "download_image")
         .with_summary("Get the manifest (chunk digests) of an image")
         .with_parameters(&[Query(
             "wait",
@@ -188,7 +188,7 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(PUT, "images/{id}/glimpse/v1/delta", "upload_image")
+    api_operation(PUT, "images/{id}/glimpse/v1/delta", "upload_image")
         .with_summary(
             "Upload image data as a delta, which can reuse chunks of images that the caller may \
              download",
@@ -201,7 +201,7 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 410, 412, 413, 415]),
-    new_operation(GET, "images/{id}/glimpse/v1/chunks", "download_image")
+    api_operation(GET, "images/{id}/glimpse/v1/chunks", "download_image")
         .with_summary(
             "Get chunks of image data, each as index (u32), coding (u8: plain, zstd, zeros, \
              block delta), length (u32) and bytes, little-endian",
@@ -228,23 +228,23 @@ const OPERATIONS: &[Operation] = &[
         .with_response(200, Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(GET, "images/{id}/glimpse/v1/bootset", "download_image")
+    api_operation(GET, "images/{id}/glimpse/v1/bootset", "download_image")
         .with_summary("Get the chunks read by the most recent boots of an image")
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404]),
-    new_operation(POST, "images/{id}/glimpse/v1/bootset", "download_image")
+    api_operation(POST, "images/{id}/glimpse/v1/bootset", "download_image")
         .with_summary("Report the chunks read by a boot")
         .with_body(Json("boot"))
         .with_response(200, Json("boot_set"))
         .with_errors(&[400, 403, 404, 408, 409, 413]),
-    new_operation(POST, "images/{id}/glimpse/v1/hold", "download_image")
+    api_operation(POST, "images/{id}/glimpse/v1/hold", "download_image")
         .with_summary(
             "Get a token with which the image's chunks stay readable for a time, even if the \
              image is deleted, deactivated or made private",
         )
         .with_response(200, Json("hold"))
         .with_errors(&[400, 403, 404, 409]),
-    new_operation(GET, "images/{id}/glimpse/v1/hold/chunks", "")
+    api_operation(GET, "images/{id}/glimpse/v1/hold/chunks", "")
         .with_summary("Get chunks of a held image; needs no auth token")
         .with_parameters(&[
             Query("at", "1 to 64 chunk indexes, such as 3,4,9"),
@@ -252,7 +252,7 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Data)
         .with_errors(&[400, 403, 404]),
-    new_operation(POST, "glimpse/v1/events", "")
+    api_operation(POST, "glimpse/v1/events", "")
         .with_summary(
             "Stream the ID of each image whose ticket (Glimpse-Ticket: ?1 on a download) is \
              outdated, until no ticket is left; needs no auth token",
@@ -264,41 +264,41 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("tickets"))
         .with_response(200, Lines)
         .with_errors(&[400, 408]),
-    new_operation(PUT, "images/{id}/stage", "modify_image")
+    api_operation(PUT, "images/{id}/stage", "modify_image")
         .with_summary("Stage image data for an import")
         .with_parameters(&[IF_MATCH])
         .with_body(Data)
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 412, 413, 415]),
-    new_operation(POST, "images/{id}/import", "modify_image")
+    api_operation(POST, "images/{id}/import", "modify_image")
         .with_summary("Import image data")
         .with_parameters(&[IF_MATCH])
         .with_body(Json("import"))
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    new_operation(GET, "images/{id}/tasks", "get_image")
+    api_operation(GET, "images/{id}/tasks", "get_image")
         .with_summary("List the tasks of an image")
         .with_response(200, Json("image_tasks"))
         .with_errors(&[400, 404]),
-    new_operation(GET, "images/{id}/locations", "fetch_image_location")
+    api_operation(GET, "images/{id}/locations", "fetch_image_location")
         .with_summary("List the locations of an image")
         .with_response(200, Json("locations"))
         .with_errors(&[403, 404]),
-    new_operation(POST, "images/{id}/locations", "add_image_location")
+    api_operation(POST, "images/{id}/locations", "add_image_location")
         .with_summary("Add a location to an image")
         .with_parameters(&[IF_MATCH])
         .with_body(Json("location"))
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    describe_image_write(POST, "images/{id}/actions/deactivate", "deactivate")
+    openapi_image_write(POST, "images/{id}/actions/deactivate", "deactivate")
         .with_summary("Deactivate an image"),
-    describe_image_write(POST, "images/{id}/actions/reactivate", "reactivate")
+    openapi_image_write(POST, "images/{id}/actions/reactivate", "reactivate")
         .with_summary("Reactivate an image"),
-    new_operation(POST, "images/{id}/actions/restore", "context_is_admin")
+    api_operation(POST, "images/{id}/actions/restore", "context_is_admin")
         .with_summary("Restore a deleted image whose data is still retained")
         .with_response(204, Nothing)
         .with_errors(&[400, 404]),
-    new_operation(GET, "deleted_images", "context_is_admin")
+    api_operation(GET, "deleted_images", "context_is_admin")
         .with_summary("List deleted images that can be restored")
         .with_parameters(&[
             Integer("limit", "Maximum number of images per page"),
@@ -309,60 +309,60 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("deleted_images"))
         .with_errors(&[400, 403]),
-    describe_image_write(PUT, "images/{id}/tags/{tag}", "modify_image")
+    openapi_image_write(PUT, "images/{id}/tags/{tag}", "modify_image")
         .with_summary("Tag an image")
         .with_errors(&[400, 403, 404, 409, 412, 413]),
-    describe_image_write(DELETE, "images/{id}/tags/{tag}", "modify_image")
+    openapi_image_write(DELETE, "images/{id}/tags/{tag}", "modify_image")
         .with_summary("Remove a tag from an image"),
-    new_operation(GET, "images/{id}/members", "get_members")
+    api_operation(GET, "images/{id}/members", "get_members")
         .with_summary("List the members of an image")
         .with_response(200, Json("members"))
         .with_errors(&[400, 403, 404]),
-    new_operation(POST, "images/{id}/members", "add_member")
+    api_operation(POST, "images/{id}/members", "add_member")
         .with_summary("Share an image with a project")
         .with_parameters(&[IF_MATCH])
         .with_body(Json("new_member"))
         .with_response(200, Json("member"))
         .with_errors(&[400, 403, 404, 408, 409, 412, 413]),
-    new_operation(GET, "images/{id}/members/{member}", "get_member")
+    api_operation(GET, "images/{id}/members/{member}", "get_member")
         .with_summary("Show a member")
         .with_response(200, Json("member"))
         .with_errors(&[400, 403, 404]),
-    new_operation(PUT, "images/{id}/members/{member}", "modify_member")
+    api_operation(PUT, "images/{id}/members/{member}", "modify_member")
         .with_summary("Accept or reject an image")
         .with_parameters(&[IF_MATCH])
         .with_body(Json("member_status"))
         .with_response(200, Json("member"))
         .with_errors(&[400, 403, 404, 408, 412, 413]),
-    describe_image_write(DELETE, "images/{id}/members/{member}", "delete_member")
+    openapi_image_write(DELETE, "images/{id}/members/{member}", "delete_member")
         .with_summary("Stop sharing an image with a project")
         .with_errors(&[400, 403, 404, 412]),
-    describe_image_write(DELETE, "stores/{store}/{id}", "delete_image_location")
+    openapi_image_write(DELETE, "stores/{store}/{id}", "delete_image_location")
         .with_summary("Delete an image's data from one store"),
-    new_operation(GET, "schemas/metadefs/{name}", "")
+    api_operation(GET, "schemas/metadefs/{name}", "")
         .with_summary("Show a schema of metadata definitions")
         .with_response(200, Json("schema"))
         .with_errors(&[400, 404]),
-    new_operation(GET, "schemas/{name}", "")
+    api_operation(GET, "schemas/{name}", "")
         .with_summary("Show a schema")
         .with_response(200, Json("schema"))
         .with_errors(&[400, 404]),
-    new_operation(GET, "info/import", "")
+    api_operation(GET, "info/import", "")
         .with_summary("List the import methods")
         .with_response(200, Json("import_methods"))
         .with_errors(&[400]),
-    new_operation(GET, "info/stores", "")
+    api_operation(GET, "info/stores", "")
         .with_summary("List the stores")
         .with_response(200, Json("stores"))
         .with_errors(&[400, 404]),
-    new_operation(GET, "info/stores/detail", "stores_info_detail")
+    api_operation(GET, "info/stores/detail", "stores_info_detail")
         .with_summary("List the stores with their properties")
         .with_response(200, Json("stores"))
         .with_errors(&[400, 403, 404]),
-    new_operation(GET, "info/usage", "")
+    api_operation(GET, "info/usage", "")
         .with_summary("Show quota limits and usage")
         .with_response(200, Json("usage")),
-    new_operation(GET, "tasks", "tasks_api_access")
+    api_operation(GET, "tasks", "tasks_api_access")
         .with_summary("List tasks")
         .with_parameters(&[
             Integer("limit", "Maximum number of tasks per page"),
@@ -374,23 +374,23 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("tasks"))
         .with_errors(&[400, 403]),
-    new_operation(POST, "tasks", "tasks_api_access")
+    api_operation(POST, "tasks", "tasks_api_access")
         .with_summary("Create a task")
         .with_body(Json("new_task"))
         .with_response(201, Json("task"))
         .with_errors(&[400, 403, 408, 413, 429]),
-    new_operation(GET, "tasks/{id}", "tasks_api_access")
+    api_operation(GET, "tasks/{id}", "tasks_api_access")
         .with_summary("Show a task")
         .with_response(200, Json("task"))
         .with_errors(&[403, 404]),
-    new_operation(DELETE, "tasks/{id}", "tasks_api_access")
+    api_operation(DELETE, "tasks/{id}", "tasks_api_access")
         .with_summary("Not supported: tasks expire automatically")
         .with_errors(&[403, 404, 405]),
-    new_operation(POST, "tasks/{id}/actions/cancel", "tasks_api_access")
+    api_operation(POST, "tasks/{id}/actions/cancel", "tasks_api_access")
         .with_summary("Cancel a task")
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404, 409]),
-    new_operation(GET, "cache", "cache_list")
+    api_operation(GET, "cache", "cache_list")
         .with_summary("List cached and queued images")
         .with_parameters(&[
             Query(
@@ -401,7 +401,7 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(200, Json("cache"))
         .with_errors(&[400, 403, 404]),
-    new_operation(DELETE, "cache", "cache_delete")
+    api_operation(DELETE, "cache", "cache_delete")
         .with_summary("Clear the cache, its queue, or both")
         .with_parameters(&[
             Header(
@@ -412,69 +412,69 @@ const OPERATIONS: &[Operation] = &[
         ])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(POST, "cache/clean", "cache_clean")
+    api_operation(POST, "cache/clean", "cache_clean")
         .with_summary("Remove cache entries of images that no longer exist")
         .with_parameters(&[EVERYWHERE])
         .with_response(200, Nothing)
         .with_errors(&[403, 404]),
-    new_operation(POST, "cache/prune", "cache_prune")
+    api_operation(POST, "cache/prune", "cache_prune")
         .with_summary("Shrink the cache to its size limit")
         .with_response(200, Json("pruned"))
         .with_errors(&[403, 404]),
-    new_operation(PUT, "cache/{id}", "cache_image")
+    api_operation(PUT, "cache/{id}", "cache_image")
         .with_summary("Queue an image for the cache")
         .with_parameters(&[EVERYWHERE])
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(DELETE, "cache/{id}", "cache_delete")
+    api_operation(DELETE, "cache/{id}", "cache_delete")
         .with_summary("Remove an image from the cache and the queue")
         .with_parameters(&[EVERYWHERE])
         .with_response(204, Nothing)
         .with_errors(&[403, 404]),
-    new_operation(GET, "cache/nodes/{id}", "list_cached_nodes")
+    api_operation(GET, "cache/nodes/{id}", "list_cached_nodes")
         .with_summary("List the nodes that have an image cached")
         .with_response(200, Json("nodes"))
         .with_errors(&[400, 403, 404]),
-    new_operation(PUT, "cache/pins/{id}", "cache_image")
+    api_operation(PUT, "cache/pins/{id}", "cache_image")
         .with_summary("Fetch an image into the cache and pin it")
         .with_parameters(&[EVERYWHERE])
         .with_response(202, Nothing)
         .with_errors(&[400, 403, 404, 409]),
-    new_operation(DELETE, "cache/pins/{id}", "cache_delete")
+    api_operation(DELETE, "cache/pins/{id}", "cache_delete")
         .with_summary("Unpin an image so that it can be evicted")
         .with_parameters(&[EVERYWHERE])
         .with_response(204, Nothing)
         .with_errors(&[400, 403, 404]),
-    new_operation(GET, "cache/explain/{id}", "cache_list")
+    api_operation(GET, "cache/explain/{id}", "cache_list")
         .with_summary("Show where an image's chunks are, or where a request read them from")
         .with_parameters(&[EVERYWHERE])
         .with_response(200, Json("explained"))
         .with_errors(&[400, 403, 404]),
-    new_operation(GET, "cached_images", "manage_image_cache")
+    api_operation(GET, "cached_images", "manage_image_cache")
         .with_summary("List cached images")
         .with_response(200, Json("cached_images"))
         .with_errors(&[403]),
-    new_operation(DELETE, "cached_images", "manage_image_cache")
+    api_operation(DELETE, "cached_images", "manage_image_cache")
         .with_summary("Clear the cache")
         .with_response(200, Json("deleted"))
         .with_errors(&[403]),
-    new_operation(DELETE, "cached_images/{id}", "manage_image_cache")
+    api_operation(DELETE, "cached_images/{id}", "manage_image_cache")
         .with_summary("Remove an image from the cache")
         .with_response(200, Json("null"))
         .with_errors(&[403]),
-    new_operation(GET, "queued_images", "manage_image_cache")
+    api_operation(GET, "queued_images", "manage_image_cache")
         .with_summary("List queued images")
         .with_response(200, Json("queued_images"))
         .with_errors(&[403]),
-    new_operation(DELETE, "queued_images", "manage_image_cache")
+    api_operation(DELETE, "queued_images", "manage_image_cache")
         .with_summary("Clear the queue")
         .with_response(200, Json("deleted"))
         .with_errors(&[403]),
-    new_operation(PUT, "queued_images/{id}", "manage_image_cache")
+    api_operation(PUT, "queued_images/{id}", "manage_image_cache")
         .with_summary("Queue an image")
         .with_response(200, Json("null"))
         .with_errors(&[400, 403, 404]),
-    new_operation(DELETE, "queued_images/{id}", "manage_image_cache")
+    api_operation(DELETE, "queued_images/{id}", "manage_image_cache")
         .with_summary("Remove an image from the queue")
         .with_response(200, Json("null"))
         .with_errors(&[403]),

@@ -7,7 +7,7 @@ use super::schema_reference;
 use crate::schemas::Schemas;
 
 /// Returns all component schemas by name. Slashes become dots, so `metadefs/tag` is `metadefs.tag`.
-pub(super) fn component_schemas(schemas: &Schemas) -> Value {
+pub(super) fn openapi_component_schemas(schemas: &Schemas) -> Value {
     let mut all = Map::new();
     for (name, document) in schemas.iter() {
         let name = name.replace('/', ".");
@@ -23,7 +23,11 @@ pub(super) fn component_schemas(schemas: &Schemas) -> Value {
         }
         all.insert(name, schema);
     }
-    for more in [general_api_schemas(), cache_schemas(), edge_schemas()] {
+    for more in [
+        general_api_schemas(),
+        cache_api_json_schemas(),
+        edge_api_json_schemas(),
+    ] {
         if let Value::Object(more) = more {
             all.extend(more);
         }
@@ -45,7 +49,7 @@ fn array_schema(item: Value) -> Value {
     json!({"type": "array", "items": item})
 }
 
-fn edge_schemas() -> Value {
+fn edge_api_json_schemas() -> Value {
     let index = json!({"type": "integer", "minimum": 0});
     let chunks = json!({"type": "array", "items": index, "minItems": 1});
     json!({
@@ -64,7 +68,7 @@ fn edge_schemas() -> Value {
     })
 }
 
-fn cache_schemas() -> Value {
+fn cache_api_json_schemas() -> Value {
     let ids = array_schema(json!({"type": "string", "format": "uuid"}));
     let images = array_schema(schema_reference("cached_image"));
     json!({

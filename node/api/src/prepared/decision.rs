@@ -29,7 +29,7 @@ pub(super) struct Decision {
 impl Decision {
     /// Returns true if the configuration, policy, token and record are unchanged, and the handler's access rules still
     /// allow the read. They run only if the registry has changed. The registry read is linearizable.
-    pub(super) async fn is_current(&mut self, app: &ApiState) -> bool {
+    pub(super) async fn revalidate_read_access(&mut self, app: &ApiState) -> bool {
         let confirmed = match &app.cluster {
             None => app.registry.confirm().await.ok(),
             Some(cluster) if cluster.has_lost_data_dir() => None,
@@ -47,7 +47,8 @@ impl Decision {
         let applied = Some(app.registry.applied_index());
         if is_unchanged && self.checked_at != applied {
             let ReadGrant { image, recheck } = &self.grant;
-            let current = authorize::find_image_at(app, &self.context, &image.id.to_string(), now);
+            let current =
+                authorize::find_visible_image_as_of(app, &self.context, &image.id.to_string(), now);
             if current.is_ok_and(|current| current == *image) && recheck(app, &self.context, image)
             {
                 self.checked_at = applied;

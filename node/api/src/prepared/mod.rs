@@ -102,13 +102,16 @@ impl Candidate {
         response: Response,
     ) -> Response {
         let request = self.request.clone();
-        match (&entry.client, self.prepare_read(app, entry, &response)) {
+        match (
+            &entry.client,
+            self.build_read_if_repeatable(app, entry, &response),
+        ) {
             (Some(client), Some(reads)) => client.offer(Box::new(reads), &request, response),
             _ => response,
         }
     }
 
-    fn prepare_read(
+    fn build_read_if_repeatable(
         self,
         app: &Arc<ApiState>,
         entry: &AccessLogEntry,
@@ -160,7 +163,7 @@ impl Candidate {
             None => None,
         };
         let is_use = if self.is_range {
-            image_use::is_use(self.request.method(), headers)
+            image_use::counts_as_image_use(self.request.method(), headers)
         } else {
             last_use::show_counts_as_use(app, &context, image, headers)
         };

@@ -74,7 +74,7 @@ impl PreparedImageRead {
             let Ok(id) = adopt_or_generate(sent_id.as_ref(), limits.max_request_id_length) else {
                 break;
             };
-            if !self.decision.is_current(app).await {
+            if !self.decision.revalidate_read_access(app).await {
                 break;
             }
             let pieces;
@@ -100,9 +100,9 @@ impl PreparedImageRead {
                 }
             };
             if self.is_use {
-                last_use::record(app, self.decision.grant.image.id);
+                last_use::record_image_use(app, self.decision.grant.image.id);
             }
-            recording::record_request(app, &self.metrics, started.elapsed());
+            recording::record_request_duration(app, &self.metrics, started.elapsed());
             app.metrics.http_prepared_responses.inc();
             if let Some(token) = &self.decision.token {
                 token.count_hit();

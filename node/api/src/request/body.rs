@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Returns whether the request has a body: a nonzero `Content-Length`, or a `Transfer-Encoding` on POST, PUT or PATCH.
-pub(crate) fn has_body(method: &Method, headers: &HeaderMap) -> bool {
+pub(crate) fn request_has_body(method: &Method, headers: &HeaderMap) -> bool {
     let coded = headers.contains_key(header::TRANSFER_ENCODING)
         && matches!(*method, Method::POST | Method::PUT | Method::PATCH);
     coded
@@ -38,7 +38,7 @@ const DRAIN_LIMIT_FACTOR: usize = 8;
 /// # Errors
 /// 400 if the body is missing or not JSON, 413 if it is too large, 503 if the memory budget is exhausted, 408 if it is
 /// truncated or too slow.
-pub(crate) async fn read_json(
+pub(crate) async fn read_json_body(
     request: Request<Body>,
     app: &ApiState,
 ) -> ApiResult<(Value, MemoryReservation)> {
@@ -50,7 +50,7 @@ async fn read_json_within_limits(
     limits: &Limits,
     memory: &Arc<MemoryBudget>,
 ) -> ApiResult<(Value, MemoryReservation)> {
-    if !has_body(request.method(), request.headers()) {
+    if !request_has_body(request.method(), request.headers()) {
         return Err(ApiError::bad_request("Body expected in request."));
     }
     let mut reserved = memory.reservation();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn truncated_body_gets_408() {
+    async fn truncated_request_body_gets_408() {
         let cut = stream::iter([Ok("["), Err(std::io::Error::other("reset by peer"))]);
         let request = Request::post("/")
             .header(header::TRANSFER_ENCODING, "chunked")
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn malformed_chunks_get_400() {
+    async fn malformed_chunked_encoding_gets_400() {
         for (kind, status) in [
             (io::ErrorKind::InvalidInput, 400),
             (io::ErrorKind::InvalidData, 400),
@@ -324,14 +324,14 @@ mod tests {
     #[test]
     fn body_detection_depends_on_method() {
         let mut headers = HeaderMap::new();
-        assert!(!has_body(&Method::POST, &headers));
+        assert!(!request_has_body(&Method::POST, &headers));
         headers.insert(header::TRANSFER_ENCODING, "chunked".parse().unwrap());
-        assert!(has_body(&Method::POST, &headers));
-        assert!(!has_body(&Method::DELETE, &headers));
+        assert!(request_has_body(&Method::POST, &headers));
+        assert!(!request_has_body(&Method::DELETE, &headers));
         headers.clear();
         headers.insert(header::CONTENT_LENGTH, "0".parse().unwrap());
-        assert!(!has_body(&Method::GET, &headers));
+        assert!(!request_has_body(&Method::GET, &headers));
         headers.insert(header::CONTENT_LENGTH, "7".parse().unwrap());
-        assert!(has_body(&Method::GET, &headers));
+        assert!(request_has_body(&Method::GET, &headers));
     }
 }

@@ -21,7 +21,8 @@ pub struct PreconditionFailed;
 /// Formats a record version as an `ETag`.
 fn etag(version: Version) -> HeaderValue {
     // The fallback is never used, because digits and quotes always form a valid header value.
-    HeaderValue::try_from(quote_version(version)).unwrap_or(HeaderValue::from_static("\"0\""))
+    HeaderValue::try_from(version_as_quoted_etag(version))
+        .unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
 /// Sets the `ETag` of a response to a record version.
@@ -30,7 +31,7 @@ pub(crate) fn with_etag(response: Response, version: Version) -> Response {
 }
 
 /// Returns whether the request has `If-Match` or `If-None-Match`.
-pub(crate) fn is_conditional(headers: &HeaderMap) -> bool {
+pub(crate) fn has_etag_precondition(headers: &HeaderMap) -> bool {
     headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH)
 }
 
@@ -40,7 +41,7 @@ pub(crate) fn respond_if_modified(
     version: Version,
     render: impl FnOnce() -> ApiResult,
 ) -> ApiResult {
-    match evaluate_conditions(&Method::GET, headers, version) {
+    match evaluate_etag_preconditions(&Method::GET, headers, version) {
         Condition::Proceed => render(),
         Condition::NotModified => Ok(with_etag(StatusCode::NOT_MODIFIED.into_response(), version)),
         Condition::Failed => Err(PreconditionFailed.into()),
@@ -52,7 +53,7 @@ pub(crate) fn check_write_preconditions(
     headers: &HeaderMap,
     version: Version,
 ) -> Result<(), PreconditionFailed> {
-    match evaluate_conditions(&Method::PATCH, headers, version) {
+    match evaluate_etag_preconditions(&Method::PATCH, headers, version) {
         Condition::Proceed => Ok(()),
         Condition::NotModified | Condition::Failed => Err(PreconditionFailed),
     }
@@ -79,21 +80,25 @@ pub(crate) fn check_subresource_if_match(
     headers: &HeaderMap,
     image: &Image,
 ) -> Result<(), PreconditionFailed> {
-    if conditional::if_match_holds(headers, Some(&quote_version(image.version))) {
+    if conditional::if_match_holds(headers, Some(&version_as_quoted_etag(image.version))) {
         Ok(())
     } else {
         Err(PreconditionFailed)
     }
 }
 
-fn evaluate_conditions(method: &Method, headers: &HeaderMap, version: Version) -> Condition {
-    if !is_conditional(headers) {
+fn evaluate_etag_preconditions(
+    method: &Method,
+    headers: &HeaderMap,
+    version: Version,
+) -> Condition {
+    if !has_etag_precondition(headers) {
         return Condition::Proceed;
     }
-    conditional::evaluate(method, headers, Some(&quote_version(version)))
+    conditional::evaluate(method, headers, Some(&version_as_quoted_etag(version)))
 }
 
-fn quote_version(version: Version) -> String {
+fn version_as_quoted_etag(version: Version) -> String {
     format!("\"{version}\"")
 }
 
@@ -178,13 +183,13 @@ mod tests {
     }
 
     #[test]
-    fn if_match_is_evaluated_first() {
+    fn if_match_takes_precedence_over_if_none_match() {
         let both = headers(&[
             (header::IF_MATCH, "\"8\""),
             (header::IF_NONE_MATCH, "\"7\""),
         ]);
         assert_eq!(read_status(&both, 7), Err(412));
         assert_eq!(read_status(&headers(&[]), 7), Ok(200));
-        assert!(!is_conditional(&headers(&[])));
+        assert!(!has_etag_precondition(&headers(&[])));
     }
 }

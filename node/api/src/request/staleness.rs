@@ -30,15 +30,18 @@ impl Age {
 
 /// Returns a registry view that includes every write acknowledged by any node, or a slightly stale view if the request
 /// allows it.
-pub(crate) async fn read_view(app: &ApiState, headers: &HeaderMap) -> ApiResult<(View, Age)> {
-    match allowed_staleness(headers, app.config.limits.max_staleness) {
+pub(crate) async fn read_registry_honoring_max_stale(
+    app: &ApiState,
+    headers: &HeaderMap,
+) -> ApiResult<(View, Age)> {
+    match parse_capped_max_stale(headers, app.config.limits.max_staleness) {
         None => Ok((app.registry.read().await?, Age::default())),
-        Some(max_age) => read_view_within_age(&app.registry, max_age).await,
+        Some(max_age) => read_registry_within_age(&app.registry, max_age).await,
     }
 }
 
 /// Returns a registry view that is stale by no more than `max_age`.
-pub(crate) async fn read_view_within_age(
+pub(crate) async fn read_registry_within_age(
     registry: &Registry,
     max_age: Duration,
 ) -> ApiResult<(View, Age)> {
@@ -48,7 +51,7 @@ pub(crate) async fn read_view_within_age(
 
 /// Returns the staleness that the request allows, capped at `max_age`. `max-stale` without a value would mean any age,
 /// and is ignored.
-pub(crate) fn allowed_staleness(headers: &HeaderMap, max_age: Duration) -> Option<Duration> {
+pub(crate) fn parse_capped_max_stale(headers: &HeaderMap, max_age: Duration) -> Option<Duration> {
     let values = headers.get_all(header::CACHE_CONTROL).iter();
     let mut directives = values
         .filter_map(|value| value.to_str().ok())
@@ -80,7 +83,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::CACHE_CONTROL, value.parse().unwrap());
-            let within = |most| allowed_staleness(&headers, Duration::from_secs(most));
+            let within = |most| parse_capped_max_stale(&headers, Duration::from_secs(most));
             assert_eq!(within(60), expected.map(Duration::from_secs), "{value}");
             assert_eq!(within(0), None);
         }

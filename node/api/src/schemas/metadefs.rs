@@ -5,24 +5,24 @@ use serde_json::{Value, json};
 use super::{enum_field_schema, paged_list_schema, typed_field_schema};
 
 /// Returns all metadefs schema documents with their paths below `/v2/schemas/`.
-pub(super) fn schema_documents() -> [(&'static str, Value); 10] {
-    let namespace = closed_schema("namespace", &["namespace"], namespace_field_schemas());
-    let object = closed_schema("object", &["name"], object_field_schemas());
-    let property = closed_schema(
+pub(super) fn metadef_schema_documents() -> [(&'static str, Value); 10] {
+    let namespace = strict_object_schema("namespace", &["namespace"], namespace_field_schemas());
+    let object = strict_object_schema("object", &["name"], metadef_object_fields());
+    let property = strict_object_schema(
         "property",
         &["type", "title", "name"],
         property_field_schemas(),
     );
-    let unnamed = closed_schema("property", &["type", "title"], property_field_schemas());
-    let tag = closed_schema("tag", &["name"], tag_field_schemas());
-    let resource_type = association_schema();
+    let unnamed = strict_object_schema("property", &["type", "title"], property_field_schemas());
+    let tag = strict_object_schema("tag", &["name"], tag_field_schemas());
+    let resource_type = resource_type_association_schema();
     let mut properties = paged_list_schema("properties", Value::Null);
     properties["properties"]["properties"] =
         json!({"type": "object", "additionalProperties": unnamed});
     let namespaces = paged_list_schema("namespaces", namespace.clone());
     let objects = paged_list_schema("objects", object.clone());
-    let with_objects = |schema| with_definitions(schema, object_schema_definitions());
-    let with_properties = |schema| with_definitions(schema, property_schema_definitions());
+    let with_objects = |schema| with_schema_definitions(schema, object_schema_definitions());
+    let with_properties = |schema| with_schema_definitions(schema, property_schema_definitions());
     [
         ("metadefs/namespaces", with_objects(namespaces)),
         ("metadefs/namespace", with_objects(namespace)),
@@ -72,7 +72,7 @@ pub(crate) fn request_body_schemas() -> MetadefBodies {
     properties["additionalProperties"] = json!(false);
     let mut whole = namespace_field_schemas();
     for (part, properties) in [
-        ("objects", object_field_schemas()),
+        ("objects", metadef_object_fields()),
         ("tags", tag_field_schemas()),
         ("resource_type_associations", resource_type_field_schemas()),
     ] {
@@ -80,35 +80,35 @@ pub(crate) fn request_body_schemas() -> MetadefBodies {
     }
     let tags = item(json!({"name": {"type": "string", "maxLength": 80}}));
     MetadefBodies {
-        namespace: with_definitions(
-            closed_schema("namespace", &["namespace"], whole),
+        namespace: with_schema_definitions(
+            strict_object_schema("namespace", &["namespace"], whole),
             definitions.clone(),
         ),
-        object: with_definitions(
-            closed_schema("object", &["name"], object_field_schemas()),
+        object: with_schema_definitions(
+            strict_object_schema("object", &["name"], metadef_object_fields()),
             definitions,
         ),
-        property: with_definitions(
-            closed_schema("property", &["type", "title", "name"], definition),
+        property: with_schema_definitions(
+            strict_object_schema("property", &["type", "title", "name"], definition),
             property_schema_definitions(),
         ),
-        tag: closed_schema("tag", &["name"], tag_field_schemas()),
-        tags: closed_schema(
+        tag: strict_object_schema("tag", &["name"], tag_field_schemas()),
+        tags: strict_object_schema(
             "tags",
             &["tags"],
             json!({"tags": {"type": "array", "items": tags}}),
         ),
-        resource_type: association_schema(),
+        resource_type: resource_type_association_schema(),
     }
 }
 
-fn association_schema() -> Value {
+fn resource_type_association_schema() -> Value {
     let fields = resource_type_field_schemas();
-    closed_schema("resource_type_association", &["name"], fields)
+    strict_object_schema("resource_type_association", &["name"], fields)
 }
 
 /// Builds a schema that allows no additional properties.
-fn closed_schema(name: &str, required: &[&str], properties: Value) -> Value {
+fn strict_object_schema(name: &str, required: &[&str], properties: Value) -> Value {
     json!({
         "name": name,
         "properties": properties,
@@ -117,7 +117,7 @@ fn closed_schema(name: &str, required: &[&str], properties: Value) -> Value {
     })
 }
 
-fn with_definitions(mut schema: Value, definitions: Value) -> Value {
+fn with_schema_definitions(mut schema: Value, definitions: Value) -> Value {
     schema["definitions"] = definitions;
     schema
 }
@@ -184,7 +184,7 @@ fn namespace_field_schemas() -> Value {
     })
 }
 
-fn object_field_schemas() -> Value {
+fn metadef_object_fields() -> Value {
     json!({
         "name": {"type": "string", "maxLength": 80},
         "description": {"type": "string"},

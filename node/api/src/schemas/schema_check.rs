@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::ApiResult;
 
 /// Validates `value` against `schema`, or fails with 400. References are resolved against the schema's `definitions`.
-pub(crate) fn validate_body(schema: &Value, value: &Value) -> ApiResult<()> {
+pub(crate) fn validate_against_json_schema(schema: &Value, value: &Value) -> ApiResult<()> {
     RootSchema(schema).check_value(schema, value, "")
 }
 
@@ -30,7 +30,7 @@ impl RootSchema<'_> {
         for part in array_field(schema, "allOf") {
             self.check_value(part, value, at)?;
         }
-        let mismatch = |problem: &str| format!("{at}{} {problem}", quote_value(value));
+        let mismatch = |problem: &str| format!("{at}{} {problem}", truncated_json_text(value));
         let kind = string_field(schema, "type");
         if !kind.is_empty() && !has_json_type(kind, value) {
             return self.reject_body(mismatch(&format!("is not of type '{kind}'")));
@@ -57,13 +57,13 @@ impl RootSchema<'_> {
                     _ => Ok(()),
                 }
             }
-            Value::Array(items) => self.check_items(schema, items, at),
-            Value::Object(members) => self.check_members(schema, members, at),
+            Value::Array(items) => self.validate_array_items(schema, items, at),
+            Value::Object(members) => self.validate_object_fields(schema, members, at),
             Value::Null | Value::Bool(_) => Ok(()),
         }
     }
 
-    fn check_items(&self, schema: &Value, items: &[Value], at: &str) -> ApiResult<()> {
+    fn validate_array_items(&self, schema: &Value, items: &[Value], at: &str) -> ApiResult<()> {
         let minimum = schema.get("minItems").and_then(Value::as_u64).unwrap_or(0);
         if (items.len() as u64) < minimum {
             return self.reject_body(format!("{at}the list is too short"));
@@ -87,7 +87,7 @@ impl RootSchema<'_> {
         Ok(())
     }
 
-    fn check_members(
+    fn validate_object_fields(
         &self,
         schema: &Value,
         members: &Map<String, Value>,
@@ -139,7 +139,7 @@ fn has_json_type(kind: &str, value: &Value) -> bool {
 /// Maximum number of characters of a value to quote in an error.
 const MAX_QUOTED_CHARS: usize = 100;
 
-fn quote_value(value: &Value) -> String {
+fn truncated_json_text(value: &Value) -> String {
     value.to_string().chars().take(MAX_QUOTED_CHARS).collect()
 }
 
@@ -186,7 +186,11 @@ mod tests {
             json!({"name": "", "kind": "a", "count": 0, "any": [{}]}),
             json!({"name": "n", "count": 2.0, "list": ["a", "b"], "map": {"k": {"x": 1}}}),
         ] {
-            assert_eq!(validate_body(&schema(), &good), Ok(()), "{good}");
+            assert_eq!(
+                validate_against_json_schema(&schema(), &good),
+                Ok(()),
+                "{good}"
+            );
         }
         for (bad, cause) in [
             (json!({}), "'name' is a required property"),
@@ -205,7 +209,9 @@ mod tests {
             (json!({"name": "n", "list": [1]}), ".list[0]: 1 is not"),
             (json!({"name": "n", "map": {"k": {}}}), ".map.k: 'x' is a"),
         ] {
-            let refused = validate_body(&schema(), &bad).unwrap_err().message;
+            let refused = validate_against_json_schema(&schema(), &bad)
+                .unwrap_err()
+                .message;
             assert!(refused.contains(cause), "{bad}: {refused}");
             assert!(refused.starts_with("Provided object does not match schema 'thing': "));
         }

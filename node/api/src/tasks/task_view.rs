@@ -43,15 +43,15 @@ pub(crate) fn render_full_task(task: &Task) -> Value {
 }
 
 /// Renders a task for `/v2/images/{id}/tasks`. As in Glance, timestamps there have microseconds and no time zone.
-pub(crate) fn render_row(task: &Task) -> Value {
+pub(crate) fn render_image_task_entry(task: &Task) -> Value {
     json!({
         "id": task.id.to_string(),
         "type": task.made.kind.as_str(),
         "status": task.status.as_str(),
         "owner": task.made.owner,
-        "expires_at": task.expires_at.map(format_with_micros),
-        "created_at": format_with_micros(task.created_at),
-        "updated_at": format_with_micros(task.updated_at),
+        "expires_at": task.expires_at.map(format_timestamp_with_micros),
+        "created_at": format_timestamp_with_micros(task.created_at),
+        "updated_at": format_timestamp_with_micros(task.updated_at),
         "deleted_at": null,
         "deleted": false,
         "image_id": task.image.to_string(),
@@ -74,7 +74,7 @@ fn render_task_result(task: &Task) -> Value {
     }
 }
 
-fn format_with_micros(time: Timestamp) -> String {
+fn format_timestamp_with_micros(time: Timestamp) -> String {
     let seconds = timestamp::text(time);
     format!(
         "{}.{:06}",

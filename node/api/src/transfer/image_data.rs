@@ -39,7 +39,7 @@ use crate::{
     authorize::{self, ReadGrant},
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
-    shares::staging_error,
+    shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
         cache_status,
@@ -52,14 +52,17 @@ use crate::{
 };
 
 /// `PUT /v2/images/{id}/file`
-pub(crate) async fn start_upload(
+pub(crate) async fn dispatch_plain_or_resumable_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
     if resumable::starts_resumable_upload(request.headers()) {
-        return Box::pin(resumable::create_upload(app, context, id, request)).await;
+        return Box::pin(resumable::handle_resumable_upload_creation(
+            app, context, id, request,
+        ))
+        .await;
     }
     upload(app, context, id, request).await
 }
@@ -91,12 +94,12 @@ pub(crate) async fn receive_upload(
 ) -> ApiResult {
     let (parts, body) = request.into_parts();
     let expects_continue = parts.headers.contains_key(header::EXPECT);
-    let declared = declared_size(&parts.headers);
+    let declared = declared_upload_size(&parts.headers);
     let accepted =
         check_upload_before_body(app, context, id, &parts.headers, declared, target).await;
     match accepted {
         Ok(accepted) => store_upload(app, id, accepted, body, expects_continue).await,
-        Err(error) => reject_unread_body(app, context, error, body, expects_continue),
+        Err(error) => drain_body_and_reject(app, context, error, body, expects_continue),
     }
 }
 
@@ -122,7 +125,9 @@ pub(crate) async fn store_upload(
     };
     match upload::run(Arc::clone(app), job, accepted.slot).await {
         Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
-        Err(error) if is_staged => Err(with_connection_close(staging_error(app, error, id))),
+        Err(error) if is_staged => Err(with_connection_close(staged_upload_api_error(
+            app, error, id,
+        ))),
         Err(error) => Err(with_connection_close(ApiError::from_upload(error, id))),
     }
 }
@@ -166,7 +171,7 @@ pub(crate) async fn check_upload_before_body(
     let image = authorize::find_allowed_image(app, context, id, rule).await?;
     let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     let store = match target {
-        UploadTarget::Store => target_store(app, headers)?,
+        UploadTarget::Store => resolve_upload_store(app, headers)?,
         UploadTarget::Staging => app.staging.named.clone(),
     };
     let declared = declared?;
@@ -221,11 +226,11 @@ pub async fn download(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    download_with_grant(app, context, id, request, &mut None).await
+    serve_image_download(app, context, id, request, &mut None).await
 }
 
 /// Like [`download`], and sets `grant` if a prepared read may repeat the response.
-pub(crate) async fn download_with_grant(
+pub(crate) async fn serve_image_download(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -234,7 +239,7 @@ pub(crate) async fn download_with_grant(
 ) -> ApiResult {
     // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
-    let prefer = preferred_stores(request.uri.query().unwrap_or_default());
+    let prefer = parse_preferred_stores(request.uri.query().unwrap_or_default());
     let (image, age, edge_headers) =
         authorize_download(app, context, id, &request.headers, &prefer, grant).await?;
 
@@ -249,10 +254,10 @@ pub(crate) async fn download_with_grant(
         return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     };
     // Without the chunk API, edges report no uses, so their authorization checks count instead.
-    if image_use::is_use(&request.method, &request.headers)
+    if image_use::counts_as_image_use(&request.method, &request.headers)
         || (!app.config.api.chunks && request.headers.contains_key(TICKET))
     {
-        last_use::record(app, image.id);
+        last_use::record_image_use(app, image.id);
     }
 
     let delivery = Delivery {
@@ -302,7 +307,7 @@ async fn authorize_download(
     prefer: &[String],
     grant: &mut Option<ReadGrant>,
 ) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
-    let (view, age) = staleness::read_view(app, headers).await?;
+    let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let image = authorize::find_visible_image(&view, context, id)?;
     let issuer = tickets::is_ticket_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check_download_access(app, context, &image, prefer)?;
@@ -317,7 +322,7 @@ async fn authorize_download(
         });
     }
     let mut edge_headers = match issuer {
-        Some(issuer) => issuer?.headers(app, context, image.id)?,
+        Some(issuer) => issuer?.build_edge_response_headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
     edge_headers.extend(tickets::property_protection_header(app, headers));
@@ -344,9 +349,9 @@ pub(super) fn check_download_access(
     image: &Image,
     prefer: &[String],
 ) -> ApiResult<()> {
-    authorize::check_policy(app, "download_image", context, image)?;
+    authorize::enforce_image_policy(app, "download_image", context, image)?;
     if !prefer.is_empty() {
-        authorize::check_policy(app, "download_from_store", context, image)?;
+        authorize::enforce_image_policy(app, "download_from_store", context, image)?;
     }
     // Not even an admin's temporary URL, which is read-only, serves a deactivated image.
     if image.status == Status::Deactivated && (!context.is_admin || context.read_only) {
@@ -361,7 +366,8 @@ pub(super) fn check_download_access(
 /// Returns whether the caller's project is a member that has rejected the image.
 fn has_member_rejected_image(app: &ApiState, context: &Context, image: &Image) -> ApiResult<bool> {
     let project = context.project_id.as_deref();
-    let Some(project) = project.filter(|_| authorize::is_member(context, image)) else {
+    let Some(project) = project.filter(|_| authorize::is_shared_image_member(context, image))
+    else {
         return Ok(false);
     };
     let member = app.registry.read_local().member(image.id, project)?;
@@ -375,7 +381,7 @@ fn is_octet_stream(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the store named by `x-image-meta-store`, or the default store.
-fn target_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
+fn resolve_upload_store(app: &ApiState, headers: &HeaderMap) -> ApiResult<NamedStore> {
     let name = match headers.get("x-image-meta-store") {
         Some(value) => String::from_utf8_lossy(value.as_bytes()).into_owned(),
         None => app.stores.default.clone(),
@@ -399,8 +405,8 @@ fn unknown_store_error(name: &str) -> ApiError {
 
 /// Returns the upload size declared by `x-openstack-image-size` or `Content-Length`. If both are present, they must
 /// agree.
-fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
-    let read = |name| parse_byte_count(headers, name);
+fn declared_upload_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
+    let read = |name| parse_byte_count_header(headers, name);
     match (read("x-openstack-image-size")?, read("content-length")?) {
         (Some(declared), Some(length)) if declared != length => {
             Err(ApiError::bad_request(format!(
@@ -412,7 +418,7 @@ fn declared_size(headers: &HeaderMap) -> ApiResult<Option<u64>> {
 }
 
 /// Parses a header's value as a byte count.
-pub(crate) fn parse_byte_count(headers: &HeaderMap, name: &str) -> ApiResult<Option<u64>> {
+pub(crate) fn parse_byte_count_header(headers: &HeaderMap, name: &str) -> ApiResult<Option<u64>> {
     let Some(value) = headers.get(name) else {
         return Ok(None);
     };
@@ -426,7 +432,7 @@ pub(crate) fn parse_byte_count(headers: &HeaderMap, name: &str) -> ApiResult<Opt
 }
 
 /// Returns the store names in the query parameter `prefer=a,b`.
-fn preferred_stores(query: &str) -> Vec<String> {
+fn parse_preferred_stores(query: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (key, value) in form_urlencoded::parse(query.as_bytes()) {
         if key == "prefer" {
@@ -438,7 +444,7 @@ fn preferred_stores(query: &str) -> Vec<String> {
 }
 
 /// Rejects a request whose body has not been read. The body is drained unless the client is waiting for `100 Continue`.
-pub(crate) fn reject_unread_body(
+pub(crate) fn drain_body_and_reject(
     app: &ApiState,
     context: &Context,
     error: ApiError,

@@ -20,7 +20,7 @@ use glimpse_data::upload::{
     resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
 use glimpse_http::{error::ApiError, fields, serve::Client, slots::Slot};
-use glimpse_protocol::{delta, expected::ExpectedHashes, tickets::boolean_value};
+use glimpse_protocol::{delta, expected::ExpectedHashes, tickets::boolean_header_value};
 use glimpse_registry::image::{Image, ImageId, UploadId};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header,
@@ -32,11 +32,11 @@ use crate::{
     ApiResult, authorize,
     request::{body, precondition},
     responses::{self, with_connection_close},
-    shares::staging_error,
+    shares::staged_upload_api_error,
     state::ApiState,
     transfer::{
         chunks::expand_delta,
-        image_data::{self, UploadTarget, check_upload_before_body, reject_unread_body},
+        image_data::{self, UploadTarget, check_upload_before_body, drain_body_and_reject},
     },
 };
 
@@ -58,15 +58,15 @@ const CURRENT: &str = "current";
 /// the data but declares another interop version is a regular upload.
 pub(crate) fn starts_resumable_upload(headers: &HeaderMap) -> bool {
     fields::boolean(headers, &COMPLETE)
-        .is_some_and(|complete| !complete || is_supported_interop_version(headers))
+        .is_some_and(|complete| !complete || is_supported_upload_draft_version(headers))
 }
 
-fn is_supported_interop_version(headers: &HeaderMap) -> bool {
+fn is_supported_upload_draft_version(headers: &HeaderMap) -> bool {
     fields::integer(headers, &VERSION).is_none_or(|version| version == INTEROP_VERSION)
 }
 
 /// `PUT /v2/images/{id}/file` with `Upload-Complete`.
-pub(crate) async fn create_upload(
+pub(crate) async fn handle_resumable_upload_creation(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
@@ -75,21 +75,25 @@ pub(crate) async fn create_upload(
     let base = app.base_url(request.headers());
     let (head, body) = request.into_parts();
     let part = PartHeaders::parse(&head, 0);
-    let (upload, signature, slot) = match begin_upload(app, context, id, &head, &part).await {
-        Ok(begun) => begun,
-        Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
-    };
+    let (upload, signature, slot) =
+        match validate_and_begin_resumable_upload(app, context, id, &head, &part).await {
+            Ok(begun) => begun,
+            Err(error) => {
+                return drain_body_and_reject(app, context, error, body, part.expects_continue);
+            }
+        };
     let url = upload_url(&base, upload.image, upload.upload);
-    send_interim_response(&app.config, &head, &url).await;
+    send_upload_url_in_104(&app.config, &head, &url).await;
     let append = part.into_append_request(0, signature);
     let outcome = resumable::append(Arc::clone(app), upload, append, body, slot).await;
-    let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
+    let outcome =
+        outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
     build_append_response(&app.config, outcome, 0, Some(&url))
 }
 
 /// Sends a 104 interim response with the upload's URL before the data is read, if the client declared the supported
 /// interop version.
-async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
+async fn send_upload_url_in_104(config: &Config, head: &Parts, url: &str) {
     let has_version = fields::integer(&head.headers, &VERSION) == Some(INTEROP_VERSION);
     let client = head.extensions.get::<Client>();
     // The 104 is written to the socket without hyper's header validation, so check the URL's characters here.
@@ -99,7 +103,7 @@ async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
         && plain
         && head.version == Version::HTTP_11
     {
-        let limits = new_upload_limits(config);
+        let limits = initial_upload_limit_header(config);
         let limits = limits.to_str().unwrap_or_default();
         client
             .send_interim(format!(
@@ -111,14 +115,14 @@ async fn send_interim_response(config: &Config, head: &Parts, url: &str) {
 }
 
 /// Runs all checks needed before a resumable upload starts, and then starts it.
-async fn begin_upload(
+async fn validate_and_begin_resumable_upload(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
     head: &Parts,
     part: &PartHeaders,
 ) -> ApiResult<(Arc<parts::ResumableUpload>, Option<Arc<Signature>>, Slot)> {
-    if !is_supported_interop_version(&head.headers) {
+    if !is_supported_upload_draft_version(&head.headers) {
         return Err(ApiError::bad_request(format!(
             "Only Upload-Draft-Interop-Version {INTEROP_VERSION} is supported."
         )));
@@ -136,7 +140,7 @@ async fn begin_upload(
     }
     let (registry, image, store) = (accepted.registry, accepted.image, accepted.store.name);
     let begun = resumable::begin(Arc::clone(app), registry, image, store, accepted.declared).await;
-    let upload = begun.map_err(|error| staging_error(app, error, id))?;
+    let upload = begun.map_err(|error| staged_upload_api_error(app, error, id))?;
     Ok((upload, accepted.signature, accepted.slot))
 }
 
@@ -163,9 +167,9 @@ pub(crate) async fn handle_resumable_request(
         });
     }
     match *request.method() {
-        Method::PATCH => append_part(app, context, id, name, request).await,
+        Method::PATCH => append_resumable_upload_part(app, context, id, name, request).await,
         Method::DELETE => cancel_upload(app, context, id, name, request.headers()).await,
-        _ => upload_status(app, context, id, name).await,
+        _ => report_resumable_upload_offset(app, context, id, name).await,
     }
 }
 
@@ -180,7 +184,7 @@ async fn find_upload_node(app: &ApiState, id: &str, name: &str) -> ApiResult<Opt
 }
 
 /// `PATCH`: appends a part to an upload.
-async fn append_part(
+async fn append_resumable_upload_part(
     app: &Arc<ApiState>,
     context: &Arc<Context>,
     id: &str,
@@ -208,7 +212,7 @@ async fn append_part(
         if fields::boolean(&head.headers, &COMPLETE).is_none() {
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
-        let (image, found) = find_upload(app, context, id, name).await?;
+        let (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
         precondition::check_subresource_if_match(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
@@ -228,7 +232,9 @@ async fn append_part(
     };
     let (offset, found, signature, slot) = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => return reject_unread_body(app, context, error, body, part.expects_continue),
+        Err(error) => {
+            return drain_body_and_reject(app, context, error, body, part.expects_continue);
+        }
     };
     let append = part.into_append_request(offset, signature);
     let outcome = match found {
@@ -254,13 +260,19 @@ async fn append_part(
             Ok(resumable::outcome_for_retry(&append, &state))
         }
     };
-    let outcome = outcome.map_err(|error| with_connection_close(staging_error(app, error, id)))?;
+    let outcome =
+        outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
     build_append_response(&app.config, outcome, offset, None)
 }
 
 /// `GET` and `HEAD`: reports an upload's offset and whether it is complete.
-async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) -> ApiResult {
-    let (image, found) = find_upload(app, context, id, name).await?;
+async fn report_resumable_upload_offset(
+    app: &ApiState,
+    context: &Context,
+    id: &str,
+    name: &str,
+) -> ApiResult {
+    let (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
     let state = match &found {
         FoundUpload::Open(part) => resumable::current_state(part).await,
         FoundUpload::Ended(state) => state.clone(),
@@ -270,7 +282,7 @@ async fn upload_status(app: &ApiState, context: &Context, id: &str, name: &str) 
     let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());
-    headers.insert(COMPLETE, boolean_value(state.ended.is_some()));
+    headers.insert(COMPLETE, boolean_header_value(state.ended.is_some()));
     if let Some(length) = state.length {
         headers.insert(LENGTH, length.into());
     }
@@ -290,7 +302,7 @@ async fn cancel_upload(
     name: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let (image, found) = find_upload(app, context, id, name).await?;
+    let (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
     precondition::check_subresource_if_match(headers, &image)?;
     let cancelled = match found {
         FoundUpload::Open(part) => resumable::cancel(app, &part).await,
@@ -300,17 +312,17 @@ async fn cancel_upload(
         Ok(responses::no_content())
     } else {
         Err(ApiError::conflict("The upload has already ended.")
-            .with_header(COMPLETE, boolean_value(true)))
+            .with_header(COMPLETE, boolean_header_value(true)))
     }
 }
 
 /// Returns the `Upload-Limit` header value that applies to a new upload.
-pub(crate) fn new_upload_limits(config: &Config) -> HeaderValue {
+pub(crate) fn initial_upload_limit_header(config: &Config) -> HeaderValue {
     upload_limit_header(config, config.limits.resumable_max_age)
 }
 
 /// Looks up the upload named in the path, checking that the caller may upload to the image.
-async fn find_upload(
+async fn find_authorized_resumable_upload(
     app: &ApiState,
     context: &Context,
     id: &str,
@@ -366,7 +378,7 @@ impl PartHeaders {
         let complete = fields::boolean(headers, &COMPLETE).unwrap_or(false);
         let is_delta = has_media_type(headers, delta::MEDIA_TYPE);
         let expected = headers.get(ExpectedHashes::HEADER);
-        let part_size = match body::has_body(&head.method, headers) {
+        let part_size = match body::request_has_body(&head.method, headers) {
             true if is_delta => None,
             true => fields::integer(headers, &header::CONTENT_LENGTH),
             false => Some(0),
@@ -385,7 +397,7 @@ impl PartHeaders {
             length: if lengths.all(|other| Some(other) == length) {
                 Ok(length)
             } else {
-                Err(inconsistent_length_error())
+                Err(inconsistent_upload_length_error())
             },
             part_size,
             expects_continue: headers.contains_key(header::EXPECT),
@@ -405,14 +417,14 @@ impl PartHeaders {
         let limits = &config.limits;
         let size = self.part_size.unwrap_or(0);
         if size > limits.resumable_max_append {
-            return Err(too_large_error(config));
+            return Err(part_too_large_error(config));
         }
         if !self.complete && size > 0 && size < limits.resumable_min_append {
             let minimum = limits.resumable_min_append;
             return Err(ApiError::bad_request(format!(
                 "every part except the last must have at least {minimum} bytes"
             ))
-            .with_header(LIMIT, new_upload_limits(config)));
+            .with_header(LIMIT, initial_upload_limit_header(config)));
         }
         Ok(())
     }
@@ -456,9 +468,9 @@ fn build_append_response(
                 *response.status_mut() = StatusCode::CREATED;
             }
             let headers = response.headers_mut();
-            headers.insert(COMPLETE, boolean_value(false));
+            headers.insert(COMPLETE, boolean_header_value(false));
             headers.insert(OFFSET, offset.into());
-            headers.insert(LIMIT, new_upload_limits(config));
+            headers.insert(LIMIT, initial_upload_limit_header(config));
             let media_types = HeaderValue::try_from(format!("{MEDIA_TYPE}, {}", delta::MEDIA_TYPE));
             headers.extend(media_types.ok().map(|types| (ACCEPT_PATCH, types)));
             headers.extend(location.map(|url| (header::LOCATION, url)));
@@ -466,19 +478,19 @@ fn build_append_response(
         }
         AppendOutcome::Ended(response) if response == FinalResponse::done() => {
             let response = responses::no_content();
-            let complete = boolean_value(true);
+            let complete = boolean_header_value(true);
             return Ok(responses::with_header(response, COMPLETE, complete));
         }
-        AppendOutcome::Ended(response) => (failure_to_error(response), true),
-        AppendOutcome::Failed(response) => (failure_to_error(response), false),
+        AppendOutcome::Ended(response) => (upload_failure_to_api_error(response), true),
+        AppendOutcome::Failed(response) => (upload_failure_to_api_error(response), false),
         AppendOutcome::Busy => {
             let text = "Another request is writing to this upload. Query the upload's offset, \
                         then retry.";
             (ApiError::conflict(text), false)
         }
         AppendOutcome::Elsewhere(expected) => (offset_mismatch_error(expected, offset), false),
-        AppendOutcome::TooMuch => (too_large_error(config), false),
-        AppendOutcome::Length => (inconsistent_length_error(), false),
+        AppendOutcome::TooMuch => (part_too_large_error(config), false),
+        AppendOutcome::Length => (inconsistent_upload_length_error(), false),
         AppendOutcome::NoHashes => {
             let text = format!(
                 "The last part of an upload with a delta requires {}.",
@@ -489,23 +501,25 @@ fn build_append_response(
         AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
         AppendOutcome::Gone => (upload_not_found(), true),
     };
-    let mut error = with_connection_close(error).with_header(COMPLETE, boolean_value(complete));
+    let mut error =
+        with_connection_close(error).with_header(COMPLETE, boolean_header_value(complete));
     if let Some(url) = location.filter(|_| !complete) {
         error = error.with_header(header::LOCATION, url);
     }
     Err(error)
 }
 
-fn failure_to_error(response: FinalResponse) -> ApiError {
+fn upload_failure_to_api_error(response: FinalResponse) -> ApiError {
     match StatusCode::from_u16(response.status) {
         Ok(StatusCode::SERVICE_UNAVAILABLE) | Err(_) => ApiError::unavailable(response.message),
         Ok(status) => ApiError::new(status, response.message),
     }
 }
 
-fn too_large_error(config: &Config) -> ApiError {
+fn part_too_large_error(config: &Config) -> ApiError {
     let cap = config.limits.resumable_max_append;
-    ApiError::from(TransferError::TooLarge { cap }).with_header(LIMIT, new_upload_limits(config))
+    ApiError::from(TransferError::TooLarge { cap })
+        .with_header(LIMIT, initial_upload_limit_header(config))
 }
 
 /// Builds the 409 with the draft's `mismatching-upload-offset` problem type.
@@ -523,9 +537,9 @@ fn offset_mismatch_error(expected: u64, provided: u64) -> ApiError {
 }
 
 /// Builds the 400 with the draft's `inconsistent-upload-length` problem type.
-fn inconsistent_length_error() -> ApiError {
+fn inconsistent_upload_length_error() -> ApiError {
     let title = "inconsistent length values for upload";
-    let mut error = ApiError::bad_request(title).with_header(COMPLETE, boolean_value(false));
+    let mut error = ApiError::bad_request(title).with_header(COMPLETE, boolean_header_value(false));
     error.problem = Some(json!({
         "type": "https://iana.org/assignments/http-problem-types#inconsistent-upload-length",
         "title": title,

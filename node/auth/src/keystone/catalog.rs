@@ -40,12 +40,12 @@ impl Keystone {
         region: &str,
     ) -> Result<Option<String>, Error> {
         let response = timeout(self.timeout, self.send_get(token, "/auth/catalog", &[])).await;
-        let response = self.track_health(response.unwrap_or(Err(Error::Late)))?;
+        let response = self.log_availability_change(response.unwrap_or(Err(Error::Late)))?;
         if let StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN = response.status {
             return Ok(None);
         }
         // Parse the catalog strictly first, so that a malformed one is an error and not a missing service.
-        let Catalog { catalog } = parse_response(&response, "/auth/catalog")?;
+        let Catalog { catalog } = parse_ok_json_response(&response, "/auth/catalog")?;
         let catalog = json!(catalog);
         let filter = EndpointFilter {
             service_type: kind,
@@ -57,7 +57,7 @@ impl Keystone {
 }
 
 /// Parses the JSON body of a response, and fails unless the status is 200. `what` names the request in errors.
-pub(super) fn parse_response<T: DeserializeOwned>(
+pub(super) fn parse_ok_json_response<T: DeserializeOwned>(
     response: &BufferedResponse,
     what: &str,
 ) -> Result<T, Error> {

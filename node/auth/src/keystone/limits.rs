@@ -8,7 +8,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
     Error, Keystone, SetupError,
-    catalog::{Catalog, Endpoint, Service, parse_response},
+    catalog::{Catalog, Endpoint, Service, parse_ok_json_response},
     own_token::OwnToken,
 };
 use crate::encoding::url_encode;
@@ -74,11 +74,11 @@ impl Keystone {
     /// Returns a project's limits, falling back to the registered defaults. The service user needs a system-scoped role
     /// to read them.
     pub async fn limits(&self, project: &str) -> Result<Limits, Error> {
-        self.track_health(self.fetch_project_limits(project).await)
+        self.log_availability_change(self.fetch_project_limits(project).await)
     }
 
     /// Returns this service's ID in Keystone and the region whose limits apply. An empty region means any.
-    async fn find_service(&self) -> Result<(String, String), Error> {
+    async fn find_own_service_and_region(&self) -> Result<(String, String), Error> {
         let kind = &self.service_type;
         let services = match self.limits_endpoint.as_deref() {
             None => {
@@ -115,12 +115,12 @@ impl Keystone {
                 service.endpoints = found?.endpoints;
             }
         }
-        let region = common_region(&service.endpoints).unwrap_or_default();
+        let region = region_shared_by_endpoints(&service.endpoints).unwrap_or_default();
         Ok((service.id, region))
     }
 
     async fn fetch_project_limits(&self, project: &str) -> Result<Limits, Error> {
-        let (service_id, own_region) = self.find_service().await?;
+        let (service_id, own_region) = self.find_own_service_and_region().await?;
         let (service, project) = (url_encode(&service_id), url_encode(project));
         let registered = format!("/registered_limits?service_id={service}");
         let overrides = format!("/limits?service_id={service}&project_id={project}");
@@ -150,16 +150,16 @@ impl Keystone {
         account: &OwnToken,
         path: &str,
     ) -> Result<T, Error> {
-        let response = self.get_as_account(account, path, &[]).await?;
+        let response = self.send_get_as_service_account(account, path, &[]).await?;
         if response.status == StatusCode::FORBIDDEN {
             return Err(Error::Refused(response.status));
         }
-        parse_response(&response, path.split('?').next().unwrap_or_default())
+        parse_ok_json_response(&response, path.split('?').next().unwrap_or_default())
     }
 }
 
 /// Returns the region of `endpoints`, if they all have the same.
-fn common_region(endpoints: &[Endpoint]) -> Option<String> {
+fn region_shared_by_endpoints(endpoints: &[Endpoint]) -> Option<String> {
     let first = &endpoints.first()?.region_id;
     let is_common = endpoints.iter().all(|it| it.region_id == *first);
     first.clone().filter(|_| is_common)

@@ -106,7 +106,7 @@ impl Keystone {
     fn from_section(section: &'static str, config: &KeystoneConfig) -> Result<Self, SetupError> {
         let settings = TransportSettings {
             section,
-            base: versioned_url(&config.auth_url, "/v3"),
+            base: append_api_version_if_missing(&config.auth_url, "/v3"),
             plain: config.auth_url.starts_with("http://"),
             cafile: config.cafile.as_ref(),
             identity: config.certfile.as_ref().zip(config.keyfile.as_ref()),
@@ -134,7 +134,7 @@ impl Keystone {
     }
 
     /// Passes a result through, and logs when Keystone starts failing and when it recovers.
-    fn track_health<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+    fn log_availability_change<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
         let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
         match &result {
             Ok(_) if was_failing => tracing::info!("the identity service is available again"),
@@ -157,20 +157,22 @@ impl Keystone {
         token: &HeaderValue,
         allow_expired: bool,
     ) -> Result<Option<Token>, Error> {
-        let found = self.validate_for_policy(token, allow_expired).await?;
+        let found = self
+            .validate_token_with_admin_flag(token, allow_expired)
+            .await?;
         Ok(found.map(|(token, _)| token))
     }
 
     /// Validates `token` as [`Self::validate`] does, and also returns whether it is scoped to Keystone's admin project.
-    pub(crate) async fn validate_for_policy(
+    pub(crate) async fn validate_token_with_admin_flag(
         &self,
         token: &HeaderValue,
         allow_expired: bool,
     ) -> Result<Option<(Token, bool)>, Error> {
-        self.track_health(self.request_validation(token, allow_expired).await)
+        self.log_availability_change(self.request_token_validation(token, allow_expired).await)
     }
 
-    async fn request_validation(
+    async fn request_token_validation(
         &self,
         token: &HeaderValue,
         allow_expired: bool,
@@ -185,18 +187,18 @@ impl Keystone {
             (ACCESS_RULES, HeaderValue::from_static("1")),
         ];
         let response = self
-            .get_as_account(&self.project_token, path, &headers)
+            .send_get_as_service_account(&self.project_token, path, &headers)
             .await?;
         match response.status {
             StatusCode::OK => {
-                let token = parse_token(&response.body)?;
+                let token = parse_keystone_token_response(&response.body)?;
                 let is_valid = allow_expired || token.expires_at > SystemTime::now();
                 let body: serde_json::Value =
                     serde_json::from_slice(&response.body).unwrap_or_default();
                 Ok(is_valid.then_some((token, TokenFields::new(&body).is_admin_project)))
             }
             StatusCode::NOT_FOUND => Ok(None),
-            StatusCode::FORBIDDEN if concerns_subject_token(&response.body) => Ok(None),
+            StatusCode::FORBIDDEN if error_blames_validated_token(&response.body) => Ok(None),
             StatusCode::FORBIDDEN => Err(Error::Refused(response.status)),
             status => Err(Error::Answer(format!("token validation returned {status}"))),
         }
@@ -211,7 +213,7 @@ impl Keystone {
 
     /// Sends a GET for `path` below `/v3` with the token of `account`, within the client's total timeout. On a 401,
     /// renews the token and retries once.
-    async fn get_as_account(
+    async fn send_get_as_service_account(
         &self,
         account: &OwnToken,
         path: &str,
@@ -252,21 +254,21 @@ impl Keystone {
 }
 
 /// Appends `version`, such as `/v3`, to a service's URL, unless the URL already ends with it.
-pub(crate) fn versioned_url(url: &str, version: &str) -> String {
+pub(crate) fn append_api_version_if_missing(url: &str, version: &str) -> String {
     let url = url.trim_end_matches('/');
     format!("{}{version}", url.strip_suffix(version).unwrap_or(url))
 }
 
 /// Returns true if the 403 of a validation concerns the caller's token, such as a trust's whose trustor is disabled. If
 /// Keystone denies the node's own account, it names the policy rule. A proxy's 403 is not in Keystone's format.
-fn concerns_subject_token(body: &[u8]) -> bool {
+fn error_blames_validated_token(body: &[u8]) -> bool {
     let body: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let message = body["error"]["message"].as_str();
     message.is_some_and(|message| !message.contains("identity:"))
 }
 
 /// Parses the response to a login or a validation.
-fn parse_token(body: &[u8]) -> Result<Token, Error> {
+fn parse_keystone_token_response(body: &[u8]) -> Result<Token, Error> {
     let parse_time = |text: &str| {
         let micros = u64::try_from(timestamp::parse(text)?).ok()?;
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(micros))

@@ -12,7 +12,7 @@ use http::{HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{Error, SUBJECT_TOKEN, parse_token, transport::Transport};
+use super::{Error, SUBJECT_TOKEN, parse_keystone_token_response, transport::Transport};
 
 /// A token is renewed when less than a fifth of its lifetime remains.
 const RENEWAL_DIVISOR: u32 = 5;
@@ -79,7 +79,7 @@ fn reference_by_id_or_name<'a>(
     }
 }
 
-fn user_reference(config: &KeystoneConfig) -> Reference<'_> {
+fn keystone_login_user(config: &KeystoneConfig) -> Reference<'_> {
     reference_by_id_or_name(
         &config.user_id,
         &config.username,
@@ -94,7 +94,7 @@ impl OwnToken {
             let name = &config.application_credential_name;
             let secret = config.application_credential_secret.reveal();
             let identity = match config.application_credential_id.as_str() {
-                "" => Identity::NamedCredential(user_reference(config), name, secret),
+                "" => Identity::NamedCredential(keystone_login_user(config), name, secret),
                 id => Identity::Credential(id, secret),
             };
             return Self::from_login(identity, None);
@@ -105,14 +105,14 @@ impl OwnToken {
             &config.project_domain_id,
             &config.project_domain_name,
         );
-        let identity = Identity::Password(user_reference(config), config.password.reveal());
+        let identity = Identity::Password(keystone_login_user(config), config.password.reveal());
         Self::from_login(identity, Some(LoginScope::Project(project)))
     }
 
     /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
     /// read.
     pub(super) fn system_scoped(config: &KeystoneConfig) -> Self {
-        let identity = Identity::Password(user_reference(config), config.password.reveal());
+        let identity = Identity::Password(keystone_login_user(config), config.password.reveal());
         Self::from_login(identity, Some(LoginScope::System))
     }
 
@@ -183,7 +183,7 @@ impl OwnToken {
             let cause = format!("the token request returned {status}");
             return Err(Error::Answer(cause));
         }
-        let expires = parse_token(&response.body)?.expires_at;
+        let expires = parse_keystone_token_response(&response.body)?.expires_at;
         let value = response.headers.get(SUBJECT_TOKEN).cloned();
         let mut value =
             value.ok_or_else(|| Error::Answer("the response has no token".to_owned()))?;

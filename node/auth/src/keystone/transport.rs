@@ -135,7 +135,7 @@ impl Transport {
         for _ in 0..self.retries {
             match self.send_once(build()).await {
                 Err(TransportError::Unreachable(_)) => {}
-                Ok(response) if is_transient(response.status) => {}
+                Ok(response) if is_transient_http_status(response.status) => {}
                 result => return result,
             }
             tokio::time::sleep(backoff).await;
@@ -161,7 +161,7 @@ impl Transport {
     }
 }
 
-fn is_transient(status: StatusCode) -> bool {
+fn is_transient_http_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 502..=504)
 }
 

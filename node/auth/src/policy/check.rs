@@ -83,17 +83,17 @@ impl CallerAttribute {
     ];
 
     pub(super) fn parse(name: &str) -> Option<Self> {
-        Self::all_named().find_map(|(known, attribute)| (known == name).then_some(attribute))
+        Self::all_with_names().find_map(|(known, attribute)| (known == name).then_some(attribute))
     }
 
-    fn all_named() -> impl Iterator<Item = (&'static str, Self)> {
+    fn all_with_names() -> impl Iterator<Item = (&'static str, Self)> {
         let scopes = Self::SCOPES.map(|name| (name, Self::Scope(name)));
         let service_ids = Self::SERVICE_IDS.map(|name| (name, Self::Service(name)));
         Self::NAMES.into_iter().chain(scopes).chain(service_ids)
     }
 
     /// Returns true if this attribute of the caller equals the expanded template.
-    fn matches(self, context: &Context, template: &Template, target: &Target<'_>) -> bool {
+    fn matches_template(self, context: &Context, template: &Template, target: &Target<'_>) -> bool {
         let equals = |value: &str| template.expands_to(value, target, str::eq);
         // Unlike in oslo.policy, two nulls do not match: a caller without a project does not own the images without an
         // owner.
@@ -113,7 +113,7 @@ impl CallerAttribute {
     }
 
     fn as_str(self) -> &'static str {
-        let found = Self::all_named().find(|(_, attribute)| *attribute == self);
+        let found = Self::all_with_names().find(|(_, attribute)| *attribute == self);
         found.map_or("", |(name, _)| name)
     }
 }
@@ -172,7 +172,7 @@ impl Attribute {
     }
 
     /// Returns the attribute's value as text, or `None` if it is missing or null in the target.
-    fn value_in<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
+    fn value_in_target<'a>(&self, target: &Target<'a>) -> Option<Cow<'a, str>> {
         match self {
             Self::ProjectId | Self::Owner => target.owner.map(Cow::Borrowed),
             Self::Visibility => target.visibility.map(Cow::Borrowed),
@@ -192,7 +192,7 @@ impl Attribute {
             Self::ProjectId | Self::Owner => true,
             Self::Visibility | Self::MemberId | Self::Id => false,
         });
-        exists && self.value_in(target).is_none()
+        exists && self.value_in_target(target).is_none()
     }
 }
 
@@ -236,7 +236,7 @@ pub(super) enum Part {
 }
 
 /// Returns false for the rules whose target has a `project_id` in Glance, but no `owner`.
-fn target_has_owner(rule: &str) -> bool {
+fn policy_rule_exposes_owner(rule: &str) -> bool {
     rule != "get_images" && !rule.contains("metadef")
 }
 
@@ -262,7 +262,7 @@ impl Template {
         for part in &self.0 {
             match part {
                 Part::Literal(text) => url.push_str(text),
-                Part::Attribute(attribute) => match attribute.value_in(target)? {
+                Part::Attribute(attribute) => match attribute.value_in_target(target)? {
                     // Reject `.` and `..`, which would act as relative path segments even if percent-encoded.
                     dots if dots == "." || dots == ".." => return None,
                     text => url.push_str(&url_encode(&text)),
@@ -278,7 +278,7 @@ impl Template {
         for part in &self.0 {
             let text = match part {
                 Part::Literal(text) => Cow::Borrowed(&**text),
-                Part::Attribute(attribute) => match attribute.value_in(target) {
+                Part::Attribute(attribute) => match attribute.value_in_target(target) {
                     Some(text) => text,
                     None => return false,
                 },
@@ -294,7 +294,7 @@ impl Template {
 
 /// Returns `Some(true)` if any check evaluates to `outcome`, and `Some(false)` if all evaluate to the opposite. Returns
 /// `None` if the answer depends on a remote check that has no result.
-fn any_evaluates_to(checks: &[Check], eval: &EvalContext<'_>, outcome: bool) -> Option<bool> {
+fn any_check_evaluates_to(checks: &[Check], eval: &EvalContext<'_>, outcome: bool) -> Option<bool> {
     let mut found = Some(false);
     for check in checks {
         match check.evaluate(eval) {
@@ -334,13 +334,13 @@ impl Check {
             Self::Always => true,
             Self::Never => false,
             Self::Not(check) => !check.evaluate(eval)?,
-            Self::And(all) => !any_evaluates_to(all, eval, false)?,
-            Self::Or(any) => return any_evaluates_to(any, eval, true),
+            Self::And(all) => !any_check_evaluates_to(all, eval, false)?,
+            Self::Or(any) => return any_check_evaluates_to(any, eval, true),
             Self::Rule(index) => return eval.rules.rule(*index)?.check.evaluate(eval),
             Self::Role(name) => has_matching_role(&context.roles, name, target),
             Self::Remote(url) => return eval.remote?.evaluate(&url.expand_url(target)?, eval),
             Self::Equal(_, matched)
-                if matched.refers_to_owner() && !target_has_owner(eval.rule) =>
+                if matched.refers_to_owner() && !policy_rule_exposes_owner(eval.rule) =>
             {
                 false
             }
@@ -349,7 +349,7 @@ impl Check {
                     || (&**text == "None" && matched.is_null(target))
             }
             Self::Equal(Subject::Caller(attribute), matched) => {
-                attribute.matches(context, matched, target)
+                attribute.matches_template(context, matched, target)
             }
         })
     }
@@ -380,7 +380,7 @@ impl Check {
     }
 
     /// Returns the custom properties that this check's own placeholders name. Nested checks are not searched.
-    pub(super) fn custom_properties(&self) -> Vec<&str> {
+    pub(super) fn referenced_custom_properties(&self) -> Vec<&str> {
         let (Self::Role(template) | Self::Remote(template) | Self::Equal(_, template)) = self
         else {
             return Vec::new();

@@ -51,7 +51,7 @@ const ADMIN_OR_SERVICE: &str = "rule:context_is_admin or rule:service_api";
 /// Returns the ownership condition to add to `rule` when `auth.enforce_new_defaults` is off. The legacy defaults ignore
 /// ownership, because Glance checks in code that only owners and admins change an image, and that an owner does not set
 /// a member's status. This condition takes the place of that code.
-pub(super) fn legacy_ownership_check(rule: &str) -> Option<&'static str> {
+pub(super) fn legacy_ownership_rule_text(rule: &str) -> Option<&'static str> {
     match rule {
         "add_image"
         | "modify_image"
@@ -70,7 +70,7 @@ pub(super) fn legacy_ownership_check(rule: &str) -> Option<&'static str> {
 }
 
 impl DefaultRule {
-    const fn with_legacy(self, check: &'static str) -> Self {
+    const fn with_deprecated_default(self, check: &'static str) -> Self {
         Self {
             deprecated: Some(check),
             ..self
@@ -95,7 +95,7 @@ const fn project_scoped_rule(
 }
 
 /// Builds a base rule, which exists for other rules to refer to and needs no project scope.
-const fn base_rule(
+const fn unscoped_policy_rule(
     name: &'static str,
     check: &'static str,
     description: &'static str,
@@ -107,12 +107,13 @@ const fn base_rule(
 }
 
 /// Builds a rule that allows admins and the members of the image's project.
-const fn owner_rule(
+const fn admin_or_owner_rule(
     name: &'static str,
     description: &'static str,
     operations: &'static [&'static str],
 ) -> DefaultRule {
-    project_scoped_rule(name, ADMIN_OR_MEMBER, description, operations).with_legacy(DEFAULT)
+    project_scoped_rule(name, ADMIN_OR_MEMBER, description, operations)
+        .with_deprecated_default(DEFAULT)
 }
 
 /// Builds a rule that allows admins and the readers who can see the namespace.
@@ -122,7 +123,7 @@ const fn metadef_read_rule(
     operations: &'static [&'static str],
 ) -> DefaultRule {
     project_scoped_rule(name, ADMIN_OR_READER_SEES_METADEF, description, operations)
-        .with_legacy(METADEF_DEFAULT)
+        .with_deprecated_default(METADEF_DEFAULT)
 }
 
 /// Builds a rule that allows those who manage metadata definitions.
@@ -140,14 +141,14 @@ pub(super) fn find_default_rule(name: &str) -> Option<&'static DefaultRule> {
 
 /// All default rules.
 pub const RULES: [DefaultRule; 67] = [
-    base_rule(
+    unscoped_policy_rule(
         "default",
         ALWAYS,
         "Default for rules that were formerly empty",
     )
-    .with_legacy(ADMIN),
-    base_rule("context_is_admin", ROLE_ADMIN, "Defines who is an admin"),
-    base_rule(
+    .with_deprecated_default(ADMIN),
+    unscoped_policy_rule("context_is_admin", ROLE_ADMIN, "Defines who is an admin"),
+    unscoped_policy_rule(
         "service_api",
         ROLE_SERVICE,
         "Defines who may make service-to-service calls",
@@ -158,8 +159,8 @@ pub const RULES: [DefaultRule; 67] = [
         "Create an image",
         &["POST /v2/images"],
     )
-    .with_legacy(DEFAULT),
-    owner_rule(
+    .with_deprecated_default(DEFAULT),
+    admin_or_owner_rule(
         "delete_image",
         "Delete an image",
         &["DELETE /v2/images/{image_id}"],
@@ -170,15 +171,15 @@ pub const RULES: [DefaultRule; 67] = [
         "Show an image",
         &["GET /v2/images/{image_id}"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "get_images",
         ADMIN_OR_READER,
         "List images",
         &["GET /v2/images"],
     )
-    .with_legacy(DEFAULT),
-    owner_rule(
+    .with_deprecated_default(DEFAULT),
+    admin_or_owner_rule(
         "modify_image",
         "Update an image",
         &["PATCH /v2/images/{image_id}"],
@@ -189,7 +190,7 @@ pub const RULES: [DefaultRule; 67] = [
         "Make an image public",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
     ),
-    owner_rule(
+    admin_or_owner_rule(
         "communitize_image",
         "Set the visibility of an image to community",
         &["POST /v2/images", "PATCH /v2/images/{image_id}"],
@@ -200,14 +201,14 @@ pub const RULES: [DefaultRule; 67] = [
         "Download the data of an image",
         &["GET /v2/images/{image_id}/file"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "download_from_store",
         ADMIN_OR_MEMBER_SEES,
         "Choose the store to download from",
         &["GET /v2/images/{image_id}/file"],
     ),
-    owner_rule(
+    admin_or_owner_rule(
         "upload_image",
         "Upload the data of an image",
         &["PUT /v2/images/{image_id}/file"],
@@ -221,15 +222,15 @@ pub const RULES: [DefaultRule; 67] = [
             "DELETE /v2/stores/{store_id}/{image_id}",
         ],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "get_image_location",
         ADMIN_OR_READER,
         "Read the locations of an image",
         &["GET /v2/images/{image_id}"],
     )
-    .with_legacy(DEFAULT),
-    owner_rule(
+    .with_deprecated_default(DEFAULT),
+    admin_or_owner_rule(
         "set_image_location",
         "Set a location of an image",
         &["PATCH /v2/images/{image_id}"],
@@ -246,12 +247,12 @@ pub const RULES: [DefaultRule; 67] = [
         "List the locations of an image",
         &["GET /v2/images/{image_id}/locations"],
     ),
-    owner_rule(
+    admin_or_owner_rule(
         "add_member",
         "Share an image",
         &["POST /v2/images/{image_id}/members"],
     ),
-    owner_rule(
+    admin_or_owner_rule(
         "delete_member",
         "Unshare an image",
         &["DELETE /v2/images/{image_id}/members/{member_id}"],
@@ -262,28 +263,28 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a member of an image",
         &["GET /v2/images/{image_id}/members/{member_id}"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "get_members",
         ADMIN_OR_READER_OR_SHARED,
         "List the members of an image",
         &["GET /v2/images/{image_id}/members"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "modify_member",
         ADMIN_OR_SHARED,
         "Accept or reject a shared image",
         &["PUT /v2/images/{image_id}/members/{member_id}"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule("manage_image_cache", ADMIN, "Manage the image cache", &[]),
-    owner_rule(
+    admin_or_owner_rule(
         "deactivate",
         "Deactivate an image",
         &["POST /v2/images/{image_id}/actions/deactivate"],
     ),
-    owner_rule(
+    admin_or_owner_rule(
         "reactivate",
         "Reactivate an image",
         &["POST /v2/images/{image_id}/actions/reactivate"],
@@ -306,21 +307,21 @@ pub const RULES: [DefaultRule; 67] = [
         "Show a task (checked inside other operations)",
         &["GET /v2/tasks/{task_id}"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "get_tasks",
         DEFAULT,
         "List tasks (checked inside other operations)",
         &["GET /v2/tasks"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "add_task",
         DEFAULT,
         "Create a task (checked inside other operations)",
         &["POST /v2/tasks"],
     )
-    .with_legacy(DEFAULT),
+    .with_deprecated_default(DEFAULT),
     project_scoped_rule(
         "modify_task",
         DEFAULT,
@@ -338,12 +339,12 @@ pub const RULES: [DefaultRule; 67] = [
             "DELETE /v2/tasks/{task_id}",
         ],
     ),
-    base_rule(
+    unscoped_policy_rule(
         "metadef_default",
         ALWAYS,
         "Default for metadata definition rules that were formerly empty",
     ),
-    base_rule(
+    unscoped_policy_rule(
         "metadef_admin",
         ADMIN,
         "Defines who may manage metadata definitions",
@@ -359,7 +360,7 @@ pub const RULES: [DefaultRule; 67] = [
         "List namespaces",
         &["GET /v2/metadefs/namespaces"],
     )
-    .with_legacy(METADEF_DEFAULT),
+    .with_deprecated_default(METADEF_DEFAULT),
     metadef_write_rule(
         "modify_metadef_namespace",
         "Update a namespace",
@@ -486,21 +487,21 @@ pub const RULES: [DefaultRule; 67] = [
         "Queue an image for caching",
         &["PUT /v2/cache/{image_id}"],
     )
-    .with_legacy(MANAGE_IMAGE_CACHE),
+    .with_deprecated_default(MANAGE_IMAGE_CACHE),
     project_scoped_rule(
         "cache_list",
         ADMIN,
         "Show the state of the cache",
         &["GET /v2/cache"],
     )
-    .with_legacy(MANAGE_IMAGE_CACHE),
+    .with_deprecated_default(MANAGE_IMAGE_CACHE),
     project_scoped_rule(
         "cache_delete",
         ADMIN,
         "Remove images from the cache or its queue",
         &["DELETE /v2/cache", "DELETE /v2/cache/{image_id}"],
     )
-    .with_legacy(MANAGE_IMAGE_CACHE),
+    .with_deprecated_default(MANAGE_IMAGE_CACHE),
     project_scoped_rule(
         "cache_clean",
         ADMIN,
@@ -519,5 +520,5 @@ pub const RULES: [DefaultRule; 67] = [
         "Show details of the stores",
         &["GET /v2/info/stores/detail"],
     )
-    .with_legacy(ADMIN),
+    .with_deprecated_default(ADMIN),
 ];

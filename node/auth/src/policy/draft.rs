@@ -69,7 +69,8 @@ impl RulesBuilder {
         place: &str,
     ) -> Result<usize, PolicyError> {
         let index = self.intern_rule_name(name, None);
-        let extra_text = defaults::legacy_ownership_check(name).filter(|_| self.legacy_defaults);
+        let extra_text =
+            defaults::legacy_ownership_rule_text(name).filter(|_| self.legacy_defaults);
         let mut intern = |reference: &str| self.intern_rule_name(reference, Some(index));
         let check = match text {
             RuleText::Text(text) => language::parse_rule_text(text, &mut intern),
@@ -124,7 +125,7 @@ impl RulesBuilder {
         }
         let mut counts = vec![None; rules.len()];
         for (index, rule) in rules.iter().enumerate() {
-            if count_checks(&rules, &Check::Rule(index), &mut counts) > MAX_CHECKS {
+            if count_expanded_policy_checks(&rules, &Check::Rule(index), &mut counts) > MAX_CHECKS {
                 return Err(PolicyError::TooManyChecks {
                     place: rule.place.to_string(),
                     rule: rule.name.to_string(),
@@ -142,16 +143,20 @@ impl RulesBuilder {
 }
 
 /// Counts the checks in `check` with all references expanded. `counts` caches the result for each rule.
-fn count_checks(rules: &[Rule], check: &Check, counts: &mut [Option<usize>]) -> usize {
+fn count_expanded_policy_checks(
+    rules: &[Rule],
+    check: &Check,
+    counts: &mut [Option<usize>],
+) -> usize {
     let &Check::Rule(index) = check else {
         let children = check.children().iter();
-        let nested = children.map(|child| count_checks(rules, child, counts));
+        let nested = children.map(|child| count_expanded_policy_checks(rules, child, counts));
         return nested.fold(1, usize::saturating_add);
     };
     if let Some(count) = counts[index] {
         return count;
     }
-    let count = count_checks(rules, &rules[index].check, counts);
+    let count = count_expanded_policy_checks(rules, &rules[index].check, counts);
     counts[index] = Some(count);
     count
 }
@@ -215,7 +220,10 @@ fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
         ));
     }
     let checks = rule.check.flatten();
-    for name in checks.iter().flat_map(|check| check.custom_properties()) {
+    for name in checks
+        .iter()
+        .flat_map(|check| check.referenced_custom_properties())
+    {
         warnings.push(format!(
             "{subject}: `{name}` is not an image attribute, so `%({name})s` refers to the custom \
              property of that name"
@@ -230,7 +238,7 @@ fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
         }
     }
     if rule.check == Check::Never
-        && let Some(check) = language::find_quoted_check(&rule.text)
+        && let Some(check) = language::find_misquoted_policy_check(&rule.text)
     {
         warnings.push(format!(
             "{subject} always denies, as in Glance: remove the quotes after the colon in `{check}`"

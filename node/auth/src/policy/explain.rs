@@ -81,7 +81,7 @@ fn explain_policy_check(check: &Check, eval: &EvalContext<'_>) -> Explanation {
 }
 
 impl Explanation {
-    fn write(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
+    fn write_indented_tree(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
         let outcome = match self.holds {
             Some(true) => "yes",
             Some(false) => "no ",
@@ -90,13 +90,13 @@ impl Explanation {
         let check = glimpse_text::terminal::escape_inline(&self.check);
         writeln!(f, "{outcome} {:indent$}{check}", "", indent = depth * 2)?;
         let mut children = self.below.iter();
-        children.try_for_each(|child| child.write(f, depth + 1))
+        children.try_for_each(|child| child.write_indented_tree(f, depth + 1))
     }
 }
 
 /// Prints one indented line per check.
 impl Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.write(f, 0)
+        self.write_indented_tree(f, 0)
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn parse_policy_entries(text: &str) -> Result<Vec<FileEntry>, Error> 
     let Node { line, kind } = yaml::read(text)?;
     match kind {
         Kind::Null => Ok(Vec::new()),
-        Kind::Map(members) => members.into_iter().map(read_entry).collect(),
+        Kind::Map(members) => members.into_iter().map(parse_policy_file_entry).collect(),
         Kind::Bool(..) | Kind::Text(_) | Kind::List(_) | Kind::Tagged => Err(Error::new(
             line,
             "expected a mapping from rule names to rules",
@@ -51,35 +51,35 @@ pub(super) fn parse_policy_entries(text: &str) -> Result<Vec<FileEntry>, Error> 
     }
 }
 
-fn read_entry(member: Member) -> Result<FileEntry, Error> {
+fn parse_policy_file_entry(member: Member) -> Result<FileEntry, Error> {
     let (line, name, value) = (member.line, member.key, member.value);
     if name.is_empty() {
         return Err(Error::new(line, "a rule name is empty"));
     }
     let rule = if let Kind::List(items) = value.kind {
-        let alternatives = items.into_iter().map(read_alternative);
+        let alternatives = items.into_iter().map(parse_policy_check_list);
         RuleText::List(alternatives.collect::<Result<_, _>>()?)
     } else {
-        RuleText::Text(require_rule_text(value, &format!("rule `{name}`"))?)
+        RuleText::Text(yaml_to_rule_text(value, &format!("rule `{name}`"))?)
     };
     Ok(FileEntry { line, name, rule })
 }
 
 /// Reads one item of a rule in the list form: the checks that must all hold. oslo.policy skips an empty item.
-fn read_alternative(node: Node) -> Result<Vec<String>, Error> {
+fn parse_policy_check_list(node: Node) -> Result<Vec<String>, Error> {
     if let Kind::List(items) = node.kind {
         let checks = items
             .into_iter()
-            .map(|item| require_rule_text(item, "a check"));
+            .map(|item| yaml_to_rule_text(item, "a check"));
         return checks.collect();
     }
-    let check = require_rule_text(node, "a check")?;
+    let check = yaml_to_rule_text(node, "a check")?;
     Ok(Vec::from_iter((!check.is_empty()).then_some(check)))
 }
 
 /// Reads a rule's text and rejects a YAML null. oslo.policy treats null as "always allow", but it usually comes from an
 /// unquoted `!`, by which the author meant "never allow".
-fn require_rule_text(node: Node, what: &str) -> Result<String, Error> {
+fn yaml_to_rule_text(node: Node, what: &str) -> Result<String, Error> {
     let problem = match node.kind {
         Kind::Bool(_, text) | Kind::Text(text) => return Ok(text),
         Kind::Tagged => return Err(Error::new(node.line, yaml::UNSUPPORTED_TAG)),

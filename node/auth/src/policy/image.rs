@@ -104,7 +104,7 @@ pub fn check(
 ) -> Result<(), Denied> {
     require_project_scope(context)?;
     if is_visible(context, image, is_member) && allows(policy, rule, context, image, is_member) {
-        return require_owner(rule, context, image);
+        return require_owner_for_image_change(rule, context, image);
     }
     // Reveal nothing about an image that the caller cannot see.
     if rule != VISIBILITY_RULE && is_listed(policy, context, image, is_member) {
@@ -116,7 +116,11 @@ pub fn check(
 
 /// Fails with 403 if `rule` is about changing the image and the caller is neither its owner nor an admin. A service may
 /// also add a location, which it does for the owner.
-fn require_owner(rule: &str, context: &Context, image: &Image) -> Result<(), Denied> {
+fn require_owner_for_image_change(
+    rule: &str,
+    context: &Context,
+    image: &Image,
+) -> Result<(), Denied> {
     let owner = &image.attributes.owner;
     let is_owner = owner.is_some() && *owner == context.project_id;
     let is_service =
@@ -137,7 +141,7 @@ pub fn check_visibility(
     is_member: bool,
     wanted: Visibility,
 ) -> Result<(), Denied> {
-    let rule = visibility_rule(wanted).unwrap_or(VISIBILITY_RULE);
+    let rule = policy_rule_for_visibility(wanted).unwrap_or(VISIBILITY_RULE);
     check(policy, rule, context, image, is_member)
 }
 
@@ -156,7 +160,7 @@ pub fn check_create(
     };
     enforce_policy_rule(policy, "add_image", context, &target)?;
     let is_own = owner.is_none() || owner == context.project_id.as_deref();
-    match visibility_rule(visibility) {
+    match policy_rule_for_visibility(visibility) {
         Some(rule) => enforce_policy_rule(policy, rule, context, &target),
         None if is_own || context.is_admin => Ok(()),
         // As in Glance, whatever the rules say, nobody creates an image that they could not see.
@@ -222,7 +226,7 @@ pub(super) fn require_project_scope(context: &Context) -> Result<(), Denied> {
     }
 }
 
-const fn visibility_rule(visibility: Visibility) -> Option<&'static str> {
+const fn policy_rule_for_visibility(visibility: Visibility) -> Option<&'static str> {
     match visibility {
         Visibility::Public => Some("publicize_image"),
         Visibility::Community => Some("communitize_image"),

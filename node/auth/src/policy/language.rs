@@ -9,7 +9,7 @@
 //! custom property of an image. A missing attribute matches nothing, and a null attribute matches the literal `None`.
 //!
 //! Glance logs an unparsable rule and then always denies it. Glimpse refuses to load such a rule. The one exception is
-//! a check with quotes on both sides of the colon ([`find_quoted_check`]), which loads and makes its rule always deny.
+//! a check with quotes on both sides of the colon ([`find_misquoted_policy_check`]), which loads and makes its rule always deny.
 
 use std::{
     fmt,
@@ -68,7 +68,7 @@ pub(super) fn parse_rule_text(text: &str, intern: &mut Intern<'_>) -> Result<Che
     if text.is_empty() {
         return Ok(Check::Always);
     }
-    if find_quoted_check(text).is_some() {
+    if find_misquoted_policy_check(text).is_some() {
         return Ok(Check::Never);
     }
     let tokens = tokenize_rule(text)?;
@@ -89,7 +89,7 @@ pub(super) fn parse_rule_text(text: &str, intern: &mut Intern<'_>) -> Result<Che
 
 /// Returns the first check with quotes on both sides of the colon, such as `'public':'%(visibility)s'`. oslo.policy
 /// mistakes such a check for one quoted string, and the whole rule then always denies.
-pub(super) fn find_quoted_check(text: &str) -> Option<&str> {
+pub(super) fn find_misquoted_policy_check(text: &str) -> Option<&str> {
     let words = text.split_whitespace();
     words.map(|word| word.trim_start_matches('(')).find(|word| {
         let kind = word.split_once(':').and_then(|(kind, _)| unquote(kind));
@@ -108,18 +108,23 @@ pub(super) fn parse_list_form_rule(
     }
     let mut any = Vec::new();
     for all in alternatives.iter().filter(|all| !all.is_empty()) {
-        let checks = all.iter().map(|text| parse_check(text, intern));
-        any.push(join_checks(checks.collect::<Result<_, _>>()?, Check::And));
+        let checks = all
+            .iter()
+            .map(|text| parse_single_policy_check(text, intern));
+        any.push(combine_policy_checks(
+            checks.collect::<Result<_, _>>()?,
+            Check::And,
+        ));
     }
     Ok(if any.is_empty() {
         Check::Never
     } else {
-        join_checks(any, Check::Or)
+        combine_policy_checks(any, Check::Or)
     })
 }
 
 /// Combines checks with the operator `node`. A single check is returned as is.
-fn join_checks(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
+fn combine_policy_checks(mut checks: Vec<Check>, node: fn(Vec<Check>) -> Check) -> Check {
     match checks.len() {
         1 => checks.remove(0),
         _ => node(checks),
@@ -188,23 +193,25 @@ impl<'t> Parser<'t, '_, '_> {
         while self.consume_token(RuleToken::Or) {
             any.push(self.parse_and(depth)?);
         }
-        Ok(join_checks(any, Check::Or))
+        Ok(combine_policy_checks(any, Check::Or))
     }
 
     fn parse_and(&mut self, depth: usize) -> Result<Check, SyntaxError> {
-        let mut all = vec![self.parse_not(depth)?];
+        let mut all = vec![self.parse_negation_or_operand(depth)?];
         while self.consume_token(RuleToken::And) {
-            all.push(self.parse_not(depth)?);
+            all.push(self.parse_negation_or_operand(depth)?);
         }
-        Ok(join_checks(all, Check::And))
+        Ok(combine_policy_checks(all, Check::And))
     }
 
-    fn parse_not(&mut self, depth: usize) -> Result<Check, SyntaxError> {
+    fn parse_negation_or_operand(&mut self, depth: usize) -> Result<Check, SyntaxError> {
         if depth >= MAX_DEPTH {
             return Err(SyntaxError::TooDeep);
         }
         if self.consume_token(RuleToken::Not) {
-            return Ok(Check::Not(Box::new(self.parse_not(depth + 1)?)));
+            return Ok(Check::Not(Box::new(
+                self.parse_negation_or_operand(depth + 1)?,
+            )));
         }
         if self.consume_token(RuleToken::Open) {
             let check = self.parse_or(depth + 1)?;
@@ -217,32 +224,32 @@ impl<'t> Parser<'t, '_, '_> {
             });
         }
         match self.tokens.next() {
-            Some(RuleToken::Check(text)) => parse_check(text, self.intern),
+            Some(RuleToken::Check(text)) => parse_single_policy_check(text, self.intern),
             Some(token) => Err(SyntaxError::MissingCheck(format!("before `{token}`"))),
             None => Err(SyntaxError::MissingCheck("at the end".into())),
         }
     }
 }
 
-fn parse_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
+fn parse_single_policy_check(text: &str, intern: &mut Intern<'_>) -> Result<Check, SyntaxError> {
     match text.split_once(':') {
         None if text == "@" => Ok(Check::Always),
         None if text == "!" => Ok(Check::Never),
         None | Some(("", _) | ("rule", "")) => Err(SyntaxError::NotACheck(text.into())),
         Some(("rule", name)) => Ok(Check::Rule(intern(name))),
-        Some(("role", name)) => Ok(Check::Role(parse_template(name)?)),
-        Some(("http" | "https", _)) => parse_remote_check(text),
+        Some(("role", name)) => Ok(Check::Role(parse_placeholder_template(name)?)),
+        Some(("http" | "https", _)) => parse_http_policy_check(text),
         Some((kind, matched)) => Ok(Check::Equal(
-            parse_check_subject(kind)?,
-            parse_template(matched)?,
+            parse_policy_check_left_side(kind)?,
+            parse_placeholder_template(matched)?,
         )),
     }
 }
 
 /// Parses an `http:` or `https:` check. The host must be a literal; only what follows it may depend on the target.
-fn parse_remote_check(text: &str) -> Result<Check, SyntaxError> {
+fn parse_http_policy_check(text: &str) -> Result<Check, SyntaxError> {
     let bad = || SyntaxError::Remote(text.into());
-    let url = parse_template(text)?;
+    let url = parse_placeholder_template(text)?;
     let Some(Part::Literal(fixed)) = url.0.first() else {
         return Err(bad());
     };
@@ -258,7 +265,7 @@ fn parse_remote_check(text: &str) -> Result<Check, SyntaxError> {
 
 /// Parses the left side of `kind:match`: a quoted literal, `True`, `False`, `None`, an integer or an attribute of the
 /// caller.
-fn parse_check_subject(kind: &str) -> Result<Subject, SyntaxError> {
+fn parse_policy_check_left_side(kind: &str) -> Result<Subject, SyntaxError> {
     if let Some(text) = unquote(kind) {
         return Ok(Subject::Literal(text.into()));
     }
@@ -280,7 +287,7 @@ fn unquote(text: &str) -> Option<&str> {
 }
 
 /// Parses the right side of `kind:match`: literal text with `%(name)s` placeholders, where `%%` stands for `%`.
-fn parse_template(text: &str) -> Result<Template, SyntaxError> {
+fn parse_placeholder_template(text: &str) -> Result<Template, SyntaxError> {
     let bad = || SyntaxError::Template(text.into());
     let mut parts = Vec::new();
     let mut literal = String::new();

@@ -23,7 +23,7 @@ pub fn is_visible(context: &Context, namespace: &Namespace) -> bool {
 /// Returns true if a listing shows the namespace to the caller.
 pub fn is_listed(policy: &Policy, context: &Context, namespace: &Namespace) -> bool {
     is_visible(context, namespace)
-        && rule_allows(policy, "get_metadef_namespace", context, namespace)
+        && namespace_policy_allows(policy, "get_metadef_namespace", context, namespace)
 }
 
 /// Enforces a rule on a namespace or on an item in it.
@@ -37,10 +37,10 @@ pub fn check(
     if !is_visible(context, namespace) {
         return Err(Denied::NotFound);
     }
-    if rule_allows(policy, rule, context, namespace) {
+    if namespace_policy_allows(policy, rule, context, namespace) {
         return Ok(());
     }
-    if rule_allows(policy, "get_metadef_namespace", context, namespace) {
+    if namespace_policy_allows(policy, "get_metadef_namespace", context, namespace) {
         Err(Denied::by_rule(rule))
     } else {
         Err(Denied::NotFound)
@@ -58,7 +58,12 @@ pub fn check_project(policy: &Policy, rule: &str, context: &Context) -> Result<(
     }
 }
 
-fn rule_allows(policy: &Policy, rule: &str, context: &Context, namespace: &Namespace) -> bool {
+fn namespace_policy_allows(
+    policy: &Policy,
+    rule: &str,
+    context: &Context,
+    namespace: &Namespace,
+) -> bool {
     let attributes = &namespace.attributes;
     let target = Target {
         owner: attributes.owner.as_deref(),

@@ -75,7 +75,7 @@ impl WatchedFiles {
     fn load(sources: Sources) -> Result<(Rules, Self), PolicyError> {
         // Record the files' metadata before reading them, so that a change during the read triggers another reload.
         let watched = Self {
-            stamps: sources.file_stamps(),
+            stamps: sources.file_change_fingerprints(),
             sources,
             load_error: None,
         };
@@ -227,7 +227,7 @@ impl Policy {
     /// Reloads the files if they have changed. Blocks on disk I/O.
     pub fn reread(&self) -> ReloadOutcome {
         let mut watched = self.watched.lock();
-        let stamps = watched.sources.file_stamps();
+        let stamps = watched.sources.file_change_fingerprints();
         let changed = stamps != watched.stamps;
         // After a failed load, retry even if the files look unchanged: the fix may not have touched their metadata.
         if !changed && watched.load_error.is_none() {

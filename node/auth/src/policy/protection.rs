@@ -89,10 +89,10 @@ impl Protections {
             message,
         };
         let mut sections = vec![ProtectionSection {
-            pattern: compile_pattern(RESERVED_PREFIX, place(0))?,
+            pattern: compile_property_protection_regex(RESERVED_PREFIX, place(0))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
         }];
-        for section in parse_protection_sections(&text, invalid)? {
+        for section in parse_property_protection_sections(&text, invalid)? {
             let name = &section.name;
             if name.starts_with(RESERVED_PREFIX) {
                 continue;
@@ -125,7 +125,7 @@ impl Protections {
                 };
             }
             sections.push(ProtectionSection {
-                pattern: compile_pattern(name, place(section.line))?,
+                pattern: compile_property_protection_regex(name, place(section.line))?,
                 permissions,
             });
         }
@@ -135,7 +135,7 @@ impl Protections {
 
 /// Parses the file, rejects repeated names, and appends the entries of `[DEFAULT]` to every other section. `invalid`
 /// builds an error from a line number and a message.
-fn parse_protection_sections(
+fn parse_property_protection_sections(
     text: &str,
     invalid: impl Fn(usize, String) -> PolicyError,
 ) -> Result<Vec<Section>, PolicyError> {
@@ -187,7 +187,7 @@ fn split_role_or_rule_names(value: &str, format: RuleFormat) -> Result<Vec<&str>
     Ok(names)
 }
 
-fn compile_pattern(pattern: &str, place: String) -> Result<Regex, PolicyError> {
+fn compile_property_protection_regex(pattern: &str, place: String) -> Result<Regex, PolicyError> {
     RegexBuilder::new(pattern)
         .size_limit(MAX_PATTERN_BYTES)
         .build()

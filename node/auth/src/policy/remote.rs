@@ -51,7 +51,7 @@ impl RemoteChecker {
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
         glimpse_host::tls::use_ring();
         Ok(Self {
-            client: build_client(config).map_err(|error| error.to_string())?,
+            client: build_remote_policy_client(config).map_err(|error| error.to_string())?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
             config: config.clone(),
             timed_out: Cache::builder()
@@ -126,7 +126,7 @@ impl RemoteChecker {
         let parts = [
             ("rule", Value::from(eval.rule)),
             ("target", policy_target_json(eval)),
-            ("credentials", credentials_json(eval)),
+            ("credentials", policy_credentials_json(eval)),
         ];
         match self.config.content_type {
             RemoteContent::Json => ("application/json", Value::from_iter(parts).to_string()),
@@ -139,7 +139,7 @@ impl RemoteChecker {
     }
 }
 
-fn credentials_json(eval: &EvalContext<'_>) -> Value {
+fn policy_credentials_json(eval: &EvalContext<'_>) -> Value {
     let context = eval.context;
     json!({
         "user_id": context.user_id,
@@ -173,7 +173,7 @@ fn policy_target_json(eval: &EvalContext<'_>) -> Value {
     Value::Object(all)
 }
 
-fn build_client(config: &RemoteConfig) -> anyhow::Result<Client> {
+fn build_remote_policy_client(config: &RemoteConfig) -> anyhow::Result<Client> {
     let insecure = !config.ssl_verify_server_crt;
     let trust = Trust::new(config.ssl_ca_crt_file.as_deref(), insecure);
     let certificate = config.ssl_client_crt_file.as_deref();

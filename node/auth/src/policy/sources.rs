@@ -67,10 +67,10 @@ impl Sources {
     }
 
     /// Returns the policy files in reading order.
-    fn files(&self) -> Result<Vec<PathBuf>, PolicyError> {
+    fn list_policy_files(&self) -> Result<Vec<PathBuf>, PolicyError> {
         let mut files: Vec<PathBuf> = self.file.iter().cloned().collect();
         for dir in &self.dirs {
-            files.extend(list_files(dir)?);
+            files.extend(list_visible_files_sorted(dir)?);
         }
         Ok(files)
     }
@@ -81,7 +81,7 @@ impl Sources {
         warnings: &mut Vec<String>,
     ) -> Result<Vec<SourcedRule>, PolicyError> {
         let mut all: Vec<SourcedRule> = Vec::new();
-        for path in self.files()? {
+        for path in self.list_policy_files()? {
             if self.file.as_ref() != Some(&path) && path.to_string_lossy().ends_with('~') {
                 let path = path.display();
                 warnings.push(format!(
@@ -97,23 +97,27 @@ impl Sources {
     }
 
     /// Returns the current metadata of all source files and directories, without reading the files.
-    pub(super) fn file_stamps(&self) -> Vec<FileStamp> {
+    pub(super) fn file_change_fingerprints(&self) -> Vec<FileStamp> {
         // Ignore a listing error: the directory's own metadata is still recorded below, and loading reports the error.
-        let files = self.files().unwrap_or_default();
+        let files = self.list_policy_files().unwrap_or_default();
         let protection = self.protection.iter().map(|(path, _)| path);
         let named = self.file.iter().chain(protection).chain(&self.dirs);
-        named.cloned().chain(files).map(file_stamp).collect()
+        named
+            .cloned()
+            .chain(files)
+            .map(file_change_fingerprint)
+            .collect()
     }
 }
 
-fn file_stamp(path: PathBuf) -> FileStamp {
+fn file_change_fingerprint(path: PathBuf) -> FileStamp {
     let data = path.metadata().ok();
     let stamp = data.map(|data| (data.ino(), data.len(), data.ctime(), data.ctime_nsec()));
     (path, stamp)
 }
 
 /// Returns the files of a directory that are not hidden, sorted by name.
-fn list_files(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
+fn list_visible_files_sorted(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
     let unreadable = |source| PolicyError::Unreadable {
         file: dir.to_owned(),
         source,

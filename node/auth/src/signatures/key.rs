@@ -83,7 +83,10 @@ pub(super) enum VerificationKey {
 
 impl VerificationKey {
     /// Reads a certificate's public key. Returns `None` if it is malformed or not of type `kind`.
-    pub(super) fn read(kind: KeyType, info: &SubjectPublicKeyInfoOwned) -> Option<Self> {
+    pub(super) fn from_public_key_info(
+        kind: KeyType,
+        info: &SubjectPublicKeyInfoOwned,
+    ) -> Option<Self> {
         let bytes = info.subject_public_key.as_bytes()?;
         let (oid, parameters) = (info.algorithm.oid, info.algorithm.parameters.as_ref());
         let is_on =

@@ -91,7 +91,7 @@ pub struct Signature {
 impl Signature {
     /// Parses the signature, hash method, key type and DER certificate in `signed`.
     pub fn new(signed: &Signed) -> Result<Self, InvalidSignature> {
-        let method = parse_hash_method(&signed.hash_method)?;
+        let method = parse_signature_hash_method(&signed.hash_method)?;
         let value = decode_signature(&signed.signature)?;
         let kind = KeyType::parse(&signed.key_type)?;
         let certificate = Certificate::from_der(&signed.certificate);
@@ -99,7 +99,8 @@ impl Signature {
         let key = certificate.tbs_certificate().subject_public_key_info();
         Ok(Self {
             method,
-            key: VerificationKey::read(kind, key).ok_or(InvalidSignature::Key(kind))?,
+            key: VerificationKey::from_public_key_info(kind, key)
+                .ok_or(InvalidSignature::Key(kind))?,
             value,
         })
     }
@@ -149,7 +150,7 @@ pub async fn from_image(
         certificate: Vec::new(),
     };
     // Validate the properties before calling the key manager.
-    parse_hash_method(&signed.hash_method)?;
+    parse_signature_hash_method(&signed.hash_method)?;
     decode_signature(&signed.signature)?;
     KeyType::parse(&signed.key_type)?;
     let id = secret_id(&property(CERTIFICATE)?).ok_or(InvalidSignature::Id)?;
@@ -181,7 +182,7 @@ pub fn secret_id(text: &str) -> Option<Uuid> {
     Uuid::try_parse(id).ok()
 }
 
-fn parse_hash_method(name: &str) -> Result<Algorithm, InvalidSignature> {
+fn parse_signature_hash_method(name: &str) -> Result<Algorithm, InvalidSignature> {
     match name {
         "SHA-224" => Ok(Algorithm::Sha224),
         "SHA-256" => Ok(Algorithm::Sha256),

@@ -78,7 +78,7 @@ fn certificate_must_match_key_type() {
 }
 
 #[test]
-fn damaged_certificates_never_verify() {
+fn certificate_with_damaged_key_never_verifies() {
     let vectors = vectors();
     let data = vectors["data"].as_str().unwrap().as_bytes();
     for vector in vectors["good"].as_array().unwrap() {

@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_expire_on_time() {
+    fn ttl_cache_entries_expire_on_time() {
         let cache = TtlCache::new(64);
         let now = Instant::now();
         let until = now + Duration::from_secs(60);

@@ -18,7 +18,7 @@ impl TokenValidator {
     /// Returns the cache entry of the user's token, if `context` came from that entry alone.
     pub fn cached_token(&self, headers: &HeaderMap, context: &Arc<Context>) -> Option<CachedToken> {
         let key = self.cache_key(user_token(headers).ok()??, false);
-        let validated = self.0.get_cached(&key, false)??;
+        let validated = self.0.cached_token_validation(&key, false)??;
         let is_origin = validated
             .contexts
             .iter()
@@ -34,7 +34,11 @@ impl TokenValidator {
 impl CachedToken {
     /// Returns true if the cache still has this entry, and neither the entry nor the token has expired.
     pub fn is_current(&self) -> bool {
-        let cached = self.validator.0.get_cached(&self.key, false).flatten();
+        let cached = self
+            .validator
+            .0
+            .cached_token_validation(&self.key, false)
+            .flatten();
         cached.is_some_and(|cached| Arc::ptr_eq(&cached, &self.validated))
     }
 

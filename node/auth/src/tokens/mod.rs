@@ -135,7 +135,7 @@ impl TokenValidator {
     /// Returns a token's details from the cache, or validates the token with Keystone on a miss.
     async fn get_or_validate(&self, token: &HeaderValue, allow_expired: bool) -> ValidationResult {
         let key = self.cache_key(token, allow_expired);
-        let cached = || self.0.get_cached(&key, allow_expired).map(Ok);
+        let cached = || self.0.cached_token_validation(&key, allow_expired).map(Ok);
         if let Some(result) = cached() {
             self.0.metrics.auth_cache_hits.inc();
             return result;
@@ -143,7 +143,11 @@ impl TokenValidator {
         self.0.metrics.auth_cache_misses.inc();
         let state = Arc::clone(&self.0);
         let token = token.clone();
-        let validate = || async move { state.validate(key, &token, allow_expired).await };
+        let validate = || async move {
+            state
+                .validate_and_cache_token(key, &token, allow_expired)
+                .await
+        };
         self.0.flights.run(key, cached, validate).await?
     }
 
@@ -156,7 +160,7 @@ impl TokenValidator {
 }
 
 impl ValidatorState {
-    fn get_cached(
+    fn cached_token_validation(
         &self,
         key: &CacheKey,
         allow_expired: bool,
@@ -170,7 +174,7 @@ impl ValidatorState {
         self.invalid.get(key, now).map(|()| None)
     }
 
-    async fn validate(
+    async fn validate_and_cache_token(
         &self,
         key: CacheKey,
         token: &HeaderValue,
@@ -179,7 +183,9 @@ impl ValidatorState {
         // The TTL starts when the request is sent, because the response may not reflect a revocation made in the
         // meantime.
         let started = Instant::now();
-        let validation = self.keystone.validate_for_policy(token, allow_expired);
+        let validation = self
+            .keystone
+            .validate_token_with_admin_flag(token, allow_expired);
         let result = validation.await;
         let seconds = started.elapsed().as_secs_f64();
         self.metrics.auth_validation_duration.observe(seconds);

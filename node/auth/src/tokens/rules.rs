@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_template_matches_quickly() {
+    fn path_template_with_many_wildcards_terminates() {
         let template = "**a*".repeat(500);
         let path = "a".repeat(2000);
         assert!(!matches_path_template(

@@ -6,13 +6,14 @@ use glimpse_protocol::checksum::Checksum;
 use crate::output::CommandError;
 
 /// Returns the newest file name that matches `pattern`, and its strongest checksum.
-pub(super) fn find_newest<'a>(
+pub(super) fn find_newest_checksum_entry<'a>(
     file: &'a str,
     pattern: &str,
 ) -> Result<(&'a str, Checksum), CommandError> {
-    let lines = file.lines().filter_map(parse_line);
-    let mut found = Vec::from_iter(lines.filter(|(name, _)| matches_pattern(pattern, name)));
-    found.sort_by_cached_key(|(name, checksum)| (version_key(name), checksum.digest.len()));
+    let lines = file.lines().filter_map(parse_checksum_line);
+    let mut found =
+        Vec::from_iter(lines.filter(|(name, _)| matches_wildcard_pattern(pattern, name)));
+    found.sort_by_cached_key(|(name, checksum)| (version_sort_key(name), checksum.digest.len()));
     let (name, checksum) = found
         .pop()
         .ok_or_else(|| format!("the checksum file has no SHA-256 or SHA-512 for {pattern}"))?;
@@ -25,7 +26,7 @@ pub(super) fn find_newest<'a>(
     Ok((name, checksum))
 }
 
-fn parse_line(line: &str) -> Option<(&str, Checksum)> {
+fn parse_checksum_line(line: &str) -> Option<(&str, Checksum)> {
     let line = line.trim();
     let (first, rest) = line.split_once(char::is_whitespace)?;
     let (name, checksum) = match Checksum::parse(first) {
@@ -42,7 +43,7 @@ fn parse_line(line: &str) -> Option<(&str, Checksum)> {
 }
 
 /// Matches a name against a pattern in which `*` stands for any text.
-fn matches_pattern(pattern: &str, name: &str) -> bool {
+fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else {
         return pattern == name;
     };
@@ -58,7 +59,7 @@ fn matches_pattern(pattern: &str, name: &str) -> bool {
 }
 
 /// Returns the numbers in a name, so that `9.10` sorts after `9.9`.
-fn version_key(name: &str) -> Vec<u128> {
+fn version_sort_key(name: &str) -> Vec<u128> {
     let numbers = name.split(|character: char| !character.is_ascii_digit());
     numbers.filter_map(|digits| digits.parse().ok()).collect()
 }
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_line_formats_are_read() {
+    fn gnu_and_bsd_checksum_lines_are_parsed() {
         let digest = "aB".repeat(32);
         for line in [
             "@  a (1).img",
@@ -78,13 +79,13 @@ mod tests {
             "SHA256(a (1).img)= @",
         ] {
             let file = format!("# a (1).img: 5 bytes\n\n{}", line.replace('@', &digest));
-            let (_, checksum) = find_newest(&file, "a (1).img").unwrap();
+            let (_, checksum) = find_newest_checksum_entry(&file, "a (1).img").unwrap();
             assert_eq!(checksum.digest, "ab".repeat(32), "{line}");
         }
     }
 
     #[test]
-    fn unusable_lines_are_not_matched() {
+    fn invalid_or_ambiguous_checksum_lines_are_rejected() {
         for file in [
             "# @@  a",
             "@  a",
@@ -93,18 +94,21 @@ mod tests {
             "@@  a/b",
             "@@  b",
         ] {
-            find_newest(&file.replace('@', &"0".repeat(32)), "a*").unwrap_err();
+            find_newest_checksum_entry(&file.replace('@', &"0".repeat(32)), "a*").unwrap_err();
         }
         let ambiguous = format!("{:064}  a\n{:064}  a", 1, 2);
-        find_newest(&ambiguous, "a").unwrap_err();
+        find_newest_checksum_entry(&ambiguous, "a").unwrap_err();
     }
 
     #[test]
-    fn pattern_selects_highest_version() {
+    fn checksum_file_pattern_selects_highest_version() {
         let names = ["os-9.9.img", "os-9.10.img", "os-9.2.img", "os-9.11.iso"];
         let file = names.map(|name| format!("{:064}  {name}\n", 1)).concat();
         for pattern in ["os-*.img", "*-9.*.img"] {
-            assert_eq!(find_newest(&file, pattern).unwrap().0, "os-9.10.img");
+            assert_eq!(
+                find_newest_checksum_entry(&file, pattern).unwrap().0,
+                "os-9.10.img"
+            );
         }
     }
 }

@@ -98,7 +98,7 @@ impl Catalog {
         for (name, settings) in file.images {
             let entry = Entry::new(&name, settings, file.defaults.clone(), path)
                 .with_context(|| format!("image \"{name}\""))?;
-            if let Some(query) = entry.generic_query()
+            if let Some(query) = entry.same_generic_os_query()
                 && let Some(other) = generic.insert(query, name.clone())
             {
                 bail!(
@@ -122,13 +122,13 @@ impl Entry {
             "the name must have 1 to 240 characters"
         );
         let url = own.url.or(defaults.url).context("url is missing")?;
-        let url = parse_url(None, &url).context("url")?;
+        let url = parse_http_url(None, &url).context("url")?;
         let checksums = own
             .checksums
             .or(defaults.checksums)
             .context("checksums is missing")?;
         let signature = own.signature.or(defaults.signature);
-        let signature = signature.map(|text| parse_url(Some(&url), &text));
+        let signature = signature.map(|text| parse_http_url(Some(&url), &text));
         let keyring = own.keyring.or(defaults.keyring);
         ensure!(
             signature.is_none() || keyring.is_some(),
@@ -175,10 +175,10 @@ impl Entry {
             };
             properties.insert(key, value);
         }
-        check_properties(&properties)?;
+        validate_catalog_image_properties(&properties)?;
         Ok(Self {
             name: name.to_owned(),
-            checksums: parse_url(Some(&url), &checksums).context("checksums")?,
+            checksums: parse_http_url(Some(&url), &checksums).context("checksums")?,
             signature: signature.transpose().context("signature")?,
             url,
             keyring: keyring.map(|keyring| path.parent().unwrap_or(path).join(keyring)),
@@ -194,7 +194,7 @@ impl Entry {
     }
 
     /// For a generic image, returns the list query that SCS-0102 allows only one visible public image to match.
-    pub(super) fn generic_query(&self) -> Option<String> {
+    pub(super) fn same_generic_os_query(&self) -> Option<String> {
         let mut query = form_urlencoded::Serializer::new(String::new());
         for key in ["os_distro", "os_version", "architecture", "os_purpose"] {
             query.append_pair(key, self.properties.get(key)?);
@@ -203,13 +203,13 @@ impl Entry {
     }
 }
 
-fn parse_url(base: Option<&Url>, text: &str) -> Result<Url> {
+fn parse_http_url(base: Option<&Url>, text: &str) -> Result<Url> {
     let url = Url::options().base_url(base).parse(text).ok();
     url.filter(|url| matches!(url.scheme(), "http" | "https"))
         .context("not an http or https address")
 }
 
-fn check_properties(properties: &BTreeMap<String, String>) -> Result<()> {
+fn validate_catalog_image_properties(properties: &BTreeMap<String, String>) -> Result<()> {
     for (key, value) in properties {
         let is_reserved = RESERVED.split(' ').any(|name| name == key)
             || key.starts_with("glimpse_catalog")
@@ -237,7 +237,7 @@ fn check_properties(properties: &BTreeMap<String, String>) -> Result<()> {
     );
     let validity = get("uuid_validity")?;
     ensure!(
-        is_end(validity) || validity == "forever" || parse_last(validity).is_some(),
+        is_end(validity) || validity == "forever" || parse_last_n_count(validity).is_some(),
         "properties.uuid_validity must be last-N, YYYY-MM-DD, none, notice or forever"
     );
     Ok(())
@@ -249,7 +249,7 @@ pub(super) fn parse_date(text: &str) -> Option<Date> {
 }
 
 /// Returns the N of `last-N`.
-pub(super) fn parse_last(validity: &str) -> Option<u32> {
+pub(super) fn parse_last_n_count(validity: &str) -> Option<u32> {
     validity.strip_prefix("last-")?.parse().ok()
 }
 

@@ -110,16 +110,20 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
                 let mut run = CatalogRun::new(client, *dry_run);
                 for entry in &catalog.entries {
                     if let Err(error) = run.sync(entry, &clouds, *prune).await {
-                        run.report(&json!({"name": entry.name}), FAILED, &error.to_string());
+                        run.add_report_line(
+                            &json!({"name": entry.name}),
+                            FAILED,
+                            &error.to_string(),
+                        );
                     }
                 }
-                Ok(run.print(output))
+                Ok(run.print_report(output))
             })
         }
         CatalogTask::Rollback { name } => server.with_client(async |client| {
             let mut run = CatalogRun::new(client, false);
             run.roll_back(name).await?;
-            Ok(run.print(output))
+            Ok(run.print_report(output))
         }),
     }
 }
@@ -151,7 +155,7 @@ impl<'a> CatalogRun<'a> {
         }
     }
 
-    fn report(&mut self, image: &Value, action: &'static str, detail: &str) {
+    fn add_report_line(&mut self, image: &Value, action: &'static str, detail: &str) {
         self.lines.push(ReportLine {
             name: text(&image["name"]).to_owned(),
             id: image["id"].clone(),
@@ -160,7 +164,7 @@ impl<'a> CatalogRun<'a> {
         });
     }
 
-    fn print(&self, output: Output) -> ExitCode {
+    fn print_report(&self, output: Output) -> ExitCode {
         let code = u8::from(self.lines.iter().any(|line| line.action == FAILED));
         let row = |line: &ReportLine| {
             vec![

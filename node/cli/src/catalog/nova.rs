@@ -17,7 +17,7 @@ pub(super) struct Clouds(Vec<Cloud>);
 
 impl Clouds {
     pub(super) fn load(server: &ServerOptions, others: &[String]) -> Result<Self, CommandError> {
-        let mut clouds = vec![server.cloud(None)?];
+        let mut clouds = vec![server.load_cloud_settings(None)?];
         for name in others {
             let other = cloud::find_without_variables(name, &cloud::environment());
             clouds.push(other.map_err(CommandError::Usage)?);
@@ -26,14 +26,17 @@ impl Clouds {
     }
 
     /// Returns a region in which a server uses the image, or `None` if every region has answered that none does.
-    pub(super) async fn find_region_using(
+    pub(super) async fn find_region_using_image(
         &self,
         image: &str,
     ) -> Result<Option<String>, CommandError> {
         let _notice = WaitNotice::start("Nova");
         for cloud in &self.0 {
-            for (region, nova) in Login::from_cloud(cloud)?.compute_clients(cloud).await? {
-                let is_used = has_server(&nova, image).await;
+            for (region, nova) in Login::from_cloud(cloud)?
+                .nova_clients_by_region(cloud)
+                .await?
+            {
+                let is_used = any_server_uses_image(&nova, image).await;
                 if is_used.map_err(|cause| format!("Nova in region {region}: {cause}"))? {
                     return Ok(Some(region));
                 }
@@ -43,18 +46,18 @@ impl Clouds {
     }
 }
 
-async fn has_server(nova: &Client, image: &str) -> Result<bool, CommandError> {
-    require_all_cells(nova).await?;
+async fn any_server_uses_image(nova: &Client, image: &str) -> Result<bool, CommandError> {
+    require_nova_cells_up(nova).await?;
     let path = format!("/servers?all_tenants=1&limit=1&image={image}");
-    let servers = list(nova, &path, "servers").await?;
-    require_all_cells(nova).await?;
+    let servers = fetch_nova_list(nova, &path, "servers").await?;
+    require_nova_cells_up(nova).await?;
     Ok(!servers.is_empty())
 }
 
 /// Fails if a cell is down, because a filtered list of servers silently omits such cells. The list of services always
 /// shows them. An unfiltered list of servers does so only while its first page has room.
-async fn require_all_cells(nova: &Client) -> Result<(), CommandError> {
-    let services = list(nova, "/os-services", "services").await?;
+async fn require_nova_cells_up(nova: &Client) -> Result<(), CommandError> {
+    let services = fetch_nova_list(nova, "/os-services", "services").await?;
     if services
         .iter()
         .any(|service| service["status"] == "UNKNOWN")
@@ -64,7 +67,7 @@ async fn require_all_cells(nova: &Client) -> Result<(), CommandError> {
     Ok(())
 }
 
-async fn list(nova: &Client, path: &str, key: &str) -> Result<Vec<Value>, CommandError> {
+async fn fetch_nova_list(nova: &Client, path: &str, key: &str) -> Result<Vec<Value>, CommandError> {
     let with = |request: RequestBuilder| request.header(VERSION_HEADER, MICROVERSION);
     let response = nova.call(Method::GET, path, with).await?;
     let body = response.json()?;

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use super::{
     CatalogRun, FAILED,
-    file::{Entry, parse_date, parse_last},
+    file::{Entry, parse_date, parse_last_n_count},
     nova::Clouds,
-    versions::{HIDDEN_AT, Versions, delete, list_candidates},
+    versions::{HIDDEN_AT, Versions, delete_image_if_unchanged, list_unpublished_images},
 };
 use crate::{image::id, json::text, output::CommandError};
 
@@ -27,8 +27,10 @@ impl CatalogRun<'_> {
         let mut newer = 0;
         for image in &versions.published {
             if newer >= entry.keep {
-                match reason_to_keep(image, newer, Timestamp::now()) {
-                    Some(reason) => self.report(image, "keep", &format!("{subject}, but {reason}")),
+                match reason_to_keep_old_image(image, newer, Timestamp::now()) {
+                    Some(reason) => {
+                        self.add_report_line(image, "keep", &format!("{subject}, but {reason}"))
+                    }
                     None => {
                         self.delete_if_unused(image, &subject, clouds, may_delete)
                             .await
@@ -36,12 +38,12 @@ impl CatalogRun<'_> {
                 }
             }
             // A build that was rolled back does not push out a good one.
-            newer += u32::from(!versions.is_skipped(image));
+            newer += u32::from(!versions.is_rolled_back(image));
         }
         let Some(current) = versions.current() else {
             return Ok(());
         };
-        for image in list_candidates(self.client, &entry.name, &current["owner"]).await? {
+        for image in list_unpublished_images(self.client, &entry.name, &current["owner"]).await? {
             if image["status"] == "active" {
                 self.delete_if_unused(&image, "never published", clouds, may_delete)
                     .await;
@@ -60,7 +62,7 @@ impl CatalogRun<'_> {
         clouds: &Clouds,
         may_delete: bool,
     ) {
-        let (action, reason) = match clouds.find_region_using(id(image)).await {
+        let (action, reason) = match clouds.find_region_using_image(id(image)).await {
             Ok(None) if may_delete => {
                 return self
                     .delete_image(image, &format!("{subject}, and no server uses it"))
@@ -73,29 +75,29 @@ impl CatalogRun<'_> {
                 format!("its use is unknown: {cause}"),
             ),
         };
-        self.report(image, action, &format!("{subject}, but {reason}"));
+        self.add_report_line(image, action, &format!("{subject}, but {reason}"));
     }
 
     async fn delete_image(&mut self, image: &Value, reason: &str) {
         if !self.is_dry_run
-            && let Err(cause) = delete(self.client, image).await
+            && let Err(cause) = delete_image_if_unchanged(self.client, image).await
         {
-            self.report(image, FAILED, &format!("cannot delete it: {cause}"));
+            self.add_report_line(image, FAILED, &format!("cannot delete it: {cause}"));
         } else {
-            self.report(image, "delete", reason);
+            self.add_report_line(image, "delete", reason);
         }
     }
 }
 
 /// Returns what in its record forbids deleting a version that has `newer` successors.
-fn reason_to_keep(image: &Value, newer: u32, now: Timestamp) -> Option<String> {
+fn reason_to_keep_old_image(image: &Value, newer: u32, now: Timestamp) -> Option<String> {
     if image["protected"] == true {
         return Some("it is protected".to_owned());
     }
     // The promise that the image was published with holds, even if the catalog file has changed since.
     let validity = text(&image["uuid_validity"]);
     let has_expired = validity == "none"
-        || parse_last(validity).is_some_and(|count| newer >= count)
+        || parse_last_n_count(validity).is_some_and(|count| newer >= count)
         || parse_date(validity).is_some_and(|last| last < TimeZone::UTC.to_datetime(now).date());
     if !has_expired {
         return Some(format!("its uuid_validity is \"{validity}\""));
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn promises_and_recent_hiding_keep_a_version() {
+    fn prune_keeps_protected_unexpired_or_recently_hidden_images() {
         let now: Timestamp = "2026-01-31T00:00:00Z".parse().unwrap();
         for (key, value, is_kept) in [
             ("uuid_validity", json!("last-3"), false),
@@ -132,7 +134,11 @@ mod tests {
         ] {
             let mut image = json!({"uuid_validity": "none", HIDDEN_AT: "2026-01-01T00:00:00Z"});
             image[key] = value;
-            assert_eq!(reason_to_keep(&image, 3, now).is_some(), is_kept, "{image}");
+            assert_eq!(
+                reason_to_keep_old_image(&image, 3, now).is_some(),
+                is_kept,
+                "{image}"
+            );
         }
     }
 }

@@ -17,18 +17,18 @@ use crate::output::CommandError;
 const GPGV_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the signed part of `file` and the time of its signature, which is inline unless `detached` is given.
-pub(super) async fn verify(
+pub(super) async fn verify_gpg_signature(
     keyring: &Path,
     file: Vec<u8>,
     detached: Option<Vec<u8>>,
 ) -> Result<(Vec<u8>, Timestamp), CommandError> {
-    match timeout(GPGV_TIMEOUT, run_gpgv(keyring, file, detached)).await {
+    match timeout(GPGV_TIMEOUT, verify_with_gpgv(keyring, file, detached)).await {
         Ok(result) => result.map_err(|cause| CommandError::Failed(format!("{cause:#}"))),
         Err(_) => Err(format!("gpgv did not finish in {} s", GPGV_TIMEOUT.as_secs()).into()),
     }
 }
 
-async fn run_gpgv(
+async fn verify_with_gpgv(
     keyring: &Path,
     file: Vec<u8>,
     detached: Option<Vec<u8>>,

@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use super::{
     CatalogRun,
     file::Entry,
-    import::import_verified,
+    import::import_and_verify_build,
     nova::Clouds,
     upstream::Build,
-    versions::{CHECKSUM, HIDDEN_AT, PENDING, SIGNED_AT, Versions, update},
+    versions::{CHECKSUM, HIDDEN_AT, PENDING, SIGNED_AT, Versions, patch_image_if_unchanged},
 };
 use crate::{
     image::id,
@@ -35,13 +35,17 @@ impl CatalogRun<'_> {
         may_delete: bool,
     ) -> Result<(), CommandError> {
         let mut versions = Versions::load(self.client, &entry.name).await?;
-        self.repair(&mut versions).await?;
+        self.repair_version_visibility(&mut versions).await?;
         let build = Build::fetch_newest(entry).await?;
-        if let Err(error) = self.follow(entry, &build, &mut versions).await {
+        if let Err(error) = self
+            .publish_build_if_new(entry, &build, &mut versions)
+            .await
+        {
             // Upstream may have replaced the file after its checksum was read.
             match Build::fetch_newest(entry).await {
                 Ok(newer) if newer.checksum != build.checksum => {
-                    self.follow(entry, &newer, &mut versions).await?
+                    self.publish_build_if_new(entry, &newer, &mut versions)
+                        .await?
                 }
                 Ok(_) | Err(_) => return Err(error),
             }
@@ -54,10 +58,14 @@ impl CatalogRun<'_> {
         if let Some(image) = versions.current().cloned()
             && image[PENDING].is_string()
         {
-            self.finish_rotation(&mut versions).await?;
+            self.show_only_current_version(&mut versions).await?;
             // Repeating an interrupted rollback must not go back a second version.
             if image[PENDING] == "restore" {
-                self.report(&image, "restore", &format!("build {}", build_day(&image)));
+                self.add_report_line(
+                    &image,
+                    "restore",
+                    &format!("build {}", build_date_of_image(&image)),
+                );
                 return Ok(());
             }
         }
@@ -69,14 +77,17 @@ impl CatalogRun<'_> {
         let previous = versions
             .published
             .iter()
-            .find(|image| !versions.is_skipped(image) && image["status"] == "active")
+            .find(|image| !versions.is_rolled_back(image) && image["status"] == "active")
             .cloned()
             .ok_or_else(|| format!("{name} has no earlier active version"))?;
-        self.restore(&previous, &mut versions).await
+        self.republish_old_version(&previous, &mut versions).await
     }
 
     /// Makes the current version the only visible one.
-    async fn repair(&mut self, versions: &mut Versions) -> Result<(), CommandError> {
+    async fn repair_version_visibility(
+        &mut self,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
         match versions.current().cloned() {
             // The version that replaced this one has been deleted.
             Some(image)
@@ -84,49 +95,54 @@ impl CatalogRun<'_> {
                     && image["name"] != versions.name
                     && image["status"] == "active" =>
             {
-                self.restore(&image, versions).await
+                self.republish_old_version(&image, versions).await
             }
-            Some(_) | None => self.finish_rotation(versions).await,
+            Some(_) | None => self.show_only_current_version(versions).await,
         }
     }
 
-    async fn restore(
+    async fn republish_old_version(
         &mut self,
         image: &Value,
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
         let image = self
-            .set_fields(image, &versions.fields_to_publish("restore"))
+            .update_image_fields(image, &versions.fields_to_publish("restore"))
             .await?;
-        self.report(&image, "restore", &format!("build {}", build_day(&image)));
+        self.add_report_line(
+            &image,
+            "restore",
+            &format!("build {}", build_date_of_image(&image)),
+        );
         versions.published.retain(|other| id(other) != id(&image));
         versions.published.insert(0, image);
-        self.finish_rotation(versions).await
+        self.show_only_current_version(versions).await
     }
 
     /// Imports and publishes the build, unless it is already known.
-    async fn follow(
+    async fn publish_build_if_new(
         &mut self,
         entry: &Entry,
         build: &Build,
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
         if let Some(current) = versions.current()
-            && let Some(reason) = reason_to_stay(current, build, versions)?
+            && let Some(reason) = reason_to_keep_current_version(current, build, versions)?
         {
             if current["status"] != "active" || current["os_hidden"] == true {
                 return Err(
                     "the current version is deactivated or hidden; undo that, or roll back".into(),
                 );
             }
-            self.report(current, "current", &reason);
+            self.add_report_line(current, "current", &reason);
             return Ok(());
         }
-        self.check_conflicts(entry, versions).await?;
+        self.reject_conflicting_public_images(entry, versions)
+            .await?;
         // A dry run uses this placeholder.
         let mut candidate = json!({"owner": versions.current().map(|image| &image["owner"])});
         if !self.is_dry_run {
-            candidate = import_verified(self.client, entry, build).await?;
+            candidate = import_and_verify_build(self.client, entry, build).await?;
             let latest = Versions::load(self.client, &entry.name).await?;
             if latest.current().map(id) != versions.current().map(id) {
                 return Err("another run has changed the current version during the import".into());
@@ -147,20 +163,20 @@ impl CatalogRun<'_> {
         if let Some(time) = build.signed_at {
             fields[SIGNED_AT] = time.to_string().into();
         }
-        let image = self.set_fields(&candidate, &fields).await?;
-        self.report(&image, "import", &build.describe());
+        let image = self.update_image_fields(&candidate, &fields).await?;
+        self.add_report_line(&image, "import", &build.describe());
         versions.published.insert(0, image);
-        self.finish_rotation(versions).await
+        self.show_only_current_version(versions).await
     }
 
     /// Fails if users could confuse the entry's image with a public one that the entry does not manage.
-    async fn check_conflicts(
+    async fn reject_conflicting_public_images(
         &self,
         entry: &Entry,
         versions: &Versions,
     ) -> Result<(), CommandError> {
         let by_name = format!("name=eq:{}", escape(&entry.name));
-        for query in [by_name].into_iter().chain(entry.generic_query()) {
+        for query in [by_name].into_iter().chain(entry.same_generic_os_query()) {
             let path = format!("/v2/images?visibility=public&{query}");
             for image in self.client.list(&path, "images", usize::MAX).await? {
                 if !versions.published.iter().any(|own| id(own) == id(&image)) {
@@ -175,19 +191,25 @@ impl CatalogRun<'_> {
         Ok(())
     }
 
-    async fn finish_rotation(&mut self, versions: &mut Versions) -> Result<(), CommandError> {
-        self.hide_replaced(versions).await?;
+    async fn show_only_current_version(
+        &mut self,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
+        self.rename_and_hide_old_versions(versions).await?;
         let current = versions.current().map(|image| id(image).to_owned());
         for image in &mut versions.published {
             if image[PENDING].is_string() && current.as_deref() == Some(id(image)) {
                 let fields = json!({"os_hidden": false, PENDING: null});
-                *image = self.set_fields(image, &fields).await?;
+                *image = self.update_image_fields(image, &fields).await?;
             }
         }
         Ok(())
     }
 
-    async fn hide_replaced(&mut self, versions: &mut Versions) -> Result<(), CommandError> {
+    async fn rename_and_hide_old_versions(
+        &mut self,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
         let current = versions.current().map(|image| id(image).to_owned());
         let mut names: Vec<String> = versions
             .published
@@ -199,7 +221,11 @@ impl CatalogRun<'_> {
             if is_retired || current.as_deref() == Some(id(image)) {
                 continue;
             }
-            let dated = format!("{} {}", versions.name, build_day(image).replace('-', ""));
+            let dated = format!(
+                "{} {}",
+                versions.name,
+                build_date_of_image(image).replace('-', "")
+            );
             let mut name = dated.clone();
             let mut number = 1;
             while image["name"] != name && names.contains(&name) {
@@ -209,16 +235,20 @@ impl CatalogRun<'_> {
             names.push(name.clone());
             let fields =
                 json!({"name": name, "os_hidden": true, HIDDEN_AT: Timestamp::now().to_string()});
-            *image = self.set_fields(image, &fields).await?;
-            self.report(image, "hide", "replaced");
+            *image = self.update_image_fields(image, &fields).await?;
+            self.add_report_line(image, "hide", "replaced");
         }
         Ok(())
     }
 
     /// Updates an image and returns its new record. A dry run only computes that record.
-    async fn set_fields(&self, image: &Value, fields: &Value) -> Result<Value, CommandError> {
+    async fn update_image_fields(
+        &self,
+        image: &Value,
+        fields: &Value,
+    ) -> Result<Value, CommandError> {
         if !self.is_dry_run {
-            return update(self.client, image, fields).await;
+            return patch_image_if_unchanged(self.client, image, fields).await;
         }
         let mut record = image.as_object().cloned().unwrap_or_default();
         record.extend(fields.as_object().cloned().unwrap_or_default());
@@ -227,7 +257,7 @@ impl CatalogRun<'_> {
 }
 
 /// Returns why the current version stays, or `None` if the build should replace it.
-fn reason_to_stay(
+fn reason_to_keep_current_version(
     current: &Value,
     build: &Build,
     versions: &Versions,
@@ -257,6 +287,6 @@ fn reason_to_stay(
     Ok(is_earlier.then(|| "upstream offers an earlier version".to_owned()))
 }
 
-fn build_day(image: &Value) -> &str {
+fn build_date_of_image(image: &Value) -> &str {
     text(&image["image_build_date"]).get(..10).unwrap_or("old")
 }

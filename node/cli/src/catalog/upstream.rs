@@ -27,14 +27,15 @@ pub(super) struct Build {
 impl Build {
     pub(super) async fn fetch_newest(entry: &Entry) -> Result<Self, CommandError> {
         let _notice = WaitNotice::start(format!("the checksums of {}", entry.name));
-        let file = download(&entry.checksums).await?;
+        let file = download_to_memory(&entry.checksums).await?;
         let detached = match &entry.signature {
-            Some(url) => Some(download(url).await?),
+            Some(url) => Some(download_to_memory(url).await?),
             None => None,
         };
         let (file, signed_at) = match &entry.keyring {
             Some(keyring) => {
-                let (signed, time) = signature::verify(keyring, file, detached).await?;
+                let (signed, time) =
+                    signature::verify_gpg_signature(keyring, file, detached).await?;
                 (signed, Some(time))
             }
             None => (file, None),
@@ -44,14 +45,14 @@ impl Build {
             .unwrap_or_else(|_| String::from_utf8_lossy(&file).into_owned());
         let pattern = entry.url.path().rsplit('/').next().unwrap_or_default();
         let pattern = percent_decode_str(pattern).decode_utf8_lossy();
-        let (name, checksum) = checksums::find_newest(&file, &pattern)?;
+        let (name, checksum) = checksums::find_newest_checksum_entry(&file, &pattern)?;
         let mut url = entry.url.clone();
         if pattern.contains('*')
             && let Ok(mut segments) = url.path_segments_mut()
         {
             segments.pop().push(name);
         }
-        let built_at = last_modified(&url)
+        let built_at = fetch_last_modified(&url)
             .await
             .or(signed_at)
             .unwrap_or_else(Timestamp::now);
@@ -73,21 +74,23 @@ impl Build {
 }
 
 /// Formats a URL without its password and query, which may be secret.
-pub(super) fn public_url(url: &Url) -> String {
+pub(super) fn url_without_secrets(url: &Url) -> String {
     format!("{}{}", url.origin().ascii_serialization(), url.path())
 }
 
-async fn last_modified(url: &Url) -> Option<Timestamp> {
-    let response = send(Method::HEAD, url).await.ok()?;
+async fn fetch_last_modified(url: &Url) -> Option<Timestamp> {
+    let response = send_mirror_request(Method::HEAD, url).await.ok()?;
     let time = httpdate::parse_http_date(header_text(response.headers(), "last-modified")?);
     Timestamp::try_from(time.ok()?).ok()
 }
 
-async fn download(url: &Url) -> Result<Vec<u8>, CommandError> {
-    Ok(read_response(send(Method::GET, url).await?).await?.body)
+async fn download_to_memory(url: &Url) -> Result<Vec<u8>, CommandError> {
+    Ok(read_response(send_mirror_request(Method::GET, url).await?)
+        .await?
+        .body)
 }
 
-async fn send(method: Method, url: &Url) -> Result<Response, CommandError> {
+async fn send_mirror_request(method: Method, url: &Url) -> Result<Response, CommandError> {
     let tls = client_config_or_plain(Trust::System, None).map_err(|cause| cause.to_string())?;
     let client = reqwest::Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
@@ -100,7 +103,7 @@ async fn send(method: Method, url: &Url) -> Result<Response, CommandError> {
     let response = client.request(method, url.clone()).send().await;
     let response = response.map_err(format_request_error)?;
     if !response.status().is_success() {
-        return Err(format!("{}: {}", public_url(url), response.status()).into());
+        return Err(format!("{}: {}", url_without_secrets(url), response.status()).into());
     }
     Ok(response)
 }

@@ -13,7 +13,7 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use crate::{
-    image::{PATCH_TYPE, find::image_path, id},
+    image::{PATCH_TYPE, find::image_api_path, id},
     json::text,
     output::CommandError,
 };
@@ -44,12 +44,17 @@ pub(super) struct Versions {
 
 impl Versions {
     pub(super) async fn load(client: &Client, name: &str) -> Result<Self, CommandError> {
-        let mut published = list(client, name, "visibility=public").await?;
-        published.extend(list(client, name, "visibility=public&os_hidden=true").await?);
+        let mut published = list_catalog_entry_images(client, name, "visibility=public").await?;
+        published.extend(
+            list_catalog_entry_images(client, name, "visibility=public&os_hidden=true").await?,
+        );
         // Another run may have hidden an image between the two requests.
         let mut seen = HashSet::new();
-        published.retain(|image| serial(image).is_some() && seen.insert(id(image).to_owned()));
-        published.sort_by(|a, b| (serial(b), id(b)).cmp(&(serial(a), id(a))));
+        published.retain(|image| {
+            image_serial_number(image).is_some() && seen.insert(id(image).to_owned())
+        });
+        published
+            .sort_by(|a, b| (image_serial_number(b), id(b)).cmp(&(image_serial_number(a), id(a))));
         let skipped = published
             .iter()
             .flat_map(|image| text(&image[SKIPPED]).split_whitespace())
@@ -62,17 +67,23 @@ impl Versions {
         })
     }
 
-    pub(super) fn is_skipped(&self, image: &Value) -> bool {
+    pub(super) fn is_rolled_back(&self, image: &Value) -> bool {
         self.skipped.contains(text(&image[CHECKSUM]))
     }
 
     pub(super) fn current(&self) -> Option<&Value> {
-        self.published.iter().find(|image| !self.is_skipped(image))
+        self.published
+            .iter()
+            .find(|image| !self.is_rolled_back(image))
     }
 
     /// Returns the fields that make an image the current version. It stays hidden until the rotation ends.
     pub(super) fn fields_to_publish(&self, action: &str) -> Value {
-        let highest = self.published.first().and_then(serial).unwrap_or(0);
+        let highest = self
+            .published
+            .first()
+            .and_then(image_serial_number)
+            .unwrap_or(0);
         let mut fields =
             json!({"name": self.name, "visibility": "public", "os_hidden": true, PENDING: action});
         fields[SERIAL] = highest.saturating_add(1).to_string().into();
@@ -85,22 +96,27 @@ impl Versions {
     }
 }
 
-fn serial(image: &Value) -> Option<u64> {
+fn image_serial_number(image: &Value) -> Option<u64> {
     text(&image[SERIAL]).parse().ok()
 }
 
 /// Lists the candidates of an entry that belong to `owner`.
-pub(super) async fn list_candidates(
+pub(super) async fn list_unpublished_images(
     client: &Client,
     name: &str,
     owner: &Value,
 ) -> Result<Vec<Value>, CommandError> {
-    let mut images = list(client, name, "visibility=private&os_hidden=true").await?;
+    let mut images =
+        list_catalog_entry_images(client, name, "visibility=private&os_hidden=true").await?;
     images.retain(|image| image["owner"] == *owner && image[SERIAL].is_null());
     Ok(images)
 }
 
-async fn list(client: &Client, name: &str, filter: &str) -> Result<Vec<Value>, CommandError> {
+async fn list_catalog_entry_images(
+    client: &Client,
+    name: &str,
+    filter: &str,
+) -> Result<Vec<Value>, CommandError> {
     let path = format!("/v2/images?tag={TAG}&{ENTRY}={}&{filter}", escape(name));
     let mut images = client.list(&path, "images", usize::MAX).await?;
     // A database may compare without regard to case.
@@ -109,7 +125,7 @@ async fn list(client: &Client, name: &str, filter: &str) -> Result<Vec<Value>, C
 }
 
 /// Sets the fields of an image in one request, and returns the new record. Null removes a property.
-pub(super) async fn update(
+pub(super) async fn patch_image_if_unchanged(
     client: &Client,
     image: &Value,
     fields: &Value,
@@ -125,8 +141,8 @@ pub(super) async fn update(
             }
         })
         .collect();
-    let path = image_path(image);
-    let condition = require_unchanged(client, image).await?;
+    let path = image_api_path(image);
+    let condition = require_image_unchanged(client, image).await?;
     let with = |request: RequestBuilder| {
         request
             .headers(condition.clone())
@@ -136,9 +152,12 @@ pub(super) async fn update(
     Ok(client.call(Method::PATCH, &path, with).await?.json()?)
 }
 
-pub(super) async fn delete(client: &Client, image: &Value) -> Result<(), CommandError> {
-    let path = image_path(image);
-    let condition = require_unchanged(client, image).await?;
+pub(super) async fn delete_image_if_unchanged(
+    client: &Client,
+    image: &Value,
+) -> Result<(), CommandError> {
+    let path = image_api_path(image);
+    let condition = require_image_unchanged(client, image).await?;
     let with = |request: RequestBuilder| request.headers(condition.clone());
     let response = client.call(Method::DELETE, &path, with).await?;
     Ok(response.require_success()?)
@@ -146,8 +165,11 @@ pub(super) async fn delete(client: &Client, image: &Value) -> Result<(), Command
 
 /// Fails if the image has been published or hidden since it was read. Returns the `If-Match` header that extends this
 /// check to the next request, or no header for Glance, which has no entity tags.
-async fn require_unchanged(client: &Client, image: &Value) -> Result<HeaderMap, CommandError> {
-    let path = image_path(image);
+async fn require_image_unchanged(
+    client: &Client,
+    image: &Value,
+) -> Result<HeaderMap, CommandError> {
+    let path = image_api_path(image);
     let response = client.call(Method::GET, &path, |request| request).await?;
     let latest = response.json()?;
     if [SERIAL, "os_hidden", "visibility"]

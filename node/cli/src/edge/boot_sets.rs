@@ -44,9 +44,9 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     };
     let admin = common.edge_listener()?;
     if matches!(command, BootSetCommand::Learn(_)) {
-        query_edge(&admin, "POST /boot-sets/learn")?;
+        send_edge_admin_request(&admin, "POST /boot-sets/learn")?;
     }
-    let response = query_edge(&admin, "GET /boot-sets")?;
+    let response = send_edge_admin_request(&admin, "GET /boot-sets")?;
     let mut sets: Vec<&Value> = items(&response["boot_sets"]).collect();
     if let Some(image) = image {
         sets.retain(|set| set["image"] == image.to_string());
@@ -58,7 +58,7 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
     Ok(common.output().print(&sets, 0, table))
 }
 
-fn query_edge(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
+fn send_edge_admin_request(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
     let _notice = WaitNotice::start(format!("the edge at {admin}"));
     match admin.call_node_or_edge(request, 6 * ADMIN_TIMEOUT)? {
         (200..300, response) => Ok(response),

@@ -138,7 +138,10 @@ impl Prefetch {
         let mut done = HashSet::new();
         loop {
             let mut outcomes = match self.server.client_at(edge).await {
-                Ok(client) => self.run_round(&client, part, &mut done, bars).await,
+                Ok(client) => {
+                    self.prefetch_remaining_images(&client, part, &mut done, bars)
+                        .await
+                }
                 Err(CommandError::Failed(cause)) => {
                     let edge = edge.unwrap_or_default();
                     vec![PrefetchOutcome::failed(edge, String::new(), cause)]
@@ -158,7 +161,7 @@ impl Prefetch {
 
     /// Has an edge fetch the selected images that are not in `done`. An image in `done` is skipped even if the edge has
     /// since evicted it, because a selection larger than the cache would otherwise be fetched over and over.
-    async fn run_round(
+    async fn prefetch_remaining_images(
         &self,
         client: &Client,
         part: PrefetchScope,
@@ -182,7 +185,7 @@ impl Prefetch {
             ))));
             bar.set_message(escape_inline(&format!("{name} at {edge}")));
             let (result, bytes, cause) =
-                match prefetch_image(client, &self.prefetch_path(&id, part), &bar).await {
+                match prefetch_image(client, &self.build_request_path(&id, part), &bar).await {
                     Ok(0) if part == PrefetchScope::BootSet => (NO_BOOT_SET, 0, String::new()),
                     Ok(bytes) => {
                         done.insert(id.clone());
@@ -204,7 +207,7 @@ impl Prefetch {
         outcomes
     }
 
-    fn prefetch_path(&self, id: &str, part: PrefetchScope) -> String {
+    fn build_request_path(&self, id: &str, part: PrefetchScope) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
         if part == PrefetchScope::BootSet {
             query.append_pair("only", "bootset");

@@ -53,7 +53,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
     };
     let [now, max, waiting] =
         ["in_flight", "parallel", "waiting"].map(|key| u64_or_zero(&link[key]));
-    let received = json_byte_size(&link["bytes"]);
+    let received = human_readable_byte_size(&link["bytes"]);
     row(
         "link",
         format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
@@ -62,15 +62,21 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         row("peer", format_server_health(peer));
     }
     if items(&site["peers"]).next().is_some() {
-        let received = json_byte_size(&site["received_bytes"]);
-        let sent = json_byte_size(&site["sent_bytes"]);
+        let received = human_readable_byte_size(&site["received_bytes"]);
+        let sent = human_readable_byte_size(&site["sent_bytes"]);
         row("site", format!("{received} received, {sent} sent"));
     }
-    row("served", json_byte_size(&edge["served_bytes"]).to_string());
+    row(
+        "served",
+        human_readable_byte_size(&edge["served_bytes"]).to_string(),
+    );
     let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
     let hit_ratio = edge["hit_ratio"].as_f64();
     row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
-    row("saved", json_byte_size(&edge["saved_bytes"]).to_string());
+    row(
+        "saved",
+        human_readable_byte_size(&edge["saved_bytes"]).to_string(),
+    );
     row("images", u64_or_zero(&edge["images"]).to_string());
     row("authorizations", u64_or_zero(&edge["rights"]).to_string());
     let held = u64_or_zero(&edge["boot_sets_held"]);
@@ -82,8 +88,8 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
     );
     for transfer in items(&edge["transfers"]) {
-        let held = json_byte_size(&transfer["held_bytes"]);
-        let size = json_byte_size(&transfer["size"]);
+        let held = human_readable_byte_size(&transfer["held_bytes"]);
+        let size = human_readable_byte_size(&transfer["size"]);
         let image = text(&transfer["image"]);
         row("transfer", format!("{image}: {held} of {size}"));
     }
@@ -103,8 +109,8 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
     if !nova.is_object() {
         return Vec::new();
     }
-    let used = json_byte_size(&nova["disk_bytes"]);
-    let budget = json_byte_size(&nova["budget_bytes"]);
+    let used = human_readable_byte_size(&nova["disk_bytes"]);
+    let budget = human_readable_byte_size(&nova["budget_bytes"]);
     let mount = if nova["mounted"] == true {
         "mounted"
     } else {
@@ -125,7 +131,7 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
         };
         let line = format!(
             "{title} {state}, {} on disk",
-            json_byte_size(&image["disk_bytes"])
+            human_readable_byte_size(&image["disk_bytes"])
         );
         rows.push(("nova image", append_cause(&line, reason)));
     }
@@ -133,7 +139,7 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
         let started = jiff::Timestamp::from_second(u64_or_zero(&boot["started_at"]).cast_signed())
             .unwrap_or_default();
         let seconds = boot["waited_seconds"].as_f64().unwrap_or(0.0);
-        let waited = json_byte_size(&boot["waited_bytes"]);
+        let waited = human_readable_byte_size(&boot["waited_bytes"]);
         let image = text(&boot["image"]);
         rows.push((
             "nova boot",
@@ -179,6 +185,6 @@ fn format_offline_time(seconds: &Value) -> String {
     format!("since {since:.0} ({})", HumanDuration(time))
 }
 
-fn json_byte_size(value: &Value) -> BinaryBytes {
+fn human_readable_byte_size(value: &Value) -> BinaryBytes {
     BinaryBytes(u64_or_zero(value))
 }

@@ -2,7 +2,7 @@
 
 use super::{
     converters::boolean,
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     ini::{DEFAULT, normalize_group},
     options::Options,
 };
@@ -35,7 +35,7 @@ pub(super) fn convert_authtoken_account(options: &Options, draft: &mut Draft) {
     convert_keystone_credentials(options, &group, "auth.keystone", true, draft);
     if options.get_non_empty(&group, "system_scope").is_some() {
         let why = "the node validates tokens with a project-scoped token";
-        draft.report_lost_option(option_label(&group, "system_scope"), why);
+        draft.report_lost_option(format_group_and_option(&group, "system_scope"), why);
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
         let Some(value) = options.get_non_empty(LIMITS_GROUP, &name) else {
             continue;
         };
-        let source = option_label(LIMITS_GROUP, &name);
+        let source = format_group_and_option(LIMITS_GROUP, &name);
         match name.as_str() {
             _ if !is_on => draft.report_dropped_option(source, "use_keystone_limits is off"),
             "endpoint_service_type" if value == "image" => {}
@@ -113,13 +113,13 @@ fn convert_keystone_credentials(
         ]),
         _ => {
             let why = "only password and v3applicationcredential are supported";
-            draft.report_lost_option(option_label(group, "auth_type"), why);
+            draft.report_lost_option(format_group_and_option(group, "auth_type"), why);
         }
     }
     for name in names {
         if let Some(value) = get(name) {
             let key = format!("{table}.{name}");
-            draft.set(&key, value, &option_label(group, name));
+            draft.set(&key, value, &format_group_and_option(group, name));
         }
     }
     for owner in ["user", "project"] {
@@ -127,14 +127,18 @@ fn convert_keystone_credentials(
             let key = format!("{owner}_domain_{field}");
             let names = [key.clone(), format!("default_domain_{field}")];
             if let Some((name, value)) = names.iter().find_map(|name| Some((name, get(name)?))) {
-                draft.set(&format!("{table}.{key}"), value, &option_label(group, name));
+                draft.set(
+                    &format!("{table}.{key}"),
+                    value,
+                    &format_group_and_option(group, name),
+                );
             }
         }
     }
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";
-            draft.report_lost_option(option_label(group, name), why);
+            draft.report_lost_option(format_group_and_option(group, name), why);
         }
     }
 }

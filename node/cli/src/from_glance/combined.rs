@@ -9,7 +9,7 @@ use glimpse_auth::policy::{Rules, Sources};
 
 use super::{
     account, converters,
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     files::FileLocator,
     ini::DEFAULT,
     options::Options,
@@ -21,7 +21,7 @@ use super::{
 const DEFAULT_DISABLE_FILE: &str = "/etc/glance/healthcheck_disable";
 
 /// Converts all settings that depend on several Glance options, and adds them to the draft configuration.
-pub(super) fn convert_combined_options(
+pub(super) fn convert_interdependent_options(
     options: &Options,
     files: &FileLocator,
     pipeline: Pipeline,
@@ -35,15 +35,15 @@ pub(super) fn convert_combined_options(
     convert_logging(options, draft);
     convert_policy_options(options, files, draft);
     convert_cors(options, draft);
-    convert_page_sizes(options, draft);
-    adopt_image_schema_file(files, draft);
+    cap_default_page_size(options, draft);
+    configure_image_schema_if_present(files, draft);
     convert_healthcheck(options, pipeline, address, draft);
     report_unsupported_key_manager(options, draft);
 }
 
 /// Converts `bind_host` and `bind_port`, which default to 0.0.0.0:9292 in Glance.
 fn convert_listen_address(options: &Options, draft: &mut Draft) -> Option<SocketAddr> {
-    let source = option_label(DEFAULT, "bind_host");
+    let source = format_group_and_option(DEFAULT, "bind_host");
     let host = options.get_or(DEFAULT, "bind_host", "0.0.0.0");
     let port = options.get_or(DEFAULT, "bind_port", "9292");
     let host = match host.as_str() {
@@ -62,7 +62,10 @@ fn convert_listen_address(options: &Options, draft: &mut Draft) -> Option<Socket
             None
         }
         (_, None) => {
-            draft.report_lost_option(option_label(DEFAULT, "bind_port"), "must be a port number");
+            draft.report_lost_option(
+                format_group_and_option(DEFAULT, "bind_port"),
+                "must be a port number",
+            );
             None
         }
     }
@@ -75,7 +78,7 @@ fn convert_auth_mode(
     listen: Option<SocketAddr>,
     draft: &mut Draft,
 ) {
-    let source = option_label("paste_deploy", "flavor");
+    let source = format_group_and_option("paste_deploy", "flavor");
     if !pipeline.needs_tokens {
         draft.set("auth.mode", "none", &source);
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
@@ -92,7 +95,7 @@ fn convert_auth_mode(
 /// Converts the cache options. Glance offers the cache API whenever `image_cache_dir` is set, whatever its paste
 /// flavor. Glimpse always has a cache, so only `cache.api`, `cache.legacy_api` and `cache.size` are set.
 fn convert_cache_options(options: &Options, pipeline: Pipeline, draft: &mut Draft) {
-    let source = option_label(DEFAULT, "image_cache_dir");
+    let source = format_group_and_option(DEFAULT, "image_cache_dir");
     let is_enabled = options.get_non_empty(DEFAULT, "image_cache_dir").is_some();
     draft.set("cache.api", is_enabled, &source);
     let has_legacy_api = is_enabled && pipeline.manages_cache;
@@ -102,7 +105,7 @@ fn convert_cache_options(options: &Options, pipeline: Pipeline, draft: &mut Draf
     }
     let why = "the cache is always `cache` in node.data_dir; mount a cache disk there";
     draft.report_dropped_option(source, why);
-    let source = option_label(DEFAULT, "image_cache_max_size");
+    let source = format_group_and_option(DEFAULT, "image_cache_max_size");
     let size = options.get_or(DEFAULT, "image_cache_max_size", "10737418240");
     draft.set_converted("cache.size", converters::bytes(&size), &source);
 }
@@ -113,10 +116,18 @@ fn convert_staging_dir(options: &Options, draft: &mut Draft) {
     let group = "os_glance_staging_store";
     let name = "filesystem_store_datadir";
     if let Some(path) = options.get_non_empty(group, name) {
-        draft.set("import.staging_dir", path, &option_label(group, name));
+        draft.set(
+            "import.staging_dir",
+            path,
+            &format_group_and_option(group, name),
+        );
     } else if let Some(uri) = options.get_non_empty(DEFAULT, "node_staging_uri") {
-        let source = option_label(DEFAULT, "node_staging_uri");
-        draft.set_converted("import.staging_dir", converters::file_uri(&uri), &source);
+        let source = format_group_and_option(DEFAULT, "node_staging_uri");
+        draft.set_converted(
+            "import.staging_dir",
+            converters::path_from_file_uri(&uri),
+            &source,
+        );
     }
 }
 
@@ -127,28 +138,40 @@ fn convert_delayed_delete(options: &Options, draft: &mut Draft) {
     }
     let set = ["scrub_time", "wakeup_time"].map(|name| options.get_non_empty(DEFAULT, name));
     let seconds = set.into_iter().flatten().find(|seconds| seconds != "0");
-    let source = option_label(DEFAULT, "scrub_time");
+    let source = format_group_and_option(DEFAULT, "scrub_time");
     let keep = converters::seconds(seconds.as_deref().unwrap_or("300"));
     draft.set_converted("workers.reaper.keep_deleted", keep, &source);
 }
 
 fn convert_logging(options: &Options, draft: &mut Draft) {
     if options.is_true(DEFAULT, "debug") {
-        draft.set("log.level", "debug", &option_label(DEFAULT, "debug"));
+        draft.set(
+            "log.level",
+            "debug",
+            &format_group_and_option(DEFAULT, "debug"),
+        );
     }
     if options.is_true(DEFAULT, "use_json") {
-        draft.set("log.format", "json", &option_label(DEFAULT, "use_json"));
+        draft.set(
+            "log.format",
+            "json",
+            &format_group_and_option(DEFAULT, "use_json"),
+        );
     }
     let uses_journal = options.is_true(DEFAULT, "use_journal");
     if uses_journal {
-        draft.set("log.journal", true, &option_label(DEFAULT, "use_journal"));
+        draft.set(
+            "log.journal",
+            true,
+            &format_group_and_option(DEFAULT, "use_journal"),
+        );
     }
     let [directory, file] =
         ["log_dir", "log_file"].map(|name| options.get_non_empty(DEFAULT, name));
     let source = match (&directory, &file) {
         (None, None) => return,
-        (Some(_), None) => option_label(DEFAULT, "log_dir"),
-        (_, Some(_)) => option_label(DEFAULT, "log_file"),
+        (Some(_), None) => format_group_and_option(DEFAULT, "log_dir"),
+        (_, Some(_)) => format_group_and_option(DEFAULT, "log_file"),
     };
     if uses_journal {
         draft.report_dropped_option(
@@ -168,19 +191,19 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
 fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Draft) {
     let group = "oslo_policy";
     let file = options.get_non_empty(group, "policy_file");
-    let found = files.find_option_file(file.as_deref().unwrap_or("policy.yaml"));
+    let found = files.find_referenced_file(file.as_deref().unwrap_or("policy.yaml"));
     match &found {
         Some(path) => {
-            let source = option_label(group, "policy_file");
+            let source = format_group_and_option(group, "policy_file");
             draft.set("auth.policy_file", &*path.to_string_lossy(), &source);
         }
         None if file.is_some() => {
             let why = "the file was not found, so the default rules apply";
-            draft.report_note(option_label(group, "policy_file"), why);
+            draft.report_note(format_group_and_option(group, "policy_file"), why);
         }
         None => {
             // Report an old `policy.json` but do not use it: such files often have empty rules, which allow everyone.
-            if files.find_option_file("policy.json").is_some() {
+            if files.find_referenced_file("policy.json").is_some() {
                 let why = "older releases of Glance read this file by default and Glance 33 does not; to keep its rules, \
                            set [oslo_policy] policy_file = policy.json";
                 draft.report_lost_option("policy.json", why);
@@ -190,17 +213,17 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
     let mut folders = options.values(group, "policy_dirs");
     if folders
         .iter()
-        .any(|folder| files.find_option_file(folder).is_none())
+        .any(|folder| files.find_referenced_file(folder).is_none())
     {
         let why = "a directory was not found, so its rules do not apply";
-        draft.report_note(option_label(group, "policy_dirs"), why);
+        draft.report_note(format_group_and_option(group, "policy_dirs"), why);
     }
     if folders.is_empty() {
         folders.push("policy.d".to_owned());
     }
     let folders: Vec<String> = folders
         .iter()
-        .filter_map(|folder| files.find_option_file(folder))
+        .filter_map(|folder| files.find_referenced_file(folder))
         .map(|folder| folder.to_string_lossy().into_owned())
         .collect();
     let sources = Sources {
@@ -216,14 +239,14 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
         }
     }
     if !folders.is_empty() {
-        let source = option_label(group, "policy_dirs");
+        let source = format_group_and_option(group, "policy_dirs");
         draft.set("auth.policy_dirs", folders, &source);
     }
     let name = "property_protection_file";
     if let Some(file) = options.get_non_empty(DEFAULT, name) {
-        let path = files.find_option_file(&file);
+        let path = files.find_referenced_file(&file);
         let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
-        let source = option_label(DEFAULT, name);
+        let source = format_group_and_option(DEFAULT, name);
         draft.set("auth.property_protection_file", path, &source);
     }
 }
@@ -250,26 +273,26 @@ fn convert_cors(options: &Options, draft: &mut Draft) {
     let name = "allow_credentials";
     if options.get_non_empty(group, "allowed_origin").is_some() {
         let allowed = options.get_non_empty(group, name).is_none() || options.is_true(group, name);
-        let source = option_label(group, name);
+        let source = format_group_and_option(group, name);
         draft.set("api.cors.allow_credentials", allowed, &source);
     }
 }
 
 /// Caps the default page size at the maximum page size.
-fn convert_page_sizes(options: &Options, draft: &mut Draft) {
+fn cap_default_page_size(options: &Options, draft: &mut Draft) {
     let number = |name| types::parse_integer(&options.get(DEFAULT, name)?);
     let max_page_size = number("api_limit_max").unwrap_or(1000);
     if max_page_size < number("limit_param_default").unwrap_or(25) {
-        let source = option_label(DEFAULT, "api_limit_max");
+        let source = format_group_and_option(DEFAULT, "api_limit_max");
         draft.set("limits.limit_param_default", max_page_size, &source);
     }
 }
 
 /// Picks up `schema-image.json`, which defines custom properties. Glance finds it next to the main file; no option
 /// refers to it.
-fn adopt_image_schema_file(files: &FileLocator, draft: &mut Draft) {
+fn configure_image_schema_if_present(files: &FileLocator, draft: &mut Draft) {
     let name = "schema-image.json";
-    if let Some(path) = files.find_option_file(name) {
+    if let Some(path) = files.find_referenced_file(name) {
         let path = path.to_string_lossy().into_owned();
         draft.set("image_format.schema_file", path, name);
     }
@@ -282,7 +305,7 @@ fn report_unsupported_key_manager(options: &Options, draft: &mut Draft) {
         let backend = options.get_non_empty(group, name);
         if backend.is_some_and(|name| name != "barbican" && !name.ends_with("BarbicanKeyManager")) {
             let why = "Barbican is the only supported key manager";
-            draft.report_lost_option(option_label(group, name), why);
+            draft.report_lost_option(format_group_and_option(group, name), why);
         }
     }
 }
@@ -296,7 +319,7 @@ fn convert_healthcheck(
     draft: &mut Draft,
 ) {
     let group = "healthcheck";
-    let source = |name: &str| option_label(group, name);
+    let source = |name: &str| format_group_and_option(group, name);
     let shipped = |value: &str| (!pipeline.is_from_file).then(|| value.to_owned());
     let list = |name: &str| types::parse_list(&options.get(group, name).unwrap_or_default());
     let backends = options

@@ -27,7 +27,7 @@ pub(super) fn boolean(value: &str) -> Result<Value, ValueError> {
     truth.ok_or(ValueError::Expected("true or false"))
 }
 
-pub(super) fn negated_boolean(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_negated_boolean(value: &str) -> Result<Value, ValueError> {
     Ok((boolean(value)?.as_bool() != Some(true)).into())
 }
 
@@ -37,26 +37,26 @@ pub(super) fn list(value: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a list of strings that Glance requires to be in square brackets.
-pub(super) fn bracketed(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_bracketed_list(value: &str) -> Result<Value, ValueError> {
     Ok(types::parse_bracketed_list(value)?.into())
 }
 
 /// Converts a bracketed list of port numbers.
-pub(super) fn ports(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_port_list(value: &str) -> Result<Value, ValueError> {
     let ports = types::parse_bracketed_list(value)?;
     let ports: Result<Vec<Value>, ValueError> = ports.iter().map(|port| integer(port)).collect();
     ports.map(Value::Array)
 }
 
 /// Converts a dictionary into a list of `name=value` strings.
-pub(super) fn assignments(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_dict_to_assignments(value: &str) -> Result<Value, ValueError> {
     let pairs = types::parse_dictionary(value)?.into_iter();
     let pairs = pairs.map(|(key, value)| Value::from(format!("{key}={value}")));
     Ok(Value::Array(pairs.collect()))
 }
 
 /// Converts a count quota. Any negative number means unlimited and becomes -1.
-pub(super) fn quota(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_count_quota(value: &str) -> Result<Value, ValueError> {
     Ok(parse_integer(value)?.max(-1).into())
 }
 
@@ -68,12 +68,12 @@ pub(super) fn bytes(value: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a size in MiB, which Glance calls MB.
-pub(super) fn mebibytes(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_mebibytes_to_size(value: &str) -> Result<Value, ValueError> {
     Ok(format!("{}MiB", parse_integer(value)?).into())
 }
 
 /// Converts a size with an optional unit. Glance's units are powers of 1024.
-pub(super) fn storage_quota(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_storage_quota(value: &str) -> Result<Value, ValueError> {
     let value = value.trim();
     let digits = value.trim_end_matches(|c: char| !c.is_ascii_digit());
     let unit = match value[digits.len()..].trim().to_ascii_uppercase().as_str() {
@@ -93,7 +93,7 @@ pub(super) fn seconds(value: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a timeout in seconds, where zero or less means no timeout.
-pub(super) fn seconds_or_never(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_optional_timeout(value: &str) -> Result<Value, ValueError> {
     match parse_integer(value)? {
         ..=0 => Ok("".into()),
         seconds => Ok(format!("{seconds}s").into()),
@@ -101,12 +101,12 @@ pub(super) fn seconds_or_never(value: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a number of hours into a duration.
-pub(super) fn hours(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_hours_to_duration(value: &str) -> Result<Value, ValueError> {
     Ok(format!("{}h", parse_integer(value)?).into())
 }
 
 /// Converts an octal file mode, where 0 means that the umask applies.
-pub(super) fn mode(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_octal_file_mode(value: &str) -> Result<Value, ValueError> {
     let digits = value.trim().trim_start_matches("0o");
     let mode =
         u32::from_str_radix(digits, 8).map_err(|_| ValueError::Expected("an octal file mode"))?;
@@ -117,12 +117,12 @@ pub(super) fn mode(value: &str) -> Result<Value, ValueError> {
 }
 
 /// Converts a service catalog interface, accepting legacy names such as `publicURL`.
-pub(super) fn interface(value: &str) -> Result<Value, ValueError> {
+pub(super) fn convert_endpoint_interface(value: &str) -> Result<Value, ValueError> {
     Ok(value.trim().trim_end_matches("URL").into())
 }
 
 /// Prefixes an address with `scheme`, unless it already has one.
-pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
+pub(super) fn add_scheme_if_missing(scheme: &str, address: &str) -> String {
     if address.contains("://") {
         address.to_owned()
     } else {
@@ -131,7 +131,7 @@ pub(super) fn with_scheme(scheme: &str, address: &str) -> String {
 }
 
 /// Extracts the path from a `file://` URI.
-pub(super) fn file_uri(value: &str) -> Result<Value, ValueError> {
+pub(super) fn path_from_file_uri(value: &str) -> Result<Value, ValueError> {
     let path = value.trim().strip_prefix("file://");
     let path = path.ok_or(ValueError::Expected("a file:// URI"))?;
     Ok(path.into())
@@ -142,36 +142,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_convert_to_glimpse_units() {
+    fn glance_option_values_convert_to_glimpse_units() {
         for (convert, value, written) in [
-            (storage_quota as ValueConverter, "10 GB", "10GiB"),
-            (storage_quota, "7", "7B"),
+            (convert_storage_quota as ValueConverter, "10 GB", "10GiB"),
+            (convert_storage_quota, "7", "7B"),
             (bytes, "1099511627776", "1TiB"),
-            (mebibytes, "5120", "5120MiB"),
+            (convert_mebibytes_to_size, "5120", "5120MiB"),
             (seconds, " 30", "30s"),
             (seconds, "-1", "0s"),
-            (seconds_or_never, "0", ""),
-            (hours, "48", "48h"),
-            (mode, "0o640", "0640"),
-            (mode, "0", ""),
-            (file_uri, "file:///tmp/staging/", "/tmp/staging/"),
+            (convert_optional_timeout, "0", ""),
+            (convert_hours_to_duration, "48", "48h"),
+            (convert_octal_file_mode, "0o640", "0640"),
+            (convert_octal_file_mode, "0", ""),
+            (path_from_file_uri, "file:///tmp/staging/", "/tmp/staging/"),
         ] {
             assert_eq!(convert(value), Ok(written.into()), "{value}");
         }
-        assert_eq!(quota("-7"), Ok((-1).into()));
-        assert_eq!(ports("[80, 443]"), Ok(vec![80, 443].into()));
+        assert_eq!(convert_count_quota("-7"), Ok((-1).into()));
+        assert_eq!(convert_port_list("[80, 443]"), Ok(vec![80, 443].into()));
         assert_eq!(boolean("On"), Ok(true.into()));
     }
 
     #[test]
-    fn errors_omit_option_value() {
+    fn conversion_errors_omit_option_value() {
         for convert in [
             integer as ValueConverter,
             boolean,
-            ports,
-            storage_quota,
-            mode,
-            file_uri,
+            convert_port_list,
+            convert_storage_quota,
+            convert_octal_file_mode,
+            path_from_file_uri,
         ] {
             let message = convert("hunter2").unwrap_err().to_string();
             assert!(!message.contains("hunter2"), "{message}");

@@ -12,7 +12,7 @@ use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
     Arguments,
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     ini::DEFAULT,
     options::Options,
 };
@@ -27,10 +27,10 @@ pub(super) fn convert_database_options(
         convert_database_url(&url, arguments.with_database, draft);
     } else if arguments.with_database {
         let why = "is not set, so --with-database has no effect";
-        draft.report_lost_option(option_label("database", "connection"), why);
+        draft.report_lost_option(format_group_and_option("database", "connection"), why);
     }
     let name = "metadata_encryption_key";
-    let source = option_label(DEFAULT, name);
+    let source = format_group_and_option(DEFAULT, name);
     let key = options.get_non_empty(DEFAULT, name);
     match (key, &arguments.encryption_key_file) {
         (Some(key), Some(path)) => match write_key_file(&key, path) {
@@ -47,7 +47,7 @@ pub(super) fn convert_database_options(
 }
 
 fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
-    let source = option_label("database", "connection");
+    let source = format_group_and_option("database", "connection");
     // Clients rely on how MySQL compares names, so keep that behaviour with any registry backend.
     if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
         draft.set("api.name_match", "mysql", &source);
@@ -56,7 +56,7 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/migrate.md)";
         return draft.report_lost_option(source, why);
     }
-    let url = strip_option_file_params(&Target::encode_login(url), &source, draft);
+    let url = strip_mysql_option_file_params(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
@@ -69,7 +69,7 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.
-fn strip_option_file_params(url: &str, source: &str, draft: &mut Draft) -> String {
+fn strip_mysql_option_file_params(url: &str, source: &str, draft: &mut Draft) -> String {
     let Some((base, query)) = url.split_once('?') else {
         return url.to_owned();
     };

@@ -44,7 +44,7 @@ struct ReportEntry<'a> {
 }
 
 /// Formats a Glance option as `[group] name` for the report.
-pub(super) fn option_label(group: &str, name: &str) -> String {
+pub(super) fn format_group_and_option(group: &str, name: &str) -> String {
     format!("[{group}] {name}")
 }
 
@@ -130,7 +130,10 @@ impl Draft {
     /// Problems that no removal fixes are reported too.
     pub(super) fn remove_invalid_settings(&mut self) {
         while let Err(problems) = Config::from_table(self.to_table()) {
-            if !problems.iter().any(|problem| self.remove_setting(problem)) {
+            if !problems
+                .iter()
+                .any(|problem| self.remove_setting_causing_problem(problem))
+            {
                 for Problem { key, message } in problems {
                     self.report_lost_option(key, message);
                 }
@@ -145,7 +148,7 @@ impl Draft {
         let Ok(config) = Config::from_table(self.to_table()) else {
             return;
         };
-        for Problem { key, mut message } in config.unusable_values() {
+        for Problem { key, mut message } in config.unusable_value_warnings() {
             let Some((value, option)) = self.keys.get(&key).cloned() else {
                 self.report_note(key, message);
                 continue;
@@ -159,7 +162,7 @@ impl Draft {
     }
 
     /// Removes the setting that causes a validation problem. Returns false if there is nothing to remove.
-    fn remove_setting(&mut self, Problem { key, message }: &Problem) -> bool {
+    fn remove_setting_causing_problem(&mut self, Problem { key, message }: &Problem) -> bool {
         let why = |key: &str| {
             if message.starts_with("unknown key") {
                 format!("this version of Glimpse has no such setting ({key})")
@@ -167,7 +170,7 @@ impl Draft {
                 format!("{key}: {message}")
             }
         };
-        if let Some((index, below)) = split_store_key(key)
+        if let Some((index, below)) = split_store_index_and_key(key)
             && let Some(store) = self.stores.get_mut(index)
         {
             let why = why(&format!("stores.{below}"));
@@ -293,23 +296,24 @@ impl StoreDraft {
 }
 
 /// Splits a key of the form `stores[N].name` into the store's index and the rest.
-fn split_store_key(key: &str) -> Option<(usize, &str)> {
+fn split_store_index_and_key(key: &str) -> Option<(usize, &str)> {
     let (index, below) = key.strip_prefix("stores[")?.split_once(']')?;
     Some((index.parse().ok()?, below.strip_prefix('.').unwrap_or("")))
 }
 
 /// Formats each entry of a TOML table as `key = value`.
 fn format_toml_assignments(table: &Table) -> Vec<String> {
-    let assignment = |(key, value): (&String, &Value)| format!("{key} = {}", format_inline(value));
+    let assignment =
+        |(key, value): (&String, &Value)| format!("{key} = {}", format_inline_toml(value));
     table.iter().map(assignment).collect()
 }
 
 /// Formats a TOML value on one line, with every string in double quotes.
-fn format_inline(value: &Value) -> String {
+fn format_inline_toml(value: &Value) -> String {
     match value {
         Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(format_inline).collect();
+            let items: Vec<String> = items.iter().map(format_inline_toml).collect();
             format!("[{}]", items.join(", "))
         }
         Value::Table(table) => format!("{{ {} }}", format_toml_assignments(table).join(", ")),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, ffi::OsString};
 
 use super::{
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     options::Options,
     stores, table,
 };
@@ -29,7 +29,7 @@ pub(super) fn apply_env_overrides(
         let Some((group, name)) = found else {
             continue;
         };
-        let source = option_label(&group, &name);
+        let source = format_group_and_option(&group, &name);
         if let Some(value) = value.to_str() {
             options.set(&group, &name, value);
             let why = format!("is taken from the environment variable {variable}");
@@ -42,7 +42,7 @@ pub(super) fn apply_env_overrides(
 
 fn known_option_groups(options: &Options) -> BTreeSet<String> {
     let in_files = options.iter_names().map(|(group, _)| group.to_owned());
-    let known = table::all_option_rows().map(|row| row.group.to_owned());
+    let known = table::all_option_conversions().map(|row| row.group.to_owned());
     let stores = stores::list_glance_stores(options).unwrap_or_default();
     let of_stores = stores.into_iter().map(|store| store.group);
     in_files.chain(known).chain(of_stores).collect()

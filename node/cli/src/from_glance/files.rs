@@ -45,7 +45,7 @@ pub(super) struct FileLocator {
 impl FileLocator {
     /// Finds the file that an option names. `name` can be an absolute path, a path relative to the directory of a
     /// configuration file, or the name of a file on the command line.
-    pub(super) fn find_option_file(&self, name: &str) -> Option<PathBuf> {
+    pub(super) fn find_referenced_file(&self, name: &str) -> Option<PathBuf> {
         let path = Path::new(name);
         let absolute = path.is_absolute().then(|| path.to_owned());
         let beside = self.folders.iter().map(|folder| folder.join(path));
@@ -108,7 +108,7 @@ pub(super) fn read_config_files(
     let parents = files
         .folders
         .iter()
-        .filter_map(|folder| drop_in_parent(folder));
+        .filter_map(|folder| parent_of_drop_in_dir(folder));
     let parents = Vec::from_iter(parents.map(Path::to_owned));
     files.folders.extend(parents);
     let is_drop_in = |folder: &PathBuf| DROP_INS.contains(&file_name(folder));
@@ -167,7 +167,7 @@ fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Res
 }
 
 /// Returns Glance's configuration directory if `folder` is a drop-in directory inside it.
-fn drop_in_parent(folder: &Path) -> Option<&Path> {
+fn parent_of_drop_in_dir(folder: &Path) -> Option<&Path> {
     let parent = folder.parent();
     parent.filter(|_| file_name(folder).ends_with(".conf.d"))
 }
@@ -176,7 +176,7 @@ fn drop_in_parent(folder: &Path) -> Option<&Path> {
 fn report_unread_config_files(paths: &[PathBuf], draft: &mut Draft) {
     let folders = paths.iter().filter_map(|path| match file_name(path) {
         MAIN => path.parent(),
-        _ => drop_in_parent(path.parent()?),
+        _ => parent_of_drop_in_dir(path.parent()?),
     });
     for folder in BTreeSet::from_iter(folders) {
         for name in ["glance.conf", MAIN, IMPORT] {

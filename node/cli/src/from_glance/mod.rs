@@ -24,7 +24,7 @@ mod unsupported_stores;
 
 use std::path::PathBuf;
 
-use draft::{Draft, Report, option_label};
+use draft::{Draft, Report, format_group_and_option};
 use files::FileLocator;
 use glimpse_text::{ini, terminal::escape_output};
 use options::Options;
@@ -121,12 +121,15 @@ fn convert_glance_options(
     let pipeline = paste::read_paste_pipeline(options, files, draft);
     stores::move_legacy_store_options(options, draft);
     let stores = stores::list_glance_stores(options).unwrap_or_else(|why| {
-        draft.report_lost_option(option_label(ini::DEFAULT, "enabled_backends"), why);
+        draft.report_lost_option(
+            format_group_and_option(ini::DEFAULT, "enabled_backends"),
+            why,
+        );
         Vec::new()
     });
     notifications::convert_notifications(options, draft);
     convert_independent_options(options, &stores, draft);
-    combined::convert_combined_options(options, files, pipeline, draft);
+    combined::convert_interdependent_options(options, files, pipeline, draft);
     account::convert_limits_account(options, draft);
     database::convert_database_options(options, arguments, draft);
     stores::convert_stores(options, &stores, files, draft);
@@ -144,16 +147,16 @@ fn convert_independent_options(
 ) {
     let logins = account::auth_section_groups(options);
     for (group, name) in options.iter_names() {
-        let source = option_label(group, name);
+        let source = format_group_and_option(group, name);
         let is_read_elsewhere = stores.iter().any(|store| store.uses_option(group, name))
             || account::is_login_option(name) && logins.iter().any(|login| login == group);
-        let row =
-            table::find_option_row(group, name).filter(|_| table::is_glance_option_group(group));
+        let row = table::find_glance_option_conversion(group, name)
+            .filter(|_| table::is_glance_option_group(group));
         let is_converted = row.is_some_and(|row| {
             matches!(row.conversion, Conversion::Key(..) | Conversion::Combined)
         });
         if (is_read_elsewhere || is_converted)
-            && let Some(cause) = options.reference_error(group, name)
+            && let Some(cause) = options.variable_expansion_error(group, name)
         {
             let why = format!("{cause}; the value is used literally");
             draft.report_lost_option(&source, why);
@@ -173,10 +176,10 @@ fn convert_independent_options(
 }
 
 fn report_unknown_option(group: &str, name: &str, draft: &mut Draft) {
-    let source = option_label(group, name);
+    let source = format_group_and_option(group, name);
     if group.starts_with("cors.") {
         draft.report_lost_option(source, "all origins share the settings of [api.cors]");
-    } else if store_table::find_store_option(name).is_some() {
+    } else if store_table::find_store_option_conversion(name).is_some() {
         draft.report_dropped_option(source, "no enabled store reads it in this group");
     } else {
         draft.report_dropped_option(source, "is not a Glance option in this group");

@@ -1,7 +1,7 @@
 //! Converts the driver and the transport URL of Glance's notifications. The other options have rows in `table.rs`.
 
 use super::{
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     ini::DEFAULT,
     options::Options,
     table::RABBIT,
@@ -14,9 +14,12 @@ const URL: &str = "transport_url";
 /// query of the transport URL overrides those of `[oslo_messaging_rabbit]`.
 pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
     let driver = choose_notification_driver(options, draft);
-    let mut urls = [GROUP, DEFAULT]
-        .into_iter()
-        .filter_map(|group| Some((option_label(group, URL), options.get_non_empty(group, URL)?)));
+    let mut urls = [GROUP, DEFAULT].into_iter().filter_map(|group| {
+        Some((
+            format_group_and_option(group, URL),
+            options.get_non_empty(group, URL)?,
+        ))
+    });
     let used = driver.and_then(|_| urls.next());
     for (source, _) in urls {
         draft.report_dropped_option(source, "Glance sends no notifications to this broker");
@@ -24,7 +27,7 @@ pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
     let Some(driver) = driver else {
         return;
     };
-    let driver_label = option_label(GROUP, "driver");
+    let driver_label = format_group_and_option(GROUP, "driver");
     let Some((source, url)) = used else {
         let why = "no transport_url names a broker; set notifications.amqp.transport_url";
         return draft.report_lost_option(driver_label, why);
@@ -37,7 +40,7 @@ pub(super) fn convert_notifications(options: &mut Options, draft: &mut Draft) {
     draft.set("notifications.amqp.transport_url", url, &source);
     draft.set("notifications.amqp.driver", driver, &driver_label);
     if options.is_true(RABBIT, "ssl") && options.get_non_empty(RABBIT, "ssl_ca_file").is_none() {
-        let source = option_label(RABBIT, "ssl");
+        let source = format_group_and_option(RABBIT, "ssl");
         draft.set("notifications.amqp.insecure", true, &source);
         let why = "without ssl_ca_file the broker's certificate is not verified, as in Glance";
         draft.report_note(source, why);
@@ -53,7 +56,7 @@ fn choose_notification_driver(options: &Options, draft: &mut Draft) -> Option<&'
     let is_lost = |driver: &str| !matches!(driver, "" | "noop") && Some(driver) != chosen;
     if drivers.iter().any(|driver| is_lost(driver.trim())) {
         let why = "only one driver is supported, either messagingv2 or messaging";
-        draft.report_lost_option(option_label(GROUP, "driver"), why);
+        draft.report_lost_option(format_group_and_option(GROUP, "driver"), why);
     }
     chosen
 }

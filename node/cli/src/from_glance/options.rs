@@ -131,7 +131,7 @@ impl Options {
     /// Returns an option's last value with its references expanded.
     pub(super) fn get(&self, group: &str, name: &str) -> Option<String> {
         let (value, is_literal) = self.raw_value(group, name)?;
-        Some(self.expand(group, value, is_literal))
+        Some(self.expand_unless_literal(group, value, is_literal))
     }
 
     /// Returns an option's last value, unless that is empty.
@@ -156,12 +156,16 @@ impl Options {
         let Some(entry) = self.find(group, name) else {
             return Vec::new();
         };
-        let expand = |value: &String| self.expand(group, value, entry.is_literal);
+        let expand = |value: &String| self.expand_unless_literal(group, value, entry.is_literal);
         entry.values.iter().map(expand).collect()
     }
 
     /// Returns the error from expanding an option's references, if any. [`Self::get`] returns such a value unexpanded.
-    pub(super) fn reference_error(&self, group: &str, name: &str) -> Option<substitute::Error> {
+    pub(super) fn variable_expansion_error(
+        &self,
+        group: &str,
+        name: &str,
+    ) -> Option<substitute::Error> {
         let entry = self.find(group, name).filter(|entry| !entry.is_literal)?;
         let count = if table::REPEATABLE.contains(&name) {
             entry.values.len()
@@ -174,7 +178,7 @@ impl Options {
         })
     }
 
-    fn expand(&self, group: &str, value: &str, is_literal: bool) -> String {
+    fn expand_unless_literal(&self, group: &str, value: &str, is_literal: bool) -> String {
         if is_literal {
             return value.to_owned();
         }

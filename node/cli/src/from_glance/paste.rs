@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use super::{
     account::AUTHTOKEN_GROUP,
     configparser::Sections,
-    draft::{Draft, option_label},
+    draft::{Draft, format_group_and_option},
     files::{FileLocator, file_name},
     ini::DEFAULT,
     options::Options,
@@ -103,26 +103,28 @@ pub(super) fn read_paste_pipeline(
         draft.report_lost_option(source, why);
     };
     if let Some(path) = files
-        .find_option_file(wanted)
-        .or_else(|| files.find_option_file(base_name))
+        .find_referenced_file(wanted)
+        .or_else(|| files.find_referenced_file(base_name))
     {
         let found = Sections::read(&path).and_then(|file| {
             let sections = reachable_paste_sections(&file, &flavor, draft)?;
             Ok((file, sections))
         });
         match found {
-            Ok((file, sections)) => return apply_paste_pipeline(&file, &sections, options, draft),
+            Ok((file, sections)) => {
+                return convert_paste_middleware(&file, &sections, options, draft);
+            }
             Err(why) => give_up(path.display().to_string(), &why.to_string(), draft),
         }
     } else if !FLAVORS.contains(&flavor.as_str()) {
         let why = "no paste file was found for this flavor";
-        give_up(option_label(GROUP, "flavor"), why, draft);
+        give_up(format_group_and_option(GROUP, "flavor"), why, draft);
     } else if base_name != FILE {
         let why = "the file was not found";
-        give_up(option_label(GROUP, "config_file"), why, draft);
+        give_up(format_group_and_option(GROUP, "config_file"), why, draft);
     } else if name.is_some() {
         let why = "the file was not found, so the pipeline that Glance ships is assumed";
-        draft.report_note(option_label(GROUP, "config_file"), why);
+        draft.report_note(format_group_and_option(GROUP, "config_file"), why);
     }
     assumed
 }
@@ -170,7 +172,7 @@ fn reachable_paste_sections(
                 pending.extend(file.get(&section, path).map(|name| (APP, name)));
                 if !matches!(path, "/" | "/v1" | "/v2" | "/healthcheck") {
                     let why = "the node does not serve this path";
-                    draft.report_lost_option(option_label(&section, path), why);
+                    draft.report_lost_option(format_group_and_option(&section, path), why);
                 }
             }
         } else {
@@ -194,14 +196,14 @@ fn paste_factory_name(file: &Sections, section: &str) -> String {
     name.to_lowercase().replace('_', "")
 }
 
-fn paste_section_role(file: &Sections, section: &str) -> Option<Role> {
+fn classify_paste_middleware(file: &Sections, section: &str) -> Option<Role> {
     let factory = paste_factory_name(file, section);
     let is_known = PACKAGES.iter().any(|package| factory.starts_with(package));
     let found = ROLES.iter().find(|(part, _)| factory.contains(part));
     found.filter(|_| is_known).map(|(_, role)| *role)
 }
 
-fn apply_paste_pipeline(
+fn convert_paste_middleware(
     file: &Sections,
     sections: &[String],
     options: &mut Options,
@@ -209,7 +211,7 @@ fn apply_paste_pipeline(
 ) -> Pipeline {
     let mut roles = Vec::new();
     for section in sections {
-        let role = paste_section_role(file, section);
+        let role = classify_paste_middleware(file, section);
         match role {
             Some(Role::Configured(group)) => {
                 copy_paste_section_options(file, section, group, options, draft)
@@ -229,14 +231,14 @@ fn apply_paste_pipeline(
             for name in options.names_in_group(group) {
                 options.remove(group, &name);
                 let why = "no middleware in the pipeline reads it";
-                draft.report_dropped_option(option_label(group, &name), why);
+                draft.report_dropped_option(format_group_and_option(group, &name), why);
             }
         }
     }
     let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
-        draft.report_lost_option(option_label(GROUP, "flavor"), why);
+        draft.report_lost_option(format_group_and_option(GROUP, "flavor"), why);
     }
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
@@ -254,7 +256,7 @@ fn copy_paste_section_options(
     draft: &mut Draft,
 ) {
     let shared = file.keys(DEFAULT).into_iter();
-    let shared = shared.filter(|key| table::find_option_row(group, key).is_some());
+    let shared = shared.filter(|key| table::find_glance_option_conversion(group, key).is_some());
     for key in file.keys(section).into_iter().chain(shared) {
         let skipped = ["filter-with", "oslo_config_project", "oslo_config_program"];
         if is_paste_factory_key(key) || skipped.contains(&key) {
@@ -263,13 +265,13 @@ fn copy_paste_section_options(
         let value = file.get(section, key).unwrap_or_default();
         if key == "oslo_config_file" || key.contains(' ') || value.contains("%(") {
             let why = "oslo_config_file, set, get and nested or unknown %(name)s are not supported";
-            draft.report_lost_option(option_label(section, key), why);
+            draft.report_lost_option(format_group_and_option(section, key), why);
             continue;
         }
         let (_, group, name) = table::resolve_deprecated_name(group, key);
         if options.get(group, name).is_some_and(|old| old != value) {
             let why = format!("[{section}] of the paste file overrides it");
-            draft.report_note(option_label(group, name), why);
+            draft.report_note(format_group_and_option(group, name), why);
         }
         options.set_literal(group, name, vec![value]);
     }

@@ -2,7 +2,10 @@
 //! common to all types, and the target key belongs to `[[stores]]`.
 
 use super::{
-    converters::{boolean, integer, interface, list, mebibytes, mode, seconds_or_never, text},
+    converters::{
+        boolean, convert_endpoint_interface, convert_mebibytes_to_size, convert_octal_file_mode,
+        convert_optional_timeout, integer, list, text,
+    },
     table::{
         Conversion::{self, Combined, Dropped, Key, Lost},
         OptionRow, row,
@@ -15,7 +18,7 @@ const CHECKSUMS: Conversion = Dropped("every part is sent with its checksum (sto
 const PROJECT: Conversion = Dropped("the user or application credential determines the project");
 
 /// Returns the row for a store option, whatever the store type.
-pub(super) fn find_store_option(name: &str) -> Option<&'static OptionRow> {
+pub(super) fn find_store_option_conversion(name: &str) -> Option<&'static OptionRow> {
     TABLE.iter().find(|row| row.matches(name))
 }
 
@@ -26,10 +29,10 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("file", "filesystem_store_datadir", "", Combined),
     row("file", "filesystem_store_datadirs", "", Combined),
     row("file", "filesystem_store_metadata_file", "", Key("metadata_file", text)),
-    row("file", "filesystem_store_file_perm", "0", Key("file_mode", mode)),
+    row("file", "filesystem_store_file_perm", "0", Key("file_mode", convert_octal_file_mode)),
     row("file", "filesystem_store_chunk_size", "65536", Dropped("files are read and written in blocks of 1 MiB")),
     row("file", "filesystem_thin_provisioning", "false", Key("thin_provisioning", boolean)),
-    row("file", "filesystem_store_timeout", "0", Key("timeout", seconds_or_never)),
+    row("file", "filesystem_store_timeout", "0", Key("timeout", convert_optional_timeout)),
     row("file", "filesystem_store_thread_pool_size", "10", Key("threads", integer)),
     row("file", "filesystem_store_threadpool_threshold", "75", Dropped("use the store metrics instead")),
     row("http", "https_ca_certificates_file", "", Key("https_ca_certificates_file", text)),
@@ -38,8 +41,8 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("rbd", "rbd_store_pool", "", Key("rbd.pool", text)),
     row("rbd", "rbd_store_user", "", Key("rbd.user", text)),
     row("rbd", "rbd_store_ceph_conf", "", Key("rbd.ceph_conf", text)),
-    row("rbd", "rbd_store_chunk_size", "8", Key("part_size", mebibytes)),
-    row("rbd", "rados_connect_timeout", "-1", Key("timeout", seconds_or_never)),
+    row("rbd", "rbd_store_chunk_size", "8", Key("part_size", convert_mebibytes_to_size)),
+    row("rbd", "rados_connect_timeout", "-1", Key("timeout", convert_optional_timeout)),
     row("rbd", "rbd_thin_provisioning", "false", Key("thin_provisioning", boolean)),
     row("s3", "s3_store_host", "", Combined),
     row("s3", "s3_store_access_key", "", Key("s3.access_key", text)),
@@ -49,7 +52,7 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("s3", "s3_store_create_bucket_on_put", "false", Key("s3.create_bucket", boolean)),
     row("s3", "s3_store_bucket_url_format", "auto", Key("s3.addressing", text)),
     row("s3", "s3_store_large_object_size", "100", PARTS),
-    row("s3", "s3_store_large_object_chunk_size", "10", Key("part_size", mebibytes)),
+    row("s3", "s3_store_large_object_chunk_size", "10", Key("part_size", convert_mebibytes_to_size)),
     row("s3", "s3_store_thread_pools", "10", Key("parallel_parts", integer)),
     row("s3", "s3_store_cacert", "", Key("https_ca_certificates_file", text)),
     row("s3", "s3_store_enable_data_integrity_protection", "false", CHECKSUMS),
@@ -65,7 +68,7 @@ pub(super) const TABLE: &[OptionRow] = &[
     row("swift", "swift_store_multiple_containers_seed", "0", Key("swift.multiple_containers_seed", integer)),
     row("swift", "swift_store_admin_tenants", "", Key("swift.admin_tenants", list)),
     row("swift", "swift_store_endpoint", "", Key("swift.endpoint", text)),
-    row("swift", "swift_store_endpoint_type", "publicURL", Key("swift.interface", interface)),
+    row("swift", "swift_store_endpoint_type", "publicURL", Key("swift.interface", convert_endpoint_interface)),
     row("swift", "swift_store_service_type", "object-store", Key("swift.service_type", text)),
     row("swift", "swift_store_region", "", Key("swift.region", text)),
     row("swift", "swift_store_auth_insecure", "false", Key("https_insecure", boolean)),

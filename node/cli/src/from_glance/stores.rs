@@ -7,8 +7,8 @@ use glimpse_sql::UnsupportedStores;
 use toml::Value;
 
 use super::{
-    converters::with_scheme,
-    draft::{Draft, option_label},
+    converters::add_scheme_if_missing,
+    draft::{Draft, format_group_and_option},
     files::FileLocator,
     ini::{self, DEFAULT},
     options::Options,
@@ -52,8 +52,8 @@ impl GlanceStore {
         self.group != STORE_GROUP
     }
 
-    fn option_row(&self, name: &str) -> Option<&'static OptionRow> {
-        let row = store_table::find_store_option(name);
+    fn find_option_conversion(&self, name: &str) -> Option<&'static OptionRow> {
+        let row = store_table::find_store_option_conversion(name);
         row.filter(|row| row.group == self.kind || row.group == "store")
     }
 
@@ -61,9 +61,10 @@ impl GlanceStore {
     pub(super) fn uses_option(&self, group: &str, name: &str) -> bool {
         match group {
             BACKEND_DEFAULTS_GROUP => {
-                self.is_multi_store_backend() && table::find_option_row(&self.kind, name).is_some()
+                self.is_multi_store_backend()
+                    && table::find_glance_option_conversion(&self.kind, name).is_some()
             }
-            _ => group == self.group && self.option_row(name).is_some(),
+            _ => group == self.group && self.find_option_conversion(name).is_some(),
         }
     }
 }
@@ -76,12 +77,15 @@ pub(super) fn list_glance_stores(options: &Options) -> Result<Vec<GlanceStore>, 
     let mut default = options.get_or(STORE_GROUP, "default_backend", "");
     if !has_backends {
         let named = options.get_non_empty(STORE_GROUP, "default_store");
-        default = store_type(named.as_deref().unwrap_or("file")).to_owned();
+        default = normalize_store_type(named.as_deref().unwrap_or("file")).to_owned();
         let kinds = options.get(STORE_GROUP, "stores");
         // Old releases loaded the default store even if `stores` did not list it.
         let kinds = types::parse_list(kinds.as_deref().unwrap_or("file,http"));
         for kind in kinds.iter().chain(&named) {
-            let pair = (store_type(kind).to_owned(), store_type(kind).to_owned());
+            let pair = (
+                normalize_store_type(kind).to_owned(),
+                normalize_store_type(kind).to_owned(),
+            );
             if pairs.len() <= MAX_STORES && !pairs.contains(&pair) {
                 pairs.push(pair);
             }
@@ -92,7 +96,7 @@ pub(super) fn list_glance_stores(options: &Options) -> Result<Vec<GlanceStore>, 
     }
     let stores = pairs.into_iter().map(|(name, kind)| GlanceStore {
         group: ini::normalize_group(if has_backends { &name } else { STORE_GROUP }),
-        kind: store_type(&kind).to_owned(),
+        kind: normalize_store_type(&kind).to_owned(),
         is_default: name == default,
         name,
     });
@@ -100,7 +104,7 @@ pub(super) fn list_glance_stores(options: &Options) -> Result<Vec<GlanceStore>, 
 }
 
 /// Returns the store type for a URL scheme or a class name such as `glance.store.rbd.Store`.
-fn store_type(name: &str) -> &str {
+fn normalize_store_type(name: &str) -> &str {
     let module = name.strip_suffix(".Store");
     let module = module.and_then(|path| path.rsplit('.').next());
     match module.unwrap_or(name) {
@@ -124,7 +128,7 @@ pub(super) fn move_legacy_store_options(options: &mut Options, draft: &mut Draft
         let name = match old.as_str() {
             "known_stores" => "stores",
             name @ ("stores" | "default_store") => name,
-            name if store_table::find_store_option(name)
+            name if store_table::find_store_option_conversion(name)
                 .is_some_and(|row| row.group != "store") =>
             {
                 name
@@ -135,11 +139,11 @@ pub(super) fn move_legacy_store_options(options: &mut Options, draft: &mut Draft
             options.remove(DEFAULT, &old);
             let why =
                 "Glance 33 ignores it in this group; move it to [glance_store] if it should apply";
-            draft.report_lost_option(option_label(DEFAULT, &old), why);
+            draft.report_lost_option(format_group_and_option(DEFAULT, &old), why);
         } else if !options.is_set(STORE_GROUP, name) {
             options.rename((DEFAULT, &old), (STORE_GROUP, name));
             let why = "is read as in old releases of Glance; Glance 33 ignores it in this group";
-            draft.report_note(option_label(DEFAULT, &old), why);
+            draft.report_note(format_group_and_option(DEFAULT, &old), why);
         }
     }
 }
@@ -154,9 +158,9 @@ pub(super) fn convert_stores(
     let mut accounts = swift::Accounts::default();
     for store in stores.iter().filter(|store| !store.is_cinder_or_vmware()) {
         let source = match store.is_multi_store_backend() {
-            true => option_label(DEFAULT, "enabled_backends"),
-            false if store.is_default => option_label(STORE_GROUP, "default_store"),
-            false => option_label(STORE_GROUP, "stores"),
+            true => format_group_and_option(DEFAULT, "enabled_backends"),
+            false if store.is_default => format_group_and_option(STORE_GROUP, "default_store"),
+            false => format_group_and_option(STORE_GROUP, "stores"),
         };
         if !TYPES.contains(&store.kind.as_str()) {
             let why = format!(
@@ -194,14 +198,18 @@ fn convert_s3_endpoint(options: &Options, group: &str, draft: &mut Draft) {
     let Some(host) = options.get_non_empty(group, name) else {
         return;
     };
-    let endpoint = with_scheme("http", &host);
-    if let Some(region) = aws_region(&endpoint) {
-        draft.set_store_key("s3.region", region, &option_label(group, name));
+    let endpoint = add_scheme_if_missing("http", &host);
+    if let Some(region) = aws_region_from_endpoint(&endpoint) {
+        draft.set_store_key("s3.region", region, &format_group_and_option(group, name));
     }
-    draft.set_store_key("s3.endpoint", endpoint, &option_label(group, name));
+    draft.set_store_key(
+        "s3.endpoint",
+        endpoint,
+        &format_group_and_option(group, name),
+    );
 }
 
-fn aws_region(endpoint: &str) -> Option<&str> {
+fn aws_region_from_endpoint(endpoint: &str) -> Option<&str> {
     let (_, host) = endpoint.split_once("://s3")?;
     let host = host.strip_prefix(['-', '.'])?;
     let (before, _) = host.split_once(".amazonaws.com")?;
@@ -227,13 +235,17 @@ fn convert_store_directories(options: &Options, group: &str, draft: &mut Draft) 
         })
         .collect();
     if !several.is_empty() {
-        return draft.set_store_key("directories", several, &option_label(group, name));
+        return draft.set_store_key(
+            "directories",
+            several,
+            &format_group_and_option(group, name),
+        );
     }
     let name = "filesystem_store_datadir";
     let path = options.get(group, name);
     let path = path.unwrap_or_else(|| DATADIR.to_owned());
     note_nonempty_store_dir(Path::new(&path), group, draft);
-    draft.set_store_key("path", path, &option_label(group, name));
+    draft.set_store_key("path", path, &format_group_and_option(group, name));
 }
 
 /// Converts an HTTP store's proxy settings, and notes the different default for certificate verification.
@@ -242,10 +254,10 @@ fn convert_http_store_options(options: &Options, group: &str, draft: &mut Draft)
     let name = "https_insecure";
     if options.get(group, name).is_none() {
         let why = "is not set, so Glimpse verifies server certificates, unlike Glance";
-        draft.report_note(option_label(group, name), why);
+        draft.report_note(format_group_and_option(group, name), why);
     }
     let name = "http_proxy_information";
-    let source = option_label(group, name);
+    let source = format_group_and_option(group, name);
     let proxies = match types::parse_dictionary(&options.get_or(group, name, "")) {
         Ok(proxies) => proxies,
         Err(why) => return draft.report_lost_option(source, why),
@@ -253,7 +265,7 @@ fn convert_http_store_options(options: &Options, group: &str, draft: &mut Draft)
     for (scheme, proxy) in proxies {
         if matches!(scheme.as_str(), "http" | "https") {
             let key = format!("outbound.{scheme}_proxy");
-            draft.set(&key, with_scheme("http", &proxy), &source);
+            draft.set(&key, add_scheme_if_missing("http", &proxy), &source);
         } else {
             draft.report_lost_option(&source, "only http and https proxies are supported");
         }
@@ -274,10 +286,11 @@ fn note_nonempty_store_dir(path: &Path, group: &str, draft: &mut Draft) {
 
 fn convert_store_options(options: &Options, store: &GlanceStore, draft: &mut Draft) {
     for name in options.names_in_group(&store.group) {
-        let source = option_label(&store.group, &name);
-        if let (Some(row), Some(value)) =
-            (store.option_row(&name), options.get(&store.group, &name))
-            && let Some((key, value)) = row.convert_value(&value, &source, draft)
+        let source = format_group_and_option(&store.group, &name);
+        if let (Some(row), Some(value)) = (
+            store.find_option_conversion(&name),
+            options.get(&store.group, &name),
+        ) && let Some((key, value)) = row.convert_value(&value, &source, draft)
         {
             draft.set_store_key(key, value, &source);
         }

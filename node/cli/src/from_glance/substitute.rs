@@ -102,7 +102,7 @@ impl Expansion<'_> {
         } else {
             self.expand(group, raw)?
         };
-        format_as_python(name, default.unwrap_or_default(), value).ok_or(Error::Invalid)
+        format_value_like_python(name, default.unwrap_or_default(), value).ok_or(Error::Invalid)
     }
 }
 
@@ -114,13 +114,14 @@ fn find_option_definition(
     name: &str,
 ) -> Option<&'static OptionRow> {
     let row = match group {
-        stores::STORE_GROUP => {
-            table::find_option_row(group, name).or_else(|| store_table::find_store_option(name))
+        stores::STORE_GROUP => table::find_glance_option_conversion(group, name)
+            .or_else(|| store_table::find_store_option_conversion(name)),
+        _ if table::is_glance_option_group(group) => {
+            table::find_glance_option_conversion(group, name)
         }
-        _ if table::is_glance_option_group(group) => table::find_option_row(group, name),
         // The group has an operator-chosen name, so it describes a store or is an `auth_section`.
-        _ => store_table::find_store_option(name)
-            .or_else(|| table::find_option_row(AUTHTOKEN_GROUP, name)),
+        _ => store_table::find_store_option_conversion(name)
+            .or_else(|| table::find_glance_option_conversion(AUTHTOKEN_GROUP, name)),
     }?;
     let is_current = row.name == name && !matches!(row.conversion, Conversion::Removed);
     (is_current || options.is_set(group, name)).then_some(row)
@@ -149,7 +150,7 @@ fn glance_option_default(row: &OptionRow) -> Option<&'static str> {
 }
 
 /// Formats a boolean or an integer as Python prints it. The option's type is inferred from its default.
-fn format_as_python(name: &str, default: &str, value: String) -> Option<String> {
+fn format_value_like_python(name: &str, default: &str, value: String) -> Option<String> {
     if matches!(default, "true" | "false") {
         let text = if types::boolean(&value)? {
             "True"

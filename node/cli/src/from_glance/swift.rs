@@ -7,8 +7,8 @@ use anyhow::{Context as _, bail};
 
 use super::{
     configparser::Sections,
-    converters::with_scheme,
-    draft::{Draft, option_label},
+    converters::add_scheme_if_missing,
+    draft::{Draft, format_group_and_option},
     files::FileLocator,
     options::Options,
     types,
@@ -35,7 +35,7 @@ impl Accounts {
         draft: &mut Draft,
     ) {
         let reference = options.get_or(group, REFERENCE, "ref1");
-        let source = option_label(group, REFERENCE);
+        let source = format_group_and_option(group, REFERENCE);
         draft.set_store_key("swift.reference", &*reference, &source);
         let single = |name: &str| options.get_non_empty(group, &format!("swift_store_{name}"));
         let Some(file) = options.get_non_empty(group, FILE) else {
@@ -43,13 +43,13 @@ impl Accounts {
         };
         let references = match self.read_swift_references_file(files, &file, &reference) {
             Ok(references) => references,
-            Err(why) => return draft.report_lost_option(option_label(group, FILE), why),
+            Err(why) => return draft.report_lost_option(format_group_and_option(group, FILE), why),
         };
         let singles = ["auth_address", "user", "key"]
             .into_iter()
             .chain(APPLICATION);
         for name in singles.filter(|name| single(name).is_some()) {
-            let option = option_label(group, &format!("swift_store_{name}"));
+            let option = format_group_and_option(group, &format!("swift_store_{name}"));
             draft.report_dropped_option(option, format!("the account in {FILE} is used instead"));
         }
         let lookup = |name: &str| match references.get(&reference, name) {
@@ -69,7 +69,7 @@ impl Accounts {
         reference: &str,
     ) -> anyhow::Result<Sections> {
         let path = files
-            .find_option_file(file)
+            .find_referenced_file(file)
             .context("the file was not found; pass a copy of it as an argument")?;
         let references = Sections::read(&path)?;
         let names = references.section_names();
@@ -100,7 +100,7 @@ fn convert_swift_credentials(
     group: &str,
     draft: &mut Draft,
 ) {
-    let source = option_label(group, REFERENCE);
+    let source = format_group_and_option(group, REFERENCE);
     let address = lookup("auth_address").unwrap_or_default();
     // Ignore `auth_version` if the address ends in `/v3`. Current Glance supports only version 3, so it may be stale.
     if let Some(version) = lookup("auth_version")
@@ -111,7 +111,11 @@ fn convert_swift_credentials(
         let version = version.parse().unwrap_or(0_u8);
         draft.set_store_key("swift.auth_version", version, &source);
     }
-    draft.set_store_key("swift.auth_url", with_scheme("https", &address), &source);
+    draft.set_store_key(
+        "swift.auth_url",
+        add_scheme_if_missing("https", &address),
+        &source,
+    );
     let mut copy = |name: &str, key: &str| {
         let value = lookup(name)?;
         draft.set_store_key(&format!("swift.{key}"), value, &source);

@@ -8,8 +8,9 @@ use self::Conversion::{Combined, Dropped, Key, Lost, Removed};
 use super::{
     account::LOGIN_OPTIONS,
     converters::{
-        ValueConverter, assignments, boolean, bracketed, bytes, hours, integer, list,
-        negated_boolean, ports, quota, seconds, storage_quota, text,
+        ValueConverter, boolean, bytes, convert_bracketed_list, convert_count_quota,
+        convert_dict_to_assignments, convert_hours_to_duration, convert_negated_boolean,
+        convert_port_list, convert_storage_quota, integer, list, seconds, text,
     },
     draft::Draft,
     store_table, types,
@@ -118,13 +119,13 @@ pub(super) const fn row(
 }
 
 /// Iterates over all rows, including those for per-store options.
-pub(super) fn all_option_rows() -> impl Iterator<Item = &'static OptionRow> {
+pub(super) fn all_option_conversions() -> impl Iterator<Item = &'static OptionRow> {
     ROWS.iter().chain(store_table::TABLE)
 }
 
 /// Returns the row for an option, preferring an exact match to a wildcard.
-pub(super) fn find_option_row(group: &str, name: &str) -> Option<&'static OptionRow> {
-    let of_group = || all_option_rows().filter(|row| row.group == group);
+pub(super) fn find_glance_option_conversion(group: &str, name: &str) -> Option<&'static OptionRow> {
+    let of_group = || all_option_conversions().filter(|row| row.group == group);
     let exact = of_group().find(|row| row.name == name);
     exact.or_else(|| of_group().find(|row| row.matches(name)))
 }
@@ -247,15 +248,15 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "show_image_direct_url", "false", Key("api.show_image_direct_url", boolean)),
     row("DEFAULT", "show_multiple_locations", "false", Key("api.show_multiple_locations", boolean)),
     row("DEFAULT", "enabled_backends", "", Combined),
-    row("DEFAULT", "enabled_import_methods", NON_EMPTY_DEFAULT, Key("import.methods", bracketed)),
+    row("DEFAULT", "enabled_import_methods", NON_EMPTY_DEFAULT, Key("import.methods", convert_bracketed_list)),
     row("DEFAULT", "node_staging_uri", "file:///tmp/staging/", Combined),
     // Limits.
-    row("DEFAULT", "image_member_quota", "128", Key("limits.image_member_quota", quota)),
-    row("DEFAULT", "image_property_quota", "128", Key("limits.image_property_quota", quota)),
-    row("DEFAULT", "image_tag_quota", "128", Key("limits.image_tag_quota", quota)),
-    row("DEFAULT", "image_location_quota", "10", Key("limits.image_location_quota", quota)),
+    row("DEFAULT", "image_member_quota", "128", Key("limits.image_member_quota", convert_count_quota)),
+    row("DEFAULT", "image_property_quota", "128", Key("limits.image_property_quota", convert_count_quota)),
+    row("DEFAULT", "image_tag_quota", "128", Key("limits.image_tag_quota", convert_count_quota)),
+    row("DEFAULT", "image_location_quota", "10", Key("limits.image_location_quota", convert_count_quota)),
     row("DEFAULT", "image_size_cap", "1099511627776", Key("limits.image_size_cap", bytes)),
-    row("DEFAULT", "user_storage_quota", "0", Key("limits.user_storage_quota", storage_quota)),
+    row("DEFAULT", "user_storage_quota", "0", Key("limits.user_storage_quota", convert_storage_quota)),
     row("DEFAULT", "use_keystone_limits", "false", Key("limits.unified", boolean)),
     // Deletion.
     row("DEFAULT", "delayed_delete", "false", Combined),
@@ -334,7 +335,7 @@ const TABLE: &[OptionRow] = &[
     row("image_format", "require_image_format_match", "true", Key("image_format.require_image_format_match", boolean)),
     row("image_format", "gpt_safety_checks_nonfatal", "", Key("image_format.gpt_safety_checks_nonfatal", list)),
     // Tasks and import.
-    row("task", "task_time_to_live", "48", Key("import.task_time_to_live", hours)),
+    row("task", "task_time_to_live", "48", Key("import.task_time_to_live", convert_hours_to_duration)),
     row("task", "task_executor", "taskflow", Dropped("Glimpse has its own task executor")),
     row("task", "work_dir", "", Dropped("tasks use the staging directory")),
     row("task", "eventlet_executor_pool_size", "", Removed),
@@ -343,18 +344,18 @@ const TABLE: &[OptionRow] = &[
     row("taskflow_executor", "conversion_format", "", Lost("only the import API converts images; the legacy tasks API does not")),
     row("wsgi", "task_pool_threads", "16", Key("import.concurrent_jobs", integer)),
     row("wsgi", "python_interpreter", "", Dropped("Glimpse does not use Python")),
-    row("image_import_opts", "image_import_plugins", "[]", Key("import.plugins", bracketed)),
+    row("image_import_opts", "image_import_plugins", "[]", Key("import.plugins", convert_bracketed_list)),
     row("image_import_opts", "max_parallel_stores", "1", Key("import.max_parallel_stores", integer)),
     row("image_conversion", "output_format", "raw", Key("import.conversion.output_format", text)),
     row("inject_metadata_properties", "ignore_user_roles", "admin", Key("import.inject.ignore_user_roles", list)),
-    row("inject_metadata_properties", "inject", "", Key("import.inject.properties", assignments)),
-    row("glance_download_properties", "extra_properties", "[hw_,trait:,os_distro,os_secure_boot,os_type]", Key("import.glance_download.extra_properties", bracketed)),
-    row("import_filtering_opts", "allowed_schemes", "[http,https]", Key("import.uri_filter.allowed_schemes", bracketed)),
-    row("import_filtering_opts", "disallowed_schemes", "[]", Key("import.uri_filter.disallowed_schemes", bracketed)),
-    row("import_filtering_opts", "allowed_hosts", "[]", Key("import.uri_filter.allowed_hosts", bracketed)),
-    row("import_filtering_opts", "disallowed_hosts", "[]", Key("import.uri_filter.disallowed_hosts", bracketed)),
-    row("import_filtering_opts", "allowed_ports", "[80,443]", Key("import.uri_filter.allowed_ports", ports)),
-    row("import_filtering_opts", "disallowed_ports", "[]", Key("import.uri_filter.disallowed_ports", ports)),
+    row("inject_metadata_properties", "inject", "", Key("import.inject.properties", convert_dict_to_assignments)),
+    row("glance_download_properties", "extra_properties", "[hw_,trait:,os_distro,os_secure_boot,os_type]", Key("import.glance_download.extra_properties", convert_bracketed_list)),
+    row("import_filtering_opts", "allowed_schemes", "[http,https]", Key("import.uri_filter.allowed_schemes", convert_bracketed_list)),
+    row("import_filtering_opts", "disallowed_schemes", "[]", Key("import.uri_filter.disallowed_schemes", convert_bracketed_list)),
+    row("import_filtering_opts", "allowed_hosts", "[]", Key("import.uri_filter.allowed_hosts", convert_bracketed_list)),
+    row("import_filtering_opts", "disallowed_hosts", "[]", Key("import.uri_filter.disallowed_hosts", convert_bracketed_list)),
+    row("import_filtering_opts", "allowed_ports", "[80,443]", Key("import.uri_filter.allowed_ports", convert_port_list)),
+    row("import_filtering_opts", "disallowed_ports", "[]", Key("import.uri_filter.disallowed_ports", convert_port_list)),
     // General store options. Per-store options are in `store_table.rs`.
     row("glance_store", "stores", "file,http", Combined),
     row("glance_store", "default_store", "file", Combined),
@@ -435,7 +436,7 @@ const TABLE: &[OptionRow] = &[
     row("barbican", "auth_endpoint", "http://localhost/identity/v3", CATALOG),
     row("barbican", "retry_delay", "1", KEYS),
     row("barbican", "number_of_retries", "60", KEYS),
-    row("barbican", "verify_ssl", "true", Key("key_manager.insecure", negated_boolean)),
+    row("barbican", "verify_ssl", "true", Key("key_manager.insecure", convert_negated_boolean)),
     row("barbican", "verify_ssl_path", "", Key("key_manager.cafile", text)),
     row("barbican", "send_service_user_token", "false", Lost("Glimpse does not send a service token with the caller's token")),
     row("barbican", "*", "", Dropped("Glance ignores it too")),

@@ -56,7 +56,7 @@ fn conversion_table_covers_every_glance_option() {
     let mut lacking = Vec::new();
     for (section, group, names) in INVENTORY {
         for name in names.split_whitespace() {
-            if table::find_option_row(group, name).is_none() {
+            if table::find_glance_option_conversion(group, name).is_none() {
                 lacking.push(format!("{section}: [{group}] {name}"));
             }
         }
@@ -85,7 +85,7 @@ fn log_destination_is_converted() {
 
 #[test]
 fn conversion_table_has_no_duplicate_options() {
-    let mut names: Vec<_> = table::all_option_rows()
+    let mut names: Vec<_> = table::all_option_conversions()
         .map(|row| (row.group, row.name))
         .collect();
     let all = names.len();
@@ -119,7 +119,7 @@ fn config_value<'a>(table: &'a toml::Table, key: &str) -> Option<&'a toml::Value
 }
 
 #[test]
-fn empty_file_listens_everywhere_without_auth() {
+fn empty_glance_config_converts_to_unauthenticated_wildcard_listener() {
     let (table, messages, _) = run_conversion("");
     assert_eq!(
         config_value(&table, "api.listen").unwrap().as_str(),
@@ -146,7 +146,7 @@ fn empty_file_listens_everywhere_without_auth() {
 }
 
 #[test]
-fn default_values_are_skipped_silently() {
+fn conversion_silently_skips_options_with_default_values() {
     let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nimage_tag_quota = 128\nscrub_time = 0\n\
          delayed_delete = False\n[import_filtering_opts]\nallowed_ports = [80, 443]\n",
@@ -157,7 +157,7 @@ fn default_values_are_skipped_silently() {
 }
 
 #[test]
-fn scrub_time_sets_retention() {
+fn glance_scrub_time_converts_to_deleted_image_retention() {
     for (text, keep) in [
         ("delayed_delete = true", "300s"),
         ("delayed_delete = true\nscrub_time = 86400", "86400s"),
@@ -175,7 +175,7 @@ fn scrub_time_sets_retention() {
 }
 
 #[test]
-fn report_lists_lost_options_first() {
+fn conversion_report_lists_lost_options_first() {
     let (_, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nca_file = /secret/path\nlog_config_append = /secret/path\n\
          workers = 4\nno_such_option = 1\nimage_tag_quota = hunter2\n",
@@ -197,7 +197,7 @@ fn report_lists_lost_options_first() {
 }
 
 #[test]
-fn unsupported_settings_are_removed() {
+fn conversion_removes_and_reports_invalid_settings() {
     let mut draft = Draft::default();
     draft.set("limits.no_such_key", 1, "[DEFAULT] no_such_option");
     draft.set("limits.image_tag_quota", 7, "[DEFAULT] image_tag_quota");
@@ -247,7 +247,7 @@ fn unsupported_settings_are_removed() {
 }
 
 #[test]
-fn import_options_convert_with_policy() {
+fn glance_import_and_remote_policy_options_are_converted() {
     let (table, messages, lost) = run_conversion(
         "[glance_store]\nstores = file\n[DEFAULT]\nbind_host = 127.0.0.1\n\
          enabled_import_methods = ['web-download', 'copy-image']\n\
@@ -374,7 +374,7 @@ fn service_account_converts_in_every_form() {
 }
 
 #[test]
-fn environment_overrides_files() {
+fn environment_variables_override_glance_config_files() {
     let mut options = Options::default();
     options
         .merge_ini_text("[DEFAULT]\nbind_port = 1\n[Store1]\nweight = 1\n")
@@ -395,7 +395,7 @@ fn environment_overrides_files() {
 }
 
 #[test]
-fn custom_pipeline_requires_tokens() {
+fn custom_paste_pipeline_converts_to_keystone_auth() {
     let tokens = "[keystone_authtoken]\nauth_url = http://k\nusername = u\npassword = p\n";
     for own in ["flavor = custom", "config_file = /etc/glance/mine.ini"] {
         let (table, messages, lost) = run_conversion(&format!("[paste_deploy]\n{own}\n{tokens}"));
@@ -410,7 +410,7 @@ fn custom_pipeline_requires_tokens() {
 }
 
 #[test]
-fn empty_values_override_defaults() {
+fn conversion_keeps_explicitly_empty_lists() {
     let (table, ..) = run_conversion(
         "[DEFAULT]\nenabled_import_methods = []\n[image_format]\nvmdk_allowed_types =\n",
     );
@@ -488,7 +488,7 @@ fn store_options_that_glance_ignores_are_reported() {
 }
 
 #[test]
-fn limits_account_converts_without_keystone_auth() {
+fn oslo_limit_credentials_convert_only_when_limits_enabled() {
     let account = "[oslo_limit]\nauth_url = http://127.0.0.1:1\nauth_type = password\nuser_name = limits\n\
                    password = p\nuser_domain_id = d\nsystem_scope = all\nendpoint_id = e\nendpoint_region_name = r\n";
     let (table, messages, lost) = run_conversion(&format!("use_keystone_limits = true\n{account}"));
@@ -534,7 +534,7 @@ fn unconvertible_options_are_reported_lost() {
 }
 
 #[test]
-fn stale_store_options_are_only_reported() {
+fn legacy_store_options_yield_to_glance_store_group() {
     let (table, messages, _) = run_conversion(
         "default_store = rbd\nfilesystem_store_datadir = /srv/stale\n[glance_store]\nstores = file",
     );

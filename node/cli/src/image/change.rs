@@ -8,7 +8,7 @@ use reqwest::{Method, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, image_path},
+    find::{find, image_api_path},
     list::parse_pair,
 };
 use crate::{
@@ -173,7 +173,7 @@ impl ImageNames {
     ) -> CommandResult {
         let request = async |image: &str| {
             let image = find(client, image).await?;
-            let path = format!("{}/actions/{action}", image_path(&image));
+            let path = format!("{}/actions/{action}", image_api_path(&image));
             client.change(Method::POST, &path, None).await
         };
         run_and_report_each(&self.images, done, output, request).await
@@ -202,7 +202,7 @@ async fn patch_image(
         let message = "nothing to change; --help lists the options";
         return Err(CommandError::Usage(message.to_owned()));
     }
-    let path = image_path(image);
+    let path = image_api_path(image);
     let response = client.call(Method::PATCH, &path, |request| {
         request
             .header(CONTENT_TYPE, PATCH_TYPE)

@@ -19,7 +19,7 @@ pub(super) struct RetryArgs {
 }
 
 impl RetryArgs {
-    pub(super) fn start_attempts(&self) -> Attempts {
+    pub(super) fn new_retry_state(&self) -> Attempts {
         Attempts::new(Duration::from_secs(self.retry_for))
     }
 }
@@ -37,7 +37,7 @@ pub(super) async fn wait_for_retry(
 }
 
 /// Duplicates standard input or output as an async file.
-pub(super) fn stdio_file(stream: impl AsFd) -> std::io::Result<File> {
+pub(super) fn duplicate_stdio_as_file(stream: impl AsFd) -> std::io::Result<File> {
     let owned = stream.as_fd().try_clone_to_owned()?;
     Ok(File::from_std(owned.into()))
 }

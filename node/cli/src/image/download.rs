@@ -11,7 +11,7 @@ use clap::Args;
 use futures_util::TryStreamExt as _;
 use glimpse_client::{
     Client, header_text,
-    transfer::{Attempts, Hashes, TransferError, open_download, stream_body},
+    transfer::{Attempts, Hashes, TransferError, open_download, stream_response_body},
 };
 use glimpse_text::terminal::escape_inline;
 use http::StatusCode;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    data::{RetryArgs, stdio_file, verify_hashes, wait_for_retry},
+    data::{RetryArgs, duplicate_stdio_as_file, verify_hashes, wait_for_retry},
     find::{find, id},
 };
 use crate::{
@@ -46,7 +46,7 @@ impl Download {
         if self.file.as_os_str() == "-" {
             let image = find(client, &self.image).await?;
             let mut hashes = Hashes::start(&image)?;
-            let out = stdio_file(std::io::stdout());
+            let out = duplicate_stdio_as_file(std::io::stdout());
             let mut out = out.map_err(|cause| format!("stdout: {cause}"))?;
             self.fetch_with_retries(client, &image, &mut out, &mut hashes)
                 .await?;
@@ -57,7 +57,7 @@ impl Download {
         let image = find(client, &self.image).await?;
         let part = partial_download_path(&self.file, id(&image));
         let partial_file_error = |cause: std::io::Error| format!("{}: {cause}", part.display());
-        let mut file = tokio::fs::File::from_std(open_partial_file(&part)?);
+        let mut file = tokio::fs::File::from_std(open_and_lock_partial_file(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
         let fetched = self
             .fetch_with_retries(client, &image, &mut file, &mut hashes)
@@ -111,7 +111,7 @@ impl Download {
         let size = image["size"].as_u64();
         let path = format!("/v2/images/{}/file", id(image));
         let bar = progress::byte_progress_bar(size);
-        let mut attempts = self.retry.start_attempts();
+        let mut attempts = self.retry.new_retry_state();
         while hashes.offset == 0 || size != Some(hashes.offset) {
             match download_remainder_once(client, &path, out, hashes, &mut attempts, &bar).await {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
@@ -135,7 +135,7 @@ fn partial_download_path(file: &Path, id: &str) -> PathBuf {
 }
 
 /// Opens the partial file and locks it against other commands.
-fn open_partial_file(part: &Path) -> Result<File, CommandError> {
+fn open_and_lock_partial_file(part: &Path) -> Result<File, CommandError> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false);
     let file = file.open(part);
@@ -180,7 +180,7 @@ async fn download_remainder_once(
         }
         _ => return Err(TransferError::from_response(response).await),
     };
-    let mut pieces = stream_body(response, skip);
+    let mut pieces = stream_response_body(response, skip);
     while let Some(piece) = pieces.try_next().await? {
         let written = out.write_all(&piece).await;
         written.map_err(|cause| TransferError::Refused(cause.to_string()))?;

@@ -21,12 +21,15 @@ const MAX_MATCHES: usize = 10;
 /// community images are searched by name only if no normally listed image has the name.
 pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
     let scopes = ["", "&os_hidden=true", "&visibility=community"];
-    let found = find_image_in_scopes(client, image, &scopes).await;
+    let found = find_image_by_id_or_name(client, image, &scopes).await;
     found.map_err(|error| error.to_string())
 }
 
 /// Finds an image as [`find()`] does, but requires a longer prefix.
-pub(super) async fn find_to_delete(client: &Client, image: &str) -> Result<Value, CommandError> {
+pub(super) async fn find_image_to_delete(
+    client: &Client,
+    image: &str,
+) -> Result<Value, CommandError> {
     let found = find(client, image).await?;
     let is_name = text(&found["name"]).eq_ignore_ascii_case(image);
     let is_prefix = id(&found)
@@ -41,7 +44,7 @@ pub(super) async fn find_to_delete(client: &Client, image: &str) -> Result<Value
 }
 
 /// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`.
-pub(super) async fn find_image_in_scopes(
+pub(super) async fn find_image_by_id_or_name(
     client: &Client,
     image: &str,
     scopes: &[&str],
@@ -122,7 +125,7 @@ async fn find_images_by_id_prefix(
             found.push(image);
             found.len() < MAX_MATCHES
         };
-        sorted.visit_while(client, collect).await?;
+        sorted.visit_images_across_pages(client, collect).await?;
     }
     Ok(found)
 }
@@ -133,6 +136,6 @@ pub fn id(image: &Value) -> &str {
 }
 
 /// Returns the API path of an image record.
-pub(crate) fn image_path(image: &Value) -> String {
+pub(crate) fn image_api_path(image: &Value) -> String {
     format!("/v2/images/{}", id(image))
 }

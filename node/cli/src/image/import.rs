@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, id, image_path},
+    find::{find, id, image_api_path},
     upload,
 };
 use crate::{
@@ -83,9 +83,9 @@ pub(super) async fn start_import(
     image: &Value,
     body: &Value,
 ) -> Result<Option<Value>, CommandError> {
-    let known = task::image_tasks(client, id(image)).await?;
+    let known = task::fetch_image_tasks(client, id(image)).await?;
     request_import(client, image, body).await?;
-    let tasks = task::image_tasks(client, id(image)).await?;
+    let tasks = task::fetch_image_tasks(client, id(image)).await?;
     Ok(tasks
         .into_iter()
         .find(|task| !known.iter().any(|old| old["id"] == task["id"])))
@@ -110,9 +110,9 @@ pub(super) async fn wait_for_import(
 impl Import {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         let image = find(client, &self.image).await?;
-        let path = image_path(&image);
+        let path = image_api_path(&image);
         if let Some(file) = &self.file {
-            upload::stage_file(client, &image, file).await?;
+            upload::stage_file_for_import(client, &image, file).await?;
         }
         match start_import(client, &image, &self.request_body(&image)).await? {
             Some(new) if self.wait => wait_for_import(client, &image, new).await?,

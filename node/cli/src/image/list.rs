@@ -5,7 +5,7 @@ use std::{process::ExitCode, time::Duration};
 use clap::Args;
 use glimpse_client::Client;
 use glimpse_host::values::parse_duration;
-use glimpse_text::pattern::matches_pattern;
+use glimpse_text::pattern::matches_glob_pattern;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 
@@ -128,14 +128,14 @@ impl ListFilter {
             let pattern = pattern.to_lowercase();
             let name = text(&image["name"]).to_lowercase();
             if pattern.contains(['*', '?']) {
-                matches_pattern(&pattern, &name)
+                matches_glob_pattern(&pattern, &name)
             } else {
                 name.contains(&pattern)
             }
         })
     }
 
-    async fn first_page(&self, client: &Client, size: usize) -> Result<Page, CommandError> {
+    async fn fetch_first_page(&self, client: &Client, size: usize) -> Result<Page, CommandError> {
         let path = self.request_path(size);
         let needs_glimpse = self.needs_last_use() || self.short_of_copies;
         // `--long` does without the last use if the server lacks it or denies it to this user.
@@ -168,7 +168,7 @@ impl ListFilter {
         } else {
             limit
         };
-        let page = self.first_page(client, size).await?;
+        let page = self.fetch_first_page(client, size).await?;
         let coverage = page.last_use.clone();
         let mut images = Vec::new();
         let collect = |image: Value| {
@@ -177,7 +177,7 @@ impl ListFilter {
             }
             images.len() < limit
         };
-        page.visit_while(client, collect).await?;
+        page.visit_images_across_pages(client, collect).await?;
         Ok((images, coverage))
     }
 }
@@ -233,7 +233,7 @@ pub(super) async fn list_deleted_images(client: &Client, output: Output) -> Comm
     Ok(print_images(&images, &keys, output))
 }
 
-fn format_cell(image: &Value, key: &str) -> String {
+fn format_image_table_cell(image: &Value, key: &str) -> String {
     let value = &image[key];
     if key == "last_use" {
         last_use::describe_last_use(image).to_owned()
@@ -250,7 +250,7 @@ fn format_cell(image: &Value, key: &str) -> String {
 fn print_images(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
     let rows = images
         .iter()
-        .map(|image| Vec::from_iter(keys.iter().map(|key| format_cell(image, key))));
+        .map(|image| Vec::from_iter(keys.iter().map(|key| format_image_table_cell(image, key))));
     let header = keys.join(" ").to_uppercase();
     output.print(&images, 0, || columns_with_header(&header, rows))
 }

@@ -5,7 +5,7 @@ use glimpse_client::{Client, Login, escape};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::find::{find, find_image_in_scopes, id, image_path};
+use super::find::{find, find_image_by_id_or_name, id, image_api_path};
 use crate::{
     client::ServerOptions,
     json::text,
@@ -27,7 +27,10 @@ pub(super) struct ShareArgs {
 impl ShareArgs {
     pub(super) async fn share(&self, client: &Client, server: &ServerOptions) -> CommandResult {
         let path = members_path(&find(client, &self.image).await?)?;
-        if matches!(Login::from_cloud(&server.cloud(None)?)?, Login::Keystone(_)) {
+        if matches!(
+            Login::from_cloud(&server.load_cloud_settings(None)?)?,
+            Login::Keystone(_)
+        ) {
             self.warn_about_project_names();
         }
         let add = async |project: &str| {
@@ -80,7 +83,7 @@ impl MembershipArgs {
             "&visibility=shared&member_status=all",
             "&visibility=shared&member_status=all&os_hidden=true",
         ];
-        let path = members_path(&find_image_in_scopes(client, &self.image, &scopes).await?)?;
+        let path = members_path(&find_image_by_id_or_name(client, &self.image, &scopes).await?)?;
         let project = match &self.project {
             Some(project) => project.clone(),
             None => sole_visible_member(client, &path).await?,
@@ -126,7 +129,7 @@ fn members_path(image: &Value) -> Result<String, CommandError> {
             id(image)
         )));
     }
-    Ok(format!("{}/members", image_path(image)))
+    Ok(format!("{}/members", image_api_path(image)))
 }
 
 /// Rejects the values that cannot be a segment of a URL. Removing the member `..` would address the image itself.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_client::{Client, transfer::TransferError};
-use glimpse_format::virtual_disk_format;
+use glimpse_format::detect_virtual_disk_format;
 use glimpse_protocol::image_use;
 use glimpse_text::terminal::escape_inline;
 use http::header;
@@ -36,7 +36,7 @@ pub(super) async fn find_mislabeled_images(
     images: Vec<Value>,
     limit: usize,
 ) -> Mislabeled {
-    let mut heads = stream::iter(images.into_iter().filter(has_raw_data))
+    let mut heads = stream::iter(images.into_iter().filter(is_raw_image_with_data))
         .map(|image| async move {
             let head = download_first_bytes(client, id(&image)).await;
             (image, head)
@@ -46,7 +46,7 @@ pub(super) async fn find_mislabeled_images(
     while found.images.len() < limit
         && let Some((mut image, head)) = heads.next().await
     {
-        match head.map(|head| virtual_disk_format(&head)) {
+        match head.map(|head| detect_virtual_disk_format(&head)) {
             Ok(Some(format)) => {
                 image["detected_format"] = format.into();
                 found.images.push(image);
@@ -62,7 +62,7 @@ pub(super) async fn find_mislabeled_images(
     found
 }
 
-fn has_raw_data(image: &Value) -> bool {
+fn is_raw_image_with_data(image: &Value) -> bool {
     image["disk_format"] == "raw"
         && matches!(image["status"].as_str(), Some("active" | "deactivated"))
         && image["size"]

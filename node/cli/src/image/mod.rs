@@ -187,7 +187,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Move(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
-                let path = find::image_path(&find::find_to_delete(client, image).await?);
+                let path = find::image_api_path(&find::find_image_to_delete(client, image).await?);
                 client.change(Method::DELETE, &path, None).await?;
                 Ok::<(), CommandError>(())
             };

@@ -27,7 +27,7 @@ impl Page {
     }
 
     /// Passes each image of this page and the following ones to `visit` once, until it returns false.
-    pub(super) async fn visit_while(
+    pub(super) async fn visit_images_across_pages(
         mut self,
         client: &Client,
         mut visit: impl FnMut(Value) -> bool,

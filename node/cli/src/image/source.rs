@@ -4,7 +4,7 @@ use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
 use glimpse_client::transfer::{Hashes, TransferError, read_piece};
-use glimpse_format::virtual_disk_format;
+use glimpse_format::detect_virtual_disk_format;
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::data::stdio_file;
+use super::data::duplicate_stdio_as_file;
 use crate::{
     output::{CommandError, print_message},
     progress,
@@ -34,9 +34,10 @@ pub(super) struct UploadSource {
 }
 
 /// Opens a file or standard input. Also returns the size of a regular file; the metadata of a device does not give one.
-pub(super) async fn open_input(path: &Path) -> Result<(File, Option<u64>), CommandError> {
+pub(super) async fn open_file_or_stdin(path: &Path) -> Result<(File, Option<u64>), CommandError> {
     if is_stdin(path) {
-        let file = stdio_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
+        let file =
+            duplicate_stdio_as_file(std::io::stdin()).map_err(|cause| format!("stdin: {cause}"))?;
         return Ok((file, None));
     }
     let failed = |cause| format!("{}: {cause}", path.display());
@@ -148,7 +149,7 @@ impl UploadSource {
     async fn seek(&mut self, to: u64) -> Result<(), TransferError> {
         if self.size.is_some() {
             let position = self.file.seek(SeekFrom::Start(to)).await;
-            position.map_err(read_error)?;
+            position.map_err(input_read_error)?;
         }
         Ok(())
     }
@@ -156,9 +157,9 @@ impl UploadSource {
     /// Reads the next buffer, which is empty at the end of the input. Fails if a regular file ends before its expected
     /// size.
     async fn read(&mut self, max_bytes: u64) -> Result<Bytes, TransferError> {
-        let mut piece = read_piece(&mut self.file).await.map_err(read_error)?;
+        let mut piece = read_piece(&mut self.file).await.map_err(input_read_error)?;
         if std::mem::take(&mut self.expects_raw)
-            && let Some(format) = virtual_disk_format(&piece)
+            && let Some(format) = detect_virtual_disk_format(&piece)
         {
             print_message(&format!(
                 "warning: the data is {format}, but the image's disk format is raw, so it will not boot"
@@ -177,7 +178,7 @@ pub(super) fn is_stdin(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-fn read_error(cause: std::io::Error) -> TransferError {
+fn input_read_error(cause: std::io::Error) -> TransferError {
     TransferError::Refused(format!("the data cannot be read: {cause}"))
 }
 

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, image_path},
+    find::{find, image_api_path},
     import,
 };
 use crate::{json::text, output::CommandError, progress::poll_until_done};
@@ -25,11 +25,11 @@ pub(super) struct CopyArgs {
 
 impl CopyArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
-        let image = self.find_image(client).await?;
-        self.ensure_copy(client, &image).await
+        let image = self.find_copyable_image(client).await?;
+        self.copy_to_store_if_missing(client, &image).await
     }
 
-    async fn find_image(&self, client: &Client) -> Result<Value, CommandError> {
+    async fn find_copyable_image(&self, client: &Client) -> Result<Value, CommandError> {
         let image = find(client, &self.image).await?;
         let status = text(&image["status"]);
         if status != "active" {
@@ -48,7 +48,11 @@ impl CopyArgs {
     }
 
     /// Returns the image's record once the destination has a finished copy.
-    async fn ensure_copy(&self, client: &Client, image: &Value) -> Result<Value, CommandError> {
+    async fn copy_to_store_if_missing(
+        &self,
+        client: &Client,
+        image: &Value,
+    ) -> Result<Value, CommandError> {
         let to = self.to.as_str();
         if !image_store_names(image).contains(&to) {
             let body = json!({"method": {"name": "copy-image"}, "stores": [to]});
@@ -57,7 +61,7 @@ impl CopyArgs {
             }
         }
         // The task may be invisible or someone else's. Until it ends, it can still take back a listed copy.
-        let path = image_path(image);
+        let path = image_api_path(image);
         let finished = poll_until_done(async |_| {
             let image = client.get(&path).await?;
             let keys = ["os_glance_import_task", "os_glance_importing_to_stores"];
@@ -95,7 +99,7 @@ impl MoveArgs {
                 "--from and --to name the same store".to_owned(),
             ));
         }
-        let image = self.copy.find_image(client).await?;
+        let image = self.copy.find_copyable_image(client).await?;
         if image_store_names(&image) == [to] {
             return Ok(image);
         }
@@ -105,7 +109,7 @@ impl MoveArgs {
                 "store {to} already has a copy, which this command cannot verify; pass --use-existing to rely on it"
             )));
         }
-        let copied = self.copy.ensure_copy(client, &image).await?;
+        let copied = self.copy.copy_to_store_if_missing(client, &image).await?;
         let path = format!("/v2/stores/{}/{}", escape(from), text(&image["id"]));
         // A store is listed once for each of its locations, and a request removes one location.
         for _ in image_store_names(&copied)
@@ -117,7 +121,7 @@ impl MoveArgs {
                 format!("the image is in store {to}, but its removal from {from} failed: {cause}")
             })?;
         }
-        let moved = client.get(&image_path(&image)).await?;
+        let moved = client.get(&image_api_path(&image)).await?;
         if image_store_names(&moved).contains(&from) {
             return Err(
                 format!("the image is in store {to}, but also still in store {from}").into(),

@@ -13,10 +13,10 @@ use serde_json::Value;
 
 use super::{
     data::{RetryArgs, verify_hashes},
-    find::{find, id, image_path},
+    find::{find, id, image_api_path},
     record::NewImageArgs,
     resume::ResumableSender,
-    source::{UploadSource, is_stdin, open_input, with_store_header},
+    source::{UploadSource, is_stdin, open_file_or_stdin, with_store_header},
     upload_state::UploadStateFile,
 };
 use crate::{json::text, output::CommandError, progress};
@@ -41,14 +41,14 @@ impl Upload {
     /// Uploads and verifies the data, and returns the updated image record.
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
-        let (file, size) = open_input(&self.file).await?;
+        let (file, size) = open_file_or_stdin(&self.file).await?;
         let mut state_file = None;
         let image = if let Some(image) = &self.image {
             find(client, image).await?
         } else {
             let key = self.resume_key(client);
             state_file = key.as_deref().and_then(UploadStateFile::open);
-            match image_of_earlier_run(client, state_file.as_mut()).await? {
+            match find_interrupted_upload_image(client, state_file.as_mut()).await? {
                 Some(image) => image,
                 None => self.create_image(client).await?,
             }
@@ -58,7 +58,7 @@ impl Upload {
             .send_data(client, &image, &mut source, &mut state_file)
             .await;
         source.bar.finish_and_clear();
-        let path = image_path(&image);
+        let path = image_api_path(&image);
         let verified = match sent {
             Ok(()) => {
                 let image = client.get(&path).await;
@@ -108,7 +108,7 @@ impl Upload {
         source: &mut UploadSource,
         state_file: &mut Option<UploadStateFile>,
     ) -> Result<(), TransferError> {
-        let path = image_path(image);
+        let path = image_api_path(image);
         let store = self.store.as_deref();
         if let Some(size) = source.size {
             if state_file.is_some() && image["status"] == "active" {
@@ -127,7 +127,7 @@ impl Upload {
                     is_open: image["status"] == "saving",
                     size,
                     max_request_bytes,
-                    attempts: self.retry.start_attempts(),
+                    attempts: self.retry.new_retry_state(),
                 };
                 return sender.send(source).await;
             }
@@ -154,7 +154,7 @@ impl Upload {
 }
 
 /// Returns the image that an earlier run of the command started uploading to, if it is still usable.
-async fn image_of_earlier_run(
+async fn find_interrupted_upload_image(
     client: &Client,
     state_file: Option<&mut UploadStateFile>,
 ) -> Result<Option<Value>, CommandError> {
@@ -167,12 +167,12 @@ async fn image_of_earlier_run(
 }
 
 /// Stages a file for import.
-pub(super) async fn stage_file(
+pub(super) async fn stage_file_for_import(
     client: &Client,
     image: &Value,
     file: &Path,
 ) -> Result<(), CommandError> {
-    let (file, size) = open_input(file).await?;
+    let (file, size) = open_file_or_stdin(file).await?;
     let mut source = UploadSource::new(file, size, image)?;
     let path = format!("/v2/images/{}/stage", id(image));
     Ok(upload_in_one_request(client, &path, None, &mut source).await?)

@@ -15,7 +15,7 @@ use super::{find, id};
 use crate::{
     client::ServerOptions,
     output::{CommandError, CommandResult},
-    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable},
+    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable_config},
 };
 
 /// The arguments of `glimpse image url`.
@@ -40,7 +40,7 @@ impl TempUrl {
         } else {
             let config = server.config_file().load()?;
             let is_local = base.ends_with(&format!("//{}", config.api.listen));
-            let api = find_usable(config, &[NODE_FILE, EDGE_FILE], serves_temp_urls).api;
+            let api = find_usable_config(config, &[NODE_FILE, EDGE_FILE], serves_temp_urls).api;
             let is_local = is_local || base.ends_with(&format!("//{}", api.listen));
             // Other machines may be unable to reach the address on which the local node listens.
             if is_local && !api.public_endpoint.is_empty() {
@@ -59,7 +59,7 @@ impl TempUrl {
         let seconds = now.saturating_add_unsigned(self.expires.as_secs());
         let expires_at = Timestamp::from_second(seconds)
             .map_err(|_| CommandError::Usage("--expires is too long".to_owned()))?;
-        let path = temp_urls::sign(&key, id(&image), seconds.unsigned_abs());
+        let path = temp_urls::sign_temp_url(&key, id(&image), seconds.unsigned_abs());
         probe_temp_url(client, &path).await?;
         let url = format!("{base}{path}");
         let result = json!({"url": url, "expires_at": expires_at.to_string()});
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listening_address_without_key_is_not_usable() {
+    fn config_without_key_serves_no_temp_urls() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let config = Config::load(None, [("GLIMPSE_API__LISTEN".into(), address.into())]).unwrap();

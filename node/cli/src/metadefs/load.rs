@@ -119,7 +119,7 @@ async fn overwrite_namespace(
     mut body: Value,
 ) -> Result<(), CommandError> {
     let temporary = format!("glimpse-load-{:016x}", rand::random::<u64>());
-    let attributes = attributes_keeping_owner(&body, current);
+    let attributes = namespace_attributes_keeping_owner(&body, current);
     body["namespace"] = temporary.as_str().into();
     post_json(client, NAMESPACES, &body).await?;
     unprotect_namespace(client, name, current).await?;
@@ -148,9 +148,9 @@ async fn merge_namespace(
         keys.into_iter().any(|key| old.get(key) != new.get(key))
     };
     let mut unprotected = false;
-    for new in json_objects(&new["resource_type_associations"]) {
+    for new in objects_in_json_array(&new["resource_type_associations"]) {
         let item = text(&new["name"]);
-        match find_named(&current["resource_type_associations"], item) {
+        match find_json_object_by_name(&current["resource_type_associations"], item) {
             Some(old) if prefer_new && differs(old, new) => {
                 // An association cannot be updated, so delete and recreate it. Deleting needs an unprotected namespace.
                 if !unprotected {
@@ -165,9 +165,9 @@ async fn merge_namespace(
         }
         post_json(client, &namespace_path(name, &["resource_types"]), new).await?;
     }
-    for new in json_objects(&new["objects"]) {
+    for new in objects_in_json_array(&new["objects"]) {
         let item = text(&new["name"]);
-        match find_named(&current["objects"], item) {
+        match find_json_object_by_name(&current["objects"], item) {
             Some(_) if prefer_new => {
                 put_json(client, &namespace_path(name, &["objects", item]), new).await?
             }
@@ -187,9 +187,9 @@ async fn merge_namespace(
             None => post_json(client, &namespace_path(name, &["properties"]), &new).await?,
         }
     }
-    let missing: Value = json_objects(&new["tags"])
+    let missing: Value = objects_in_json_array(&new["tags"])
         .map(|tag| text(&tag["name"]))
-        .filter(|tag| find_named(&current["tags"], tag).is_none())
+        .filter(|tag| find_json_object_by_name(&current["tags"], tag).is_none())
         .map(|tag| json!({"name": tag}))
         .collect();
     let tags = namespace_path(name, &["tags"]);
@@ -199,7 +199,7 @@ async fn merge_namespace(
     });
     response.await?.json()?;
     if prefer_new {
-        let attributes = attributes_keeping_owner(new, current);
+        let attributes = namespace_attributes_keeping_owner(new, current);
         put_json(client, &namespace_path(name, &[]), &attributes).await?;
     }
     Ok(())
@@ -245,17 +245,17 @@ fn namespace_attributes(namespace: &Value) -> Value {
 
 /// Returns the attributes with which namespace `new` replaces the existing `current`. The owner is kept if `new` has
 /// none.
-fn attributes_keeping_owner(new: &Value, current: &Value) -> Value {
+fn namespace_attributes_keeping_owner(new: &Value, current: &Value) -> Value {
     let mut attributes = namespace_attributes(new);
     attributes["owner"] = new.get("owner").unwrap_or(&current["owner"]).clone();
     attributes
 }
 
 /// Iterates over the objects in a JSON array.
-fn json_objects(list: &Value) -> impl Iterator<Item = &Value> {
+fn objects_in_json_array(list: &Value) -> impl Iterator<Item = &Value> {
     items(list).filter(|item| item.is_object())
 }
 
-fn find_named<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
-    json_objects(list).find(|item| text(&item["name"]) == name)
+fn find_json_object_by_name<'a>(list: &'a Value, name: &str) -> Option<&'a Value> {
+    objects_in_json_array(list).find(|item| text(&item["name"]) == name)
 }

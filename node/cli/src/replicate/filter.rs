@@ -73,7 +73,7 @@ impl ReplicateFilter {
     }
 
     /// Returns true if an image could match the filter, judging by its ID alone.
-    pub(super) fn may_match(&self, id: &str) -> bool {
+    pub(super) fn allows_image_id(&self, id: &str) -> bool {
         self.ids.is_empty() || self.ids.iter().any(|named| named.to_string() == id)
     }
 

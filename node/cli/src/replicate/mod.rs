@@ -203,7 +203,7 @@ impl UploadArgs {
 }
 
 /// Prints a message to standard error over the progress bar, which then redraws itself.
-fn print_notice(text: &str) {
+fn print_over_progress_bar(text: &str) {
     if stderr().is_terminal() {
         drop(stderr().write_all(b"\r\x1b[2K"));
     }
@@ -261,7 +261,7 @@ impl CommonArgs {
         RunOptions {
             is_dry_run: pace.dry_run,
             retry_for: Duration::from_secs(self.retry_for),
-            on_retry: print_notice,
+            on_retry: print_over_progress_bar,
         }
     }
 }
@@ -286,7 +286,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 } else {
                     VerifyMode::Hash
                 };
-                run::dump_site(source, directory, mode, pace, scope).await
+                run::dump_images_to_directory(source, directory, mode, pace, scope).await
             }
             ReplicateCommand::Load {
                 directory,
@@ -301,7 +301,7 @@ pub fn run(command: &ReplicateCommand) -> CommandResult {
                 uploads,
                 known_chunks,
                 scope,
-            } => run::livecopy(sites, form, uploads, *known_chunks, scope).await,
+            } => run::copy_images_between_sites(sites, form, uploads, *known_chunks, scope).await,
         }
     })
 }

@@ -26,7 +26,7 @@ use crate::{
 const TICK: Duration = Duration::from_millis(200);
 
 pub(super) async fn print_total_size(source: &str, common: &CommonArgs) -> CommandResult {
-    let images = selected_images(&common.connect(source).await?, common).await?;
+    let images = list_filtered_source_images(&common.connect(source).await?, common).await?;
     let sizes = images
         .iter()
         .filter(|image| image.has_data())
@@ -50,7 +50,7 @@ pub(super) async fn compare_sites(
     }))
 }
 
-pub(super) async fn livecopy(
+pub(super) async fn copy_images_between_sites(
     sites: &Sites,
     copy_args: &CopyArgs,
     uploads: &UploadArgs,
@@ -58,10 +58,15 @@ pub(super) async fn livecopy(
     common: &CommonArgs,
 ) -> CommandResult {
     let (lines, bytes, _) = sync_sites(sites, copy_args, uploads, chunks, common).await?;
-    Ok(print_replication_report(lines, bytes, common, is_failure))
+    Ok(print_replication_report(
+        lines,
+        bytes,
+        common,
+        is_conflict_or_failure,
+    ))
 }
 
-pub(super) async fn dump_site(
+pub(super) async fn dump_images_to_directory(
     source: &str,
     directory: &Path,
     mode: VerifyMode,
@@ -70,7 +75,7 @@ pub(super) async fn dump_site(
 ) -> CommandResult {
     let source = common.connect(source).await?;
     let dump = Dump(directory.to_owned());
-    let images = selected_images(&source, common).await?;
+    let images = list_filtered_source_images(&source, common).await?;
     let claim = (!pace.dry_run).then(|| dump.lock());
     let _claim = claim.transpose()?;
     let meter = Meter::new(pace.rate.unwrap_or_default());
@@ -81,7 +86,12 @@ pub(super) async fn dump_site(
     };
     let lines = sync_images_concurrently(images, Some(&source), &meter, common, sync).await;
     let bytes = meter.transferred();
-    Ok(print_replication_report(lines, bytes, common, is_failure))
+    Ok(print_replication_report(
+        lines,
+        bytes,
+        common,
+        is_conflict_or_failure,
+    ))
 }
 
 pub(super) async fn load_dump_into_site(
@@ -94,7 +104,7 @@ pub(super) async fn load_dump_into_site(
     let dump = Dump(directory.to_owned());
     let (mut images, mut lines) = dump.list().await?;
     images.retain(|image| common.filter.matches(image));
-    lines.retain(|line| common.filter.may_match(&line.id));
+    lines.retain(|line| common.filter.allows_image_id(&line.id));
     let target = common.connect(target).await?;
     let at_target = list_site_images(&target, "target", common).await?;
     let copier = uploads.create_copier(target, copy_args, 0);
@@ -106,7 +116,12 @@ pub(super) async fn load_dump_into_site(
     };
     lines.extend(sync_images_concurrently(images, None, &copier.meter, common, sync).await);
     let bytes = copier.meter.transferred();
-    Ok(print_replication_report(lines, bytes, common, is_failure))
+    Ok(print_replication_report(
+        lines,
+        bytes,
+        common,
+        is_conflict_or_failure,
+    ))
 }
 
 /// Copies or compares images between two sites. Returns the result for each image, the number of bytes transferred, and
@@ -137,7 +152,7 @@ async fn sync_sites(
     Ok((lines, copier.meter.transferred(), others))
 }
 
-async fn selected_images(
+async fn list_filtered_source_images(
     source: &Endpoint,
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
@@ -204,7 +219,7 @@ async fn sync_images_concurrently(
     lines
 }
 
-fn is_failure(outcome: Outcome) -> bool {
+fn is_conflict_or_failure(outcome: Outcome) -> bool {
     matches!(outcome, Outcome::Conflict | Outcome::Failed)
 }
 

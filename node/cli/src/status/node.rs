@@ -18,7 +18,10 @@ pub(super) fn format_node_status(status: &Value) -> String {
     if let Some(commit) = status["commit"].as_str() {
         row("commit", commit.to_owned());
     }
-    row("feature level", format_count(&status["feature_level"]));
+    row(
+        "feature level",
+        format_count_or_unknown(&status["feature_level"]),
+    );
     row("ready", status["ready"].to_string());
     for cause in items(&status["not_ready"]) {
         row("not ready", text(cause).to_owned());
@@ -27,7 +30,10 @@ pub(super) fn format_node_status(status: &Value) -> String {
     row("uptime", HumanDuration(uptime).to_string());
     row("api", text(&status["api"]).to_owned());
     row("data directory", text(&status["data_dir"]).to_owned());
-    row("images", format_count(&status["registry"]["images"]));
+    row(
+        "images",
+        format_count_or_unknown(&status["registry"]["images"]),
+    );
     for (key, name) in [
         ("lost", "lost images"),
         ("unavailable", "unavailable images"),
@@ -39,7 +45,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
                 "unknown; `glimpse doctor copies` counts now".to_owned(),
             );
         } else if status["images"][key] != 0 {
-            row(name, format_count(&status["images"][key]));
+            row(name, format_count_or_unknown(&status["images"][key]));
         }
     }
     if status["images"]["current"] == false {
@@ -53,17 +59,20 @@ pub(super) fn format_node_status(status: &Value) -> String {
         row("cluster", format_quorum(status));
     }
     for (name, peer) in cluster["peers"].as_object().into_iter().flatten() {
-        row("peer", format_peer(name, peer));
+        row("peer", format_peer_health(name, peer));
     }
     for name in items(&cluster["draining"]) {
         row("draining", text(name).to_owned());
     }
     row("cache", format_cache_stats(&status["cache"]));
     for name in ["connections", "uploads", "downloads"] {
-        let limit = format_count(&status["load"][format!("max_{name}")]);
+        let limit = format_count_or_unknown(&status["load"][format!("max_{name}")]);
         row(
             name,
-            format!("{} of {limit}", format_count(&status["load"][name])),
+            format!(
+                "{} of {limit}",
+                format_count_or_unknown(&status["load"][name])
+            ),
         );
     }
     for warning in items(&status["warnings"]) {
@@ -75,7 +84,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
     format_columns(&rows)
 }
 
-fn format_count(value: &Value) -> String {
+fn format_count_or_unknown(value: &Value) -> String {
     value
         .as_u64()
         .map_or("unknown".to_owned(), |count| count.to_string())
@@ -87,12 +96,12 @@ fn format_quorum(status: &Value) -> String {
         id if status["raft_id"] == id => "this node is the leader",
         _ => "another node is the leader",
     };
-    let [reachable, voters] =
-        ["reachable", "voters"].map(|key| format_count(&status["cluster"]["quorum"][key]));
+    let [reachable, voters] = ["reachable", "voters"]
+        .map(|key| format_count_or_unknown(&status["cluster"]["quorum"][key]));
     format!("{reachable} of {voters} voters reachable; {leader}")
 }
 
-fn format_peer(name: &str, peer: &Value) -> String {
+fn format_peer_health(name: &str, peer: &Value) -> String {
     if peer["reachable"] != true {
         append_cause(&format!("{name} is unreachable"), text(&peer["error"]))
     } else if let Some(cause) = peer["not_serving"].as_str() {
@@ -128,7 +137,7 @@ mod tests {
     use super::format_node_status;
 
     #[test]
-    fn outdated_copy_counts_are_unknown() {
+    fn status_shows_outdated_copy_counts_as_unknown() {
         for current in [true, false] {
             let text = format_node_status(&json!({"images": {"current": current}}));
             assert_eq!(text.contains("no current count"), !current, "{text}");

@@ -88,7 +88,7 @@ impl ChunkCatalog {
     }
 
     /// Returns the target's images that may be the predecessor of `image`, best first.
-    pub(super) fn rank_bases(&self, image: &Record) -> Vec<ImageId> {
+    pub(super) fn rank_delta_bases(&self, image: &Record) -> Vec<ImageId> {
         let state = self.state.lock();
         let others = state.images.iter().filter(|(id, _)| **id != image.id);
         Lineage::from_record(&image.image).rank_bases(others.map(|(id, lineage)| (*id, lineage)))

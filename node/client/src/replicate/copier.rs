@@ -92,7 +92,7 @@ impl Copier {
             base: Mutex::new(BaseUse::Unused),
         };
         loop {
-            let was_rejected = transfer.delta_base_use() == BaseUse::Rejected;
+            let was_rejected = transfer.block_delta_state() == BaseUse::Rejected;
             let attempt =
                 self.run_remaining_steps(&transfer, last_seen.take(), &mut done, &mut retries);
             let error = match attempt.await {
@@ -103,7 +103,7 @@ impl Copier {
                 Err(error) => error,
             };
             // Send whole chunks at once. This does not count as a retry.
-            if !was_rejected && transfer.delta_base_use() == BaseUse::Rejected {
+            if !was_rejected && transfer.block_delta_state() == BaseUse::Rejected {
                 continue;
             }
             if let Err(error) = retries.wait_for_retry(error).await {
@@ -116,7 +116,7 @@ impl Copier {
         let outcome = if done.is_empty() {
             Outcome::Equal
         } else {
-            Outcome::for_change(is_copy, options.is_dry_run)
+            Outcome::for_copy_or_update(is_copy, options.is_dry_run)
         };
         let steps = Vec::from_iter(done.iter().map(Step::to_string));
         ImageReport::new(wanted, outcome, steps.join(", "))
@@ -140,7 +140,9 @@ impl Copier {
             if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
                 existing.members = self.target.members(existing).await?;
             }
-            let upload_offset = self.resume_offset(transfer, existing.as_ref()).await?;
+            let upload_offset = self
+                .fetch_resume_offset(transfer, existing.as_ref())
+                .await?;
             if let Some(at) = upload_offset {
                 retries.record_offset(at);
                 existing = existing.as_ref().map(Record::as_queued);
@@ -171,7 +173,7 @@ impl Copier {
 
     /// Asks the target where an interrupted resumable upload of this image can continue, if there is one. A dry run
     /// does not ask, because asking makes the target abort any request that is still writing to the upload.
-    async fn resume_offset(
+    async fn fetch_resume_offset(
         &self,
         transfer: &Transfer<'_>,
         existing: Option<&Record>,
@@ -225,18 +227,22 @@ impl Copier {
         let manifest = transfer.source.manifest(image).await?;
         let Some(manifest) = manifest.filter(|manifest| Some(manifest.length()) == image.size())
         else {
-            return self.send_to_glimpse(transfer, None, upload_offset).await;
+            return self
+                .upload_to_glimpse_target(transfer, None, upload_offset)
+                .await;
         };
         let delta = self.catalog.plan_delta(target, image.id, &manifest).await?;
         if self.uses_block_deltas
             && extensions.has_block_deltas
-            && transfer.delta_base_use() != BaseUse::Rejected
+            && transfer.block_delta_state() != BaseUse::Rejected
         {
-            let base = self.choose_base(transfer, &delta.entries).await;
+            let base = self.choose_delta_base_image(transfer, &delta.entries).await;
             *transfer.base.lock() = base.map_or(BaseUse::Unused, BaseUse::Against);
         }
         let entries = Some(delta.entries.as_slice());
-        let sent = self.send_to_glimpse(transfer, entries, upload_offset).await;
+        let sent = self
+            .upload_to_glimpse_target(transfer, entries, upload_offset)
+            .await;
         match &sent {
             Ok(()) => self.catalog.add_image(image, &manifest),
             Err(TransferError::Cut(cause)) => delta.forget_unreadable_images(cause),
@@ -246,7 +252,7 @@ impl Copier {
     }
 
     /// Returns an image at the target against which the source can encode the missing chunks as block deltas.
-    async fn choose_base(
+    async fn choose_delta_base_image(
         &self,
         transfer: &Transfer<'_>,
         entries: &[DeltaEntry],
@@ -254,7 +260,7 @@ impl Copier {
         if count_missing_chunks(entries) < MIN_NEW_CHUNKS {
             return None;
         }
-        let ranked = self.catalog.rank_bases(transfer.image);
+        let ranked = self.catalog.rank_delta_bases(transfer.image);
         for base in ranked.into_iter().take(MAX_BASE_OFFERS) {
             if transfer.source.accepts_base(transfer.image, base).await {
                 return Some(base);
@@ -265,7 +271,7 @@ impl Copier {
 
     /// Sends the data to a Glimpse target. Uses a resumable upload if one has already begun, or if the data is large
     /// enough and the target accepts it.
-    async fn send_to_glimpse(
+    async fn upload_to_glimpse_target(
         &self,
         transfer: &Transfer<'_>,
         entries: Option<&[DeltaEntry]>,
@@ -282,7 +288,9 @@ impl Copier {
             }
             if let Some(from) = upload_offset {
                 let entries = entries.unwrap_or_default();
-                return transfer.send_remainder(entries, from, &hashes).await;
+                return transfer
+                    .finish_resumable_upload(entries, from, &hashes)
+                    .await;
             }
         }
         match entries {

@@ -146,7 +146,8 @@ impl Dump {
                     .await?;
                 drop(fs::remove_file(&damaged).await);
             }
-            let outcome = Outcome::for_change(lacks_data || existing.is_none(), options.is_dry_run);
+            let outcome =
+                Outcome::for_copy_or_update(lacks_data || existing.is_none(), options.is_dry_run);
             let detail = is_damaged.then_some("its data in the dump was missing or corrupt");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };

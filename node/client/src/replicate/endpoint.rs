@@ -18,9 +18,10 @@ use super::{
 };
 use crate::{
     BufferedResponse, Client, ClientSetupError, Login, NO_IMAGE_API, StallPolicy, escape,
-    header_text, page_items,
+    header_text,
     resumable::ResumableUpload,
-    transfer::{TransferError, open_download, stream_body},
+    take_page_items,
+    transfer::{TransferError, open_download, stream_response_body},
 };
 
 const PATCH: &str = "application/openstack-images-v2.1-json-patch";
@@ -37,7 +38,7 @@ pub(super) struct Extensions {
 }
 
 /// Returns the URL path of an image, with `suffix` appended.
-pub(super) fn image_path(id: ImageId, suffix: &str) -> String {
+pub(super) fn image_api_path(id: ImageId, suffix: &str) -> String {
     format!("/v2/images/{id}{suffix}")
 }
 
@@ -77,12 +78,14 @@ impl Endpoint {
             let cause = format!("{NO_IMAGE_API}: {}", response.status);
             return Err(TransferError::Refused(cause));
         }
-        page_items(&mut response.json_or_transfer_error()?, "images").map(drop)
+        take_page_items(&mut response.json_or_transfer_error()?, "images").map(drop)
     }
 
     /// Fetches an image's record without its members. Returns `None` if it is not found.
     pub async fn show(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
-        let response = self.call(Method::GET, &image_path(id, ""), None).await?;
+        let response = self
+            .call(Method::GET, &image_api_path(id, ""), None)
+            .await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
@@ -95,7 +98,7 @@ impl Endpoint {
         if !image.is_shared() {
             return Ok(None);
         }
-        let path = image_path(image.id, "/members");
+        let path = image_api_path(image.id, "/members");
         let response = self.call(Method::GET, &path, None).await?;
         let list = response.json_or_transfer_error()?;
         let member = |entry: &Value| {
@@ -133,13 +136,13 @@ impl Endpoint {
     /// Applies JSON Patch operations to an image.
     pub async fn patch(&self, id: ImageId, operations: &[Value]) -> Result<(), TransferError> {
         let body = Value::from(operations);
-        self.send_change(Method::PATCH, &image_path(id, ""), Some(&body))
+        self.send_modifying_request(Method::PATCH, &image_api_path(id, ""), Some(&body))
             .await
     }
 
     /// Deletes an image.
     pub async fn delete(&self, id: ImageId) -> Result<(), TransferError> {
-        self.send_change(Method::DELETE, &image_path(id, ""), None)
+        self.send_modifying_request(Method::DELETE, &image_api_path(id, ""), None)
             .await
     }
 
@@ -149,8 +152,8 @@ impl Endpoint {
         id: ImageId,
         action: &str,
     ) -> Result<(), TransferError> {
-        let path = image_path(id, &format!("/actions/{action}"));
-        self.send_change(Method::POST, &path, None).await
+        let path = image_api_path(id, &format!("/actions/{action}"));
+        self.send_modifying_request(Method::POST, &path, None).await
     }
 
     pub(super) async fn set_members(
@@ -159,23 +162,25 @@ impl Endpoint {
         present: &Members,
         wanted: &Members,
     ) -> Result<(), TransferError> {
-        let all = image_path(id, "/members");
+        let all = image_api_path(id, "/members");
         let member_path = |member: &str| format!("{all}/{}", escape(member));
         for member in present.keys() {
             if !wanted.contains_key(member) {
-                self.send_change(Method::DELETE, &member_path(member), None)
+                self.send_modifying_request(Method::DELETE, &member_path(member), None)
                     .await?;
             }
         }
         for (member, status) in wanted {
             if !present.contains_key(member) {
                 let body = json!({"member": member});
-                self.send_change(Method::POST, &all, Some(&body)).await?;
+                self.send_modifying_request(Method::POST, &all, Some(&body))
+                    .await?;
             }
             if present.get(member).map_or("pending", String::as_str) != status {
                 let path = member_path(member);
                 let body = json!({"status": status});
-                self.send_change(Method::PUT, &path, Some(&body)).await?;
+                self.send_modifying_request(Method::PUT, &path, Some(&body))
+                    .await?;
             }
         }
         Ok(())
@@ -183,7 +188,7 @@ impl Endpoint {
 
     /// Returns the extensions that the site supports. To find out, requests the manifest of its image `id`.
     pub(super) async fn probe_extensions(&self, id: ImageId) -> Result<Extensions, TransferError> {
-        let path = image_path(id, "/glimpse/v1/manifest?wait=false");
+        let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
         match TransferError::from_status(response.status, &response.body) {
             transient @ TransferError::Cut(_) => Err(transient),
@@ -196,7 +201,7 @@ impl Endpoint {
 
     /// Fetches an image's manifest, if the service supports manifests and has this one ready.
     pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
-        let path = image_path(id, "/glimpse/v1/manifest?wait=false");
+        let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
         let response = self.call(Method::GET, &path, None).await?;
         if response.status.is_server_error() {
             return Err(TransferError::from_status(response.status, &response.body));
@@ -207,7 +212,7 @@ impl Endpoint {
     }
 
     pub(super) fn resumable_upload(&self, id: ImageId) -> ResumableUpload<'_> {
-        ResumableUpload::new(&self.0, &image_path(id, ""))
+        ResumableUpload::new(&self.0, &image_api_path(id, ""))
     }
 
     /// Starts a resumable upload of `size` bytes. Returns false if the target refuses, for example for lack of space,
@@ -253,7 +258,7 @@ impl Endpoint {
     }
 
     /// Sends a modifying request. Any status other than success is an error.
-    async fn send_change(
+    async fn send_modifying_request(
         &self,
         method: Method,
         path: &str,
@@ -290,7 +295,7 @@ impl Source for Endpoint {
     ) -> Result<DataStream, TransferError> {
         let last = end.map_or(String::new(), |end| end.saturating_sub(1).to_string());
         let range = (start > 0 || end.is_some()).then(|| format!("bytes={start}-{last}"));
-        let path = image_path(image.id, "/file");
+        let path = image_api_path(image.id, "/file");
         let mut response = open_download(&self.0, &path, range.as_deref()).await?;
         if range.is_some() && response.status() == StatusCode::BAD_REQUEST {
             // Most Glance stores do not support range requests, so download the whole image and skip to `start`.
@@ -309,7 +314,7 @@ impl Source for Endpoint {
             }
             _ => return Err(TransferError::from_response(response).await),
         };
-        Ok(stream_body(response, skip))
+        Ok(stream_response_body(response, skip))
     }
 
     async fn manifest(&self, image: &Record) -> Result<Option<Manifest>, TransferError> {
@@ -317,13 +322,13 @@ impl Source for Endpoint {
     }
 
     async fn accepts_base(&self, image: &Record, base: ImageId) -> bool {
-        let path = image_path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
+        let path = image_api_path(image.id, &format!("/glimpse/v1/chunks?base={base}"));
         let response = self.call(Method::GET, &path, None).await;
         response.is_ok_and(|response| delta_base::is_accepted(&response.headers))
     }
 
     async fn frame(&self, image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
-        let path = image_path(
+        let path = image_api_path(
             image.id,
             &format!("/glimpse/v1/chunks?at={index}&base={base}"),
         );

@@ -85,7 +85,7 @@ pub(crate) fn plan_copy_steps(
             interim
         }
         Some(present) if lacks_data => {
-            steps.extend(plan_patch(&present, &interim));
+            steps.extend(diff_attributes_to_patch(&present, &interim));
             interim
         }
         Some(present) => present,
@@ -96,7 +96,7 @@ pub(crate) fn plan_copy_steps(
     } else {
         steps.extend(lacks_data.then_some(Step::Data));
         steps.extend((is_deactivated && !was_deactivated).then_some(Step::Deactivate));
-        steps.extend(plan_patch(&present, &attributes));
+        steps.extend(diff_attributes_to_patch(&present, &attributes));
     }
     if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
         let present = existing.and_then(|existing| existing.members.as_ref());
@@ -115,7 +115,10 @@ pub(super) fn can_resume_upload(wanted: &Record, existing: &Record, options: &Co
             .is_ok_and(|steps| steps.contains(&Step::Data))
 }
 
-fn plan_patch(present: &Map<String, Value>, wanted: &Map<String, Value>) -> Option<Step> {
+fn diff_attributes_to_patch(
+    present: &Map<String, Value>,
+    wanted: &Map<String, Value>,
+) -> Option<Step> {
     let removed = present.keys().filter(|name| !wanted.contains_key(*name));
     let changed = wanted
         .keys()
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn resume_needs_verifiable_missing_data() {
+    fn replication_resumes_only_unfinished_uploads_with_known_checksum() {
         let saving = json!({"status": "saving"});
         let table = json!([
             [{}, saving, false, true],
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_options_alter_plan() {
+    fn copy_options_change_planned_replication_steps() {
         let mut choices = CopyOptions {
             unchecked_signatures: true,
             ..CopyOptions::default()

@@ -30,7 +30,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns the outcome for an image that was changed, or would be changed in a dry run.
-    pub(super) fn for_change(is_copy: bool, is_dry_run: bool) -> Self {
+    pub(super) fn for_copy_or_update(is_copy: bool, is_dry_run: bool) -> Self {
         match (is_copy, is_dry_run) {
             (true, false) => Self::Copied,
             (false, false) => Self::Updated,

@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     Source,
-    endpoint::{Endpoint, image_path},
+    endpoint::{Endpoint, image_api_path},
     meter::Meter,
     range_reader::RangeReader,
     record::Record,
@@ -70,35 +70,35 @@ pub(super) enum BaseUse {
 type BodySender = mpsc::Sender<Option<Bytes>>;
 
 impl Transfer<'_> {
-    pub(super) fn delta_base_use(&self) -> BaseUse {
+    pub(super) fn block_delta_state(&self) -> BaseUse {
         *self.base.lock()
     }
 
     /// Uploads all of the data. The last piece is held back until the data has been verified against the source's
     /// hashes.
     pub(super) async fn send_whole(&self) -> Result<(), TransferError> {
-        let mut request = self.put_request("/file");
+        let mut request = self.build_put_request("/file");
         if let Some(size) = self.image.size() {
             request = request.header(header::CONTENT_LENGTH, size);
         }
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
-        let writing = self.write_whole(&out);
+        let writing = self.write_verified_full_body(&out);
         check_upload_response(self.send_streaming_request(request, body, writing).await?).await
     }
 
     /// Uploads the data as a delta, which includes only the chunks that the target lacks and refers to the others. The
     /// target verifies each chunk against its digest.
     pub(super) async fn send_delta(&self, entries: &[DeltaEntry]) -> Result<(), TransferError> {
-        let request = self.put_request("/glimpse/v1/delta");
+        let request = self.build_put_request("/glimpse/v1/delta");
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
-        let writing = self.write_delta(&out, entries, 0);
+        let writing = self.write_delta_body(&out, entries, 0);
         check_upload_response(self.send_streaming_request(request, body, writing).await?).await
     }
 
     /// Completes a resumable upload from offset `from`. `entries` lists every chunk of the image and whether the target
     /// has it; if it is empty, all remaining bytes are sent. The target verifies the whole image against `hashes`, so
     /// it does not matter which client sent the beginning.
-    pub(super) async fn send_remainder(
+    pub(super) async fn finish_resumable_upload(
         &self,
         entries: &[DeltaEntry],
         from: u64,
@@ -109,7 +109,7 @@ impl Transfer<'_> {
             .append_request(from, true, delta::MEDIA_TYPE)
             .header(ExpectedHashes::HEADER, hashes.to_string());
         let (out, body) = mpsc::channel(QUEUE_CAPACITY);
-        let writing = self.write_delta(&out, entries, from);
+        let writing = self.write_delta_body(&out, entries, from);
         let error = match self.send_streaming_request(request, body, writing).await {
             Ok(response) => {
                 // Two refusals are retryable: 404 (the target no longer has the upload, so start a new one) and 413
@@ -137,7 +137,7 @@ impl Transfer<'_> {
         })
     }
 
-    async fn write_whole(&self, out: &BodySender) -> Result<(), TransferError> {
+    async fn write_verified_full_body(&self, out: &BodySender) -> Result<(), TransferError> {
         let mut hashes = Hashes::start(&self.image.image).map_err(TransferError::Refused)?;
         let mut pieces = RangeReader::new(self, 0, None);
         let size = self.image.size();
@@ -153,7 +153,7 @@ impl Transfer<'_> {
                 .await?;
         }
         if size.is_some_and(|size| hashes.offset < size) {
-            return Err(truncated_error());
+            return Err(source_truncated_error());
         }
         let verified = hashes.verify(&self.image.image).await;
         verified.map_err(TransferError::Refused)?;
@@ -161,7 +161,7 @@ impl Transfer<'_> {
         self.enqueue_piece(out, None).await
     }
 
-    async fn write_delta(
+    async fn write_delta_body(
         &self,
         out: &BodySender,
         entries: &[DeltaEntry],
@@ -179,19 +179,20 @@ impl Transfer<'_> {
             self.enqueue_piece(out, Some(DeltaEntry::Raw(raw_bytes).encode()))
                 .await?;
             let mut pieces = RangeReader::new(self, from, raw_end);
-            self.copy_bytes(&mut pieces, out, raw_bytes).await?;
+            self.forward_source_bytes(&mut pieces, out, raw_bytes)
+                .await?;
         }
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
             let end = index + run.len() as u32;
             let is_missing = run.iter().any(is_sent);
-            if is_missing && let BaseUse::Against(base) = self.delta_base_use() {
+            if is_missing && let BaseUse::Against(base) = self.block_delta_state() {
                 self.write_block_deltas(out, run, index, base).await?;
             } else if is_missing {
                 let mut pieces = RangeReader::new(self, offset(index), Some(offset(end)));
                 for (entry, index) in run.iter().zip(index..) {
                     self.enqueue_piece(out, Some(entry.encode())).await?;
                     let length = chunk_len(size, index).into();
-                    self.copy_bytes(&mut pieces, out, length).await?;
+                    self.forward_source_bytes(&mut pieces, out, length).await?;
                 }
             } else {
                 let encoded = Vec::from_iter(run.iter().flat_map(|entry| entry.encode()));
@@ -228,7 +229,7 @@ impl Transfer<'_> {
                     let length = u64::from(chunk_len(size, index));
                     self.enqueue_piece(out, Some(entry.encode())).await?;
                     let mut pieces = RangeReader::new(self, start, Some(start + length));
-                    self.copy_bytes(&mut pieces, out, length).await?;
+                    self.forward_source_bytes(&mut pieces, out, length).await?;
                 }
                 index += 1;
             }
@@ -237,14 +238,14 @@ impl Transfer<'_> {
     }
 
     /// Sends `left` bytes from the source.
-    async fn copy_bytes(
+    async fn forward_source_bytes(
         &self,
         from: &mut RangeReader<'_>,
         out: &BodySender,
         mut left: u64,
     ) -> Result<(), TransferError> {
         while left > 0 {
-            let piece = from.next(left).await?.ok_or_else(truncated_error)?;
+            let piece = from.next(left).await?.ok_or_else(source_truncated_error)?;
             left -= piece.len() as u64;
             self.send_throttled(out, piece).await?;
         }
@@ -268,15 +269,15 @@ impl Transfer<'_> {
     ) -> Result<(), TransferError> {
         // Ignore a closed channel: the request has ended, and its response gives the reason.
         let sent = timeout(self.stall_timeout(), out.send(piece)).await;
-        sent.map(drop).map_err(|_| timeout_error())
+        sent.map(drop).map_err(|_| target_timeout_error())
     }
 
     fn stall_timeout(&self) -> Duration {
         STALL_TIMEOUT + Duration::from_secs(self.image.size().unwrap_or_default() / MIN_TARGET_RATE)
     }
 
-    fn put_request(&self, suffix: &str) -> RequestBuilder {
-        let path = image_path(self.image.id, suffix);
+    fn build_put_request(&self, suffix: &str) -> RequestBuilder {
+        let path = image_api_path(self.image.id, suffix);
         let request = self.target.0.request(Method::PUT, &path);
         request.header(header::CONTENT_TYPE, "application/octet-stream")
     }
@@ -303,7 +304,7 @@ impl Transfer<'_> {
                 return error;
             }
             sleep(self.stall_timeout()).await;
-            timeout_error()
+            target_timeout_error()
         };
         let response = tokio::select! {
             biased;
@@ -312,7 +313,7 @@ impl Transfer<'_> {
         }?;
         let is_rejected =
             !response.status().is_success() && response.status() != StatusCode::UNAUTHORIZED;
-        if is_rejected && matches!(self.delta_base_use(), BaseUse::Against(_)) {
+        if is_rejected && matches!(self.block_delta_state(), BaseUse::Against(_)) {
             *self.base.lock() = BaseUse::Rejected;
         }
         Ok(response)
@@ -327,7 +328,7 @@ async fn check_upload_response(response: Response) -> Result<(), TransferError> 
     }
     let error = timeout(STALL_TIMEOUT, TransferError::from_response(response))
         .await
-        .unwrap_or_else(|_| timeout_error());
+        .unwrap_or_else(|_| target_timeout_error());
     Err(match status {
         // The token has expired or the target's state has changed. A retry reads the state again.
         StatusCode::UNAUTHORIZED | StatusCode::CONFLICT => TransferError::Cut(error.cause()),
@@ -335,10 +336,10 @@ async fn check_upload_response(response: Response) -> Result<(), TransferError> 
     })
 }
 
-fn truncated_error() -> TransferError {
+fn source_truncated_error() -> TransferError {
     TransferError::Cut("the source sent less data than the image size".to_owned())
 }
 
-fn timeout_error() -> TransferError {
+fn target_timeout_error() -> TransferError {
     TransferError::Cut("timed out waiting for the target to accept data or respond".to_owned())
 }

@@ -18,7 +18,7 @@ pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
     Ok(token)
 }
 
-fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Reference<'c>> {
+fn keystone_user_from_cloud<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Reference<'c>> {
     if let Some(id) = cloud.text(&["user_id"]) {
         return Ok(Reference::Id(id));
     }
@@ -29,7 +29,10 @@ fn user_reference<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Reference<
 }
 
 /// Returns the scope of the token to ask for: a project, a domain, a trust or the system.
-fn login_scope<'c>(cloud: &'c Cloud, kind: &str) -> anyhow::Result<Option<LoginScope<'c>>> {
+fn keystone_scope_from_cloud<'c>(
+    cloud: &'c Cloud,
+    kind: &str,
+) -> anyhow::Result<Option<LoginScope<'c>>> {
     let get = |name: &str| cloud.text(&[name]);
     let project_or_domain = if let Some(id) = get("project_id") {
         Some(LoginScope::Project(Reference::Id(id)))
@@ -142,10 +145,10 @@ impl Credentials {
                     return Ok(Self::Token(given));
                 }
                 // Exchange the token for a scoped one only if the settings name a scope, such as a project.
-                login_scope(cloud, kind)?.map(|_| Identity::Token(token))
+                keystone_scope_from_cloud(cloud, kind)?.map(|_| Identity::Token(token))
             }
             "password" | "v3password" => {
-                let user = user_reference(cloud, kind)?;
+                let user = keystone_user_from_cloud(cloud, kind)?;
                 Some(Identity::Password(user, need("password")?))
             }
             "v3applicationcredential" => {
@@ -154,7 +157,7 @@ impl Credentials {
                     Some(Identity::Credential(id, secret))
                 } else {
                     let name = need("application_credential_name")?;
-                    let user = user_reference(cloud, kind)?;
+                    let user = keystone_user_from_cloud(cloud, kind)?;
                     Some(Identity::NamedCredential(user, name, secret))
                 }
             }
@@ -171,7 +174,7 @@ impl Credentials {
         // An application credential has its own scope, and Keystone rejects a request that specifies another.
         let scope = match kind {
             "v3applicationcredential" => None,
-            _ => login_scope(cloud, kind)?,
+            _ => keystone_scope_from_cloud(cloud, kind)?,
         };
         Ok(Self::Keystone {
             url: format!("{}/v3", url.strip_suffix("/v3").unwrap_or(url)),
@@ -182,7 +185,7 @@ impl Credentials {
 }
 
 /// Checks that the cloud `name` in `file` has all settings for a login, and that the TLS files it names are usable.
-pub(crate) fn check_login_settings(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
+pub(crate) fn validate_cloud_login_settings(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
     let cloud = super::load_cloud_from_file(file, name)?;
     if let Credentials::Keystone { url, .. } = Credentials::from_settings(&cloud)? {
         tls_config(&cloud, &url).map_err(anyhow::Error::msg)?;

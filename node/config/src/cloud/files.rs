@@ -8,7 +8,7 @@ use std::{
 use glimpse_text::yaml;
 use serde_json::Value;
 
-use super::{Environment, nonempty_variable};
+use super::{Environment, nonempty_environment_variable};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
@@ -33,7 +33,7 @@ pub(super) fn read_yaml_file(path: &Path) -> io::Result<Value> {
 }
 
 /// Reads the first readable file: `first`, or else `stem` with an extension in one of the search folders.
-pub(super) fn read_first_existing_file(
+pub(super) fn find_and_parse_cloud_yaml(
     stem: &str,
     first: Option<&str>,
     environment: &Environment,
@@ -53,7 +53,7 @@ pub(super) fn read_first_existing_file(
 }
 
 fn cloud_config_directories(environment: &Environment) -> Vec<PathBuf> {
-    let get = |name: &str| nonempty_variable(environment, name);
+    let get = |name: &str| nonempty_environment_variable(environment, name);
     let config = |home: &str| Path::new(home).join(".config");
     let user_config = get("XDG_CONFIG_HOME").map(PathBuf::from);
     let user_config = user_config.or_else(|| get("HOME").map(config));

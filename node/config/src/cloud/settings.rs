@@ -67,7 +67,7 @@ pub(super) fn merge_yaml(base: &mut Value, other: Value) {
 }
 
 /// Returns the name of the entry's profile.
-pub(super) fn profile_name(entry: &Value) -> Option<&str> {
+pub(super) fn cloud_vendor_profile_name(entry: &Value) -> Option<&str> {
     let name = entry.get("profile").or_else(|| entry.get("cloud"))?;
     name.as_str().filter(|name| !name.is_empty())
 }
@@ -85,12 +85,12 @@ pub(super) fn resolve_cloud_settings(
     if !entry.is_object() {
         bail!("the entry is not a mapping of settings");
     }
-    let (region, values) = choose_region(entry, profile, wanted)?;
+    let (region, values) = choose_cloud_region(entry, profile, wanted)?;
     let mut top = BTreeMap::new();
     let mut auth = BTreeMap::new();
     for layer in [profile, entry, &values] {
-        overlay_settings(&mut top, layer);
-        overlay_settings(&mut auth, &layer["auth"]);
+        overlay_json_onto_settings(&mut top, layer);
+        overlay_json_onto_settings(&mut auth, &layer["auth"]);
     }
     let mut cloud = Cloud::default();
     cloud.settings.extend(top.clone());
@@ -136,7 +136,8 @@ fn resolve_tls_verification(cloud: &mut Cloud) {
         None if !has_ca_file && !verify.is_empty() => cloud.set("cacert", &verify),
         Some(_) | None => {}
     }
-    cloud.skips_verification = cloud.has_bool("insecure", true) || cloud.has_bool("verify", false);
+    cloud.skips_verification =
+        cloud.bool_setting_equals("insecure", true) || cloud.bool_setting_equals("verify", false);
 }
 
 /// Returns warnings about settings that have no effect. `top` holds the top-level settings of the cloud's entry, and
@@ -188,7 +189,7 @@ fn ignored_setting_warnings(
 }
 
 /// Copies the members of `layer` into `settings`. Null clears a setting, and a list is joined with commas.
-fn overlay_settings(settings: &mut BTreeMap<String, String>, layer: &Value) {
+fn overlay_json_onto_settings(settings: &mut BTreeMap<String, String>, layer: &Value) {
     for (name, value) in layer.as_object().into_iter().flatten() {
         let text = match value {
             Value::String(text) => text.clone(),
@@ -201,7 +202,7 @@ fn overlay_settings(settings: &mut BTreeMap<String, String>, layer: &Value) {
 }
 
 /// Selects the region `wanted`, or else the cloud's first. Returns its name (maybe empty) and its setting overrides.
-fn choose_region(
+fn choose_cloud_region(
     entry: &Value,
     profile: &Value,
     wanted: Option<&str>,
@@ -222,7 +223,10 @@ fn choose_region(
         Some(Value::Object(_)) => bail!("regions must be a list"),
         Some(_) | None => Vec::new(),
     };
-    let regions: Vec<_> = regions.iter().map(split_region).collect::<Result<_, _>>()?;
+    let regions: Vec<_> = regions
+        .iter()
+        .map(parse_region_name_and_overrides)
+        .collect::<Result<_, _>>()?;
     let Some(wanted) = wanted else {
         return Ok(regions.into_iter().next().unwrap_or_default());
     };
@@ -236,7 +240,7 @@ fn choose_region(
 
 /// Splits a region entry into its name and the settings it overrides. An entry is either a name or a mapping with
 /// `name` and `values`. A null in `values` overrides nothing.
-fn split_region(region: &Value) -> anyhow::Result<(String, Value)> {
+fn parse_region_name_and_overrides(region: &Value) -> anyhow::Result<(String, Value)> {
     let mut keys = region.as_object().into_iter().flat_map(Map::keys);
     let is_valid = keys.all(|key| key == "name" || key == "values");
     let name = region

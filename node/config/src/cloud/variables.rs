@@ -63,14 +63,14 @@ const NEVER_SUPPLIED: [&str; 6] = [
 ];
 
 /// Copies from `variables` each group of settings that `cloud` does not set.
-pub(super) fn fill_missing_settings(cloud: &mut Cloud, variables: &Cloud) {
+pub(super) fn fill_cloud_settings_from_environment(cloud: &mut Cloud, variables: &Cloud) {
     let mut names = Vec::new();
     for (group, others) in GROUPS {
         if cloud.text(group).or(cloud.text(others)).is_none() {
             names.extend_from_slice(group);
         }
     }
-    names.retain(|name| keeps_login_method(cloud, name));
+    names.retain(|name| setting_preserves_login_method(cloud, name));
     for name in names {
         if let Some(value) = variables.text(&[name]) {
             cloud.set(name, value);
@@ -79,7 +79,7 @@ pub(super) fn fill_missing_settings(cloud: &mut Cloud, variables: &Cloud) {
 }
 
 /// Returns false if taking the setting `name` from the environment would change how the cloud authenticates.
-fn keeps_login_method(cloud: &Cloud, name: &str) -> bool {
+fn setting_preserves_login_method(cloud: &Cloud, name: &str) -> bool {
     if !matches!(name, "auth_url" | "auth_type") && !SECRETS.contains(&name) {
         return true;
     }
@@ -101,7 +101,7 @@ fn keeps_login_method(cloud: &Cloud, name: &str) -> bool {
 }
 
 /// Returns the names of the variables whose values differ from the settings of `cloud`.
-pub(super) fn list_ignored_variables(
+pub(super) fn list_ignored_openstack_variables(
     cloud: &Cloud,
     variables: &Cloud,
     environment: &Environment,

@@ -42,7 +42,7 @@ pub fn generate_key() -> Result<String, String> {
 /// Creates the certificate of a new root CA for the private key `key`. Both are in PEM format.
 pub fn create_root(common_name: &str, key: &str) -> Result<String, String> {
     let key = KeyPair::from_pem(key).map_err(|_| NO_KEY)?;
-    let certificate = ca_params(common_name, 1).self_signed(&key);
+    let certificate = ca_certificate_params(common_name, 1).self_signed(&key);
     Ok(certificate.map_err(|cause| cause.to_string())?.pem())
 }
 
@@ -65,8 +65,9 @@ impl Authority {
     ) -> anyhow::Result<Self> {
         let key = KeyPair::try_from(key).map_err(|_| anyhow!(NO_KEY))?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = parse_subject(&certificate).context(NO_CERTIFICATE)?;
-        if public_key(&certificate).as_deref() != Some(key.der_bytes()) {
+        params.distinguished_name =
+            parse_certificate_subject(&certificate).context(NO_CERTIFICATE)?;
+        if extract_certificate_public_key(&certificate).as_deref() != Some(key.der_bytes()) {
             bail!("the private key does not belong to the certificate");
         }
         Ok(Self {
@@ -89,7 +90,7 @@ impl Authority {
     /// its certificate and its private key in PEM format.
     pub fn delegate(&self, name: &str) -> Result<(String, String), String> {
         let create = || -> Result<(String, String), rcgen::Error> {
-            let mut params = ca_params("Glimpse edge", 0);
+            let mut params = ca_certificate_params("Glimpse edge", 0);
             params.subject_alt_names = CertificateParams::new([name.to_owned()])?.subject_alt_names;
             params.name_constraints = Some(NameConstraints {
                 permitted_subtrees: vec![GeneralSubtree::DnsName(name.to_owned())],
@@ -134,7 +135,7 @@ impl Authority {
 }
 
 /// Returns the parameters of a CA below which a chain may have `intermediates` further CAs.
-fn ca_params(common_name: &str, intermediates: u8) -> CertificateParams {
+fn ca_certificate_params(common_name: &str, intermediates: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = distinguished_name(common_name);
     params.not_before = date_time_ymd(1970, 1, 1);
@@ -153,7 +154,7 @@ fn distinguished_name(common_name: &str) -> DistinguishedName {
 }
 
 /// Extracts a certificate's subject. Preserves the ASN.1 string types, because issuer names are compared byte for byte.
-fn parse_subject(certificate: &[u8]) -> Option<DistinguishedName> {
+fn parse_certificate_subject(certificate: &[u8]) -> Option<DistinguishedName> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let mut name = DistinguishedName::new();
     for part in certificate.tbs_certificate().subject().iter() {
@@ -173,14 +174,14 @@ fn parse_subject(certificate: &[u8]) -> Option<DistinguishedName> {
 }
 
 /// Extracts a certificate's public key, without its algorithm.
-pub(super) fn public_key(certificate: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn extract_certificate_public_key(certificate: &[u8]) -> Option<Vec<u8>> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let info = certificate.tbs_certificate().subject_public_key_info();
     Some(info.subject_public_key.raw_bytes().to_vec())
 }
 
 /// Returns when a certificate expires, in seconds since the Unix epoch.
-pub(super) fn parse_expiry(certificate: &[u8]) -> Option<u64> {
+pub(super) fn parse_certificate_expiry(certificate: &[u8]) -> Option<u64> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let not_after = certificate.tbs_certificate().validity().not_after;
     Some(not_after.to_unix_duration().as_secs())

@@ -12,7 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use rustls::{crypto::ring, pki_types::CertificateDer, server::ParsedCertificate};
 
-use super::authority::{Authority, public_key};
+use super::authority::{Authority, extract_certificate_public_key};
 use crate::ClusterTls;
 
 /// The maximum number of revocations in one site.
@@ -75,7 +75,10 @@ impl Revocations {
     /// Creates an empty list that accepts revocations from any of the CAs `authorities`.
     pub fn new(authorities: &[CertificateDer<'_>]) -> Self {
         Self {
-            signers: authorities.iter().filter_map(|ca| public_key(ca)).collect(),
+            signers: authorities
+                .iter()
+                .filter_map(|ca| extract_certificate_public_key(ca))
+                .collect(),
             signatures: Mutex::default(),
             last_added: Mutex::default(),
         }
@@ -87,7 +90,7 @@ impl Revocations {
         for (id, signature) in lines.filter_map(|line| line.split_once(' ')) {
             if self.contains(id)
                 || self.count() >= MAX_REVOCATIONS
-                || !self.is_signed(id, signature)
+                || !self.has_valid_ca_signature(id, signature)
             {
                 continue;
             }
@@ -98,7 +101,7 @@ impl Revocations {
         }
     }
 
-    fn is_signed(&self, id: &str, signature: &str) -> bool {
+    fn has_valid_ca_signature(&self, id: &str, signature: &str) -> bool {
         let Ok(signature) = hex::decode(signature) else {
             return false;
         };

@@ -26,7 +26,7 @@ use rustls::{
 
 use super::{
     authority::{self, Authority},
-    client_verifier, load_ca_certificates, load_ca_roots,
+    build_client_certificate_verifier, load_ca_certificates, load_ca_roots,
     renewal::{RenewingCertificate, tls_configs},
     revocations::{self, Revocations},
 };
@@ -96,7 +96,7 @@ impl SiteTls {
         let authorities = load_ca_certificates(files)?;
         let roots = Arc::new(load_ca_roots(files)?);
         let verifier = Arc::new(SiteVerifier {
-            clients: client_verifier(&roots)?,
+            clients: build_client_certificate_verifier(&roots)?,
             servers: WebPkiServerVerifier::builder_with_provider(roots, provider).build()?,
             revocations: Revocations::new(&authorities),
         });
@@ -131,7 +131,7 @@ impl SiteTls {
     /// Returns when the certificate for a new connection expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> Option<u64> {
         let presented = self.current_certificate();
-        authority::parse_expiry(presented.cert.first()?)
+        authority::parse_certificate_expiry(presented.cert.first()?)
     }
 
     /// Returns the revocations that apply to new connections.

@@ -90,7 +90,7 @@ impl NovaConfig {
 
     /// Takes the keys that the operator has not set from Nova's configuration. A login, a rule or `nova_config` thereby
     /// turns the section on. Files that cannot be read change nothing here: the warnings and the edge report them.
-    pub(crate) fn fill_from_nova(&mut self, is_set: impl Fn(&str) -> bool) {
+    pub(crate) fn fill_defaults_from_nova_conf(&mut self, is_set: impl Fn(&str) -> bool) {
         let is_wanted = self.instances_path.is_some()
             || self.credentials.is_some()
             || !self.images.is_empty()
@@ -104,7 +104,7 @@ impl NovaConfig {
             self.instances_path = Some(path.into());
         }
         let base = nova.base_directory;
-        if !is_set("base_directory") && is_directory_name(&base) && !base.contains('$') {
+        if !is_set("base_directory") && is_valid_directory_name(&base) && !base.contains('$') {
             self.base_directory = base;
         }
         if !is_set("force_raw_images") {
@@ -113,7 +113,7 @@ impl NovaConfig {
     }
 
     /// Explains why `instances_path` has no value.
-    pub(crate) fn explain_missing_path(&self) -> String {
+    pub(crate) fn explain_missing_instances_path(&self) -> String {
         match self.nova_config.as_deref().map(NovaSettings::read) {
             Some(Ok(nova)) => format!("Nova's configuration has \"{}\"", nova.instances_path),
             Some(Err(cause)) => format!("cannot read Nova's value from {cause}"),
@@ -123,6 +123,6 @@ impl NovaConfig {
 }
 
 /// Returns true if `name` is valid for `base_directory`.
-pub(crate) fn is_directory_name(name: &str) -> bool {
+pub(crate) fn is_valid_directory_name(name: &str) -> bool {
     !(name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']))
 }

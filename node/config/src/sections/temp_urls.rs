@@ -10,7 +10,7 @@ use glimpse_host::values::{self, Secret};
 
 use crate::{
     Config, Problems,
-    cloud::{self, Cloud, credentials::check_login_settings},
+    cloud::{self, Cloud, credentials::validate_cloud_login_settings},
 };
 
 /// The configuration key that counts as changed when the content of a key file changes.
@@ -102,7 +102,7 @@ impl Config {
             if !self.edge.is_on() {
                 let message = "is only for edges: a node uses project_id and roles";
                 refuse("credentials", message);
-            } else if let Err(cause) = check_login_settings(Some(file), &urls.cloud) {
+            } else if let Err(cause) = validate_cloud_login_settings(Some(file), &urls.cloud) {
                 refuse("credentials", &cause.to_string());
             }
         }

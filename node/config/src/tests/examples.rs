@@ -21,11 +21,11 @@ const NEED_FILES: [&str; 4] = [
 ];
 
 #[test]
-fn short_examples_are_valid() {
+fn example_config_files_are_short_and_valid() {
     for (name, text) in EXAMPLES {
         assert!(text.lines().count() <= 40, "{name} is too long");
         let mut table: toml::Table = text.replace("/etc/glimpse/", "/nowhere/").parse().unwrap();
-        let spellings = renamed::replace_old_names(&mut table, "", &mut Vec::new());
+        let spellings = renamed::replace_old_config_key_names(&mut table, "", &mut Vec::new());
         assert!(
             spellings.iter().all(|it| !it.is_old),
             "{name} uses an old name"
@@ -67,7 +67,7 @@ fn examples_use_packaged_data_directories() {
 }
 
 #[test]
-fn copied_example_keeps_nova_settings() {
+fn example_config_does_not_override_nova_conf() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("nova.conf");
     std::fs::write(

@@ -188,7 +188,7 @@ fn render_page() -> String {
 }
 
 #[test]
-fn generated_files_are_current() {
+fn generated_config_reference_and_examples_are_current() {
     for (file, text) in [
         ("docs/reference/configuration.md", render_page()),
         ("ops/glimpse.example.toml", render_example()),
@@ -210,7 +210,7 @@ fn common_config_key_count_is_bounded() {
 }
 
 #[test]
-fn every_key_is_described() {
+fn every_config_key_has_description() {
     for key in KEYS.iter() {
         assert!(key.description.ends_with('.'), "{}", key.path());
     }

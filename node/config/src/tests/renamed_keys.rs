@@ -80,7 +80,7 @@ fn old_key_names_load_identically() {
 }
 
 #[test]
-fn serde_accepts_either_name_but_not_both() {
+fn renamed_key_deserializes_under_either_name_not_both() {
     for (section, old, new) in renamed_keys() {
         let (value, _) = non_default_value(section, new);
         let parse =
@@ -96,7 +96,7 @@ fn serde_accepts_either_name_but_not_both() {
 }
 
 #[test]
-fn setting_both_key_names_is_rejected() {
+fn setting_old_and_new_key_name_is_rejected() {
     for (section, old, new) in renamed_keys() {
         let (value, plain) = non_default_value(section, new);
         let key = format!("{}.{new}", section.replace("stores", "stores[0]"));
@@ -126,7 +126,7 @@ fn setting_both_key_names_is_rejected() {
 }
 
 #[test]
-fn variable_overrides_file_under_either_name() {
+fn environment_overrides_renamed_key_under_either_name() {
     let names = ["turn_timeout", "queue_timeout"];
     for in_file in names {
         for in_variable in names {
@@ -158,7 +158,7 @@ fn invalid_value_error_names_used_alias() {
 }
 
 #[test]
-fn old_names_are_section_specific() {
+fn old_key_name_is_rejected_in_other_sections() {
     assert_rejected(
         load_config("[cache]\nslice = 1"),
         "cache.slice",
@@ -198,7 +198,7 @@ fn reloadable_keys_accept_old_names() {
 }
 
 #[test]
-fn json_output_has_both_names() {
+fn config_json_has_old_and_new_key_names() {
     let json = serialize_with_old_names(&Config::default(), serde_json::value::Serializer).unwrap();
     for (section, old, new) in renamed_keys() {
         let path = section.replace('.', "/").replace("stores", "stores/0");

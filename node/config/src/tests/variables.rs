@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn unknown_prefixed_variables_are_rejected() {
+fn unknown_glimpse_environment_variables_are_rejected() {
     for (name, words) in [
         ("GLIMPSE_API__LISEN", "did you mean GLIMPSE_API__LISTEN?"),
         ("GLIMPSE_API_LISTEN", "did you mean GLIMPSE_API__LISTEN?"),
@@ -19,7 +19,7 @@ fn unknown_prefixed_variables_are_rejected() {
 }
 
 #[test]
-fn typed_variables_override_file() {
+fn environment_variables_of_each_type_override_config_file() {
     let config = load_with_variables(
         "[api]\nlisten = \"127.0.0.1:1\"\npublic_endpoint = \"https://kept.example\"\n",
         &[
@@ -56,7 +56,7 @@ fn typed_variables_override_file() {
 }
 
 #[test]
-fn overrides_name_their_variables() {
+fn config_overrides_record_their_environment_variable() {
     let variables = [
         ("GLIMPSE_API__LISTEN", "127.0.0.1:2"),
         ("GLIMPSE_STORES", r#"[{name="a"}]"#),

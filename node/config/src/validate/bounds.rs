@@ -11,7 +11,7 @@ const MAX_FINDINGS: usize = 1024;
 /// The space that one finding of the store auditor is assumed to take in a registry command.
 const FINDING_BYTES: usize = 256;
 
-fn describe_bound(bound: Bound) -> String {
+fn bound_violation_message(bound: Bound) -> String {
     match bound {
         Bound::Min(min) => format!("must be at least {min}"),
         Bound::MinSize(min) => format!("must be at least {}", format_size(min)),
@@ -24,14 +24,14 @@ impl Config {
     pub(super) fn check_bounds(&self, found: &mut Problems) {
         self.visit_keys("", &mut |key, _| {
             if let Some(bound) = key.violated_bound {
-                found.add(key.path(), describe_bound(bound));
+                found.add(key.path(), bound_violation_message(bound));
             }
         });
         let limits = &self.limits;
         let registry = &self.registry;
         let min_append = limits.resumable_min_append.max(1 << 20);
         if limits.resumable_max_append < min_append {
-            let message = describe_bound(Bound::MinSize(min_append));
+            let message = bound_violation_message(Bound::MinSize(min_append));
             found.add("limits.resumable_max_append", message);
         }
         // The store auditor saves all its findings in one registry command, so they must fit in `max_command_size`.

@@ -30,7 +30,7 @@ impl Config {
                     return found.add(key, "cert, key and ca must be set together");
                 }
             }
-            found.require_ok("cluster.tls", peer_tls::check(tls));
+            found.add_if_error("cluster.tls", peer_tls::check(tls));
             if rustls::pki_types::ServerName::try_from(self.node.name.as_str()).is_err() {
                 let message =
                     "must be a valid host name, because the cluster certificate is issued for it";
@@ -63,7 +63,7 @@ impl Config {
             ),
         }
         if !cluster.advertise.is_empty()
-            && let Some(message) = address_problem(&cluster.advertise, plain)
+            && let Some(message) = cluster_address_problem(&cluster.advertise, plain)
         {
             found.add("cluster.advertise", message);
         }
@@ -77,7 +77,7 @@ impl Config {
                 {
                     "gives this node an address that differs from cluster.advertise or cluster.listen"
                 }
-                Some((_, address)) => match address_problem(address, plain) {
+                Some((_, address)) => match cluster_address_problem(address, plain) {
                     Some(problem) => problem,
                     None => continue,
                 },
@@ -98,7 +98,7 @@ const NEEDS_TLS: &str = "is not a loopback address, so the nodes need certificat
 
 /// Returns the problem, if any, with a node's address. `plain` means that the cluster has no TLS, so only loopback
 /// addresses are allowed.
-fn address_problem(address: &str, plain: bool) -> Option<&'static str> {
+fn cluster_address_problem(address: &str, plain: bool) -> Option<&'static str> {
     if member(&format!("node@{address}")).is_none() {
         return Some("must be host:port");
     }

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 
 use http::Uri;
 
-use crate::{AuthMode, Config, Problems, peer_tls, problems::is_url, upstream_tls_config};
+use crate::{
+    AuthMode, Config, Problems, peer_tls, problems::is_header_safe_http_url, upstream_tls_config,
+};
 
 impl Config {
     pub(super) fn check_edge(&self, found: &mut Problems) {
@@ -22,7 +24,9 @@ impl Config {
             ("edge.allowed_redirects", &edge.allowed_redirects),
         ] {
             let is_plain = |url: &String| {
-                is_url(url) && !url.contains(['@', '?', '#']) && Uri::try_from(url).is_ok()
+                is_header_safe_http_url(url)
+                    && !url.contains(['@', '?', '#'])
+                    && Uri::try_from(url).is_ok()
             };
             if !urls.iter().all(is_plain) {
                 let message = "must be a URL such as \"https://images.example.org:9292\", without a user or a query";
@@ -35,7 +39,7 @@ impl Config {
                 found.add(key, message);
             }
         }
-        found.require_ok("edge.ca_file", upstream_tls_config(edge));
+        found.add_if_error("edge.ca_file", upstream_tls_config(edge));
         if !self.cluster.listen.is_empty() {
             let message = "must be empty on an edge; use [edge.site] to share chunks between edges";
             found.add("cluster.listen", message);
@@ -75,7 +79,7 @@ impl Config {
             found.add("edge.site.tls", message);
         } else if let Err(cause) = peer_tls::check(&site.tls) {
             found.add("edge.site.tls", cause.to_string());
-        } else if !peer_tls::is_issued_for(&site.tls, &site.name) {
+        } else if !peer_tls::certificate_file_has_name(&site.tls, &site.name) {
             let message = "does not match the name in the certificate of edge.site.tls";
             found.add("edge.site.name", message);
         }
@@ -85,7 +89,7 @@ impl Config {
     pub(crate) fn warn_edge(&self, found: &mut Problems) {
         let nova = &self.edge.nova;
         if nova.instances_path.is_none() && nova.credentials.is_some() {
-            let cause = nova.explain_missing_path();
+            let cause = nova.explain_missing_instances_path();
             let message = format!("is empty, so the edge does nothing for Nova; {cause}");
             found.add("edge.nova.instances_path", message);
         }

@@ -6,7 +6,7 @@ use crate::{
 };
 
 impl Config {
-    pub(super) fn check_formats(&self, found: &mut Problems) {
+    pub(super) fn validate_format_safety_settings(&self, found: &mut Problems) {
         let formats = &self.image_format;
         for (key, names, known) in [
             (
@@ -28,7 +28,7 @@ impl Config {
         }
     }
 
-    pub(super) fn check_import(&self, found: &mut Problems) {
+    pub(super) fn validate_import_methods(&self, found: &mut Problems) {
         let import = &self.import;
         for method in &import.methods {
             let wrong = match method.as_str() {
@@ -41,7 +41,7 @@ impl Config {
         }
     }
 
-    pub(super) fn check_plugins(&self, found: &mut Problems) {
+    pub(super) fn validate_import_plugins(&self, found: &mut Problems) {
         let import = &self.import;
         let known = |plugin: &String| PLUGINS.contains(&plugin.as_str());
         for plugin in import.plugins.iter().filter(|plugin| !known(plugin)) {

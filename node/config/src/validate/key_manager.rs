@@ -18,11 +18,11 @@ impl Config {
     pub(super) fn check_key_manager(&self, found: &mut Problems) {
         let manager = &self.key_manager;
         let example = "https://keys.example.org:9311";
-        found.require_url_or_empty("key_manager.endpoint", &manager.endpoint, example);
+        found.add_if_invalid_url("key_manager.endpoint", &manager.endpoint, example);
         if !matches!(&*manager.interface, "public" | "internal" | "admin") {
             found.add("key_manager.interface", "must be public, internal or admin");
         }
-        found.require_readable("key_manager.cafile", manager.cafile.as_deref());
+        found.add_if_file_unreadable("key_manager.cafile", manager.cafile.as_deref());
         if manager.use_service_account && self.auth.mode != AuthMode::Keystone {
             let key = "key_manager.use_service_account";
             found.add(key, "needs auth.mode = \"keystone\"");

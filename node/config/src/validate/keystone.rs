@@ -1,7 +1,10 @@
 //! Validates the Keystone accounts in `[auth.keystone]` and `[limits.keystone]`, and warns about their insecure or
 //! ignored settings.
 
-use crate::{AuthMode, Config, KeystoneConfig, LimitsKeystoneConfig, Problems, problems::is_url};
+use crate::{
+    AuthMode, Config, KeystoneConfig, LimitsKeystoneConfig, Problems,
+    problems::is_header_safe_http_url,
+};
 
 const NOT_A_URL: &str = "must be a URL such as \"https://identity.example.org/v3\"";
 
@@ -20,13 +23,17 @@ impl Config {
 
     pub(super) fn check_keystone(&self, found: &mut Problems) {
         let keystone = &self.auth.keystone;
-        keystone.check_connection("auth.keystone", found);
+        keystone.validate_url_and_tls_files("auth.keystone", found);
         let uri = &keystone.www_authenticate_uri;
-        if !uri.is_empty() && !is_url(uri) {
+        if !uri.is_empty() && !is_header_safe_http_url(uri) {
             found.add("auth.keystone.www_authenticate_uri", NOT_A_URL);
         }
         if self.auth.mode == AuthMode::Keystone {
-            keystone.check_secret("auth.keystone", "auth.mode is \"keystone\"", found);
+            keystone.require_password_or_secret(
+                "auth.keystone",
+                "auth.mode is \"keystone\"",
+                found,
+            );
         }
     }
 
@@ -49,8 +56,12 @@ impl Config {
             return;
         }
         if let Some(account) = self.limits_account() {
-            account.check_connection("limits.keystone", found);
-            account.check_secret("limits.keystone", "limits.keystone.auth_url is set", found);
+            account.validate_url_and_tls_files("limits.keystone", found);
+            account.require_password_or_secret(
+                "limits.keystone",
+                "limits.keystone.auth_url is set",
+                found,
+            );
         } else if self.auth.mode != AuthMode::Keystone {
             let message = "needs auth.mode = \"keystone\", or an account in [limits.keystone]";
             found.add("limits.unified", message);
@@ -64,13 +75,13 @@ impl Config {
 
 impl KeystoneConfig {
     /// Checks the URL and the TLS files.
-    fn check_connection(&self, section: &str, found: &mut Problems) {
-        if !is_url(&self.auth_url) {
+    fn validate_url_and_tls_files(&self, section: &str, found: &mut Problems) {
+        if !is_header_safe_http_url(&self.auth_url) {
             found.add(format!("{section}.auth_url"), NOT_A_URL);
         }
-        found.require_readable(&format!("{section}.cafile"), self.cafile.as_deref());
-        found.require_readable(&format!("{section}.certfile"), self.certfile.as_deref());
-        found.require_readable(&format!("{section}.keyfile"), self.keyfile.as_deref());
+        found.add_if_file_unreadable(&format!("{section}.cafile"), self.cafile.as_deref());
+        found.add_if_file_unreadable(&format!("{section}.certfile"), self.certfile.as_deref());
+        found.add_if_file_unreadable(&format!("{section}.keyfile"), self.keyfile.as_deref());
         if self.certfile.is_some() != self.keyfile.is_some() {
             let key = format!("{section}.certfile");
             found.add(key, "must be set together with keyfile");
@@ -78,7 +89,7 @@ impl KeystoneConfig {
     }
 
     /// Checks that the account has its password or secret. `reason` says why the account is needed.
-    fn check_secret(&self, section: &str, reason: &str, found: &mut Problems) {
+    fn require_password_or_secret(&self, section: &str, reason: &str, found: &mut Problems) {
         let (key, secret) = if self.has_application_credential() {
             (
                 "application_credential_secret",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use glimpse_registry::image::ImageId;
 
-use crate::{Config, Problems, cloud::credentials::check_login_settings};
+use crate::{Config, Problems, cloud::credentials::validate_cloud_login_settings};
 
 impl Config {
     pub(super) fn check_socket_and_nbd(&self, found: &mut Problems) {
@@ -39,7 +39,8 @@ impl Config {
             }
             if nbd.credentials.is_some() == nbd.cloud.is_empty() {
                 refuse("cloud", "must be set together with credentials");
-            } else if let Err(cause) = check_login_settings(nbd.credentials.as_deref(), &nbd.cloud)
+            } else if let Err(cause) =
+                validate_cloud_login_settings(nbd.credentials.as_deref(), &nbd.cloud)
             {
                 refuse("credentials", &cause.to_string());
             }

@@ -6,7 +6,10 @@ use glimpse_host::values::Secret;
 use glimpse_registry::events::{EVENT_TYPES, is_in_group};
 use glimpse_tls::Trust;
 
-use crate::{AmqpConfig, Config, Problems, WebhookConfig, database::read_secret, problems::is_url};
+use crate::{
+    AmqpConfig, Config, Problems, WebhookConfig, database::read_optional_secret_file,
+    problems::is_header_safe_http_url,
+};
 
 const MAX_WEBHOOKS: usize = 16;
 const MAX_TOPICS: usize = 16;
@@ -20,7 +23,7 @@ impl Config {
         let mut found = Problems::default();
         let mut read = |key: String, secret: &mut Secret, file: Option<&PathBuf>| {
             let file_key = format!("{key}_file");
-            match read_secret(&file_key, file) {
+            match read_optional_secret_file(&file_key, file) {
                 Ok(None) => {}
                 Ok(Some(_)) if !secret.is_empty() => {
                     found.add(file_key, format!("cannot be set together with {key}"));
@@ -51,9 +54,9 @@ impl Config {
                 "must have no broker or webhook on an edge; its upstream sends the notifications";
             found.add("notifications", message);
         }
-        check_event_types("notifications.disabled", &config.disabled, found);
+        validate_event_type_names("notifications.disabled", &config.disabled, found);
         if config.amqp.is_on() {
-            check_amqp(&config.amqp, found);
+            validate_amqp_settings(&config.amqp, found);
         }
         if config.webhooks.len() > MAX_WEBHOOKS {
             let message = format!("must have at most {MAX_WEBHOOKS} entries");
@@ -66,7 +69,7 @@ impl Config {
                 let message = "must differ from \"amqp\" and from the names of the other webhooks";
                 found.add(format!("{section}.name"), message);
             }
-            check_webhook(&section, webhook, found);
+            validate_webhook_settings(&section, webhook, found);
         }
     }
 
@@ -85,7 +88,7 @@ impl Config {
     }
 }
 
-fn check_event_types(key: &str, names: &[String], found: &mut Problems) {
+fn validate_event_type_names(key: &str, names: &[String], found: &mut Problems) {
     for name in names {
         if !EVENT_TYPES.iter().any(|it| is_in_group(it, name)) {
             let message = format!(
@@ -96,7 +99,7 @@ fn check_event_types(key: &str, names: &[String], found: &mut Problems) {
     }
 }
 
-fn check_amqp(amqp: &AmqpConfig, found: &mut Problems) {
+fn validate_amqp_settings(amqp: &AmqpConfig, found: &mut Problems) {
     let mut refuse =
         |key: &str, message: &str| found.add(format!("notifications.amqp.{key}"), message);
     if let Err(message) = amqp.brokers() {
@@ -135,7 +138,7 @@ fn check_amqp(amqp: &AmqpConfig, found: &mut Problems) {
     }
 }
 
-fn check_webhook(section: &str, webhook: &WebhookConfig, found: &mut Problems) {
+fn validate_webhook_settings(section: &str, webhook: &WebhookConfig, found: &mut Problems) {
     let key = |name: &str| format!("{section}.{name}");
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if !(1..=64).contains(&webhook.name.len()) || !webhook.name.chars().all(is_plain) {
@@ -143,17 +146,17 @@ fn check_webhook(section: &str, webhook: &WebhookConfig, found: &mut Problems) {
         found.add(key("name"), message);
     }
     let url = webhook.url.reveal();
-    if !is_url(url) || reqwest::Url::parse(url).is_err() {
+    if !is_header_safe_http_url(url) || reqwest::Url::parse(url).is_err() {
         let message = "must be a URL such as \"https://billing.example.org/events\"";
         found.add(key("url"), message);
     }
     // A `secret_file` that yields no secret was reported when it was read.
     if webhook.secret_file.is_none() || !webhook.secret.is_empty() {
-        found.require_ok(&key("secret"), webhook.signing_key());
+        found.add_if_error(&key("secret"), webhook.signing_key());
     }
-    check_event_types(&key("events"), &webhook.events, found);
+    validate_event_type_names(&key("events"), &webhook.events, found);
     if let Some(path) = &webhook.ca_file {
         let tls = glimpse_tls::client_config(Trust::File(path), None);
-        found.require_ok(&key("ca_file"), tls);
+        found.add_if_error(&key("ca_file"), tls);
     }
 }

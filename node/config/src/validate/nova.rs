@@ -5,7 +5,8 @@ use std::time::Duration;
 use glimpse_registry::image::Visibility;
 
 use crate::{
-    Config, Problems, cloud::credentials::check_login_settings, sections::nova::is_directory_name,
+    Config, Problems, cloud::credentials::validate_cloud_login_settings,
+    sections::nova::is_valid_directory_name,
 };
 
 /// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
@@ -20,7 +21,7 @@ impl Config {
         let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
         let Some(instances) = &nova.instances_path else {
             if !nova.images.is_empty() {
-                let cause = nova.explain_missing_path();
+                let cause = nova.explain_missing_instances_path();
                 refuse(
                     "instances_path",
                     &format!("must be set if edge.nova.images is set; {cause}"),
@@ -34,7 +35,7 @@ impl Config {
             let message = "must be an absolute path, such as \"/var/lib/nova/instances\"";
             refuse("instances_path", message);
         }
-        if !is_directory_name(&nova.base_directory) {
+        if !is_valid_directory_name(&nova.base_directory) {
             let message = "must be the name of a directory in instances_path, such as \"_base\"";
             refuse("base_directory", message);
         }
@@ -49,7 +50,9 @@ impl Config {
         }
         if nova.credentials.is_some() == nova.cloud.is_empty() {
             refuse("cloud", "must be set together with credentials");
-        } else if let Err(cause) = check_login_settings(nova.credentials.as_deref(), &nova.cloud) {
+        } else if let Err(cause) =
+            validate_cloud_login_settings(nova.credentials.as_deref(), &nova.cloud)
+        {
             refuse("credentials", &cause.to_string());
         }
         for (index, rule) in nova.images.iter().enumerate() {

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Config, Problems, cloud::credentials::check_login_settings, problems::is_url};
+use crate::{
+    Config, Problems, cloud::credentials::validate_cloud_login_settings,
+    problems::is_header_safe_http_url,
+};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Problems) {
@@ -18,11 +21,13 @@ impl Config {
                 refuse("name", "is already used by another site");
             }
             let may_be_empty = site.credentials.is_some() && site.endpoint.is_empty();
-            if !may_be_empty && !is_url(&site.endpoint) {
+            if !may_be_empty && !is_header_safe_http_url(&site.endpoint) {
                 let message = "must be a URL such as \"https://images.example.org\"";
                 refuse("endpoint", message);
             }
-            if let Err(cause) = check_login_settings(site.credentials.as_deref(), &site.name) {
+            if let Err(cause) =
+                validate_cloud_login_settings(site.credentials.as_deref(), &site.name)
+            {
                 refuse("credentials", &cause.to_string());
             }
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use glimpse_store::{rbd, s3, swift};
 
-use crate::{Config, Problems, StoreCache, StoreConfig, problems::is_url};
+use crate::{Config, Problems, StoreCache, StoreConfig, problems::is_header_safe_http_url};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
 fn check_store_directories<'a>(
@@ -122,13 +122,13 @@ fn check_store_driver_settings(
     if !proxy.is_empty() {
         if !matches!(kind, "s3" | "swift") {
             refuse("proxy", "is supported only for stores of type s3 and swift");
-        } else if !is_url(proxy) || reqwest::Url::parse(proxy).is_err() {
+        } else if !is_header_safe_http_url(proxy) || reqwest::Url::parse(proxy).is_err() {
             let message = "must be a URL such as \"http://proxy.example.org:3128\"";
             refuse("proxy", message);
         }
     }
     let ca_file = store.https_ca_certificates_file.as_deref();
-    found.require_readable(&key("https_ca_certificates_file"), ca_file);
+    found.add_if_file_unreadable(&key("https_ca_certificates_file"), ca_file);
 }
 
 /// Returns the names that identify where a remote store keeps its objects. They must differ between stores, or one

@@ -20,7 +20,7 @@ impl Config {
     pub(crate) fn check_pinned_sets(&self, found: &mut Problems) {
         for set in &self.workers.prefetcher.pinned_sets {
             let cause = match list_query::image_set_query(set, &self.limits) {
-                Ok(query) if matches_nothing(&query) => {
+                Ok(query) if query_matches_no_active_image(&query) => {
                     "the query cannot match an active image; check its status, IDs and numbers"
                         .to_owned()
                 }
@@ -35,14 +35,14 @@ impl Config {
         for set in &self.workers.prefetcher.pinned_sets {
             let query = list_query::image_set_query(set, &self.limits);
             let filters = query.iter().flat_map(|query| &query.filters);
-            for warning in filters.filter_map(|it| self.filter_warning(it)) {
+            for warning in filters.filter_map(|it| self.pinned_set_filter_warning(it)) {
                 found.add(KEY, format!("{set:?}: {warning}"));
             }
         }
     }
 
     /// Returns a warning for a filter that is valid but probably unintended.
-    fn filter_warning(&self, filter: &Filter) -> Option<String> {
+    fn pinned_set_filter_warning(&self, filter: &Filter) -> Option<String> {
         let unknown = |formats: &[String], known: &[String]| {
             let is_known = |format: &str| known.iter().any(|it| it.eq_ignore_ascii_case(format));
             let format = formats.iter().find(|format| !is_known(format))?;
@@ -73,7 +73,7 @@ impl Config {
     }
 }
 
-fn matches_nothing(query: &ListQuery) -> bool {
+fn query_matches_no_active_image(query: &ListQuery) -> bool {
     let is_void = |filter: &Filter| {
         matches!(filter, Filter::Nothing)
             || matches!(filter, Filter::Id(ids) if ids.is_empty())

@@ -12,10 +12,10 @@ const HTTP_METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"
 impl Config {
     /// Returns those of [`Self::warnings`] that are about values which name nothing or cannot work.
     #[doc(hidden)]
-    pub fn unusable_values(&self) -> Vec<Problem> {
+    pub fn unusable_value_warnings(&self) -> Vec<Problem> {
         let mut found = Problems::default();
         self.warn_likely_mistakes(&mut found);
-        self.warn_urls(&mut found);
+        self.warn_unusable_urls(&mut found);
         self.warn_cors(&mut found);
         self.warn_image_settings(&mut found);
         self.warn_cluster(&mut found);
@@ -24,10 +24,10 @@ impl Config {
         found.0
     }
 
-    fn warn_urls(&self, found: &mut Problems) {
+    fn warn_unusable_urls(&self, found: &mut Problems) {
         let public = &self.api.public_endpoint;
         let keystone = &self.auth.keystone;
-        let mut warn = |key: &str, url: &str| warn_base_url(key, url, found);
+        let mut warn = |key: &str, url: &str| warn_if_unusable_base_url(key, url, found);
         warn("api.public_endpoint", public);
         warn("auth.keystone.auth_url", &keystone.auth_url);
         warn(
@@ -141,7 +141,7 @@ impl Config {
 }
 
 /// Warns about a URL that cannot be the base of requests. The message omits the URL, which may contain a password.
-fn warn_base_url(key: &str, url: &str, found: &mut Problems) {
+fn warn_if_unusable_base_url(key: &str, url: &str, found: &mut Problems) {
     if url.is_empty() {
         return;
     }
@@ -168,7 +168,7 @@ fn warn_ineffective_url_filter(section: &str, filter: &UriFilter, found: &mut Pr
         ("allowed_hosts", &filter.allowed_hosts),
         ("disallowed_hosts", &filter.disallowed_hosts),
     ] {
-        for host in hosts.iter().filter(|host| !is_single_host(host)) {
+        for host in hosts.iter().filter(|host| !is_bare_hostname_or_ip(host)) {
             let advice = "give one name or address, without a scheme, port, wildcard or mask";
             warn(key, format!("{host:?} matches no host: {advice}"));
         }
@@ -185,7 +185,7 @@ fn warn_ineffective_url_filter(section: &str, filter: &UriFilter, found: &mut Pr
     }
 }
 
-fn is_single_host(host: &str) -> bool {
+fn is_bare_hostname_or_ip(host: &str) -> bool {
     let is_name =
         !host.is_empty() && !host.starts_with('.') && !host.contains(['/', ':', '*', ',', ' ']);
     is_name || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

@@ -5,7 +5,7 @@ use glimpse_cache::{ChunkRef, Whereabouts};
 use glimpse_registry::image::Image;
 use serde::{Deserialize, Serialize};
 
-use super::contents::local_manifest;
+use super::contents::load_local_manifest;
 use crate::{download::locations::Locations, plane::DataPlane};
 
 /// Maximum number of runs that are listed for one image. The chunks after them are left out.
@@ -38,7 +38,7 @@ pub(crate) fn list_chunk_state_runs(
     image: &Image,
     has_own_copy: bool,
 ) -> Option<Vec<ChunkStateRun>> {
-    let manifest = local_manifest(plane, image)?;
+    let manifest = load_local_manifest(plane, image)?;
     let is_local = has_own_copy || Locations::of(image, &plane.stores, &[]).is_first_local();
     let mut runs: Vec<ChunkStateRun> = Vec::new();
     for index in 0..manifest.chunk_count() {

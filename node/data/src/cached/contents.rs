@@ -103,7 +103,7 @@ pub fn evict_images(plane: &DataPlane, images: &[ImageId]) -> Result<(), Error> 
     let mut own: HashSet<ChunkName> = HashSet::new();
     for (id, account) in accounts {
         let manifest = match image_with_data(&view, id)? {
-            Some(image) => local_manifest(plane, &image),
+            Some(image) => load_local_manifest(plane, &image),
             None => account.and_then(|account| manifest_by_digest(plane, account.manifest?)),
         };
         own.extend(manifest.iter().flat_map(Manifest::names));
@@ -148,7 +148,10 @@ fn image_with_manifest(
     id: ImageId,
 ) -> Result<Option<(Arc<Image>, Manifest)>, Error> {
     let image = image_with_data(view, id)?;
-    Ok(image.and_then(|image| local_manifest(plane, &image).map(|manifest| (image, manifest))))
+    Ok(
+        image
+            .and_then(|image| load_local_manifest(plane, &image).map(|manifest| (image, manifest))),
+    )
 }
 
 /// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
@@ -158,7 +161,7 @@ pub fn image_with_data(view: &View, id: ImageId) -> Result<Option<Arc<Image>>, E
 }
 
 /// Loads the image's manifest if it is stored on this node.
-pub(super) fn local_manifest(plane: &DataPlane, image: &Image) -> Option<Manifest> {
+pub(super) fn load_local_manifest(plane: &DataPlane, image: &Image) -> Option<Manifest> {
     manifest_by_digest(plane, image.manifest.as_ref()?.name)
 }
 

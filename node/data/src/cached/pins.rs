@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_registry::{View, image::ImageId};
 
-use super::contents::{image_with_data, local_manifest};
+use super::contents::{image_with_data, load_local_manifest};
 use crate::plane::DataPlane;
 
 /// Tells the cache to pin exactly the chunks of the pinned images. Unpins images that are deleted or do not fit
@@ -34,7 +34,7 @@ pub fn apply_pins(
             }
             continue;
         };
-        let manifest = local_manifest(plane, &image);
+        let manifest = load_local_manifest(plane, &image);
         let (names, size) = match &manifest {
             Some(manifest) => (manifest.names(), 0),
             None => (&[][..], image.size.unwrap_or(0)),

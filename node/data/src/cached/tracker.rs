@@ -155,7 +155,7 @@ impl CachedImageTracker {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let stats = state.stats_for(image, manifest, self.max_images, now);
+        let stats = state.get_or_create_stats(image, manifest, self.max_images, now);
         stats.accessed = now.0;
         if hit {
             stats.hits = stats.hits.saturating_add(1);
@@ -180,7 +180,7 @@ impl CachedImageTracker {
         now: Timestamp,
     ) {
         let mut state = self.state.lock();
-        let stats = state.stats_for(image, Some(manifest), self.max_images, now);
+        let stats = state.get_or_create_stats(image, Some(manifest), self.max_images, now);
         stats.modified = now.0;
         stats.near = near;
         state.dequeue(image);
@@ -188,7 +188,7 @@ impl CachedImageTracker {
     }
 
     /// Records that downloads have verified the whole image at the local URL `near`.
-    pub(crate) fn note_verified(&self, image: ImageId, near: &str) {
+    pub(crate) fn record_verified_local_copy(&self, image: ImageId, near: &str) {
         let mut state = self.state.lock();
         if let Some(stats) = state.stats.get_mut(&image) {
             stats.near = Some(near.to_owned());
@@ -414,7 +414,7 @@ fn parse_ids(ids: &[String]) -> impl Iterator<Item = ImageId> {
 }
 
 impl TrackerState {
-    fn stats_for(
+    fn get_or_create_stats(
         &mut self,
         image: ImageId,
         manifest: Option<ManifestName>,

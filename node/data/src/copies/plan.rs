@@ -114,13 +114,16 @@ impl Upload<'_> {
                 .requirements_from_rules(&image, now)
                 .remove(self.store);
             let default = policy.default_requirement(self.roster, self.peers.len() + 1);
-            self.plan_for_requirements(policy, &rules.unwrap_or_else(|| Vec::from_iter(default)))
+            self.choose_peers_for_requirements(
+                policy,
+                &rules.unwrap_or_else(|| Vec::from_iter(default)),
+            )
         });
         let plan = plans.max_by_key(|plan| plan.needed)?;
         (plan.needed > 0).then_some(plan)
     }
 
-    fn plan_for_requirements(
+    fn choose_peers_for_requirements(
         &self,
         policy: &CopyPolicy,
         wants: &[PlacementRequirement],

@@ -1,6 +1,6 @@
 //! Proves that an image keeps a whole copy when it gives up another.
 //!
-//! `cluster remove`, the deletion from one store, the replicator and the reaper all call [`prove_whole_copy`] first.
+//! `cluster remove`, the deletion from one store, the replicator and the reaper all call [`verify_intact_copy_remains`] first.
 //! The image's record is never proof enough, because a copy can be lost long before an auditor notices.
 
 use std::sync::Arc;
@@ -34,9 +34,9 @@ pub enum Unproven {
 /// Returns `Ok` as soon as one of `copies` survives `loss` and passes `check`. Copies that are marked as defective do
 /// not count.
 ///
-/// `check` is [`check_size`] where a caller waits, and reads the data where a worker has the time. It fails with
+/// `check` is [`check_stored_copy_size`] where a caller waits, and reads the data where a worker has the time. It fails with
 /// `NotFound` or `Damaged` for a copy that is certainly not whole.
-pub async fn prove_whole_copy<F: Future<Output = Result<(), StoreError>>>(
+pub async fn verify_intact_copy_remains<F: Future<Output = Result<(), StoreError>>>(
     stores: &Stores,
     mut copies: Vec<Location>,
     loss: Loss<'_>,
@@ -50,7 +50,7 @@ pub async fn prove_whole_copy<F: Future<Output = Result<(), StoreError>>>(
             Some(node) if copy.is_exact() => format!("on {node}"),
             Some(_) | None => format!("in store {}", copy.store),
         };
-        let checked = match store_view_after_loss(stores, &copy, loss) {
+        let checked = match driver_for_surviving_copy(stores, &copy, loss) {
             Ok(_) if is_planted("a recorded copy counts as proof") => Ok(()),
             Ok(store) => check(copy, store).await,
             Err(error) => Err(error),
@@ -68,7 +68,7 @@ pub async fn prove_whole_copy<F: Future<Output = Result<(), StoreError>>>(
 }
 
 /// Checks that the object exists and has the image's size, if that is known.
-pub async fn check_size(
+pub async fn check_stored_copy_size(
     size: Option<u64>,
     copy: Location,
     store: Arc<dyn Store>,
@@ -83,7 +83,7 @@ pub async fn check_size(
 }
 
 /// Returns a driver that finds `copy` only where it survives `loss`.
-fn store_view_after_loss(
+fn driver_for_surviving_copy(
     stores: &Stores,
     copy: &Location,
     loss: Loss<'_>,
@@ -113,7 +113,7 @@ fn store_view_after_loss(
 
 /// Proves by their sizes that one of the `remaining` locations is whole, before a client removes `removed`. The reaper
 /// reads a remaining copy before it deletes the data.
-pub async fn prove_before_removal(
+pub async fn check_location_is_removable(
     stores: &Stores,
     size: Option<u64>,
     remaining: &[Location],
@@ -124,6 +124,6 @@ pub async fn prove_before_removal(
         return Ok(());
     }
     let copies = remaining.iter().flat_map(Location::copies).collect();
-    let check = |copy, store| check_size(size, copy, store);
-    prove_whole_copy(stores, copies, Loss::Copy(removed), check).await
+    let check = |copy, store| check_stored_copy_size(size, copy, store);
+    verify_intact_copy_remains(stores, copies, Loss::Copy(removed), check).await
 }

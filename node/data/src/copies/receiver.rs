@@ -81,12 +81,12 @@ impl IncomingCopy {
         let (_lock, writer) = match self.lock_and_open_object().await {
             Ok(opened) => opened,
             Err(error) => {
-                let failure = self.log_failure(&error.into());
+                let failure = self.log_and_classify_failure(&error.into());
                 return drop(respond.send(failure.http_status().into_response()));
             }
         };
         // Ignore failures to send: the sender then does not count this copy.
-        let (reply, body) = deferred_reply_body();
+        let (reply, body) = copy_reply_channel();
         drop(respond.send(Response::new(body)));
         let ended = CancellationToken::new();
         let mut writing = pin!(write(writer, ended.clone()));
@@ -118,7 +118,7 @@ impl IncomingCopy {
                 if !matches!(left, CommitLeftover::Nothing) {
                     self.remove_copy().await;
                 }
-                drop(reply.send(Err(self.log_failure(&broken))));
+                drop(reply.send(Err(self.log_and_classify_failure(&broken))));
             }
         }
     }
@@ -205,7 +205,7 @@ impl IncomingCopy {
     }
 
     /// Logs an error and returns what the sender is told about it.
-    fn log_failure(&self, error: &TransferError) -> CopyFailure {
+    fn log_and_classify_failure(&self, error: &TransferError) -> CopyFailure {
         let CopyRequest { store, image, .. } = &self.request;
         if matches!(error, TransferError::Cut { .. } | TransferError::Lost) {
             tracing::debug!(image.id = %image, store, %error, "a peer's upload ended early");
@@ -220,7 +220,7 @@ impl IncomingCopy {
 }
 
 /// Returns a response body that consists of the reply which is later sent to the channel.
-fn deferred_reply_body() -> (oneshot::Sender<CopyReply>, Body) {
+fn copy_reply_channel() -> (oneshot::Sender<CopyReply>, Body) {
     let (sender, reply) = oneshot::channel();
     let body = stream::once(async move {
         let reply = reply.await.unwrap_or(Err(CopyFailure::Failed));

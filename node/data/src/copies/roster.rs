@@ -83,7 +83,7 @@ pub fn heartbeat_key(raft_id: u64) -> String {
     format!("presence/{raft_id}")
 }
 
-fn draining_key(raft_id: u64) -> String {
+fn draining_node_registry_key(raft_id: u64) -> String {
     format!("draining/{raft_id}")
 }
 
@@ -94,7 +94,9 @@ pub async fn set_draining(
     should_drain: bool,
 ) -> Result<(), Error> {
     let note = should_drain.then(|| "{}".to_owned());
-    registry.put_note(&draining_key(raft_id), note).await
+    registry
+        .put_note(&draining_node_registry_key(raft_id), note)
+        .await
 }
 
 /// Returns the names of the members that are being drained.
@@ -102,7 +104,10 @@ pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
     let cluster = view.cluster()?;
     let mut names = Vec::new();
     for node in cluster.live() {
-        if view.note(&draining_key(node.raft_id))?.is_some() {
+        if view
+            .note(&draining_node_registry_key(node.raft_id))?
+            .is_some()
+        {
             names.push(node.name.clone());
         }
     }
@@ -149,7 +154,9 @@ impl Roster {
                     missed_beats.last == heartbeat.time
                         && missed_beats.beats >= HEARTBEATS_PER_TIMEOUT
                 }),
-                is_draining: view.note(&draining_key(node.raft_id))?.is_some(),
+                is_draining: view
+                    .note(&draining_node_registry_key(node.raft_id))?
+                    .is_some(),
                 disks: heartbeat.disks,
                 full_stores: heartbeat.full,
                 has_torn_write: heartbeat.has_torn_write,
@@ -297,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn joining_node_moves_only_its_share() {
+    fn joining_node_moves_copies_only_to_itself() {
         let (three, four) = (roster("a", "a b c"), roster("a", "a b c d"));
         let mut taken = 0;
         for image in images() {

@@ -100,7 +100,7 @@ impl PeerCopies {
     pub async fn complete(mut self, data: &UploadedData) -> Result<Location, TransferError> {
         let mut copies = vec![data.location.clone()];
         for (peer, reply) in std::mem::take(&mut self.receiving) {
-            match self.read_reply(&peer, reply, data).await {
+            match self.await_verified_peer_copy(&peer, reply, data).await {
                 Ok(copy) => copies.push(copy),
                 Err(failure) => {
                     self.record_failure(&peer, failure);
@@ -114,7 +114,7 @@ impl PeerCopies {
                 .spare
                 .pop_front()
                 .ok_or_else(|| self.too_few_copies_error())?;
-            match self.send_object(&peer, data).await? {
+            match self.send_stored_object_to_peer(&peer, data).await? {
                 Ok(copy) => copies.push(copy),
                 Err(failure) => self.record_failure(&peer, failure),
             }
@@ -124,7 +124,7 @@ impl PeerCopies {
     }
 
     /// Sends this node's finished object to a peer. The outer error is a failure to read that object.
-    async fn send_object(
+    async fn send_stored_object_to_peer(
         &self,
         peer: &Peer,
         data: &UploadedData,
@@ -143,7 +143,7 @@ impl PeerCopies {
             }
         }
         stream.end().await;
-        Ok(self.read_reply(peer, reply, data).await)
+        Ok(self.await_verified_peer_copy(peer, reply, data).await)
     }
 
     /// Sends the head of the request, and waits until the peer accepts the copy.
@@ -172,7 +172,7 @@ impl PeerCopies {
     }
 
     /// Waits for a peer's reply, and returns the location of its copy if that has the same content as `data`.
-    async fn read_reply(
+    async fn await_verified_peer_copy(
         &self,
         peer: &Peer,
         reply: PendingReply,

@@ -53,7 +53,7 @@ pub async fn lock(
 
 /// Plans the copies under the configured policy. Building the policy clones the placement rules, so a store without
 /// peers skips it.
-async fn plan_copies(
+async fn plan_upload_copies(
     plane: &DataPlane,
     store: &NamedStore,
     image: &Image,
@@ -75,7 +75,7 @@ pub async fn open(
     writer: u128,
     size: Option<u64>,
 ) -> Result<(Box<dyn Write>, Option<PeerCopies>), TransferError> {
-    let plan = plan_copies(plane, store, image, size).await?;
+    let plan = plan_upload_copies(plane, store, image, size).await?;
     let local = store.store.put(&image.id.to_string(), size).await?;
     let Some((plan, clustered)) = plan.zip(store.elsewhere.clone()) else {
         return Ok((local, None));
@@ -116,7 +116,7 @@ pub async fn check_peers(
     store: &NamedStore,
     image: &Image,
 ) -> Result<(), TransferError> {
-    let plan = plan_copies(plane, store, image, image.size).await?;
+    let plan = plan_upload_copies(plane, store, image, image.size).await?;
     let Some((plan, clustered)) = plan.zip(store.elsewhere.as_ref()) else {
         return Ok(());
     };
@@ -142,7 +142,7 @@ pub async fn check_peers(
 }
 
 /// Answers a peer's request to store a copy, whose data is `body`.
-pub(crate) async fn receive_copy(
+pub(crate) async fn handle_peer_copy_request(
     plane: &Arc<DataPlane>,
     request: CopyRequest,
     body: Body,
@@ -168,14 +168,14 @@ pub(crate) async fn receive_copy(
     let (respond, response) = oneshot::channel();
     tokio::spawn(glimpse_trace::propagate(
         incoming.run(respond, move |writer, ended| {
-            write_copy(plane, store, body, size, writer, ended)
+            store_copy_from_peer(plane, store, body, size, writer, ended)
         }),
     ));
     response.await.unwrap_or_else(|_| refusal())
 }
 
 /// Writes a peer's copy and computes its manifest. The sender has inspected and hashed the data.
-async fn write_copy(
+async fn store_copy_from_peer(
     plane: Arc<DataPlane>,
     store: NamedStore,
     mut body: Body,
@@ -238,7 +238,7 @@ mod tests {
         let key = fixture.image().await.to_string();
         let writer = store.store.put(&key, Some(size)).await.unwrap();
         let body = Body::from(data.clone());
-        let written = write_copy(
+        let written = store_copy_from_peer(
             plane,
             store,
             body,

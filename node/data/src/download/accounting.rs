@@ -22,10 +22,11 @@ pub(super) fn read_cached_chunk(
     let (bytes, tier) = match known.manifest.chunk(index) {
         ChunkRef::Zero => (Cache::zeros(known.manifest.chunk_len(index) as usize), None),
         ChunkRef::Data(name) => {
-            let (bytes, tier) = match file.and_then(|file| plane.cache.get_in_place(file, index)) {
-                Some(bytes) => (bytes, Whereabouts::Disk),
-                None => plane.cache.get_from(name)?,
-            };
+            let (bytes, tier) =
+                match file.and_then(|file| plane.cache.get_local_file_chunk(file, index)) {
+                    Some(bytes) => (bytes, Whereabouts::Disk),
+                    None => plane.cache.get_from(name)?,
+                };
             (bytes, Some(tier))
         }
     };
@@ -35,7 +36,7 @@ pub(super) fn read_cached_chunk(
 
 /// Returns the part of the chunk at `index` that is within `range`. Fails if there is none, or if the chunk's length is
 /// not `expected_len`.
-pub(super) fn trim_to_range(
+pub(super) fn trim_chunk_to_range(
     mut chunk: Bytes,
     index: u32,
     expected_len: u32,

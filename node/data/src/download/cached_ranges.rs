@@ -99,7 +99,7 @@ impl CachedRanges {
             return None;
         }
         let indexes = overlapping_chunks(range);
-        let pieces = self.read_pieces(known, range, &indexes, chunks)?;
+        let pieces = self.read_cached_chunk_parts(known, range, &indexes, chunks)?;
         let found = accounting::find_read_ahead_state(reader, range);
         let stream = found.as_ref().map(|(stream, _)| stream);
         accounting::record_range_request(chunks, stream);
@@ -118,7 +118,7 @@ impl CachedRanges {
     }
 
     /// Returns the parts of the one or two chunks at `indexes` that are within `range`.
-    fn read_pieces(
+    fn read_cached_chunk_parts(
         &self,
         known: &LoadedManifest,
         range: &Range<u64>,
@@ -135,7 +135,7 @@ impl CachedRanges {
                 index,
                 chunks,
             )?;
-            accounting::trim_to_range(chunk, index, manifest.chunk_len(index), range).ok()
+            accounting::trim_chunk_to_range(chunk, index, manifest.chunk_len(index), range).ok()
         };
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
         if first == last {
@@ -144,7 +144,9 @@ impl CachedRanges {
         // A successful lookup counts as a cache hit, so make none if the second chunk is missing. If that chunk only
         // needs verification, the usual handler counts the first chunk's hit again.
         if let ChunkRef::Data(name) = manifest.chunk(last)
-            && !file.as_ref().is_some_and(|file| file.was_intact(last))
+            && !file
+                .as_ref()
+                .is_some_and(|file| file.chunk_passed_last_verification(last))
             && self.reader.plane.cache.count_held(&[name]) == 0
         {
             return None;

@@ -68,7 +68,10 @@ impl<D> ImageReader<D> {
         }
         // The future is boxed, so that it does not enlarge the future of every download.
         let time_limit = plane.config.cache.fill_timeout;
-        let opened = Box::pin(timeout(time_limit, open_file(plane, location, known)));
+        let opened = Box::pin(timeout(
+            time_limit,
+            open_store_file_in_place(plane, location, known),
+        ));
         let file = opened.await.ok().flatten();
         if file.is_none() {
             files.failed_opens.insert(self.locations.image, ());
@@ -77,7 +80,7 @@ impl<D> ImageReader<D> {
     }
 
     /// Verifies a chunk in the image's file. Returns it with the name of its supplier, as for a cache fill.
-    pub(super) async fn verify_in_place(
+    pub(super) async fn verify_chunk_in_local_file(
         &self,
         file: &Arc<LocalFile>,
         name: ChunkName,
@@ -86,7 +89,9 @@ impl<D> ImageReader<D> {
         let plane = &self.plane;
         let store = plane.stores.get(&self.locations.near()?.name)?;
         let source = self.chunk_source(name, index);
-        let verified = plane.cache.verify_in_place(file, index, name, &source);
+        let verified = plane
+            .cache
+            .verify_local_file_chunk(file, index, name, &source);
         let time_limit = plane.config.cache.fill_timeout;
         let found = timeout(time_limit, verified).await.ok()??;
         if found.cause != Cause::Absent {
@@ -99,18 +104,20 @@ impl<D> ImageReader<D> {
     /// Lets the cache API list the image as cached, as after a prefetch, if all of its file has been verified.
     pub(super) fn record_verified_file(&self, file: &LocalFile, known: &LoadedManifest) {
         let manifest = &known.manifest;
-        let is_verified = |index| file.was_intact(index) || manifest.chunk(index).name().is_none();
+        let is_verified = |index| {
+            file.chunk_passed_last_verification(index) || manifest.chunk(index).name().is_none()
+        };
         if let Some(location) = self.locations.near()
             && (0..manifest.chunk_count()).all(is_verified)
             && !file.is_stale()
         {
             let cached = &self.plane.data.cached;
-            cached.note_verified(self.locations.image, &location.url);
+            cached.record_verified_local_copy(self.locations.image, &location.url);
         }
     }
 }
 
-async fn open_file(
+async fn open_store_file_in_place(
     plane: &Arc<DataPlane>,
     location: &ReadLocation,
     known: &LoadedManifest,
@@ -131,7 +138,7 @@ async fn open_file(
         let _opening = opening;
         let file = plane
             .cache
-            .open_in_place(&path, length)
+            .open_local_image_file(&path, length)
             .inspect_err(|error| {
                 tracing::debug!(path = %path.display(), %error, "cannot serve a file in place");
             });

@@ -195,7 +195,7 @@ impl DownloadRange<'_> {
             ChunkDigests::Known(_) | ChunkDigests::Coming(_) => None,
         };
         let body = reader
-            .start_body(self.bytes, self.is_part, file, chunks, self.slot)
+            .start_download_body(self.bytes, self.is_part, file, chunks, self.slot)
             .await
             .map_err(|error| unreadable(services, &error))?;
         Ok(box_download_body(body, event))

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn server_backoff_is_half_outage_duration() {
+    fn server_outage_backs_off_only_that_server() {
         let outages = Outages::new(MAX_BACKOFF);
         let here = chunk_read("http://a:1/x/y", 1);
         simulate_long_outage(&outages, &here, &StoreError::Unavailable("refused".into()));

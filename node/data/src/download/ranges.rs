@@ -19,7 +19,7 @@ const MAX_CONCURRENT_RANGES: usize = 8;
 /// Streams the `length` bytes of the object at `location`. `tag` is the store's version tag of the object, and a
 /// range with another tag fails. Otherwise parts of a changed object, or of differing copies, could combine into data
 /// that never existed.
-pub(crate) fn read_in_parallel<'a>(
+pub(crate) fn read_object_in_parallel_ranges<'a>(
     locations: &'a Locations,
     location: &'a ReadLocation,
     length: u64,
@@ -31,7 +31,8 @@ pub(crate) fn read_in_parallel<'a>(
     }
     let chunks = (0..).map(move |index| (index, chunk_len(length, index)));
     let chunks = stream::iter(chunks.take_while(|(_, len)| *len > 0));
-    let read = chunks.map(move |(index, len)| read_chunk(locations, location, index, len, tag));
+    let read = chunks
+        .map(move |(index, len)| read_chunk_from_location(locations, location, index, len, tag));
     let pieces = read.buffered(MAX_CONCURRENT_RANGES).map(|read| match read {
         Ok(pieces) => stream::iter(pieces.into_iter().map(Ok)).boxed(),
         Err(error) => stream::iter([Err(error)]).boxed(),
@@ -39,7 +40,7 @@ pub(crate) fn read_in_parallel<'a>(
     pieces.flatten().boxed()
 }
 
-async fn read_chunk(
+async fn read_chunk_from_location(
     locations: &Locations,
     location: &ReadLocation,
     index: u32,

@@ -49,11 +49,11 @@ impl ReadAheadWindow {
     pub(crate) fn record_new_range(&mut self, now: Instant) {
         let is_recent = |sent_at: &Instant| now.saturating_duration_since(*sent_at) < IDLE_GAP;
         self.last_sent_at = self.last_sent_at.filter(is_recent);
-        self.record_demand(now);
+        self.record_client_ready(now);
     }
 
     /// Records that the client is ready for more data, which ends the time measured for consuming the last bytes.
-    pub(crate) fn record_demand(&mut self, now: Instant) {
+    pub(crate) fn record_client_ready(&mut self, now: Instant) {
         if let Some(sent_at) = self.last_sent_at.take() {
             self.consumed.1 += now.saturating_duration_since(sent_at);
         }
@@ -103,12 +103,12 @@ mod tests {
             ahead.record_fetch_time(Duration::from_millis(fetch_time));
             ahead.record_sent(CHUNK_SIZE as usize, now);
             now += Duration::from_millis(consume_time);
-            ahead.record_demand(now);
+            ahead.record_client_ready(now);
         }
     }
 
     #[test]
-    fn window_adapts_to_reader_speed() {
+    fn read_ahead_window_adapts_to_reader_speed() {
         let mut ahead = ReadAheadWindow::default();
         simulate_reader(&mut ahead, 100, 10, 10);
         assert_eq!(ahead.chunks(), 0, "nobody waited");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn read_ahead_window_sums_small_ranges() {
+    fn slow_small_ranges_shrink_read_ahead_window() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         ahead.grow(MAX_WINDOW);
@@ -144,14 +144,14 @@ mod tests {
         for _ in 0..16 * 10 {
             ahead.record_sent(CHUNK_SIZE as usize / 16, now);
             now += Duration::from_millis(10);
-            ahead.record_demand(now);
+            ahead.record_client_ready(now);
             // A repeated poll must not add to the measured time.
-            ahead.record_demand(now + Duration::from_secs(1));
+            ahead.record_client_ready(now + Duration::from_secs(1));
         }
         assert_eq!(ahead.chunks(), 1);
     }
     #[test]
-    fn idle_gap_does_not_shrink_window() {
+    fn idle_gap_does_not_shrink_read_ahead_window() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         for _ in 0..4 {

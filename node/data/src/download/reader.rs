@@ -49,19 +49,19 @@ impl<D> ImageReader<D> {
     }
 
     /// Returns a source that never asks another node to read the chunk from its store.
-    fn direct_chunk_source(&self, name: ChunkName, offset: u64) -> ChunkSource {
+    fn chunk_source_without_forwarding(&self, name: ChunkName, offset: u64) -> ChunkSource {
         let locations = Arc::clone(&self.locations);
         ChunkSource::for_peer(Arc::clone(&self.plane), locations, name, offset)
     }
 
     /// Reads a chunk that a peer has asked this node for.
-    pub(crate) async fn read_for_peer(
+    pub(crate) async fn read_chunk_for_peer(
         &self,
         name: ChunkName,
         offset: u64,
         len: u32,
     ) -> Result<Bytes, Error> {
-        let source = Arc::new(self.direct_chunk_source(name, offset));
+        let source = Arc::new(self.chunk_source_without_forwarding(name, offset));
         let found = self.plane.cache.chunk(name, len, source, Turn::Due).await?;
         Ok(found.bytes)
     }
@@ -140,7 +140,7 @@ impl ImageReader {
         if let Some(bytes) = self.plane.cache.get(name) {
             return Some(vec![bytes]);
         }
-        let source = self.direct_chunk_source(name, chunk_offset(index));
+        let source = self.chunk_source_without_forwarding(name, chunk_offset(index));
         let _permit = source.permit(Work::Read).await;
         source.read(manifest.chunk_len(index)).await.ok()
     }

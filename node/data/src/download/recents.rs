@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn cache_hits_do_not_displace_slow_downloads() {
+    fn download_history_keeps_misses_despite_many_hits() {
         let recents = RecentDownloads::new(MAX_DOWNLOADS as usize);
         recents.record(finished_download("req-cold", 0, true));
         for at in 0..2 * MAX_DOWNLOADS {

@@ -59,7 +59,11 @@ impl<B> Drop for ReportedBody<B> {
         let (project, user) = (event.project.as_deref(), event.user.as_deref());
         let is_complete = event.sent == event.requested;
         let report = Report::download(&event.image, project, user, event.sent, is_complete);
-        let has_projects = event.plane.config.auth.has_project_shares();
+        let has_projects = event
+            .plane
+            .config
+            .auth
+            .enables_per_project_resource_limits();
         event
             .plane
             .registry

@@ -127,7 +127,7 @@ impl SequentialStream {
 
     /// Records that the client is ready for more data.
     pub fn record_demand(&self) {
-        self.0.lock().window.record_demand(Instant::now());
+        self.0.lock().window.record_client_ready(Instant::now());
     }
 
     /// Records that `bytes` were handed to the client.
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn detector_keeps_only_recent_readers() {
+    fn sequential_read_detector_bounds_tracked_readers() {
         let detector = SequentialReadDetector::default();
         for number in 0..3 * MAX_READERS as u128 {
             let image = ImageId(number.to_be_bytes());

@@ -143,7 +143,7 @@ impl ChunkSource {
     /// Fetches the chunk from a peer or a store. If the peers are slow, both are asked.
     async fn fetch(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         if self.failed_verification.load(Ordering::Relaxed) || self.locations.is_first_local() {
-            return self.read_stores(len).await;
+            return self.read_from_any_location(len).await;
         }
         let limiter = self.locations.local_read_limiter().cloned();
         let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
@@ -158,14 +158,14 @@ impl ChunkSource {
         });
         let nodes = match select(nodes, turn).await {
             Either::Left((Some(pieces), _)) => return Ok(pieces),
-            Either::Left((None, _)) => return self.read_stores(len).await,
+            Either::Left((None, _)) => return self.read_from_any_location(len).await,
             Either::Right(((), nodes)) => nodes,
         };
-        match select(nodes, pin!(self.read_stores(len))).await {
+        match select(nodes, pin!(self.read_from_any_location(len))).await {
             Either::Left((Some(pieces), _)) => Ok(pieces),
             Either::Left((None, stores)) => stores.await,
             Either::Right((Ok(pieces), _)) => {
-                chunks::mark_peer_slow(&self.plane, hedge.oldest_pending(), &wanted);
+                chunks::mark_peer_slow(&self.plane, hedge.oldest_pending_peer(), &wanted);
                 Ok(pieces)
             }
             Either::Right((Err(error), nodes)) => nodes.await.ok_or(error),
@@ -208,7 +208,7 @@ impl ChunkSource {
     }
 
     /// Reads the chunk from whichever of the image's locations delivers it first.
-    async fn read_stores(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
+    async fn read_from_any_location(&self, len: u32) -> anyhow::Result<Vec<Bytes>> {
         *self.supplied_by.lock() = None;
         // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
         // store from this node then needs a permit from the local limiter too.
@@ -326,7 +326,7 @@ impl ChunkSource {
             self.report_suspect_copy(location);
         }
         let bytes = read.inspect_err(|error| {
-            if self.should_log("reading failed") {
+            if self.passes_log_throttle("reading failed") {
                 tracing::warn!(
                     image.id = %self.locations.image,
                     offset = self.offset,
@@ -391,7 +391,7 @@ impl ChunkSource {
     }
 
     /// Records that the location that responded last has corrupt data. Repeated reads are recorded only once.
-    fn record_damaged(&self) {
+    fn mark_last_location_damaged(&self) {
         let last = self.last_location_index();
         let mut damaged = self.damaged.lock();
         if damaged.contains(&last) {
@@ -421,7 +421,7 @@ impl ChunkSource {
         workers.report_suspect_copy(copy, max_queued);
     }
 
-    fn should_log(&self, what: &'static str) -> bool {
+    fn passes_log_throttle(&self, what: &'static str) -> bool {
         self.plane.data.said.should_log(self.locations.image, what)
     }
 }
@@ -487,19 +487,21 @@ impl Source for ChunkSource {
             self.failed_verification.store(true, Ordering::Relaxed);
             self.plane.data.cached.note_damaged(self.locations.image);
             if self.supplied_by.lock().is_none() {
-                self.record_damaged();
+                self.mark_last_location_damaged();
             }
         }
         let image = self.locations.image;
         match damage {
-            Damage::Slot { segment, slot } if self.should_log("damaged slot") => tracing::warn!(
-                image.id = %image,
-                offset = self.offset,
-                segment,
-                slot,
-                "a cached chunk was damaged on disk; fetching it again"
-            ),
-            Damage::Source if self.should_log("damaged source") => {
+            Damage::Slot { segment, slot } if self.passes_log_throttle("damaged slot") => {
+                tracing::warn!(
+                    image.id = %image,
+                    offset = self.offset,
+                    segment,
+                    slot,
+                    "a cached chunk was damaged on disk; fetching it again"
+                )
+            }
+            Damage::Source if self.passes_log_throttle("damaged source") => {
                 if let Some(name) = &*self.supplied_by.lock() {
                     return tracing::error!(
                         image.id = %image,
@@ -517,7 +519,7 @@ impl Source for ChunkSource {
                     "a store returned damaged data"
                 );
             }
-            Damage::Memory if self.should_log("damaged memory") => tracing::error!(
+            Damage::Memory if self.passes_log_throttle("damaged memory") => tracing::error!(
                 image.id = %image,
                 offset = self.offset,
                 "a cached chunk was damaged in memory; fetching it again"

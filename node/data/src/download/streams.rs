@@ -30,7 +30,7 @@ impl ImageReader {
             locations: self.locations,
         };
         reader
-            .start_body(range, is_for_client, None, usage, slot)
+            .start_download_body(range, is_for_client, None, usage, slot)
             .await
     }
 
@@ -59,7 +59,7 @@ impl ImageReader {
 impl ImageReader<ChunkDigests> {
     /// Streams `range`, which must be within the image. If `is_part`, read-ahead carries over from the client's
     /// previous range. With a `file`, the body must go straight to a socket.
-    pub(super) async fn start_body(
+    pub(super) async fn start_download_body(
         self,
         range: Range<u64>,
         is_part: bool,

@@ -65,10 +65,10 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
     None
 }
 
-/// Returns true if a new location of an image with this `disk_format` must pass [`check_length`]. A raw disk need not,
+/// Returns true if a new location of an image with this `disk_format` must pass [`check_location_not_truncated`]. A raw disk need not,
 /// because Nova adds its snapshots as locations, and a guest may write anything to its disk.
 #[doc(hidden)]
-pub fn needs_length_check(disk_format: Option<&str>) -> bool {
+pub fn format_needs_truncation_check(disk_format: Option<&str>) -> bool {
     disk_format.is_some_and(|format| {
         VIRTUAL_DISK_FORMATS.contains(&format) || matches!(format, "iso" | "ploop")
     })
@@ -77,7 +77,11 @@ pub fn needs_length_check(disk_format: Option<&str>) -> bool {
 /// Fails if the tables of the file at `url` refer to bytes beyond its `size`. Tables that cannot be read within the
 /// limits prove nothing, so a slow or failing store causes no error.
 #[doc(hidden)]
-pub async fn check_length(store: &NamedStore, url: &str, size: u64) -> Result<(), FormatError> {
+pub async fn check_location_not_truncated(
+    store: &NamedStore,
+    url: &str,
+    size: u64,
+) -> Result<(), FormatError> {
     let mut check = LengthCheck::default();
     let reading = inspect_disk_image_tables(store, url, size, &mut check);
     drop(tokio::time::timeout(TABLE_READ_TIMEOUT, reading).await);
@@ -109,7 +113,7 @@ async fn inspect_disk_image_tables(
 
 /// Writes the manifest computed from `url` to the image's record, with the hashes if a task is adding that location.
 /// `read` is the record from before the computation. Fails if the image's data has changed since.
-pub(crate) async fn record_manifest(
+pub(crate) async fn add_manifest_to_image_record(
     plane: &DataPlane,
     read: &Image,
     url: &str,

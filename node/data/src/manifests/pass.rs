@@ -74,13 +74,14 @@ impl ManifestPass {
             Some(_) => &manifests.rebuilds.permits,
             None => &manifests.rebuilds.first_read_permits,
         };
-        let _share = if reference.is_none() && plane.config.auth.has_project_shares() {
-            let owner = image.attributes.owner.as_deref();
-            let share = manifests.rebuilds.first_read_shares.for_project(owner);
-            share.acquire_owned().await.ok()
-        } else {
-            None
-        };
+        let _share =
+            if reference.is_none() && plane.config.auth.enables_per_project_resource_limits() {
+                let owner = image.attributes.owner.as_deref();
+                let share = manifests.rebuilds.first_read_shares.for_project(owner);
+                share.acquire_owned().await.ok()
+            } else {
+                None
+            };
         let permit = permits.acquire().await;
         // While this task waited for the permit, the manifest may have been computed for an image with identical data.
         if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
@@ -105,7 +106,7 @@ impl ManifestPass {
             let read = match stat {
                 Ok(stat) if stat.size == length => {
                     self.log_start();
-                    self.hash_location(&locations, location, &stat, algorithm)
+                    self.hash_data_at_location(&locations, location, &stat, algorithm)
                         .await
                 }
                 Ok(Stat { size, .. }) => Err(anyhow!("{size} bytes instead of {length}")),
@@ -124,7 +125,10 @@ impl ManifestPass {
                     // asks this node for it, and would read all the data again if it were missing.
                     save_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
-                        external::record_manifest(plane, image, url, &digests, algorithm).await?;
+                        external::add_manifest_to_image_record(
+                            plane, image, url, &digests, algorithm,
+                        )
+                        .await?;
                     }
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
@@ -186,7 +190,7 @@ impl ManifestPass {
     }
 
     /// Reads and hashes an object whose size the caller has checked. The inner error is the inspector's.
-    async fn hash_location(
+    async fn hash_data_at_location(
         &self,
         locations: &Locations,
         location: &ReadLocation,
@@ -195,7 +199,7 @@ impl ManifestPass {
     ) -> anyhow::Result<Result<Digests, FormatError>> {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
-            let parts = ranges::read_in_parallel(locations, location, length, data);
+            let parts = ranges::read_object_in_parallel_ranges(locations, location, length, data);
             let failure = match self.hash_and_cache_stream(location, parts, algorithm).await {
                 Err(failure) if self.is_manifest_needed() => failure.to_string(),
                 read => return read,
@@ -273,7 +277,7 @@ impl ManifestPass {
                         writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
                     }
                     if last_log.elapsed() >= PROGRESS_LOG_INTERVAL {
-                        self.log_progress(manifest.length())?;
+                        self.log_progress_or_abort(manifest.length())?;
                         last_log = Instant::now();
                     }
                 }
@@ -309,7 +313,7 @@ impl ManifestPass {
     }
 
     /// Logs progress. Fails if the image no longer needs a manifest.
-    fn log_progress(&self, done: u64) -> anyhow::Result<()> {
+    fn log_progress_or_abort(&self, done: u64) -> anyhow::Result<()> {
         let id = self.image.id;
         let length = self.progress.length();
         tracing::info!(image.id = %id, done, of = length, "computing the manifest");

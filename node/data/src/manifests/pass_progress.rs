@@ -51,7 +51,7 @@ impl PassProgress {
         let state = state
             .wait_for(is_ready)
             .await
-            .map_err(|_| stopped_error())?;
+            .map_err(|_| manifest_computation_stopped_error())?;
         match &state.outcome {
             _ if state.differs => Err(ManifestError::Differs),
             Some(Err(error)) => Err(error.clone()),
@@ -70,7 +70,7 @@ impl PassProgress {
         let mut state = self.state.subscribe();
         let ended = state.wait_for(|state| state.outcome.is_some()).await;
         let outcome = ended.ok().and_then(|state| state.outcome.clone());
-        outcome.unwrap_or_else(|| Err(stopped_error()))
+        outcome.unwrap_or_else(|| Err(manifest_computation_stopped_error()))
     }
 
     /// Publishes the digest of the chunk at `index`, which has `len` bytes. A retry from another location starts again
@@ -94,7 +94,7 @@ impl PassProgress {
     }
 }
 
-fn stopped_error() -> ManifestError {
+fn manifest_computation_stopped_error() -> ManifestError {
     ManifestError::Task("the computation of the manifest has stopped".into())
 }
 
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn last_chunk_waits_for_successful_pass() {
+    fn last_chunk_is_withheld_until_manifest_is_computed() {
         let progress = PassProgress::new(2 * u64::from(CHUNK_SIZE) + 1);
         let poll = |index| progress.chunk(index).now_or_never();
         assert!(poll(0).is_none());

@@ -20,7 +20,7 @@ use crate::plane::DataPlane;
 
 impl Rebuilds {
     /// Starts computing the image's manifest, unless that is under way or in backoff, and returns the progress.
-    fn join_or_start(
+    fn join_or_start_manifest_rebuild(
         &self,
         plane: &Arc<DataPlane>,
         image: &Arc<Image>,
@@ -63,7 +63,7 @@ impl Rebuilds {
                 && rebuild.image.attributes.owner == image.attributes.owner
         };
         if reference.is_none()
-            && plane.config.auth.has_project_shares()
+            && plane.config.auth.enables_per_project_resource_limits()
             && table.values().filter(is_own_first_read).count() >= max_queued.div_ceil(2)
         {
             return Err(ManifestError::Busy);
@@ -89,7 +89,7 @@ impl Rebuilds {
             // Remove the computation from the table, so that the next request is not delayed by a backoff. Do so for an
             // unreachable store too: nothing was read, so a retry is cheap, and the store may be back.
             if matches!(result, Ok(_) | Err(ManifestError::Away)) {
-                done.unregister_pass();
+                done.unregister_manifest_rebuild();
             }
             pass.progress.publish_outcome(result);
         }));
@@ -104,19 +104,19 @@ struct PassGuard<'a> {
 }
 
 impl PassGuard<'_> {
-    fn unregister_pass(&self) {
+    fn unregister_manifest_rebuild(&self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         let mut table = rebuilds.table.lock();
         if table
             .get(&self.key)
-            .is_some_and(|row| self.is_own_entry(row))
+            .is_some_and(|row| self.owns_rebuild_entry(row))
         {
             table.remove(&self.key);
         }
     }
 
     /// Returns whether `row` is the entry of this guard's computation, since a later one may have replaced it.
-    fn is_own_entry(&self, row: &Rebuild) -> bool {
+    fn owns_rebuild_entry(&self, row: &Rebuild) -> bool {
         Arc::ptr_eq(&row.progress, &self.pass.progress)
     }
 }
@@ -125,7 +125,7 @@ impl Drop for PassGuard<'_> {
     fn drop(&mut self) {
         let rebuilds = &self.pass.plane.data.manifests.rebuilds;
         if let Some(row) = rebuilds.table.lock().get_mut(&self.key)
-            && self.is_own_entry(row)
+            && self.owns_rebuild_entry(row)
         {
             row.failed_at = Some(Instant::now());
         }
@@ -154,7 +154,7 @@ impl ManifestCache {
                 other => return other,
             }
         }
-        let reading = self.rebuilds.join_or_start(plane, image)?;
+        let reading = self.rebuilds.join_or_start_manifest_rebuild(plane, image)?;
         reading.outcome().await
     }
 
@@ -180,7 +180,7 @@ impl ManifestCache {
         if image.manifest.is_some() || hashed {
             return Ok(ChunkDigests::Known(self.get_or_build(image, plane).await?));
         }
-        let reading = self.rebuilds.join_or_start(plane, image)?;
+        let reading = self.rebuilds.join_or_start_manifest_rebuild(plane, image)?;
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // Two locations returned different data, so stream nothing and wait for the final manifest.

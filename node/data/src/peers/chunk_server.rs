@@ -21,7 +21,7 @@ pub(super) fn serve_chunk_request(
 ) -> Response {
     let inventories = &plane.data.peer_inventories;
     if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
-        && let Some(other) = inventories.redirect_target(wanted.name, from)
+        && let Some(other) = inventories.record_requester_and_choose_redirect(wanted.name, from)
         && plane.cache.is_cached_or_filling(wanted.name)
     {
         let mut response = Response::new(Body::empty());
@@ -60,7 +60,9 @@ async fn read_requested_chunk(
     }
     let read = async |image: Arc<Image>| {
         let reader = ImageReader::new(plane, &image, (), wanted.reader.clone());
-        reader.read_for_peer(name, offset, wanted.length).await
+        reader
+            .read_chunk_for_peer(name, offset, wanted.length)
+            .await
     };
     let known = plane.registry.read_local().image(image).ok().flatten();
     let mut found = match &known {

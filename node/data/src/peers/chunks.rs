@@ -138,7 +138,12 @@ pub(crate) async fn fetch_from_chunk_owners(
         loop {
             if let Some(node) = left.next() {
                 hedge.record_request(node);
-                pending.push(async move { (node, request_chunk(cluster, node, wanted).await) });
+                pending.push(async move {
+                    (
+                        node,
+                        request_chunk_following_redirect(cluster, node, wanted).await,
+                    )
+                });
             }
             let result = if left.len() == 0 {
                 pending.next().await
@@ -210,8 +215,11 @@ pub(crate) async fn fetch_from_peer_caches(
     nodes.truncate(MAX_PEERS_ASKED);
     let held = wanted.with_effort(Effort::CachedOnly);
     for node in nodes {
-        if let Ok(Ok(Some(chunk))) =
-            timeout(hedge.timeout(), request_chunk(cluster, &node, &held)).await
+        if let Ok(Ok(Some(chunk))) = timeout(
+            hedge.timeout(),
+            request_chunk_following_redirect(cluster, &node, &held),
+        )
+        .await
         {
             return Some(chunk);
         }
@@ -237,7 +245,7 @@ pub async fn find_in_caches(
     }
     let cluster = plane.cluster.as_ref()?;
     for node in cluster.others(None) {
-        let request = request_chunk(cluster, &node, &wanted);
+        let request = request_chunk_following_redirect(cluster, &node, &wanted);
         if nodes.contains(&node.raft_id)
             && let Ok(Ok(Some(chunk))) = timeout(cluster.request_timeout(), request).await
         {
@@ -249,7 +257,7 @@ pub async fn find_in_caches(
 
 /// Requests a chunk from `node`, following one redirect. Returns `None` if the node neither has nor can read the chunk,
 /// and an error if it does not respond.
-async fn request_chunk(
+async fn request_chunk_following_redirect(
     cluster: &Arc<Cluster>,
     node: &Peer,
     wanted: &ChunkRequest,

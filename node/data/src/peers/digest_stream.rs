@@ -68,7 +68,7 @@ pub(crate) async fn fetch_manifest_from_owner(
     let cluster = plane.cluster.as_ref()?;
     let mut tried = 0;
     for node in cluster.owners(&image.id.0) {
-        let received = receive_digests(cluster, &node, image.id, progress).await;
+        let received = receive_chunk_digests_from_peer(cluster, &node, image.id, progress).await;
         cluster.record_response(&node, received.as_ref().err());
         let followed = match received {
             Ok(Some((found, name))) => verify_peer_manifest(plane, image.id, found, name).await,
@@ -99,7 +99,7 @@ pub(crate) async fn fetch_manifest_from_owner(
 
 /// Receives chunk digests from `node` and publishes them to `progress`. Returns the complete manifest and its digest,
 /// `None` if the node gives up, or an error if it does not respond.
-async fn receive_digests(
+async fn receive_chunk_digests_from_peer(
     cluster: &Arc<Cluster>,
     node: &Peer,
     image: ImageId,
@@ -144,11 +144,11 @@ async fn verify_peer_manifest(
 
 /// Returns a response body that streams an image's chunk digests to a peer's [`fetch_manifest_from_owner`]. The stream ends early if
 /// this node cannot read the image.
-pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
+pub(crate) fn chunk_digest_response_body(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
     tokio::spawn(glimpse_trace::propagate(async move {
-        if let Err(error) = send_digests(&plane, id, &sender).await {
+        if let Err(error) = send_chunk_digests_to_peer(&plane, id, &sender).await {
             let error = error.to_string();
             tracing::debug!(image.id = %id, error, "cannot send an image's chunk digests to a peer");
         }
@@ -156,7 +156,7 @@ pub(crate) fn serve_digests(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     messages::body(stream::poll_fn(move |cx| receiver.poll_recv(cx)))
 }
 
-async fn send_digests(
+async fn send_chunk_digests_to_peer(
     plane: &Arc<DataPlane>,
     id: ImageId,
     to: &mpsc::Sender<Bytes>,

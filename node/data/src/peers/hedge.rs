@@ -60,13 +60,15 @@ impl HedgeTimer {
 
     /// Records that the request to `node` has ended. Returns the first peer asked earlier that has not responded.
     pub(super) fn record_response(&self, node: &Peer) -> Option<Peer> {
-        let slow_peer = self.oldest_pending().filter(|slow_peer| slow_peer != node);
+        let slow_peer = self
+            .oldest_pending_peer()
+            .filter(|slow_peer| slow_peer != node);
         self.pending.lock().retain(|asked| asked != node);
         slow_peer
     }
 
     /// Returns the peer that has not responded for the longest. Peers asked later may merely be waiting for it.
-    pub(crate) fn oldest_pending(&self) -> Option<Peer> {
+    pub(crate) fn oldest_pending_peer(&self) -> Option<Peer> {
         self.pending.lock().first().cloned()
     }
 
@@ -136,7 +138,7 @@ mod tests {
         assert_eq!(hedge.record_response(&node(2)), Some(node(1)));
         assert_eq!(hedge.record_response(&node(4)), Some(node(1)));
         assert_eq!(hedge.record_response(&node(1)), None);
-        assert_eq!(hedge.oldest_pending(), Some(node(3)));
+        assert_eq!(hedge.oldest_pending_peer(), Some(node(3)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,7 +36,11 @@ pub(crate) struct PeerInventories {
 impl PeerInventories {
     /// Records that `node` wants a chunk, and returns an earlier requester to redirect it to. Returns `None` if this
     /// node should serve it.
-    pub(super) fn redirect_target(&self, name: ChunkName, node: u64) -> Option<u64> {
+    pub(super) fn record_requester_and_choose_redirect(
+        &self,
+        name: ChunkName,
+        node: u64,
+    ) -> Option<u64> {
         let mut wanted_by = self.requesters.lock();
         if wanted_by.len() >= MAX_TRACKED_CHUNKS && !wanted_by.contains_key(&name) {
             wanted_by.clear();
@@ -104,12 +108,15 @@ mod tests {
         let name = ChunkName([1; 32]);
         let mut children = HashMap::new();
         for node in 10..30 {
-            let from = holders.redirect_target(name, node);
+            let from = holders.record_requester_and_choose_redirect(name, node);
             // A redirect always points to an earlier requester.
             assert!(from.is_none_or(|from| from < node));
             *children.entry(from).or_insert(0) += 1;
             // A node that asks again, because its redirect failed, is served directly.
-            assert_eq!(holders.redirect_target(name, node), None);
+            assert_eq!(
+                holders.record_requester_and_choose_redirect(name, node),
+                None
+            );
         }
         assert!(
             children.values().all(|count| *count <= FAN_OUT),

@@ -15,7 +15,9 @@ use glimpse_store::StoreError;
 use http::{Method, Request, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
 
-use super::{chunk_server, chunks::ChunkRequest, digest_stream::serve_digests, reports};
+use super::{
+    chunk_server, chunks::ChunkRequest, digest_stream::chunk_digest_response_body, reports,
+};
 use crate::{
     copies::{protocol::CopyRequest, writer},
     plane::DataPlane,
@@ -48,23 +50,26 @@ async fn route_peer_request(
         return Ok(Response::new(filter.into()));
     }
     if kind == "import-report" {
-        return Ok(json(StatusCode::OK, &reports::local_import_report(plane)));
+        return Ok(json(
+            StatusCode::OK,
+            &reports::local_import_progress_report(plane),
+        ));
     }
     let name = next().ok_or_else(unsupported_request_error)?;
     match kind.as_str() {
         "image-reports" => {
             let image = name.parse().map_err(|_| unsupported_request_error())?;
-            let report = reports::local_image_report(plane, image).await;
+            let report = reports::local_image_cache_report(plane, image).await;
             return Ok(json(StatusCode::OK, &report));
         }
         "usage" => {
-            let report = exchange::build_peer_usage(plane, &name).await;
+            let report = exchange::build_usage_reply_for_peer(plane, &name).await;
             return Ok(json(StatusCode::OK, &report));
         }
         "manifests" => return serve_manifest(plane, &name).await,
         "readings" => {
             let image = name.parse().map_err(|_| unsupported_request_error())?;
-            return Ok(Response::new(serve_digests(plane, image)));
+            return Ok(Response::new(chunk_digest_response_body(plane, image)));
         }
         _ => {}
     }
@@ -174,7 +179,7 @@ fn handle_request_boxed(
     Box::pin(async move {
         let (request, body) = request.into_parts();
         if let Some(copy) = CopyRequest::parse(&request) {
-            return writer::receive_copy(plane, copy, body).await;
+            return writer::handle_peer_copy_request(plane, copy, body).await;
         }
         route_peer_request(plane, from, &request)
             .await

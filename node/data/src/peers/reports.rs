@@ -63,7 +63,7 @@ pub async fn image_on_all_nodes(
 ) -> Vec<NodeReport<ImageReport>> {
     let path = format!("/image-reports/{id}");
     let peers = collect_peer_reports::<ImageReport>(plane, &path);
-    let (own, mut all) = tokio::join!(local_image_report(plane, id), peers);
+    let (own, mut all) = tokio::join!(local_image_cache_report(plane, id), peers);
     all.push((plane.config.node.name.clone(), Ok(own)));
     all.sort_by(|a, b| a.0.cmp(&b.0));
     all
@@ -75,11 +75,11 @@ pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
     let reports = peers.into_iter().filter_map(|(_, report)| report.ok());
     reports
         .flatten()
-        .chain(local_import_report(plane))
+        .chain(local_import_progress_report(plane))
         .collect()
 }
 
-pub(super) async fn local_image_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
+pub(super) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
     let plane = Arc::clone(plane);
     let runs = tokio::task::spawn_blocking(move || {
@@ -97,7 +97,7 @@ pub(super) async fn local_image_report(plane: &Arc<DataPlane>, id: ImageId) -> I
     }
 }
 
-pub(super) fn local_import_report(plane: &DataPlane) -> ImportReport {
+pub(super) fn local_import_progress_report(plane: &DataPlane) -> ImportReport {
     let jobs = &plane.data.jobs;
     let mut report: ImportReport = (jobs.callers.lock().keys())
         .map(|id| (id.to_string(), ImportProgress::default()))

@@ -14,7 +14,7 @@ use glimpse_registry::{
 use glimpse_store::StoreError;
 
 use crate::{
-    copies::proof::{Loss, Unproven, check_size, prove_whole_copy},
+    copies::proof::{Loss, Unproven, check_stored_copy_size, verify_intact_copy_remains},
     plane::DataPlane,
     stores::named::Stores,
 };
@@ -45,7 +45,7 @@ pub enum CheckError {
 
 /// Finds the images whose only data is on the node named `node`, and logs them. Returns `None` if there are none.
 pub async fn find(plane: &DataPlane, node: &str) -> Result<Option<SoleData>, String> {
-    let images = images_only_on(&plane.registry, &plane.stores, node).await;
+    let images = find_images_only_on_node(&plane.registry, &plane.stores, node).await;
     let images = images.map_err(|error| error.to_string())?;
     Ok(images.first().map(|first| SoleData {
         count: images.len() as u64,
@@ -62,7 +62,7 @@ fn log_image_ids<'a>(node: &str, images: impl IntoIterator<Item = &'a ImageId>, 
 
 /// Logs and returns the images that have a copy on `node`, and no copy of the right size elsewhere.
 #[doc(hidden)]
-pub async fn images_only_on(
+pub async fn find_images_only_on_node(
     registry: &Registry,
     stores: &Stores,
     node: &str,
@@ -72,7 +72,7 @@ pub async fn images_only_on(
     let mut check = Check {
         stores,
         node,
-        members: member_names(&view)?,
+        members: cluster_member_names(&view)?,
         found: BTreeSet::new(),
         unknown: BTreeMap::new(),
     };
@@ -83,7 +83,7 @@ pub async fn images_only_on(
     drop(view);
     for _ in 0..MAX_RECHECKS {
         let view = registry.read().await?;
-        if member_names(&view)? != check.members {
+        if cluster_member_names(&view)? != check.members {
             return Err(CheckError::MembersChanged);
         }
         let changed = view.changed_after(checked_until, usize::MAX)?;
@@ -106,7 +106,7 @@ pub async fn images_only_on(
 }
 
 /// Returns the names of the members, by Raft id.
-fn member_names(view: &View) -> glimpse_registry::Result<BTreeMap<u64, String>> {
+fn cluster_member_names(view: &View) -> glimpse_registry::Result<BTreeMap<u64, String>> {
     let cluster = view.cluster()?;
     Ok(cluster
         .live()
@@ -116,7 +116,11 @@ fn member_names(view: &View) -> glimpse_registry::Result<BTreeMap<u64, String>> 
 
 /// Returns whether `node` has a file that the replicator could record as a copy of `image`.
 #[doc(hidden)]
-pub async fn has_file(stores: &Stores, node: &str, image: &Image) -> Result<bool, StoreError> {
+pub async fn node_has_image_file(
+    stores: &Stores,
+    node: &str,
+    image: &Image,
+) -> Result<bool, StoreError> {
     let key = image.id.to_string();
     for location in &image.locations {
         if let Some(named) = stores.get(&location.store)
@@ -125,7 +129,7 @@ pub async fn has_file(stores: &Stores, node: &str, image: &Image) -> Result<bool
             if store.is_unreachable(node) {
                 return Err(StoreError::unavailable("the node is unreachable"));
             }
-            if store.is_on_node(node, &location.url, &key).await? {
+            if store.node_has_object(node, &location.url, &key).await? {
                 return Ok(true);
             }
         }
@@ -149,7 +153,7 @@ impl Check<'_> {
         for image in images {
             self.found.remove(&image.id);
             self.unknown.remove(&image.id);
-            let is_recorded = image.copies().any(|copy| self.may_be_on_node(&copy));
+            let is_recorded = image.copies().any(|copy| self.copy_may_be_on_node(&copy));
             if is_recorded || image.copies().any(|copy| self.has_holder_left(&copy)) {
                 proofs.push(prove_copy_elsewhere(
                     self.stores,
@@ -176,7 +180,7 @@ impl Check<'_> {
     }
 
     /// A location that a standalone node wrote does not record its writer, so its data may be on any node's disk.
-    fn may_be_on_node(&self, copy: &Location) -> bool {
+    fn copy_may_be_on_node(&self, copy: &Location) -> bool {
         match copy.holder() {
             Some(holder) => holder == self.node,
             None => (self.stores.get(&copy.store)).is_some_and(|named| named.elsewhere.is_some()),
@@ -191,11 +195,12 @@ async fn prove_copy_elsewhere(
     image: Arc<Image>,
     is_recorded: bool,
 ) -> (ImageId, Result<(), Unproven>) {
-    let check = |copy, store| check_size(image.size, copy, store);
-    let proof = prove_whole_copy(stores, image.copies().collect(), Loss::Node(node), check);
+    let check = |copy, store| check_stored_copy_size(image.size, copy, store);
+    let proof =
+        verify_intact_copy_remains(stores, image.copies().collect(), Loss::Node(node), check);
     let mut proof = proof.await;
     if proof.is_err() && !is_recorded {
-        proof = match has_file(stores, node, &image).await {
+        proof = match node_has_image_file(stores, node, &image).await {
             Ok(true) => proof,
             Ok(false) => Ok(()),
             Err(error) => Err(Unproven::Unknown(format!(

@@ -47,12 +47,12 @@ impl Hold {
         manifest: ManifestRef,
         ttl: Duration,
     ) -> Result<Self> {
-        Self::create_for(None, registry, image, manifest, ttl).await
+        Self::create_for_project(None, registry, image, manifest, ttl).await
     }
 
     /// Stores a new hold of `project` on `manifest`, the data of `image`.
     #[doc(hidden)]
-    pub async fn create_for(
+    pub async fn create_for_project(
         project: Option<String>,
         registry: &Registry,
         image: ImageId,
@@ -177,7 +177,7 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 
 /// Ends all holds on an image, and returns their number.
 #[doc(hidden)]
-pub async fn end(registry: &Registry, image: ImageId) -> Result<usize> {
+pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usize> {
     let holds = valid_at(&registry.read().await?, image, registry.clock())?;
     for hold in &holds {
         registry.put_note(&hold.registry_key(), None).await?;

@@ -124,7 +124,7 @@ pub async fn queue_key_deletion(
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = to_delete.token.insert(Arc::new(token));
     let _guard = tokens.record_lock.lock().await;
-    if may_queue_key_deletion(services, image)? {
+    if key_deletion_queue_has_room(services, image)? {
         let note = serde_json::to_string(&pending).ok();
         let key = key_deletion_note_key(image.id);
         match registry.put_note(&key, note).await {
@@ -140,7 +140,7 @@ pub async fn queue_key_deletion(
 
 /// Returns true if the image's project may queue another key deletion. It must have fewer queued than there are free
 /// slots, so one project gets at most half of the queue, and the next at most half of the rest.
-fn may_queue_key_deletion(services: &Services, image: &Image) -> Result<bool, Error> {
+fn key_deletion_queue_has_room(services: &Services, image: &Image) -> Result<bool, Error> {
     let mut all_pending = pending_key_deletions(&services.registry.read_local())?;
     all_pending.remove(&image.id);
     let own = all_pending
@@ -179,7 +179,7 @@ impl KeyToDelete {
             return defer();
         }
         let deleted = delete_key_with_token(services, secret, Option::as_ref(token)).await;
-        if let Err(error) = interpret_key_deletion(image, secret, deleted) {
+        if let Err(error) = tolerate_missing_or_used_key(image, secret, deleted) {
             tracing::warn!(image.id = %image, %secret, %error, "cannot delete the image's encryption key");
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return defer();
@@ -243,12 +243,12 @@ impl PendingKeyDeletion {
                 Err(key_manager::Error::Refused)
             }
         };
-        interpret_key_deletion(image, secret, deleted.await)
+        tolerate_missing_or_used_key(image, secret, deleted.await)
     }
 }
 
 /// Interprets the result of a key deletion. Nothing is left to do for a key that is already gone or still in use.
-fn interpret_key_deletion(
+fn tolerate_missing_or_used_key(
     image: ImageId,
     secret: Uuid,
     deleted: Result<(), key_manager::Error>,
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_deletion_record_is_parsed() {
+    fn key_deletion_record_without_newer_fields_is_parsed() {
         let pending: PendingKeyDeletion =
             serde_json::from_str(r#"{"secret":"a","since":1,"node":2}"#).unwrap();
         assert_eq!(

@@ -19,14 +19,14 @@ struct Boot {
     chunks: Vec<u32>,
 }
 
-fn boots_note_key(image: ImageId) -> String {
+fn boot_traces_registry_key(image: ImageId) -> String {
     format!("boots/{image}")
 }
 
 impl StoredBoots {
     /// Loads the boot traces that edges reported for an image. They are only hints, so a bad record counts as empty.
     pub fn load(view: &View, image: ImageId) -> Result<Self> {
-        let note = view.note(&boots_note_key(image))?;
+        let note = view.note(&boot_traces_registry_key(image))?;
         let kept = note.and_then(|note| serde_json::from_str(&note).ok());
         Ok(kept.unwrap_or_default())
     }
@@ -67,7 +67,9 @@ impl StoredBoots {
     /// Saves an image's boot traces in the registry, replacing the previous ones.
     pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
         let note = serde_json::to_string(self).ok();
-        registry.put_note(&boots_note_key(image), note).await?;
+        registry
+            .put_note(&boot_traces_registry_key(image), note)
+            .await?;
         // If the image was deleted and reaped before this write, nothing else would remove the new record.
         delete_if_no_data(registry, image).await
     }
@@ -75,12 +77,16 @@ impl StoredBoots {
 
 /// Deletes an image's boot traces from the registry if the image no longer has data.
 pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()> {
-    if !registry.has_note(&boots_note_key(image))? {
+    if !registry.has_note(&boot_traces_registry_key(image))? {
         return Ok(());
     }
     match registry.image_local(image)? {
         Some(image) if !image.locations.is_empty() => Ok(()),
-        Some(_) | None => registry.put_note(&boots_note_key(image), None).await,
+        Some(_) | None => {
+            registry
+                .put_note(&boot_traces_registry_key(image), None)
+                .await
+        }
     }
 }
 
@@ -100,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn full_list_drops_boot_of_busiest_project() {
+    fn full_boot_trace_list_evicts_from_busiest_project() {
         assert_eq!(remaining_reports("aaaaaa"), [2, 3, 4, 5]);
         assert_eq!(remaining_reports("aaaabbbbb"), [2, 3, 7, 8]);
         assert_eq!(remaining_reports("abcdddd"), [0, 1, 2, 6]);

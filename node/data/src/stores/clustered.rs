@@ -183,13 +183,13 @@ impl ClusteredFileStore {
 
     /// Returns whether the object at `url` would still be available without `node`.
     pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
-        is_found(self.excluding_node(node).stat(url).await)
+        store_result_to_existence(self.excluding_node(node).stat(url).await)
     }
 
     /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
     #[doc(hidden)]
-    pub async fn is_on_node(&self, node: &str, url: &str, key: &str) -> Result<bool> {
-        if is_found(self.part_of(node).stat(url).await)? {
+    pub async fn node_has_object(&self, node: &str, url: &str, key: &str) -> Result<bool> {
+        if store_result_to_existence(self.part_of(node).stat(url).await)? {
             return Ok(true);
         }
         if node == self.node() {
@@ -199,7 +199,7 @@ impl ClusteredFileStore {
         let peer = peers.iter().find(|peer| peer.name == node);
         let peer = peer.ok_or_else(|| StoreError::unavailable("the node is not a member"))?;
         let sent = self.send_request(peer.raft_id, Method::HEAD, "stored-keys", key, None);
-        is_found(sent.await)
+        store_result_to_existence(sent.await)
     }
 
     /// Deletes the objects under `key` on all reachable peers. Any that cannot be deleted become orphans there.
@@ -283,7 +283,7 @@ impl ClusteredFileStore {
         let response = response.map_err(StoreError::unavailable)?;
         match response.status() {
             StatusCode::OK => Ok(response),
-            other => Err(status_to_error(other)),
+            other => Err(peer_status_to_store_error(other)),
         }
     }
 }
@@ -291,14 +291,14 @@ impl ClusteredFileStore {
 /// Returns whether any directory of `store` has an object under `key`.
 pub(crate) async fn store_has_key(store: &dyn Store, key: &str) -> Result<bool> {
     for url in store.urls(key)? {
-        if is_found(store.stat(&url).await)? {
+        if store_result_to_existence(store.stat(&url).await)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn is_found<T>(result: Result<T>) -> Result<bool> {
+fn store_result_to_existence<T>(result: Result<T>) -> Result<bool> {
     match result {
         Ok(_) => Ok(true),
         Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
@@ -321,7 +321,7 @@ pub fn error_to_status(error: &StoreError) -> StatusCode {
     }
 }
 
-fn status_to_error(status: StatusCode) -> StoreError {
+fn peer_status_to_store_error(status: StatusCode) -> StoreError {
     let text = || format!("the peer responded with {status}");
     match status {
         StatusCode::NOT_FOUND => StoreError::NotFound,
@@ -432,7 +432,7 @@ mod tests {
             StoreError::Damaged(String::new()),
             StoreError::Unavailable(String::new()),
         ] {
-            let heard = status_to_error(error_to_status(&told));
+            let heard = peer_status_to_store_error(error_to_status(&told));
             assert_eq!(
                 std::mem::discriminant(&heard),
                 std::mem::discriminant(&told),
@@ -441,7 +441,7 @@ mod tests {
         }
         // A location in another node's directory is reported as not found.
         assert!(matches!(
-            status_to_error(error_to_status(&StoreError::BadLocation)),
+            peer_status_to_store_error(error_to_status(&StoreError::BadLocation)),
             StoreError::NotFound
         ));
     }

@@ -97,7 +97,7 @@ impl OpenResponses {
 impl Fetcher for HttpFetcher {
     async fn stat(&self, url: &str) -> Result<Stat, StoreError> {
         let stat = self.outbound.stat(url, RedirectPolicy::Found).await;
-        let (size, parts) = stat.map_err(|error| to_store_error(url, error))?;
+        let (size, parts) = stat.map_err(|error| fetch_error_to_store_error(url, error))?;
         // Mark the object as not written by this service, which never writes to external servers.
         Ok(Stat {
             size,
@@ -118,7 +118,9 @@ impl Fetcher for HttpFetcher {
                 let fetch = self
                     .outbound
                     .get(url, Some(range), RedirectPolicy::Found, u64::MAX);
-                fetch.await.map_err(|error| to_store_error(url, error))?
+                fetch
+                    .await
+                    .map_err(|error| fetch_error_to_store_error(url, error))?
             }
         };
         if data.is_some_and(|data| !fetch.head().matches_validator(data)) {
@@ -132,7 +134,7 @@ impl Fetcher for HttpFetcher {
                     responses.keep_open_response(url, fetch);
                     Ok(None)
                 }
-                Err(error) => Err(to_store_error(&url, error)),
+                Err(error) => Err(fetch_error_to_store_error(&url, error)),
             }
         });
         Ok(pieces.boxed())
@@ -140,7 +142,7 @@ impl Fetcher for HttpFetcher {
 }
 
 /// Converts a fetch error into a store error, and logs the cause.
-fn to_store_error(url: &str, error: FetchError) -> StoreError {
+fn fetch_error_to_store_error(url: &str, error: FetchError) -> StoreError {
     tracing::debug!(
         url = redact_url(url),
         cause = error.cause(),

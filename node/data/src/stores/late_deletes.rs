@@ -44,7 +44,7 @@ fn parse_unexpired_deadline(registry: &Registry, note: &str) -> Option<Timestamp
     until.filter(|until| *until > registry.clock())
 }
 
-async fn save_delete_deadline(
+async fn save_pending_delete_deadline(
     registry: &Registry,
     key: &str,
     until: Option<Timestamp>,
@@ -64,7 +64,7 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
         .notes_under(PREFIX, MAX_NOTES_PER_STEP)?;
     for (rest, note) in notes {
         if parse_unexpired_deadline(registry, &note).is_none() {
-            save_delete_deadline(registry, &format!("{PREFIX}{rest}"), None).await?;
+            save_pending_delete_deadline(registry, &format!("{PREFIX}{rest}"), None).await?;
         }
     }
     Ok(())
@@ -114,7 +114,7 @@ impl Layer for LateDeletes {
         let earlier = pending_delete_deadline(registry, &note)?;
         let from_now = || Some(registry.clock().plus(self.window));
         let begun = from_now();
-        let recorded = save_delete_deadline(registry, &note, begun).await;
+        let recorded = save_pending_delete_deadline(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;
         let deleted = call().await;
         // Block uploads for a full window if this delete got no response. If it did, keep any block set by another
@@ -124,7 +124,7 @@ impl Layer for LateDeletes {
             Ok(()) | Err(_) if pending_delete_deadline(registry, &note)? > begun => return deleted,
             Ok(()) | Err(_) => earlier,
         };
-        if let Err(error) = save_delete_deadline(registry, &note, until).await {
+        if let Err(error) = save_pending_delete_deadline(registry, &note, until).await {
             tracing::warn!(store = self.store, note, %error, "the outcome of a delete was not recorded");
         }
         deleted

@@ -111,7 +111,7 @@ pub fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedStore> {
                 .urls(key)
                 .is_ok_and(|urls| urls.iter().any(|own| own == url));
             // Until a store has reached its server, it may mistake another server's URLs for its own.
-            let is_sure = !store.capabilities().one_server || health.was_reached();
+            let is_sure = !store.capabilities().one_server || health.has_any_probe_succeeded();
             would_put || is_sure && store.locate(url).is_some()
         });
     fit.min_by_key(|named| Reverse(named.weight))

@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn priorities_apply_without_starvation() {
+    async fn read_permits_follow_priority_without_starvation() {
         let mut readers = vec![("fetch", reader(ReadPriority::Prefetch, "a", 1))];
         readers.extend((0..4).map(|_| ("whole", reader(ReadPriority::Whole, "a", 1))));
         readers.extend((0..6).map(|_| ("part", reader(ReadPriority::Part, "a", 1))));
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn untimed_reads_keep_limit_while_saturated() {
+    fn untimed_reads_do_not_raise_saturated_concurrency_limit() {
         let mut limit = AdaptiveLimit::new(16);
         let now = Instant::now();
         limit.record_read(Duration::from_millis(1), 1, now);
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_adapts_to_store_load() {
+    fn read_concurrency_limit_adapts_to_store_load() {
         assert_eq!(steady_state_limit(16, 16), 16);
         let busy = steady_state_limit(64, 1);
         assert!((4..=10).contains(&busy), "{busy}");

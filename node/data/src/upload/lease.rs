@@ -116,7 +116,7 @@ impl UploadLease {
     }
 
     /// Returns a registry handle that applies this upload's staging limit and lease duration.
-    pub(super) fn registry(&self) -> Registry {
+    pub(super) fn registry_with_upload_limits(&self) -> Registry {
         let bounds = Bounds {
             staged: self.staging_limit,
             ..Bounds::default()
@@ -132,7 +132,7 @@ impl UploadLease {
     }
 
     async fn extend_reservation(&self, total: u64) -> Result<(), TransferError> {
-        let registry = self.registry();
+        let registry = self.registry_with_upload_limits();
         let extended = registry.extend_upload(self.id, self.upload, total, self.quota);
         match extended.await {
             Ok(()) => {

@@ -111,8 +111,8 @@ pub fn drain(plane: &DataPlane, body: Body) {
 pub fn drain_for_project(plane: &DataPlane, project: Option<&str>, body: Body) {
     let limits = DrainLimits::from_limits(&plane.config.limits);
     let tasks = &plane.data.tasks;
-    if plane.config.auth.has_project_shares() {
-        tasks.spawn(limits.discard_for_project(project.map(str::to_owned), body));
+    if plane.config.auth.enables_per_project_resource_limits() {
+        tasks.spawn(limits.discard_body_for_project(project.map(str::to_owned), body));
     } else {
         tasks.spawn(limits.discard(body));
     }

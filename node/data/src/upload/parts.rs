@@ -187,15 +187,16 @@ impl ResumableUploads {
         for entry in fs::read_dir(&dir).map_err(with_path)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if let Ok(image) = name.parse::<ImageId>()
-                && !dir.join(state_file_name(image)).exists()
+                && !dir.join(upload_state_file_name(image)).exists()
             {
-                let file = dir.join(state_file_name(image));
+                let file = dir.join(upload_state_file_name(image));
                 tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
             }
             let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
-            let Some(state) = read_state_file(&dir, image).filter(|state| state.ended.is_none())
+            let Some(state) =
+                read_resumable_upload_state(&dir, image).filter(|state| state.ended.is_none())
             else {
                 continue;
             };
@@ -244,7 +245,8 @@ impl ResumableUploads {
     /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
     pub async fn ended(&self, image: ImageId) -> Option<ResumableState> {
         let dir = self.dir.clone();
-        let read = tokio::task::spawn_blocking(move || read_state_file(&dir, image)).await;
+        let read =
+            tokio::task::spawn_blocking(move || read_resumable_upload_state(&dir, image)).await;
         read.ok()?.filter(|state| state.ended.is_some())
     }
 
@@ -344,7 +346,7 @@ impl ResumableUploads {
     }
 
     /// Returns whether the data file still matches the checksum in `state`. Returns true if there is no checksum.
-    pub(crate) async fn is_intact(
+    pub(crate) async fn data_matches_checksum(
         &self,
         image: ImageId,
         state: &ResumableState,
@@ -387,7 +389,7 @@ impl ResumableUploads {
             Some(true) => {}
             // Delete the state file first, because a data file without one is ignored.
             Some(false) => {
-                self.remove_files(vec![state_file_name(image), image.to_string()])
+                self.remove_files(vec![upload_state_file_name(image), image.to_string()])
                     .await?
             }
         }
@@ -465,7 +467,7 @@ impl ResumableUploads {
         let text = add_checksum_field(&text.map_err(StoreError::unavailable)?);
         let dir = self.dir.clone();
         run_blocking_io(
-            move || match replace(&dir, &state_file_name(image), &text) {
+            move || match replace(&dir, &upload_state_file_name(image), &text) {
                 Ok(()) => Ok(()),
                 Err(DataDirError::Io { cause, .. }) => Err(cause),
                 Err(other) => Err(io::Error::other(other)),
@@ -503,7 +505,7 @@ fn staging_reservation_key(image: ImageId) -> String {
     format!("{FOLDER}/{image}")
 }
 
-fn state_file_name(image: ImageId) -> String {
+fn upload_state_file_name(image: ImageId) -> String {
     format!("{image}{STATE_SUFFIX}")
 }
 
@@ -514,7 +516,7 @@ fn add_checksum_field(object: &str) -> String {
     format!("{CHECKSUM_PREFIX}{checksum},{members}")
 }
 
-fn parse_state_file(bytes: &[u8]) -> anyhow::Result<ResumableState> {
+fn parse_resumable_upload_state(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     let text = String::from_utf8_lossy(bytes);
     let (_, members) = text.split_once(',').unwrap_or_default();
     if text.starts_with(CHECKSUM_PREFIX) && add_checksum_field(members) != text {
@@ -523,9 +525,9 @@ fn parse_state_file(bytes: &[u8]) -> anyhow::Result<ResumableState> {
     Ok(serde_json::from_slice(bytes)?)
 }
 
-fn read_state_file(dir: &Path, image: ImageId) -> Option<ResumableState> {
-    let file = dir.join(state_file_name(image));
-    let state = parse_state_file(&fs::read(&file).ok()?);
+fn read_resumable_upload_state(dir: &Path, image: ImageId) -> Option<ResumableState> {
+    let file = dir.join(upload_state_file_name(image));
+    let state = parse_resumable_upload_state(&fs::read(&file).ok()?);
     let report = |error: &anyhow::Error| {
         let error = error.to_string();
         tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");

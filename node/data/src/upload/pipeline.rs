@@ -227,7 +227,7 @@ where
         let mut out = PipelineSink {
             buffers,
             filling: None,
-            largest_piece: largest_piece_bytes(limits.window),
+            largest_piece: max_upload_buffer_bytes(limits.window),
             sent_pieces: 0,
             hashers,
             pieces,
@@ -336,7 +336,7 @@ where
 }
 
 /// Returns the size of a long upload's buffers: a huge page if enough of them fit in `window`.
-pub(super) fn largest_piece_bytes(window: usize) -> usize {
+pub(super) fn max_upload_buffer_bytes(window: usize) -> usize {
     let share = window / MIN_PIECES;
     if share >= HUGE_PAGE_BYTES {
         HUGE_PAGE_BYTES
@@ -349,7 +349,7 @@ pub(super) fn largest_piece_bytes(window: usize) -> usize {
 
 /// Creates as many buffers as fit in `limits.upload_window`. They are smaller if that or the declared size is small.
 fn create_upload_buffers(limits: &UploadLimits<'_>) -> Buffers {
-    let longest = largest_piece_bytes(limits.window).min(PIECE_BYTES);
+    let longest = max_upload_buffer_bytes(limits.window).min(PIECE_BYTES);
     let size = match limits.declared.map(usize::try_from) {
         Some(Ok(declared)) => longest.min(declared),
         _ => longest,

@@ -142,7 +142,7 @@ pub async fn begin(
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
     let begun = tasks.spawn(glimpse_trace::propagate(async move {
-        claim_image_for_upload(&plane, &registry, &image, store, length).await
+        claim_image_for_resumable_upload(&plane, &registry, &image, store, length).await
     }));
     begun.await.unwrap_or(Err(UploadError::Unknown))
 }
@@ -195,14 +195,14 @@ pub async fn cancel(plane: &DataPlane, part: &ResumableUpload) -> Result<bool, U
     if state.ended.is_some() {
         return Ok(false);
     }
-    match discard_upload(plane, part, &state).await {
+    match discard_resumable_upload(plane, part, &state).await {
         Ok(_) => Ok(true),
         Err(CleanupError::Registry(error)) => Err(TransferError::from(error).into()),
         Err(CleanupError::Store(error)) => Err(TransferError::from(error).into()),
     }
 }
 
-async fn discard_upload(
+async fn discard_resumable_upload(
     plane: &DataPlane,
     part: &ResumableUpload,
     state: &ResumableState,
@@ -232,7 +232,7 @@ pub fn node_of(upload: UploadId) -> u64 {
     (upload.0 >> 64) as u64
 }
 
-async fn claim_image_for_upload(
+async fn claim_image_for_resumable_upload(
     plane: &DataPlane,
     registry: &Registry,
     image: &Image,
@@ -310,10 +310,10 @@ impl AppendTask {
         let (image, lease) = match self.renew_lease(lost).await {
             Ok(Some(found)) => found,
             Ok(None) => return AppendOutcome::Gone,
-            Err(error) => return self.outcome_for_error(&mut state, error).await,
+            Err(error) => return self.handle_append_error(&mut state, error).await,
         };
         match self.append_body(body, &mut state, &lease).await {
-            Err(broken) => return self.outcome_for_error(&mut state, broken.into()).await,
+            Err(broken) => return self.handle_append_error(&mut state, broken.into()).await,
             Ok(BodyEnd::Interrupted) => return AppendOutcome::Busy,
             Ok(BodyEnd::TooLarge) => return AppendOutcome::TooMuch,
             Ok(BodyEnd::Complete) if !self.request.complete => {
@@ -328,7 +328,7 @@ impl AppendTask {
         let stored = self.copy_to_store(image, &state, slot).await;
         part.moving.send_replace(None);
         if let Err(error) = stored {
-            return self.outcome_for_error(&mut state, error).await;
+            return self.handle_append_error(&mut state, error).await;
         }
         state.ended = Some(FinalResponse::done());
         let parts = &plane.staging.parts;
@@ -471,7 +471,11 @@ impl AppendTask {
             let text = format!("store {:?} is not configured", state.store);
             TransferError::Store(StoreError::Unavailable(text))
         })?;
-        let is_intact = plane.staging.parts.is_intact(image.id, state).await;
+        let is_intact = plane
+            .staging
+            .parts
+            .data_matches_checksum(image.id, state)
+            .await;
         if !is_intact.map_err(TransferError::from)? {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
             return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
@@ -510,7 +514,7 @@ impl AppendTask {
 
     /// Converts an error into an outcome. The upload stays resumable if the client, the network or this node failed. If
     /// the data was rejected, it is deleted.
-    async fn outcome_for_error(
+    async fn handle_append_error(
         &self,
         state: &mut ResumableState,
         error: UploadError,
@@ -532,7 +536,7 @@ impl AppendTask {
             tracing::warn!(image.id = %part.image, %error, "cannot remove the parts of an upload yet");
         }
         // Abort the upload in the registry. If that fails, the reaper retries.
-        if let Err(error) = discard_upload(plane, part, state).await {
+        if let Err(error) = discard_resumable_upload(plane, part, state).await {
             tracing::warn!(image.id = %part.image, %error, "cannot clean up a rejected upload; the reaper will retry");
         }
         AppendOutcome::Ended(response)

@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_of_other_cluster_is_rejected() {
+    fn staging_directory_of_other_cluster_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
         assert!(Staging::open(dir.path(), "two", 1000, 0, 100).is_err());

@@ -95,7 +95,7 @@ impl UploadTask {
     }
 
     async fn upload_and_report(mut self, slot: Slot) {
-        let result = match self.begin().await {
+        let result = match self.begin_upload_in_registry().await {
             Ok(()) => {
                 let lease = Arc::clone(&self.lease);
                 // Renew the lease alongside the work. Renewal never completes, so the work is never cancelled
@@ -126,7 +126,7 @@ impl UploadTask {
         }
         self.send_result(result);
         drop(slot);
-        self.retry_removal().await;
+        self.retry_removing_failed_upload_data().await;
     }
 
     /// Sends the result to the client. Only the first call has an effect.
@@ -138,7 +138,7 @@ impl UploadTask {
     }
 
     /// Begins the upload in the registry (step 1).
-    async fn begin(&mut self) -> Result<(), UploadError> {
+    async fn begin_upload_in_registry(&mut self) -> Result<(), UploadError> {
         let owner = self.job.image.attributes.owner.clone();
         let allowed = match self.plane.allowed(owner.as_deref()).await {
             Ok(allowed) => allowed,
@@ -254,7 +254,7 @@ impl UploadTask {
         let (mut writer, copies) =
             writer::open(&self.plane, store, image, self.lease.upload.0, size).await?;
         if let Some(warm) = warm {
-            writer = warm.wrap_writer(&self.plane, size, writer);
+            writer = warm.tee_writer_into_cache(&self.plane, size, writer);
         }
         if !self.job.in_parts {
             // Reading the body sends `100 Continue`, so from here on a refused client must be drained like any other.
@@ -314,7 +314,7 @@ impl UploadTask {
         loop {
             let finished = self
                 .lease
-                .registry()
+                .registry_with_upload_limits()
                 .finish_upload(id, upload, data.clone(), self.lease.quota)
                 .await;
             let rejection = match finished {

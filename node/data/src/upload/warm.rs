@@ -33,13 +33,14 @@ impl WarmUpload {
             .is_none_or(|size| size > config.cache.large_image_size);
         // A stalled cache disk may hold only half of the upload's buffers, so that the upload continues with the rest.
         let window = config.limits.upload_window;
-        let max_writes = window / super::pipeline::largest_piece_bytes(window).max(CHUNK_BYTES) / 2;
+        let max_writes =
+            window / super::pipeline::max_upload_buffer_bytes(window).max(CHUNK_BYTES) / 2;
         (config.cache.warm_uploads && is_cached && may_be_large)
             .then(|| Self(PendingChunks::new(Arc::clone(&plane.cache), max_writes)))
     }
 
     /// Returns a writer that passes all data to `inner` and offers it to the cache.
-    pub(super) fn wrap_writer(
+    pub(super) fn tee_writer_into_cache(
         &self,
         plane: &DataPlane,
         declared: Option<u64>,

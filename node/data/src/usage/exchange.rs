@@ -38,7 +38,7 @@ pub(crate) struct PeerUsage {
 }
 
 /// Builds the response to a peer. A cursor of another process gets all uses.
-pub(crate) async fn build_peer_usage(plane: &Arc<DataPlane>, cursor: &str) -> PeerUsage {
+pub(crate) async fn build_usage_reply_for_peer(plane: &Arc<DataPlane>, cursor: &str) -> PeerUsage {
     let stores = measure_store_capacities(plane).await;
     let incarnation = plane.registry.incarnation();
     let version = cursor.strip_prefix(&format!("{incarnation}-"));
@@ -54,15 +54,19 @@ pub(crate) async fn build_peer_usage(plane: &Arc<DataPlane>, cursor: &str) -> Pe
 }
 
 /// Merges the uses of all peers. Returns their capacities by node name, with `None` for a peer that gave no report.
-pub(super) async fn collect_peer_usage(plane: &DataPlane) -> BTreeMap<String, Option<Capacities>> {
+pub(super) async fn merge_usage_from_all_peers(
+    plane: &DataPlane,
+) -> BTreeMap<String, Option<Capacities>> {
     let Some(cluster) = &plane.cluster else {
         return BTreeMap::new();
     };
     let peers = cluster.others(None).into_iter();
-    BTreeMap::from_iter(join_all(peers.map(|peer| fetch_peer_usage(plane, cluster, peer))).await)
+    BTreeMap::from_iter(
+        join_all(peers.map(|peer| fetch_and_merge_peer_usage(plane, cluster, peer))).await,
+    )
 }
 
-async fn fetch_peer_usage(
+async fn fetch_and_merge_peer_usage(
     plane: &DataPlane,
     cluster: &Arc<Cluster>,
     peer: Peer,

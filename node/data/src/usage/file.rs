@@ -48,7 +48,7 @@ impl UsageFile {
         let path = self.dir.join(NAME);
         match read_usage_file(&path) {
             Ok(saved) => {
-                let is_complete = saved.socket == self.socket_name();
+                let is_complete = saved.socket == self.read_control_socket_name();
                 (Some(saved), is_complete)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -73,7 +73,7 @@ impl UsageFile {
         }
         let written = self.write(&SavedUsage {
             version: VERSION,
-            socket: self.socket_name(),
+            socket: self.read_control_socket_name(),
             uses: uses(),
             history,
         });
@@ -96,7 +96,7 @@ impl UsageFile {
         data_dir::replace(&self.dir, NAME, &text).map_err(io::Error::other)
     }
 
-    fn socket_name(&self) -> Option<String> {
+    fn read_control_socket_name(&self) -> Option<String> {
         fs::read_to_string(self.dir.join(SOCKET)).ok()
     }
 }

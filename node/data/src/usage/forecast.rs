@@ -53,7 +53,11 @@ impl SpaceHistory {
 }
 
 /// Returns when `free` bytes are used up, but at most a century from now. Returns `None` without growth.
-pub(super) fn forecast_full_time(now: u64, free: u64, bytes_per_day: Option<i64>) -> Option<u64> {
+pub(super) fn forecast_when_store_is_full(
+    now: u64,
+    free: u64,
+    bytes_per_day: Option<i64>,
+) -> Option<u64> {
     if free == 0 {
         return Some(now);
     }
@@ -87,14 +91,17 @@ mod tests {
 
     #[test]
     fn full_date_forecast_needs_growing_or_full_store() {
-        assert_eq!(forecast_full_time(5, 300, Some(100)), Some(5 + 3 * DAY));
         assert_eq!(
-            forecast_full_time(5, u64::MAX, Some(1)),
+            forecast_when_store_is_full(5, 300, Some(100)),
+            Some(5 + 3 * DAY)
+        );
+        assert_eq!(
+            forecast_when_store_is_full(5, u64::MAX, Some(1)),
             Some(5 + 36_500 * DAY)
         );
-        assert_eq!(forecast_full_time(5, 0, None), Some(5));
+        assert_eq!(forecast_when_store_is_full(5, 0, None), Some(5));
         for growth in [None, Some(0), Some(-1)] {
-            assert_eq!(forecast_full_time(5, 300, growth), None);
+            assert_eq!(forecast_when_store_is_full(5, 300, growth), None);
         }
     }
 }

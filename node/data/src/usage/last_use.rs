@@ -135,7 +135,7 @@ impl UseTracker {
     }
 
     /// Returns up to `limit` uses in the order of their times, starting behind `after`.
-    pub(super) fn list_after(
+    pub(super) fn list_uses_after(
         &self,
         after: Option<LastUse>,
         direction: Direction,
@@ -217,7 +217,7 @@ impl UseTracker {
 }
 
 /// Notes that an image is being used. Repetitions within a second cost one lookup.
-pub fn record(plane: &DataPlane, id: ImageId) {
+pub fn record_image_use(plane: &DataPlane, id: ImageId) {
     let now = unix_seconds(plane.registry.clock());
     plane.data.last_use.record(id, now);
 }
@@ -240,8 +240,10 @@ impl Coverage {
 }
 
 /// Merges the latest uses of all peers.
-pub async fn sync_with_peers(plane: &DataPlane) -> Coverage {
-    let peers = exchange::collect_peer_usage(plane).await.into_iter();
+pub async fn merge_last_uses_from_peers(plane: &DataPlane) -> Coverage {
+    let peers = exchange::merge_usage_from_all_peers(plane)
+        .await
+        .into_iter();
     let missing = peers.filter(|(_, disks)| disks.is_none());
     let mut missing_nodes = Vec::from_iter(missing.map(|(name, _)| name));
     if plane.cluster.is_none() && plane.config.registry.kind == "mysql" {
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn tracking_restarts_when_uses_may_be_missing() {
+    fn last_use_tracking_restarts_after_possible_gap() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
         start(dir, 100);
@@ -307,16 +309,16 @@ mod tests {
     }
 
     #[test]
-    fn repeated_use_moves_an_image_to_the_end() {
+    fn reused_image_moves_to_end_of_usage_order() {
         let dir = tempfile::tempdir().unwrap();
         let tracker = start(dir.path(), 100);
         let other = ImageId([2; 16]);
         for (id, time) in [(IMAGE, 110), (other, 120), (IMAGE, 130)] {
             tracker.record(id, time);
         }
-        let all = tracker.list_after(None, Direction::Ascending, 9);
+        let all = tracker.list_uses_after(None, Direction::Ascending, 9);
         assert_eq!(all, [(120, other), (130, IMAGE)]);
-        let earlier = tracker.list_after(tracker.find(IMAGE), Direction::Descending, 9);
+        let earlier = tracker.list_uses_after(tracker.find(IMAGE), Direction::Descending, 9);
         assert_eq!(earlier, [(120, other)]);
     }
 

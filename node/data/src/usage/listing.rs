@@ -150,7 +150,7 @@ impl FilteredPage<'_> {
             || self.found.resume_after.is_some()
     }
 
-    fn add(&mut self, batch: Vec<Arc<Image>>) {
+    fn add_matching_images(&mut self, batch: Vec<Arc<Image>>) {
         let last = batch.last().map(|image| image.id);
         self.examined += batch.len();
         for image in batch {
@@ -182,7 +182,7 @@ impl FilteredPage<'_> {
                 // Used images have another place in that order, so they cannot be the next marker either.
                 batch.retain(|image| self.tracker.get(image).is_none());
             }
-            self.add(batch);
+            self.add_matching_images(batch);
         }
         Ok(())
     }
@@ -193,7 +193,7 @@ impl FilteredPage<'_> {
         direction: Direction,
     ) -> Result<()> {
         while !self.has_ended() {
-            let mut uses = self.tracker.list_after(after, direction, BATCH);
+            let mut uses = self.tracker.list_uses_after(after, direction, BATCH);
             let Some(&last) = uses.last() else { break };
             after = Some(last);
             if let Some(cutoff) = self.cutoff {
@@ -215,7 +215,7 @@ impl FilteredPage<'_> {
             // An image that is used during the listing comes up a second time.
             batch.retain(|image| self.found.images.iter().all(|seen| seen.id != image.id));
             batch.sort_by_cached_key(|image| uses.iter().position(|(_, id)| *id == image.id));
-            self.add(batch);
+            self.add_matching_images(batch);
         }
         Ok(())
     }

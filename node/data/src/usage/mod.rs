@@ -35,7 +35,7 @@ const MAX_IMAGES_COUNTED_ON_DEMAND: u64 = 10_000;
 pub async fn run(services: Arc<Services>) {
     tokio::join!(
         save_usage_periodically(&services),
-        report_usage_periodically(&services)
+        refresh_usage_report_periodically(&services)
     );
 }
 
@@ -52,14 +52,14 @@ async fn save_usage_periodically(services: &Services) {
     }
 }
 
-async fn report_usage_periodically(services: &Arc<Services>) {
+async fn refresh_usage_report_periodically(services: &Arc<Services>) {
     if services.registry.read_local().image_count() > MAX_IMAGES_COUNTED_ON_DEMAND {
         let view = services.registry.read_local();
         drop(spawn_blocking(move || view.copy_totals()).await);
     }
     loop {
         sleep(services.config.cache.accounts_interval).await;
-        if let Err(error) = space::report(services).await {
+        if let Err(error) = space::refresh_usage_report(services).await {
             tracing::warn!(%error, "cannot measure the used space");
         }
     }

@@ -60,18 +60,18 @@ struct ProjectRow {
 }
 
 /// Copies the latest report into the metrics. The caller must keep other scrapes out until it has encoded them.
-pub fn observe(services: &Services, may_name_projects: bool) {
+pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
     report.update_metrics(&services.metrics, may_name_projects);
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
-pub async fn report(services: &Arc<Services>) -> Result<UsageReport> {
+pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<UsageReport> {
     let plane = &services.plane;
     let (own, servers, mut nodes) = tokio::join!(
         exchange::measure_store_capacities(plane),
         exchange::fetch_server_capacities(plane),
-        exchange::collect_peer_usage(plane)
+        exchange::merge_usage_from_all_peers(plane)
     );
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
@@ -133,7 +133,7 @@ fn build_usage_report(
         row.growth_bytes_per_day = growth;
         row.full_at = row
             .free_bytes
-            .and_then(|free| forecast::forecast_full_time(now, free, growth));
+            .and_then(|free| forecast::forecast_when_store_is_full(now, free, growth));
     }
     tracker.latest_report.lock().clone_from(&report);
     Ok(report)

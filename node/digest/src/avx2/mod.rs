@@ -35,20 +35,20 @@ pub(crate) fn compress_md5_and_sha512(
     let mut sha512 = Sha512Rounds::new(*sha512_state);
     let mut current = &mut MessageSchedule::new();
     let mut next = &mut MessageSchedule::new();
-    next.load(blocks);
+    next.load_initial_words(blocks);
     for round in 16..ROUNDS {
         next.expand(round);
     }
     let mut groups = blocks.chunks(LANES).peekable();
     while let Some(group) = groups.next() {
         std::mem::swap(&mut current, &mut next);
-        next.load(groups.peek().unwrap_or(&group));
+        next.load_initial_words(groups.peek().unwrap_or(&group));
         for (lane, block) in (0..LANES).zip(group) {
             let sha512_before = sha512;
             // Each half is one MD5 block of 64 steps, 40 SHA-512 rounds, and 8 rows of the next schedules.
             for (half, bytes) in block.as_chunks().0.iter().enumerate() {
                 // `black_box` keeps the words in memory, where a step reads them at no extra cost.
-                let words = md5_steps::add_round_constants(bytes);
+                let words = md5_steps::add_md5_round_constants(bytes);
                 let words = black_box(&words);
                 let md5_before = md5;
                 macro_rules! rounds {
@@ -59,7 +59,7 @@ pub(crate) fn compress_md5_and_sha512(
                             md5 = md5_steps::run_md5_step(md5, words, step);
                         }
                         let in_block = half * ROUNDS / 2 + round;
-                        sha512.run_round(in_block, current.sum(in_block, lane));
+                        sha512.run_round(in_block, current.word_plus_round_constant(in_block, lane));
                         if round % 5 == 2 {
                             next.expand(16 + lane * 16 + half * 8 + round / 5);
                         }

@@ -9,7 +9,7 @@ use bytemuck::{cast, cast_slice};
 
 use crate::{
     compress::BLOCK,
-    sha512_rounds::{CONSTANTS, LANES, ROUNDS, load_word_pair},
+    sha512_rounds::{CONSTANTS, LANES, ROUNDS, load_sha512_word_pair},
 };
 
 /// Each round's constant minus 1, in every lane.
@@ -40,16 +40,16 @@ impl MessageSchedule {
 
     /// Returns a block's schedule word plus the round's constant, minus 1.
     #[inline(always)]
-    pub(super) fn sum(&self, round: usize, lane: usize) -> u64 {
+    pub(super) fn word_plus_round_constant(&self, round: usize, lane: usize) -> u64 {
         cast_slice(&self.sums)[round * LANES + lane]
     }
 
     /// Sets the words of the first 16 rounds from the first blocks. `blocks` must not be empty.
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn load(&mut self, blocks: &[[u8; BLOCK]]) {
+    pub(super) fn load_initial_words(&mut self, blocks: &[[u8; BLOCK]]) {
         for pair in 0..8 {
-            let [even, odd] = load_word_pair(blocks, pair);
+            let [even, odd] = load_sha512_word_pair(blocks, pair);
             self.set_words(2 * pair, even);
             self.set_words(2 * pair + 1, odd);
         }

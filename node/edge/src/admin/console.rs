@@ -11,7 +11,7 @@ use axum::{
 use glimpse_http::admin::console::{self, History, MAX_ROWS, Totals, cache_summary, has_token};
 use serde_json::{Value, json};
 
-use super::{Admin, blocking_json_response, list_checks, run_check};
+use super::{Admin, build_json_off_thread, list_checks, run_check};
 use crate::{Edge, clock, data::boots};
 
 /// The fields of the edge's status that are shown without the token. Others, such as `transfers`, name images.
@@ -28,8 +28,8 @@ const PUBLIC_FIELDS: [&str; 9] = [
 ];
 
 pub(super) fn console_router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
-    let cache = get(async |State(admin)| blocking_json_response(admin, cached_images).await);
-    let boots = get(async |State(admin)| blocking_json_response(admin, describe_boots).await);
+    let cache = get(async |State(admin)| build_json_off_thread(admin, cached_images).await);
+    let boots = get(async |State(admin)| build_json_off_thread(admin, describe_boots).await);
     let public = Router::new().route("/console/api/summary", get(serve_summary));
     let tenant_data = Router::new()
         .route("/console/api/cache", cache)
@@ -51,7 +51,7 @@ fn traffic_totals(edge: &Edge) -> Totals {
 
 async fn serve_summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
-    blocking_json_response(admin, move |admin| {
+    build_json_off_thread(admin, move |admin| {
         let mut status = admin.status();
         if let Some(fields) = status["edge"].as_object_mut() {
             fields.retain(|key, _| PUBLIC_FIELDS.contains(&key.as_str()));
@@ -75,7 +75,7 @@ fn cached_images(admin: &Admin) -> Value {
             "id": image.id.to_string(),
             "size": image.size(),
             "chunks": image.chunk_count(),
-            "cached": admin.edge.count_cached(image, 0..image.chunk_count()),
+            "cached": admin.edge.count_cached_chunks(image, 0..image.chunk_count()),
             "last_used": image.last_used(),
         })
     });
@@ -90,7 +90,7 @@ fn describe_boots(admin: &Admin) -> Value {
             set
         });
     json!({
-        "recordings": boots::list_recordings(&admin.edge),
+        "recordings": boots::list_boot_recordings(&admin.edge),
         "boot_sets": Value::from_iter(sets),
         "nova": admin.edge.nova.as_ref().map(|nova| nova.status()),
     })

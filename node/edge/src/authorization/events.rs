@@ -23,12 +23,16 @@ const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(200);
 const MAX_LINE_BYTES: usize = 64;
 
 /// Subscribes to the upstream's invalidation events, for as long as the edge runs.
-pub(crate) async fn listen_for_changes(plane: Arc<EdgePlane>) {
+pub(crate) async fn listen_for_upstream_invalidations(plane: Arc<EdgePlane>) {
     loop {
         plane.upstream.wait_until_online().await;
-        let tickets = plane.authorizations.table.lock().tickets(MAX_TICKETS);
+        let tickets = plane
+            .authorizations
+            .table
+            .lock()
+            .newest_invalidation_tokens(MAX_TICKETS);
         if tickets.is_empty() {
-            wait_for_new_tickets(&plane).await;
+            wait_for_invalidation_token_change(&plane).await;
         } else if let Err(cause) = apply_invalidation_events(&plane, &tickets).await {
             tracing::debug!(%cause, "no change events from the upstream; revocations can take up \
                                      to edge.authorization_ttl");
@@ -38,14 +42,14 @@ pub(crate) async fn listen_for_changes(plane: Arc<EdgePlane>) {
 }
 
 /// Waits until the set of invalidation tokens has changed, then briefly for further changes.
-async fn wait_for_new_tickets(plane: &EdgePlane) {
+async fn wait_for_invalidation_token_change(plane: &EdgePlane) {
     plane.authorizations.tickets_changed.notified().await;
     tokio::time::sleep(RESUBSCRIBE_DELAY).await;
 }
 
 /// Records that the images which the upstream has not reported are unchanged. For new tokens, `edge.offline_grace`
 /// therefore counts from the loss of the link, and not from an image's last download.
-fn confirm_unchanged_images(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
+fn refresh_grants_of_unchanged_images(plane: &EdgePlane, tickets: &[(ImageId, Ticket)]) {
     if plane.config.auth.mode == AuthMode::Keystone {
         let interval = plane
             .config
@@ -77,12 +81,12 @@ async fn apply_invalidation_events(
         request
             .headers_mut()
             .extend(keys.iter().map(|key| (SUBSCRIBER, key.clone())));
-        caller::with_json(request, &body)
+        caller::with_json_body(request, &body)
     };
     let mut events = plane.upstream.request_ok(request).await?.into_body();
     let mut line = String::new();
     let mut has_reported = false;
-    let mut outdated = std::pin::pin!(wait_for_new_tickets(plane));
+    let mut outdated = std::pin::pin!(wait_for_invalidation_token_change(plane));
     loop {
         let piece = tokio::select! {
             piece = events.next_piece() => piece?,
@@ -105,10 +109,10 @@ async fn apply_invalidation_events(
                 continue;
             }
             if line.is_empty() {
-                confirm_unchanged_images(plane, tickets);
+                refresh_grants_of_unchanged_images(plane, tickets);
                 continue;
             }
-            let current = |id| plane.authorizations.table.lock().ticket(id);
+            let current = |id| plane.authorizations.table.lock().invalidation_token(id);
             if let (Ok(id), Some(subscribed)) = (line.parse(), by_id.get(&line))
                 // Ignore the event if the image was authorized again since the subscription and has a newer token.
                 && current(id).as_ref() == Some(*subscribed)

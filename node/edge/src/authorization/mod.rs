@@ -25,7 +25,8 @@ use crate::{
 };
 
 pub(crate) use self::{
-    events::listen_for_changes, offline_auth::OfflineAuthorizer, upstream_check::fetch_record,
+    events::listen_for_upstream_invalidations, offline_auth::OfflineAuthorizer,
+    upstream_check::fetch_upstream_image_record,
 };
 
 /// Maximum number of authorizations that are revalidated concurrently in the background.
@@ -107,7 +108,7 @@ impl Authorizer {
         let plane = &self.plane;
         let grace = self.plane.max_authorization_age();
         // Read the invalidation token first. Paired with a newer token, an outdated authorization would look current.
-        let ticket = plane.authorizations.table.lock().ticket(id);
+        let ticket = plane.authorizations.table.lock().invalidation_token(id);
         let mut grant = plane.authorizations.cached_grant(id, caller, grace, false);
         let mut record = grant.as_ref().map(|grant| grant.record.clone());
         if let (None, Some(offline)) = (&grant, &self.offline)
@@ -115,8 +116,12 @@ impl Authorizer {
             && let Some(context) = offline.authenticate(caller, id).await
             && let Some(latest) = plane.authorizations.cached_grant(id, caller, grace, true)
         {
-            caller.check_image_status(&latest.record)?;
-            let grants = plane.authorizations.table.lock().latest_by_roles(id, grace);
+            caller.reject_temp_url_if_deactivated(&latest.record)?;
+            let grants = plane
+                .authorizations
+                .table
+                .lock()
+                .newest_grant_per_role_set(id, grace);
             record = offline.authorize(&context, id, &latest.record, &grants)?;
             let project = Some(context.project_id.as_deref().unwrap_or_default().into());
             grant = Some(Grant { project, ..latest });
@@ -160,7 +165,7 @@ impl Authorizer {
         let renews = reach.offline_since.is_none()
             && age > ttl / 4 * 3
             && !std::mem::replace(&mut grant.renewing, true);
-        let ticket = table.ticket(id);
+        let ticket = table.invalidation_token(id);
         drop(table);
         if renews {
             let this = Arc::clone(self);
@@ -188,7 +193,7 @@ impl Authorizer {
             let table = self.plane.authorizations.table.lock();
             let grant = table.grant(id, &caller.key);
             let project = grant.and_then(|grant| grant.project.clone());
-            (table.change_count(id), grant.is_some(), project)
+            (table.image_change_count(id), grant.is_some(), project)
         };
         let key = blake3::keyed_hash(&caller.key, &[&id.0[..], &changes.to_le_bytes()].concat());
         let check = || {
@@ -211,7 +216,7 @@ impl Authorizer {
 
 /// Keeps asking the upstream again about cached authorizations that were invalidated or are older than the end of the
 /// last outage. This drops those revoked during an outage before the next one starts, and keeps the others usable.
-pub(crate) async fn revalidate_loop(authorizer: Arc<Authorizer>) {
+pub(crate) async fn revalidate_authorizations_loop(authorizer: Arc<Authorizer>) {
     let (authorizer, plane) = (&authorizer, &authorizer.plane);
     let mut failures = 0_u32;
     loop {

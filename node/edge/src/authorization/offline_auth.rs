@@ -58,7 +58,7 @@ impl OfflineAuthorizer {
         if !(is_available && allows("get_image") && allows("download_image")) {
             return Err(EdgeError::Offline);
         }
-        Ok(offline_record::derive_record_for_user(
+        Ok(offline_record::derive_image_record_for_user(
             &self.policy,
             user,
             &target,

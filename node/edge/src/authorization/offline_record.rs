@@ -38,7 +38,7 @@ pub(super) fn effective_roles(user: &Context) -> Roles {
 
 /// Returns the record that `user` would get from the upstream, if it follows from one of `grants`. `latest` is the
 /// newest record of any client, and `target` describes it.
-pub(super) fn derive_record_for_user(
+pub(super) fn derive_image_record_for_user(
     policy: &Policy,
     user: &Context,
     target: &Target<'_>,
@@ -53,9 +53,9 @@ pub(super) fn derive_record_for_user(
         }
     }
     // Different views of one image show that the upstream has protections.
-    let views_agree = views
-        .iter()
-        .all(|(_, record)| property_names(record).eq(property_names(latest)));
+    let views_agree = views.iter().all(|(_, record)| {
+        protectable_property_names(record).eq(protectable_property_names(latest))
+    });
     let own_roles = effective_roles(user);
     views.sort_by_key(|(grant, _)| grant.roles.as_deref() != Some(&*own_roles));
     let sees_locations = policy.allows("get_image_location", user, target);
@@ -95,7 +95,7 @@ fn has_locations(record: &Record) -> bool {
         || record.get("locations").is_some_and(|all| !all[0].is_null())
 }
 
-fn property_names(record: &Record) -> impl Iterator<Item = &str> {
+fn protectable_property_names(record: &Record) -> impl Iterator<Item = &str> {
     record
         .keys()
         .map(String::as_str)

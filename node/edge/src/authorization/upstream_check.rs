@@ -17,7 +17,7 @@ use crate::{
     data::{self, DownloadHeaders, EdgePlane, FetchMethod},
     error::EdgeError,
     grants::Grant,
-    headers::{OFFLINE, copy_secret},
+    headers::{OFFLINE, copy_sensitive_header_value},
 };
 
 /// Maximum length in bytes of an invalidation token (`Glimpse-Ticket`) or of a subscriber key's signature.
@@ -39,7 +39,7 @@ pub(super) async fn fetch_and_cache_authorization(
 ) -> Result<Authorization, EdgeError> {
     let plane = &authorizer.plane;
     plane.metrics.edge_right_questions.inc();
-    let result = request_authorization(&authorizer, &caller, id).await;
+    let result = request_download_authorization(&authorizer, &caller, id).await;
     let mut table = plane.authorizations.table.lock();
     match result {
         Ok((authorization, grant)) => {
@@ -50,7 +50,7 @@ pub(super) async fn fetch_and_cache_authorization(
                     id,
                 ));
             }
-            if table.change_count(id) == changes
+            if table.image_change_count(id) == changes
                 && table.put(id, caller.key, grant, authorization.ticket.clone())
             {
                 plane.authorizations.tickets_changed.notify_one();
@@ -71,7 +71,7 @@ pub(super) async fn fetch_and_cache_authorization(
     }
 }
 
-async fn request_authorization(
+async fn request_download_authorization(
     authorizer: &Authorizer,
     caller: &Arc<Caller>,
     id: ImageId,
@@ -85,29 +85,33 @@ async fn request_authorization(
     let previous = table.lock().grant(id, &caller.key).cloned();
     let known_project = previous.as_ref().and_then(|grant| grant.project.clone());
     let known_roles = previous.as_ref().and_then(|grant| grant.roles.clone());
-    let known_ticket = table.lock().ticket(id);
+    let known_ticket = table.lock().invalidation_token(id);
     let previous = previous
         .filter(|grant| !grant.invalidated && authorizer.offline.is_none() && !caller.is_temp_url)
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
     let (download, mut record, image) = match previous {
         Some((image, grant)) => {
             match probe_download(plane, caller, id, image.fetch_method()).await? {
-                download if data_fingerprint(&download.headers) == grant.fingerprint => {
+                download if hash_validator_headers(&download.headers) == grant.fingerprint => {
                     (download, grant.record, Some(image))
                 }
-                download => (download, fetch_record(plane, caller, id).await?, None),
+                download => (
+                    download,
+                    fetch_upstream_image_record(plane, caller, id).await?,
+                    None,
+                ),
             }
         }
         None if plane.images.fetch_method(id) == Some(FetchMethod::Chunks) => {
             let (download, record) = tokio::join!(
                 probe_download(plane, caller, id, FetchMethod::Chunks),
-                fetch_record(plane, caller, id)
+                fetch_upstream_image_record(plane, caller, id)
             );
             (download?, record?, None)
         }
         None => {
             // Fetch the record first, because Glance fails on a range request for an image that has no size.
-            let record = fetch_record(plane, caller, id).await?;
+            let record = fetch_upstream_image_record(plane, caller, id).await?;
             if serde_json::from_slice::<serde_json::Value>(&record)
                 .is_ok_and(|record| record["size"].is_null())
             {
@@ -121,9 +125,9 @@ async fn request_authorization(
         .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
     // Other clients are authorized from the record while the invalidation token is current, so it must not be older.
     if authorizer.offline.is_some() && ticket != known_ticket.as_deref() {
-        record = fetch_record(plane, caller, id).await?;
+        record = fetch_upstream_image_record(plane, caller, id).await?;
     }
-    caller.check_image_status(&record)?;
+    caller.reject_temp_url_if_deactivated(&record)?;
     let image = match image {
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
@@ -143,7 +147,7 @@ async fn request_authorization(
     let named = header_text(&download.headers, PROJECT.as_str()).map(Project::from);
     let context = match known_roles {
         Some(_) => None,
-        None => look_up_in_keystone(authorizer, caller, id).await,
+        None => look_up_caller_in_keystone(authorizer, caller, id).await,
     };
     let project = named.or(known_project).or_else(|| match &context {
         Some(context) => Some(context.project_id.as_deref().unwrap_or_default().into()),
@@ -155,8 +159,8 @@ async fn request_authorization(
         image.project.get_or_init(|| Arc::clone(project));
     }
     let subscriber_key = download.headers.get(SUBSCRIBER);
-    if let Some(key) =
-        subscriber_key.and_then(|key| copy_secret(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))
+    if let Some(key) = subscriber_key
+        .and_then(|key| copy_sensitive_header_value(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))
     {
         plane.authorizations.subscriber_keys.insert(key);
     }
@@ -167,7 +171,7 @@ async fn request_authorization(
     let grant = Grant {
         requested_at,
         tag: image.tag,
-        fingerprint: data_fingerprint(&download.headers),
+        fingerprint: hash_validator_headers(&download.headers),
         record,
         project: project.clone(),
         roles: known_roles.or_else(|| context.as_deref().map(offline_record::effective_roles)),
@@ -193,7 +197,7 @@ async fn request_authorization(
 }
 
 /// Asks the site's Keystone about a client, if `auth.mode` is `keystone`.
-async fn look_up_in_keystone(
+async fn look_up_caller_in_keystone(
     authorizer: &Authorizer,
     caller: &Caller,
     id: ImageId,
@@ -213,20 +217,20 @@ async fn add_roles_to_grant(authorizer: Arc<Authorizer>, caller: Arc<Caller>, id
 }
 
 /// Returns a hash of the response headers that identify the image's data.
-fn data_fingerprint(headers: &HeaderMap) -> [u8; 32] {
+fn hash_validator_headers(headers: &HeaderMap) -> [u8; 32] {
     let values =
         ["etag", "content-md5", "last-modified", "glimpse-ticket"].map(|name| headers.get(name));
     blake3::hash(format!("{values:?}").as_bytes()).into()
 }
 
 /// Fetches the image record as `caller` sees it.
-pub(crate) async fn fetch_record(
+pub(crate) async fn fetch_upstream_image_record(
     plane: &EdgePlane,
     caller: &Caller,
     id: ImageId,
 ) -> Result<Bytes, EdgeError> {
     let path = format!("/v2/images/{id}");
-    let request = || caller.request(Method::GET, &path);
+    let request = || caller.build_authenticated_request(Method::GET, &path);
     plane
         .upstream
         .get(request, plane.config.limits.page_bytes)
@@ -248,7 +252,7 @@ async fn probe_download(
     let path = format!("/v2/images/{id}/file");
     loop {
         let make = || {
-            let mut request = caller.request(method.clone(), &path);
+            let mut request = caller.build_authenticated_request(method.clone(), &path);
             let headers = request.headers_mut();
             headers.insert(TICKET, HeaderValue::from_static("?1"));
             if use_range {

@@ -57,7 +57,7 @@ impl RequestedChunk {
         (chunk, receiver)
     }
 
-    fn finish(self, frame: Result<ChunkFrame, EdgeError>) {
+    fn send_result(self, frame: Result<ChunkFrame, EdgeError>) {
         drop(self.reply.send((frame, self.permit)));
     }
 }
@@ -101,11 +101,11 @@ impl Batcher {
         let reader = reader.clone();
         tokio::spawn(glimpse_trace::propagate(async move {
             request_chunks(&reader, chunks, reader.image.delta.offer()).await;
-            batcher.end_request(&reader);
+            batcher.end_request_and_flush(&reader);
         }));
     }
 
-    fn end_request(self: &Arc<Self>, reader: &Reader) {
+    fn end_request_and_flush(self: &Arc<Self>, reader: &Reader) {
         let mut queue = self.0.lock();
         queue.running -= 1;
         if queue.running < MIN_RUNNING_REQUESTS {
@@ -117,7 +117,7 @@ impl Batcher {
 impl Reader {
     /// If this is a boot's read and the chunk is queued behind others in a batch of prefetched chunks, makes its shared
     /// fetch request it again alone.
-    pub(super) fn overtake_batch(&self, index: u32) {
+    pub(super) fn expedite_batched_chunk(&self, index: u32) {
         if self.priority == Priority::Boot
             && let Some(overtaken) = self.image.queued_in_batches.lock().get(&index)
         {
@@ -127,14 +127,14 @@ impl Reader {
 }
 
 /// Fetches the frame of the chunk at `index`, in a batch if the reader is a read-ahead. It may hold a block delta.
-pub(super) async fn fetch_frame(
+pub(super) async fn fetch_chunk_frame(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
 ) -> Result<ChunkFrame, EdgeError> {
     let image = &reader.image;
     let Some(batcher) = &reader.batcher else {
-        return fetch_unbatched(reader, index, permit, image.delta.offer()).await;
+        return fetch_chunk_frame_unbatched(reader, index, permit, image.delta.offer()).await;
     };
     let overtaken = CancellationToken::new();
     if reader.priority == Priority::Prefetch {
@@ -154,13 +154,13 @@ pub(super) async fn fetch_frame(
     if let Some(frame) = frame {
         return frame;
     }
-    *permit = Some(reader.acquire_link(Priority::Boot).await);
+    *permit = Some(reader.acquire_upstream_permit(Priority::Boot).await);
     let urgent = reader.with_priority(Priority::Boot);
-    fetch_unbatched(&urgent, index, permit, image.delta.offer()).await
+    fetch_chunk_frame_unbatched(&urgent, index, permit, image.delta.offer()).await
 }
 
 /// Fetches the frame of the chunk at `index` with a request of its own.
-pub(super) async fn fetch_unbatched(
+pub(super) async fn fetch_chunk_frame_unbatched(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
@@ -188,7 +188,7 @@ async fn request_chunks(
 ) {
     if let Err(failure) = try_request_chunks(reader, &mut chunks, offer).await {
         for chunk in chunks {
-            chunk.finish(Err(failure.clone()));
+            chunk.send_result(Err(failure.clone()));
         }
     }
 }
@@ -215,7 +215,7 @@ async fn try_request_chunks(
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
     }
-    reader.store_renewed_continuation(&head.headers);
+    reader.store_renewed_continuation_token(&head.headers);
     for index in indexes {
         unmark_queued(index);
         let header = body.read_more(Bytes::new(), batch::HEADER_BYTES).await?;
@@ -227,7 +227,7 @@ async fn try_request_chunks(
         }
         if let Some(chunk) = chunks.pop_front() {
             let offer = offer.clone();
-            chunk.finish(Ok(ChunkFrame { bytes, offer }));
+            chunk.send_result(Ok(ChunkFrame { bytes, offer }));
         }
     }
     Ok(())

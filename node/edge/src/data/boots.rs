@@ -69,7 +69,7 @@ impl BootRecording {
             return false;
         }
         let image = &self.reader.image;
-        let has_data = |index: &u32| !image.is_zero(*index);
+        let has_data = |index: &u32| !image.is_zero_chunk(*index);
         let read = self.order.iter().copied().filter(has_data).count();
         let mut front = 0;
         let moves_forward = |index: &u32| {
@@ -95,11 +95,14 @@ impl Reader {
     pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut recordings = self.plane.boots.recordings.lock();
-        let may_record = bytes.start == 0 && self.may_start_recording(recordings.values());
+        let may_record = bytes.start == 0 && self.may_start_boot_recording(recordings.values());
         let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
             Entry::Vacant(entry) if may_record => {
-                tokio::spawn(self.with_priority(Priority::Interactive).fetch_boot_set());
+                tokio::spawn(
+                    self.with_priority(Priority::Interactive)
+                        .prefetch_boot_set_chunks(),
+                );
                 entry.insert(BootRecording {
                     started_at: Instant::now(),
                     reader: self.clone(),
@@ -118,7 +121,7 @@ impl Reader {
 
     /// Returns true if there is room for another recording beside `running`. One project may use at most half of
     /// `edge.boot_sets.max_boots`.
-    fn may_start_recording<'r>(
+    fn may_start_boot_recording<'r>(
         &self,
         running: impl ExactSizeIterator<Item = &'r BootRecording>,
     ) -> bool {
@@ -128,10 +131,10 @@ impl Reader {
         total < max_boots && own.count() < max_boots.div_ceil(2)
     }
 
-    async fn fetch_boot_set(self) {
+    async fn prefetch_boot_set_chunks(self) {
         // Include cached chunks too, because they may have to be read from disk and verified.
-        let mut run = ChunkStream::new(self.clone(), self.boot_set().await);
-        while let Ok(Some(_)) = run.next_within(Duration::ZERO).await {}
+        let mut run = ChunkStream::new(self.clone(), self.fetch_boot_set_indexes().await);
+        while let Ok(Some(_)) = run.next_with_retry_timeout(Duration::ZERO).await {}
         self.plane.boots.invalidate_pins();
     }
 
@@ -147,7 +150,7 @@ impl Reader {
     }
 
     /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
-    pub(crate) async fn boot_set(&self) -> Vec<u32> {
+    pub(crate) async fn fetch_boot_set_indexes(&self) -> Vec<u32> {
         self.sync_boot_set(None).await;
         self.image.boot_set.lock().chunks()
     }
@@ -160,10 +163,10 @@ impl Reader {
         }
         let path = format!("/v2/images/{}/glimpse/v1/bootset", self.image.id);
         let make = || match &boot {
-            None => self.caller.request(Method::GET, &path),
+            None => self.caller.build_authenticated_request(Method::GET, &path),
             Some(boot) => {
-                let request = self.caller.request(Method::POST, &path);
-                caller::with_json(request, &json!({ "chunks": boot }))
+                let request = self.caller.build_authenticated_request(Method::POST, &path);
+                caller::with_json_body(request, &json!({ "chunks": boot }))
             }
         };
         let body = self.plane.upstream.get(make, MAX_BOOT_SET_BYTES).await;
@@ -184,14 +187,14 @@ impl Reader {
 /// Periodically adds finished boot recordings to the boot sets and pins their chunks, for as long as the edge runs.
 pub(crate) async fn learn_boot_sets_periodically(plane: Arc<EdgePlane>) {
     loop {
-        learn_from_recordings(&plane, false).await;
+        merge_recordings_into_boot_sets(&plane, false).await;
         tokio::time::sleep(LEARN_INTERVAL).await;
     }
 }
 
 /// Ends the boot recordings that are older than `edge.boot_sets.window`, or all of them if `all` is true, and adds each
 /// to its image's boot set unless it looks like a copy or a header check. Returns the number of boots added.
-pub(crate) async fn learn_from_recordings(plane: &Arc<EdgePlane>, all: bool) -> usize {
+pub(crate) async fn merge_recordings_into_boot_sets(plane: &Arc<EdgePlane>, all: bool) -> usize {
     let window = plane.config.edge.boot_sets.window;
     let is_over = |_: &_, boot: &mut BootRecording| all || boot.started_at.elapsed() >= window;
     let recordings = &plane.boots.recordings;
@@ -239,7 +242,7 @@ fn pin_boot_sets(plane: &EdgePlane) {
 }
 
 /// Returns a JSON description of each boot that is being recorded, newest first.
-pub(crate) fn list_recordings(plane: &EdgePlane) -> Vec<Value> {
+pub(crate) fn list_boot_recordings(plane: &EdgePlane) -> Vec<Value> {
     let recordings = plane.boots.recordings.lock();
     let mut boots = Vec::from_iter(recordings.iter());
     boots.sort_by_key(|(_, boot)| std::cmp::Reverse(boot.started_at));
@@ -260,7 +263,7 @@ pub(crate) fn list_boot_sets(plane: &EdgePlane) -> Vec<(Value, bool)> {
     let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
         let chunks = set.chunks();
-        let cached = plane.count_cached(&image, chunks.iter().copied());
+        let cached = plane.count_cached_chunks(&image, chunks.iter().copied());
         let row = json!({
             "image": image.id.to_string(),
             "boots": set.boots.len(),

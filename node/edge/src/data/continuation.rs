@@ -28,13 +28,13 @@ impl Reader {
         let (token, refreshed_at) = stored.as_mut()?;
         if refreshed_at.elapsed() >= REFRESH_AFTER {
             *refreshed_at = Instant::now();
-            tokio::spawn(store_continuation(self.clone()));
+            tokio::spawn(fetch_and_store_continuation_token(self.clone()));
         }
         Some(token.clone())
     }
 
     /// Stores the renewed continuation token from the headers of a chunk response, if there is one.
-    pub(super) fn store_renewed_continuation(&self, response: &HeaderMap) {
+    pub(super) fn store_renewed_continuation_token(&self, response: &HeaderMap) {
         if let Some(token) = extract_continuation_token(response) {
             *self.caller.continuation.lock() = Some((token, Instant::now()));
         }
@@ -43,12 +43,12 @@ impl Reader {
     /// Requests a continuation token for this client's later chunk requests, and waits for it for at most
     /// `edge.health_timeout`. Fails only if the upstream denies the client access. After any other failure the download
     /// depends on the auth token alone.
-    pub(crate) async fn request_continuation(&self) -> Result<(), EdgeError> {
+    pub(crate) async fn request_continuation_token(&self) -> Result<(), EdgeError> {
         if self.image.fetch_method() != FetchMethod::Chunks || self.plane.upstream.is_offline() {
             return Ok(());
         }
         // Use a task, so that a token that arrives after the timeout is still stored.
-        let task = tokio::spawn(store_continuation(self.clone()));
+        let task = tokio::spawn(fetch_and_store_continuation_token(self.clone()));
         match timeout(self.plane.config.edge.health_timeout, task).await {
             Ok(Ok(Err(failure))) if failure.is_denial() => {
                 let authorizations = &self.plane.authorizations;
@@ -62,11 +62,11 @@ impl Reader {
 
 /// Fetches a continuation token and stores it in the reader's `Caller`. Concurrent downloads of one image with the same
 /// credentials share one request.
-async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
+async fn fetch_and_store_continuation_token(reader: Reader) -> Result<(), EdgeError> {
     let plane = Arc::clone(&reader.plane);
     let caller = Arc::clone(&reader.caller);
     let key = blake3::keyed_hash(&caller.key, &reader.image.tag);
-    let fetch = || fetch_continuation(reader);
+    let fetch = || fetch_continuation_token(reader);
     let flight = plane.images.continuations.run(key.into(), || None, fetch);
     if let Some(token) = flight.await.or(Err(EdgeError::Busy))?? {
         *caller.continuation.lock() = Some((token, Instant::now()));
@@ -74,7 +74,7 @@ async fn store_continuation(reader: Reader) -> Result<(), EdgeError> {
     Ok(())
 }
 
-async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeError> {
+async fn fetch_continuation_token(reader: Reader) -> Result<Option<HeaderValue>, EdgeError> {
     let id = reader.image.id;
     let make = || reader.caller.head_request_with_flag(id, CONTINUATION);
     let response = reader.plane.upstream.request_ok(make).await?;
@@ -82,5 +82,5 @@ async fn fetch_continuation(reader: Reader) -> Result<Option<HeaderValue>, EdgeE
 }
 
 fn extract_continuation_token(response: &HeaderMap) -> Option<HeaderValue> {
-    headers::copy_secret(response.get(CONTINUATION)?, MAX_CONTINUATION_BYTES)
+    headers::copy_sensitive_header_value(response.get(CONTINUATION)?, MAX_CONTINUATION_BYTES)
 }

@@ -70,20 +70,20 @@ impl DeltaState {
 impl Reader {
     /// Starts choosing a base image unless that was done recently. A download or prefetch waits for the result, except
     /// for the image's first chunk, so that its response can begin.
-    pub(super) async fn prepare_delta(&self, index: u32) {
+    pub(super) async fn select_delta_base(&self, index: u32) {
         if !self.plane.config.edge.link.delta
             || self.image.fetch_method() != FetchMethod::Chunks
             || (self.image.chunk_count() as usize) < MIN_NEW_CHUNKS
         {
             return;
         }
-        let ended = self.start_base_selection();
+        let ended = self.start_delta_base_selection();
         if self.priority >= Priority::Bulk && index > 0 {
             ended.cancelled().await;
         }
     }
 
-    fn start_base_selection(&self) -> CancellationToken {
+    fn start_delta_base_selection(&self) -> CancellationToken {
         let delta = &self.image.delta;
         let caller = self.caller.key;
         let mut choices = delta.choices.lock();
@@ -103,13 +103,13 @@ impl Reader {
             began: Instant::now(),
             ended: ended.clone(),
         });
-        let candidates = self.base_candidates();
+        let candidates = self.rank_delta_base_candidates();
         let guard = ended.clone().drop_guard();
         if !candidates.is_empty() {
             let reader = self.clone();
             tokio::spawn(glimpse_trace::propagate(async move {
                 let _guard = guard;
-                let offer = reader.negotiate_base(candidates).await;
+                let offer = reader.negotiate_delta_base(candidates).await;
                 *reader.image.delta.offer.lock() = offer;
             }));
         }
@@ -117,7 +117,7 @@ impl Reader {
     }
 
     /// Returns the known images that may be this image's predecessor, best first.
-    fn base_candidates(&self) -> Vec<Arc<Image>> {
+    fn rank_delta_base_candidates(&self) -> Vec<Arc<Image>> {
         let images = &self.plane.images;
         let mut others = Vec::from_iter(images.all().iter().map(|it| (it.id, it.lineage())));
         others.retain(|(id, _)| *id != self.image.id);
@@ -130,12 +130,12 @@ impl Reader {
     }
 
     /// Offers the first candidate that has enough cached chunks to the upstream. Returns the offer if it is accepted.
-    async fn negotiate_base(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
+    async fn negotiate_delta_base(&self, candidates: Vec<Arc<Image>>) -> Option<Arc<BaseOffer>> {
         let plane = Arc::clone(&self.plane);
         let first_held = move || {
             candidates
                 .iter()
-                .find_map(|base| build_base_offer(&plane, base))
+                .find_map(|base| build_delta_base_offer(&plane, base))
         };
         let offer = spawn_blocking(first_held).await.ok()??;
         let query = offer.to_string();
@@ -146,11 +146,15 @@ impl Reader {
 
     /// Rebuilds and verifies the chunk at `index` from a frame with a block delta. Returns `None` if the chunk has to
     /// be fetched whole.
-    pub(super) async fn rebuild_chunk(&self, index: u32, frame: ChunkFrame) -> Option<Bytes> {
+    pub(super) async fn rebuild_chunk_from_delta(
+        &self,
+        index: u32,
+        frame: ChunkFrame,
+    ) -> Option<Bytes> {
         let offer = frame.offer?;
         let mut to_offer_again = None;
         if let Some(base) = self.plane.images.get_by_id(offer.image) {
-            match self.rebuild_from_base(&base, index, frame.bytes).await {
+            match self.apply_delta_to_base(&base, index, frame.bytes).await {
                 Ok(chunk) => return Some(chunk),
                 Err(RebuildError::Evicted) => to_offer_again = Some(base),
                 Err(RebuildError::Invalid) => {}
@@ -165,14 +169,14 @@ impl Reader {
             let plane = Arc::clone(&self.plane);
             let image = Arc::clone(&self.image);
             spawn_blocking(move || {
-                let remaining = build_base_offer(&plane, &base);
+                let remaining = build_delta_base_offer(&plane, &base);
                 *image.delta.offer.lock() = remaining;
             });
         }
         None
     }
 
-    async fn rebuild_from_base(
+    async fn apply_delta_to_base(
         &self,
         base: &Image,
         index: u32,
@@ -209,10 +213,10 @@ enum RebuildError {
 }
 
 /// Returns an offer of the cached chunks of `base`, or `None` if there are too few. Looks up every chunk of the image.
-fn build_base_offer(plane: &EdgePlane, base: &Image) -> Option<Arc<BaseOffer>> {
+fn build_delta_base_offer(plane: &EdgePlane, base: &Image) -> Option<Arc<BaseOffer>> {
     // Chunks of zeros count as held, so that they do not split the ranges.
     let is_held = |index: &u32| plane.is_cached(base, *index);
     let held = Vec::from_iter((0..base.chunk_count()).filter(is_held));
-    let with_data = held.iter().filter(|index| !base.is_zero(**index));
+    let with_data = held.iter().filter(|index| !base.is_zero_chunk(**index));
     (with_data.count() >= MIN_NEW_CHUNKS).then(|| Arc::new(BaseOffer::partial(base.id, &held)))
 }

@@ -46,13 +46,15 @@ pub(crate) struct DataAttributes {
 
 impl DataAttributes {
     /// Returns the tag of an image from its record alone. Without a hash, the tag depends on a download's `ETag`.
-    pub(crate) fn tag_by_hash(mut self, id: ImageId) -> Option<DataTag> {
+    pub(crate) fn identity_hash_if_checksummed(mut self, id: ImageId) -> Option<DataTag> {
         self.etag = None;
-        self.hash().is_some().then(|| self.identity_hash(id))
+        self.strongest_checksum()
+            .is_some()
+            .then(|| self.identity_hash(id))
     }
 
     /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
-    pub(crate) fn hash(&self) -> Option<(Algorithm, &str)> {
+    pub(crate) fn strongest_checksum(&self) -> Option<(Algorithm, &str)> {
         let algorithm = self.os_hash_algo.as_deref().and_then(Algorithm::parse);
         let md5 = Some(Algorithm::Md5).zip(self.checksum.as_deref());
         algorithm.zip(self.os_hash_value.as_deref()).or(md5)
@@ -211,13 +213,13 @@ impl Image {
     }
 
     /// Returns true if the chunk at `index` is known to be all zeros.
-    pub(crate) fn is_zero(&self, index: u32) -> bool {
+    pub(crate) fn is_zero_chunk(&self, index: u32) -> bool {
         self.known_chunk_entry(index) == Some(ChunkRef::Zero)
     }
 
     /// Returns the disk space that a sparse copy needs, which is the size without the chunks known to be zeros.
-    pub(crate) fn needed_bytes(&self) -> u64 {
-        let data = (0..self.chunk_count()).filter(|index| !self.is_zero(*index));
+    pub(crate) fn nonzero_chunk_bytes(&self) -> u64 {
+        let data = (0..self.chunk_count()).filter(|index| !self.is_zero_chunk(*index));
         data.map(|index| u64::from(self.chunk_len(index))).sum()
     }
 
@@ -232,7 +234,7 @@ impl Image {
 
     /// Returns what the image was verified against and its `ETag`, which is the manifest's digest. Returns `None` if it
     /// is not verified.
-    pub(crate) fn verified_by(&self) -> Option<(VerifiedBy, HeaderValue)> {
+    pub(crate) fn verification_and_etag(&self) -> Option<(VerifiedBy, HeaderValue)> {
         match &*self.digests.read() {
             ChunkDigests::Verified { proof, etag, .. } => Some((*proof, etag.clone())),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
@@ -357,7 +359,7 @@ impl Image {
             return None;
         }
         // Read the verification state first. In the other order, incomplete digests could be saved as verified.
-        let proof = self.verified_by().map(|(proof, _)| proof);
+        let proof = self.verification_and_etag().map(|(proof, _)| proof);
         let (name, body) = self.partial_manifest().encode();
         Some(SavedImage {
             id: self.id,
@@ -372,7 +374,7 @@ impl Image {
         })
     }
 
-    pub(super) fn restore(saved: SavedImage) -> Option<Self> {
+    pub(super) fn from_saved_state(saved: SavedImage) -> Option<Self> {
         let body = STANDARD.decode(saved.manifest).ok()?;
         let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;
         let mut image = Self::new(saved.id, saved.facts, saved.way);

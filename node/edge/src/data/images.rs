@@ -61,8 +61,9 @@ pub(crate) struct ImageTable {
 impl ImageTable {
     /// Loads the images that are saved in `folder`. Blocks on disk I/O.
     pub(crate) fn open(config: &Config, folder: PathBuf) -> Self {
-        let saved = state_file::list_file_names(&folder)
-            .filter_map(|name| Image::restore(state_file::read_checksummed_json(&folder, &name)?));
+        let saved = state_file::list_file_names(&folder).filter_map(|name| {
+            Image::from_saved_state(state_file::read_checksummed_json(&folder, &name)?)
+        });
         Self {
             all: RwLock::new(saved.map(|image| (image.id, Arc::new(image))).collect()),
             capacity: config.edge.max_images,
@@ -125,7 +126,7 @@ impl ImageTable {
 
     /// Adds an image to the table, or returns the existing entry if another task added it first. If the table is full,
     /// evicts the least recently used image, of the project that has more than half of them if there is one.
-    fn add(&self, new: Image) -> Arc<Image> {
+    fn insert_evicting_oldest(&self, new: Image) -> Arc<Image> {
         let mut all = self.all.write();
         if let Some(known) = all.get(&new.id).filter(|known| known.tag == new.tag) {
             return Arc::clone(known);
@@ -170,7 +171,7 @@ pub(crate) async fn get_or_add_image(
         .or(Err(EdgeError::Uncacheable("its record cannot be parsed")))?;
     let etag = header_text(&download.headers, "etag");
     attributes.etag = etag
-        .filter(|_| attributes.hash().is_none())
+        .filter(|_| attributes.strongest_checksum().is_none())
         .map(str::to_owned);
     let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.image_size_cap);
     let size = attributes
@@ -206,14 +207,14 @@ pub(crate) async fn get_or_add_image(
         };
         image.mark_verified(Arc::unwrap_or_clone(manifest), verified_by);
         image.set_fetch_method(FetchMethod::Chunks);
-    } else if image.attributes.hash().is_none() {
+    } else if image.attributes.strongest_checksum().is_none() {
         return Err(EdgeError::Uncacheable(
             "it has neither a manifest nor a hash",
         ));
     } else if image.fetch_method() == FetchMethod::Whole {
         super::sweep::check_fits_in_cache(plane, &image)?;
     }
-    Ok(plane.images.add(image))
+    Ok(plane.images.insert_evicting_oldest(image))
 }
 
 /// Parses an `ETag` as a manifest digest, which is what a Glimpse upstream sends for image data.
@@ -238,7 +239,7 @@ async fn fetch_manifest(
         let plane = Arc::clone(plane);
         let caller = Arc::clone(caller);
         async move {
-            let request = || caller.request(Method::GET, &path);
+            let request = || caller.build_authenticated_request(Method::GET, &path);
             let body = plane.upstream.get(request, max_bytes).await?;
             match Manifest::decode(name, &body) {
                 Ok(manifest) if manifest.length() == size => Ok(Arc::new(manifest)),
@@ -266,7 +267,7 @@ impl EdgePlane {
             return EdgeError::Mismatch(pause);
         };
         self.metrics.edge_mismatches.inc();
-        self.authorizations.invalidate_record(image.id);
+        self.authorizations.force_image_record_refetch(image.id);
         tracing::error!(
             image.id = %image.id,
             pause_s = pause.as_secs(),

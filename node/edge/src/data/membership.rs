@@ -123,7 +123,7 @@ fn choose_peers_to_check(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
 
 /// Runs one round of health checks, and then publishes this edge's member list. Waits at most `list_timeout` for a
 /// peer's list. Nothing else may change `site.peers` meanwhile.
-pub(super) async fn check_peers(site: &Site, list_timeout: Duration) {
+pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
     let peers = site.peers.load_full();
     let watched = neighbour_peer_indexes(site.id, &peers);
     let (peers, checked) = (&peers, &choose_peers_to_check(site.id, &peers));

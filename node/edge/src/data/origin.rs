@@ -23,38 +23,41 @@ pub(super) async fn fetch_upstream_chunk(
     }
     if image.fetch_method() != FetchMethod::Whole {
         if permit.is_none() {
-            permit = Some(reader.acquire_link(reader.priority).await);
+            permit = Some(reader.acquire_upstream_permit(reader.priority).await);
         }
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {
-            match fetch_by_index(reader, index, &mut permit).await {
+            match fetch_chunk_by_index(reader, index, &mut permit).await {
                 // The upstream has disabled its chunk API or deleted the image. Fall back to a range request, which
                 // fails only in the second case.
                 Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
-                result => return result.inspect(|_| upstream.link.record_fetch(began.elapsed())),
+                result => {
+                    return result
+                        .inspect(|_| upstream.link.adapt_concurrency_to_latency(began.elapsed()));
+                }
             }
         }
-        if let Some(bytes) = fetch_by_range(reader, index, &mut permit).await? {
-            upstream.link.record_fetch(began.elapsed());
+        if let Some(bytes) = fetch_chunk_by_range(reader, index, &mut permit).await? {
+            upstream.link.adapt_concurrency_to_latency(began.elapsed());
             return Ok(bytes);
         }
         image.set_fetch_method(FetchMethod::Whole);
     }
     drop(permit);
-    sweep::wait_for_chunk(reader, index).await
+    sweep::await_chunk_from_full_download(reader, index).await
 }
 
-async fn fetch_by_index(
+async fn fetch_chunk_by_index(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
-    let mut frame = batches::fetch_frame(reader, index, permit).await?;
+    let mut frame = batches::fetch_chunk_frame(reader, index, permit).await?;
     if batch::is_delta(&frame.bytes) {
-        if let Some(chunk) = reader.rebuild_chunk(index, frame).await {
+        if let Some(chunk) = reader.rebuild_chunk_from_delta(index, frame).await {
             return Ok(chunk);
         }
-        frame = batches::fetch_unbatched(reader, index, permit, None).await?;
+        frame = batches::fetch_chunk_frame_unbatched(reader, index, permit, None).await?;
     }
     let len = reader.image.chunk_len(index);
     let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
@@ -65,7 +68,7 @@ async fn fetch_by_index(
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
-async fn fetch_by_range(
+async fn fetch_chunk_by_range(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
@@ -97,7 +100,7 @@ async fn fetch_by_range(
             "it does not contain the requested range",
         ));
     }
-    check_response_headers(reader, &head.headers)?;
+    check_checksum_and_encoding_headers(reader, &head.headers)?;
     let bytes = body.read_all(len as usize).await?;
     if bytes.len() == len as usize {
         Ok(Some(bytes))
@@ -108,7 +111,7 @@ async fn fetch_by_range(
 
 /// Fails if the upstream's response is compressed or otherwise encoded, or if its `Content-MD5` is not the image's
 /// checksum, which happens when the image's id has been reused for another image.
-pub(super) fn check_response_headers(
+pub(super) fn check_checksum_and_encoding_headers(
     reader: &Reader,
     headers: &HeaderMap,
 ) -> Result<(), EdgeError> {

@@ -43,12 +43,12 @@ impl ChunkStream {
 
     /// Returns the next chunk. If the link fails, retries for up to `edge.link.retry_timeout`.
     pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
-        self.next_within(self.reader.plane.config.edge.link.patience)
+        self.next_with_retry_timeout(self.reader.plane.config.edge.link.patience)
             .await
     }
 
     /// Returns the next chunk. If the link fails, retries for up to `retry_timeout`.
-    pub(crate) async fn next_within(
+    pub(crate) async fn next_with_retry_timeout(
         &mut self,
         retry_timeout: Duration,
     ) -> Result<Option<Chunk>, EdgeError> {
@@ -70,7 +70,7 @@ impl ChunkStream {
         };
         let reader = self.reader.clone();
         // Poll the needed chunk first, so that it gets a permit to fetch from the upstream before the prefetches do.
-        let (bytes, ()) = tokio::join!(biased; reader.chunk(index, retry_timeout), async { self.start_read_ahead() });
+        let (bytes, ()) = tokio::join!(biased; reader.read_chunk_with_retries(index, retry_timeout), async { self.start_read_ahead() });
         Ok(Some(Chunk {
             index,
             bytes: bytes?,
@@ -96,7 +96,7 @@ impl ChunkStream {
                 };
                 // Only fill the cache. Keeping the bytes would pin the chunk until a slow client gets to it.
                 self.prefetches.spawn(glimpse_trace::propagate(async move {
-                    drop(reader.try_chunk(index).await)
+                    drop(reader.read_chunk_once(index).await)
                 }));
             }
         }

@@ -84,14 +84,14 @@ impl Reader {
     }
 
     /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
-    pub(crate) async fn acquire_link(&self, priority: Priority) -> LinkPermit {
+    pub(crate) async fn acquire_upstream_permit(&self, priority: Priority) -> LinkPermit {
         let project = self.caller.project.get();
         self.plane.upstream.link.acquire(priority, project).await
     }
 
     /// Builds a `GET` request with the client's credentials and this reader's priority.
     pub(super) fn build_get_request(&self, path: &str) -> Request<Body> {
-        let mut request = self.caller.request(Method::GET, path);
+        let mut request = self.caller.build_authenticated_request(Method::GET, path);
         let priority = self.priority.header_value();
         request.headers_mut().insert("priority", priority);
         if self.priority != Priority::Prefetch {
@@ -131,14 +131,16 @@ impl Reader {
     pub(crate) async fn wait_until_servable(&self) -> Result<(), EdgeError> {
         self.image.check_not_corrupt()?;
         match self.plane.config.edge.unverified {
-            Unverified::Hold if self.image.verified_by().is_none() => self.verify().await,
+            Unverified::Hold if self.image.verification_and_etag().is_none() => {
+                self.start_or_join_verification().await
+            }
             Unverified::Hold | Unverified::Serve => Ok(()),
         }
     }
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
-    pub(crate) fn count_cached(&self, indexes: impl Iterator<Item = u32>) -> usize {
-        self.plane.count_cached(&self.image, indexes)
+    pub(crate) fn count_cached_chunks(&self, indexes: impl Iterator<Item = u32>) -> usize {
+        self.plane.count_cached_chunks(&self.image, indexes)
     }
 
     /// Returns true if the chunk at `index` is cached or all zeros.
@@ -160,7 +162,7 @@ impl Reader {
     }
 
     /// Returns the chunk at `index`. If the link fails, retries for up to `retry_timeout`.
-    pub(crate) async fn chunk(
+    pub(crate) async fn read_chunk_with_retries(
         &self,
         index: u32,
         retry_timeout: Duration,
@@ -169,7 +171,7 @@ impl Reader {
         let mut tries = 0;
         let mut delays = BACKOFF.build();
         loop {
-            let failure = match self.try_chunk(index).await {
+            let failure = match self.read_chunk_once(index).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(failure) => failure,
             };
@@ -194,7 +196,7 @@ impl Reader {
                 if failure.is_denial() {
                     authorizations.invalidate_caller(self.image.id, &self.caller);
                 } else if let EdgeError::InvalidResponse(_) = failure {
-                    authorizations.invalidate_record(self.image.id);
+                    authorizations.force_image_record_refetch(self.image.id);
                 }
                 return Err(failure);
             }
@@ -202,15 +204,15 @@ impl Reader {
         }
     }
 
-    pub(crate) async fn try_chunk(&self, index: u32) -> Result<Bytes, EdgeError> {
+    pub(crate) async fn read_chunk_once(&self, index: u32) -> Result<Bytes, EdgeError> {
         match self.chunk_if_ready(index) {
             Some(bytes) => Ok(bytes),
-            None => self.try_chunk_with_digest(index, None).await,
+            None => self.read_chunk_once_with_digest(index, None).await,
         }
     }
 
     /// Makes one attempt to get the chunk at `index`. `digest` is the chunk's digest, if another edge supplied it.
-    pub(crate) async fn try_chunk_with_digest(
+    pub(crate) async fn read_chunk_once_with_digest(
         &self,
         index: u32,
         digest: Option<ChunkName>,
@@ -234,21 +236,22 @@ impl Reader {
         let is_owner =
             || self.for_peer || site.is_none_or(|site| site.owns_chunk(&self.image, index));
         let permit = if needs_link() && is_owner() && !self.plane.upstream.is_offline() {
-            self.prepare_delta(index).await;
-            Some(self.acquire_link(self.priority).await)
+            self.select_delta_base(index).await;
+            Some(self.acquire_upstream_permit(self.priority).await)
         } else {
             None
         };
-        self.overtake_batch(index);
+        self.expedite_batched_chunk(index);
         let permit = permit.filter(|_| needs_link());
         match known() {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
-            Some(ChunkRef::Data(name)) => self.get_by_digest(name, index, permit).await,
+            Some(ChunkRef::Data(name)) => self.get_or_fetch_by_digest(name, index, permit).await,
             None => {
                 let reader = self.clone();
-                let key = self.fetch_dedup_key(index);
+                let key = self.single_flight_key(index);
                 let cached = || self.chunk_if_ready(index).map(Ok);
-                let fill = || async move { reader.fetch_unknown_chunk(index, permit).await };
+                let fill =
+                    || async move { reader.fetch_chunk_and_record_digest(index, permit).await };
                 let flight = self.plane.images.fills.run(key, cached, fill);
                 flight.await.or(Err(EdgeError::Busy))?
             }
@@ -271,13 +274,13 @@ impl Reader {
             let stored = reader.store_chunk(index, bytes.clone()).await;
             stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
-        let key = blake3::keyed_hash(&self.fetch_dedup_key(index), &[self.priority as u8]);
+        let key = blake3::keyed_hash(&self.single_flight_key(index), &[self.priority as u8]);
         let cached = || self.chunk_if_ready(index).map(Ok);
         let flight = self.plane.images.fills.run(key.into(), cached, fetch);
         flight.await.ok()?.ok()
     }
 
-    fn fetch_dedup_key(&self, index: u32) -> [u8; 32] {
+    fn single_flight_key(&self, index: u32) -> [u8; 32] {
         let position = [index.to_le_bytes(), self.image.mismatches.to_le_bytes()];
         blake3::keyed_hash(&self.image.tag, position.as_flattened()).into()
     }
@@ -291,12 +294,12 @@ impl Reader {
                 .plane
                 .images
                 .fills
-                .is_in_flight(&self.fetch_dedup_key(index)),
+                .is_in_flight(&self.single_flight_key(index)),
         }
     }
 
     /// Gets a chunk through the cache, which verifies it against the digest `name`.
-    async fn get_by_digest(
+    async fn get_or_fetch_by_digest(
         &self,
         name: ChunkName,
         index: u32,
@@ -312,7 +315,10 @@ impl Reader {
         });
         let cache = &self.plane.cache;
         let len = self.image.chunk_len(index);
-        match cache.chunk_typed(name, len, fill, Turn::Due).await {
+        match cache
+            .read_chunk_with_typed_error(name, len, fill, Turn::Due)
+            .await
+        {
             Ok(found) => Ok(found.bytes),
             Err(FillError::Cache(Damaged)) if self.for_peer => Err(WRONG_CHUNK),
             Err(FillError::Cache(Damaged)) => Err(self.handle_digest_mismatch()),
@@ -325,13 +331,13 @@ impl Reader {
     }
 
     /// Fetches a chunk whose digest is not known yet, and records its digest.
-    async fn fetch_unknown_chunk(
+    async fn fetch_chunk_and_record_digest(
         &self,
         index: u32,
         permit: Option<LinkPermit>,
     ) -> Result<Bytes, EdgeError> {
         let bytes = self
-            .fetch(index, permit, self.image.mismatches == 0)
+            .fetch_chunk_traced(index, permit, self.image.mismatches == 0)
             .await?;
         self.store_chunk(index, bytes.clone()).await?;
         Ok(bytes)
@@ -353,14 +359,14 @@ impl Reader {
 
     /// Returns the error for a chunk that contradicts its digest, and discards the image unless it is verified.
     fn handle_digest_mismatch(&self) -> EdgeError {
-        match self.image.verified_by() {
+        match self.image.verification_and_etag() {
             None => self.plane.discard_corrupt_image(&self.image),
             Some(_) => WRONG_CHUNK,
         }
     }
 
     /// Fetches a chunk that is not cached, and records that as a span.
-    async fn fetch(
+    async fn fetch_chunk_traced(
         &self,
         index: u32,
         permit: Option<LinkPermit>,
@@ -403,7 +409,11 @@ impl EdgePlane {
     }
 
     /// Counts how many of these chunks are cached or all zeros, and so need no network access.
-    pub(crate) fn count_cached(&self, image: &Image, indexes: impl Iterator<Item = u32>) -> usize {
+    pub(crate) fn count_cached_chunks(
+        &self,
+        image: &Image,
+        indexes: impl Iterator<Item = u32>,
+    ) -> usize {
         let mut zeros = 0;
         let mut names = smallvec::SmallVec::<[_; 2]>::new();
         for chunk in indexes.filter_map(|index| image.known_chunk_entry(index)) {
@@ -417,7 +427,7 @@ impl EdgePlane {
 
     /// Returns true if the chunk at `index` is cached or all zeros.
     pub(crate) fn is_cached(&self, image: &Image, index: u32) -> bool {
-        self.count_cached(image, index..index + 1) == 1
+        self.count_cached_chunks(image, index..index + 1) == 1
     }
 
     /// Reads and verifies a chunk if it is cached. Never fetches it.
@@ -469,7 +479,10 @@ impl Source for ChunkFill {
     async fn read_typed(&self, _: u32) -> Result<Vec<Bytes>, FillError> {
         let permit = self.permit.lock().take();
         let tries_peers = self.tries_peers.load(Ordering::Relaxed);
-        let fetch = pin!(self.reader.fetch(self.index, permit, tries_peers));
+        let fetch = pin!(
+            self.reader
+                .fetch_chunk_traced(self.index, permit, tries_peers)
+        );
         let fetched = self.trace.clone().scope(fetch).await;
         fetched
             .map(|bytes| vec![bytes])

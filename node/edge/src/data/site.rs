@@ -59,7 +59,7 @@ impl Site {
     }
 
     /// Ranks the other reachable edges as owners of a chunk, best first. Also returns how many outrank this edge.
-    fn rank_peers(&self, image: &Image, index: u32) -> (Vec<Peer>, usize) {
+    fn rank_peers_for_chunk(&self, image: &Image, index: u32) -> (Vec<Peer>, usize) {
         let key = match (image.fetch_method(), image.chunk_digest(index)) {
             (FetchMethod::Whole, _) => image.tag,
             // Rank by digest, because fetches of identical chunks are merged by digest. Otherwise two edges could each
@@ -77,7 +77,7 @@ impl Site {
 
     /// Returns true if this edge owns the chunk at `index`, which means that it fetches the chunk for the whole site.
     pub(crate) fn owns_chunk(&self, image: &Image, index: u32) -> bool {
-        self.rank_peers(image, index).1 == 0
+        self.rank_peers_for_chunk(image, index).1 == 0
     }
 
     /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
@@ -86,14 +86,15 @@ impl Site {
         reader: &Reader,
         index: u32,
     ) -> Option<Bytes> {
-        let (peers, above) = self.rank_peers(&reader.image, index);
+        let (peers, above) = self.rank_peers_for_chunk(&reader.image, index);
         let may_delegate = !(reader.for_peer || reader.plane.upstream.is_offline());
         // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
         for owner in &peers[..above] {
             // It may have been found to be down while this fetch waited for another edge.
             if may_delegate
                 && owner.is_up()
-                && let Some(bytes) = fetch_from_peer(&owner.endpoint, reader, index, false).await
+                && let Some(bytes) =
+                    fetch_chunk_from_peer(&owner.endpoint, reader, index, false).await
             {
                 return Some(bytes);
             }
@@ -101,11 +102,11 @@ impl Site {
         // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
         // former owner.
         let holder = find_peer_with_chunk(&peers, reader, index).await?;
-        fetch_from_peer(&holder, reader, index, true).await
+        fetch_chunk_from_peer(&holder, reader, index, true).await
     }
 }
 
-fn build_peer_request(
+fn build_peer_chunk_request(
     method: Method,
     reader: &Reader,
     index: u32,
@@ -137,7 +138,7 @@ async fn find_peer_with_chunk(
     let mut checks = FuturesUnordered::new();
     for peer in peers {
         let endpoint = Arc::clone(&peer.endpoint);
-        let request = build_peer_request(Method::HEAD, reader, index, true);
+        let request = build_peer_chunk_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
         checks.push(tokio::spawn(glimpse_trace::propagate(async move {
             let sent = endpoint.send(request, PoolKind::Own);
@@ -160,7 +161,7 @@ async fn find_peer_with_chunk(
         .ok()?
 }
 
-async fn fetch_from_peer(
+async fn fetch_chunk_from_peer(
     peer: &Arc<Endpoint>,
     reader: &Reader,
     index: u32,
@@ -169,7 +170,7 @@ async fn fetch_from_peer(
     let len = reader.image.chunk_len(index) as usize;
     let interval = reader.plane.config.edge.health_interval;
     let fetched = loop {
-        let request = build_peer_request(Method::GET, reader, index, only_cached);
+        let request = build_peer_chunk_request(Method::GET, reader, index, only_cached);
         let sent = peer.send(request, PoolKind::Own);
         match peer.await_with_health_checks(interval, sent).await {
             Ok(response) if response.status() == StatusCode::OK => {
@@ -224,7 +225,7 @@ pub(crate) async fn monitor_peers(plane: Arc<EdgePlane>) {
             Endpoint::new(url, tls, config, None).ok().map(Peer::new)
         });
         site.peers.store(Arc::new(peers.collect()));
-        membership::check_peers(site, config.health_timeout).await;
+        membership::check_peer_health(site, config.health_timeout).await;
         upstream::sleep_health_interval(config).await;
     }
 }

@@ -29,7 +29,10 @@ pub(super) fn check_fits_in_cache(plane: &EdgePlane, image: &Image) -> Result<()
 }
 
 /// Returns the chunk at `index` once a full download of the image reaches it, starting such a download if necessary.
-pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes, EdgeError> {
+pub(super) async fn await_chunk_from_full_download(
+    reader: &Reader,
+    index: u32,
+) -> Result<Bytes, EdgeError> {
     check_fits_in_cache(&reader.plane, &reader.image)?;
     let (sender, receiver) = oneshot::channel();
     {
@@ -39,9 +42,9 @@ pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes,
             return Ok(bytes);
         }
         if waiting.is_none() {
-            tokio::spawn(glimpse_trace::propagate(download_for_waiters(
-                reader.clone(),
-            )));
+            tokio::spawn(glimpse_trace::propagate(
+                download_image_for_waiting_readers(reader.clone()),
+            ));
         }
         let waiting = waiting.get_or_insert_default();
         waiting.entry(index).or_default().push(sender);
@@ -49,7 +52,7 @@ pub(super) async fn wait_for_chunk(reader: &Reader, index: u32) -> Result<Bytes,
     receiver.await.unwrap_or(Err(EdgeError::Busy))
 }
 
-async fn download_for_waiters(reader: Reader) {
+async fn download_image_for_waiting_readers(reader: Reader) {
     let _permit = reader.plane.images.sweeps.acquire().await;
     loop {
         let result = download_whole_image(&reader).await;
@@ -71,14 +74,18 @@ async fn download_for_waiters(reader: Reader) {
 async fn download_whole_image(reader: &Reader) -> Result<(), EdgeError> {
     let image = &reader.image;
     let path = format!("/v2/images/{}/file", image.id);
-    let request = || reader.caller.request(Method::GET, &path);
+    let request = || {
+        reader
+            .caller
+            .build_authenticated_request(Method::GET, &path)
+    };
     let response = reader.plane.upstream.request_ok(request).await?;
-    origin::check_response_headers(reader, response.headers())?;
+    origin::check_checksum_and_encoding_headers(reader, response.headers())?;
     let mut splitter = ChunkSplitter::new(response.into_body().into_data_stream());
     for index in 0..image.chunk_count() {
         // Let more urgent fetches go first, by waiting for a link permit and releasing it at once. Limit the wait so
         // that the upstream does not close the idle connection.
-        let permit = reader.acquire_link(Priority::Bulk);
+        let permit = reader.acquire_upstream_permit(Priority::Bulk);
         drop(timeout(reader.plane.config.edge.health_timeout, permit).await);
         let chunk = splitter.next(image.chunk_len(index)).await?;
         if chunk.len() < image.chunk_len(index) as usize {

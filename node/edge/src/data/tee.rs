@@ -36,7 +36,7 @@ impl Tee {
         let (input, pieces) = mpsc::channel(QUEUE_CAPACITY);
         let task = tokio::spawn(async move {
             let _permit = permit;
-            capture_upload(&plane, pieces).await
+            hash_and_cache_upload(&plane, pieces).await
         });
         Some(Self {
             input,
@@ -46,7 +46,7 @@ impl Tee {
 
     /// After the upstream has accepted the upload, makes the cached chunks the data of `image` if their hash matches
     /// its record. Data staged for an import has no hash yet, but its chunks stay cached and are later found by digest.
-    pub(crate) async fn attach_to_image(
+    pub(crate) async fn adopt_upload_if_hash_matches(
         self,
         plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,
@@ -64,7 +64,7 @@ impl Tee {
             let mut hashes = upload.hashes.iter().filter(|(used, _)| *used == algorithm);
             hashes.any(|(_, hash)| hex::encode(hash).eq_ignore_ascii_case(expected))
         };
-        if let Some((algorithm, expected)) = image.attributes.hash()
+        if let Some((algorithm, expected)) = image.attributes.strongest_checksum()
             && matches(algorithm, expected)
         {
             image.mark_verified(upload.manifest, VerifiedBy::from_algorithm(algorithm));
@@ -80,7 +80,7 @@ impl Tee {
     }
 }
 
-async fn capture_upload(
+async fn hash_and_cache_upload(
     plane: &EdgePlane,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Option<CapturedUpload> {

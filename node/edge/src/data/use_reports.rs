@@ -12,7 +12,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Reader {
     /// Notes that the client uses the image.
-    pub(crate) fn record_use(&self) {
+    pub(crate) fn record_image_use(&self) {
         *self.image.unreported_user.lock() = Some(Arc::clone(&self.caller));
     }
 }
@@ -23,18 +23,18 @@ pub(crate) async fn report_image_uses_periodically(plane: Arc<EdgePlane>) {
         let interval = plane.config.cache.accounts_interval;
         tokio::time::sleep(interval).await;
         plane.upstream.wait_until_online().await;
-        report_uses(&plane).await;
+        report_image_uses_upstream(&plane).await;
     }
 }
 
 /// Reports the remaining uses, which a restart would lose.
-pub(crate) async fn report_before_stop(plane: &EdgePlane) {
+pub(crate) async fn report_image_uses_at_shutdown(plane: &EdgePlane) {
     if !plane.upstream.is_offline() {
-        let _ = tokio::time::timeout(STOP_TIMEOUT, report_uses(plane)).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, report_image_uses_upstream(plane)).await;
     }
 }
 
-async fn report_uses(plane: &EdgePlane) {
+async fn report_image_uses_upstream(plane: &EdgePlane) {
     for image in plane.images.all() {
         let caller = image.unreported_user.lock().take();
         let Some(caller) = caller.filter(|_| image.fetch_method() == FetchMethod::Chunks) else {

@@ -39,7 +39,7 @@ impl VerifiedBy {
 impl Reader {
     /// Starts verifying the image, or joins the verification in progress. The task runs while the returned future or a
     /// clone of it exists.
-    pub(crate) fn verify(&self) -> Shared<VerificationFuture> {
+    pub(crate) fn start_or_join_verification(&self) -> Shared<VerificationFuture> {
         let mut current = self.image.verification.0.lock();
         let running = current.as_ref().filter(|(_, task)| !task.is_finished());
         if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
@@ -63,13 +63,13 @@ impl Reader {
     /// Does nothing if the image is so large that its chunks might have been evicted and need fetching again.
     pub(super) fn verify_in_background(&self) {
         if self.plane.fits_in_cache(&self.image) {
-            tokio::spawn(self.verify());
+            tokio::spawn(self.start_or_join_verification());
         }
     }
 }
 
 async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
-    if reader.image.verified_by().is_some() {
+    if reader.image.verification_and_etag().is_some() {
         return Ok(());
     }
     let hasher = ImageHasher::start(&reader)?;
@@ -85,7 +85,7 @@ pub(crate) struct ImageHasher(Hashers);
 
 impl ImageHasher {
     pub(crate) fn start(reader: &Reader) -> Result<Self, EdgeError> {
-        let hash = reader.image.attributes.hash();
+        let hash = reader.image.attributes.strongest_checksum();
         let (algorithm, _) = hash.ok_or(EdgeError::Uncacheable("it has no hash"))?;
         let hashers = Hashers::start(None, Some(algorithm));
         hashers.map(Self).or(Err(EdgeError::Busy))
@@ -98,7 +98,7 @@ impl ImageHasher {
     pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         let image = &reader.image;
         let digests = self.0.finish().await.or(Err(EdgeError::Busy))?;
-        if let Some((algorithm, expected)) = image.attributes.hash()
+        if let Some((algorithm, expected)) = image.attributes.strongest_checksum()
             && hex::encode(digests.signed).eq_ignore_ascii_case(expected)
             && image.mark_verified(digests.manifest, VerifiedBy::from_algorithm(algorithm))
         {
@@ -124,7 +124,7 @@ impl DownloadVerifier {
     pub(crate) fn new(reader: &Reader) -> Result<Self, EdgeError> {
         if reader.plane.fits_in_cache(&reader.image) {
             Ok(Self::Shared {
-                _running: reader.verify(),
+                _running: reader.start_or_join_verification(),
             })
         } else {
             ImageHasher::start(reader).map(Self::Inline)
@@ -143,7 +143,7 @@ impl DownloadVerifier {
     pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         match self {
             // If the shared task failed because it used another client's token, verify again with this client's.
-            Self::Shared { _running } => reader.verify().await,
+            Self::Shared { _running } => reader.start_or_join_verification().await,
             Self::Inline(hasher) => hasher.finish(reader).await,
         }
     }

@@ -73,8 +73,8 @@ impl AuthorizationCache {
 
     /// Forces the image's record to be refetched with the next authorization. Call this when data does not match the
     /// record, because the record may be what was wrong.
-    pub(crate) fn invalidate_record(&self, id: ImageId) {
-        self.table.lock().invalidate_record(id);
+    pub(crate) fn force_image_record_refetch(&self, id: ImageId) {
+        self.table.lock().force_image_record_refetch(id);
     }
 
     /// Invalidates one client's authorization after the upstream has refused a chunk request with that client's token.

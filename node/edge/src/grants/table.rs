@@ -135,11 +135,11 @@ impl GrantTable {
         self.count
     }
 
-    pub(crate) fn change_count(&self, id: ImageId) -> u64 {
-        self.changes[self.counter_index(id)]
+    pub(crate) fn image_change_count(&self, id: ImageId) -> u64 {
+        self.changes[self.change_counter_index(id)]
     }
 
-    fn counter_index(&self, id: ImageId) -> usize {
+    fn change_counter_index(&self, id: ImageId) -> usize {
         self.hasher.hash_one(id) as usize % CHANGE_COUNTERS
     }
 
@@ -169,7 +169,7 @@ impl GrantTable {
     }
 
     /// Returns the image's newest valid authorization for each set of roles, newest first.
-    pub(crate) fn latest_by_roles(&self, id: ImageId, grace: Duration) -> Vec<Grant> {
+    pub(crate) fn newest_grant_per_role_set(&self, id: ImageId, grace: Duration) -> Vec<Grant> {
         let all = self.image_grants(id).map(|(_, grant)| grant);
         let mut grants: Vec<&Grant> = all.filter(|grant| grant.is_valid(grace)).collect();
         grants.sort_by_key(|grant| Reverse(grant.requested_at));
@@ -182,10 +182,10 @@ impl GrantTable {
     /// the clients' tokens, so their authorizations keep their age. The records are instead kept under keys that no
     /// client has, where they serve only the clients that an offline edge verifies itself.
     pub(crate) fn confirm_unchanged(&mut self, id: ImageId, ticket: &Ticket, interval: Duration) {
-        if self.ticket(id).as_ref() != Some(ticket) {
+        if self.invalidation_token(id).as_ref() != Some(ticket) {
             return;
         }
-        for grant in self.latest_by_roles(id, Duration::MAX) {
+        for grant in self.newest_grant_per_role_set(id, Duration::MAX) {
             let mut key: CallerKey = blake3::hash(format!("{:?}", grant.roles).as_bytes()).into();
             key[..CONFIRMED_PREFIX.len()].copy_from_slice(&CONFIRMED_PREFIX);
             if self
@@ -203,13 +203,13 @@ impl GrantTable {
     }
 
     /// Returns true if the upstream's change events have confirmed the image's state within this time.
-    pub(crate) fn is_confirmed(&self, id: ImageId, within: Duration) -> bool {
+    pub(crate) fn is_image_recently_confirmed(&self, id: ImageId, within: Duration) -> bool {
         let mut grants = self.image_grants(id);
         grants.any(|(key, grant)| key.starts_with(&CONFIRMED_PREFIX) && grant.is_valid(within))
     }
 
     /// Returns when a client was last authorized for the image.
-    fn last_requested(&self, id: ImageId) -> Option<Instant> {
+    fn last_authorization_time(&self, id: ImageId) -> Option<Instant> {
         let grants = self.image_grants(id);
         let of_clients = grants.filter(|(key, _)| !key.starts_with(&CONFIRMED_PREFIX));
         of_clients.map(|(_, grant)| grant.requested_at).max()
@@ -219,16 +219,16 @@ impl GrantTable {
         self.denials.get(&(id, *caller)).cloned()
     }
 
-    pub(crate) fn ticket(&self, id: ImageId) -> Option<Ticket> {
+    pub(crate) fn invalidation_token(&self, id: ImageId) -> Option<Ticket> {
         self.images.get(&id)?.ticket.clone()
     }
 
     /// Returns the invalidation tokens of up to `limit` images, most recently authorized first.
-    pub(crate) fn tickets(&self, limit: usize) -> Vec<(ImageId, Ticket)> {
+    pub(crate) fn newest_invalidation_tokens(&self, limit: usize) -> Vec<(ImageId, Ticket)> {
         let images = self.images.iter();
         let tickets = images.filter_map(|(id, entry)| Some((*id, entry.ticket.clone()?)));
         let mut all: Vec<_> = tickets.collect();
-        all.sort_by_cached_key(|(id, _)| Reverse(self.last_requested(*id)));
+        all.sort_by_cached_key(|(id, _)| Reverse(self.last_authorization_time(*id)));
         all.truncate(limit);
         all
     }
@@ -331,7 +331,7 @@ impl GrantTable {
     }
 
     pub(super) fn invalidate_image(&mut self, id: ImageId) {
-        self.changes[self.counter_index(id)] += 1;
+        self.changes[self.change_counter_index(id)] += 1;
         if let Some(entry) = self.images.get_mut(&id) {
             entry.ticket = None;
             for grant in entry.grants.values_mut() {
@@ -341,7 +341,7 @@ impl GrantTable {
         }
     }
 
-    pub(super) fn invalidate_record(&mut self, id: ImageId) {
+    pub(super) fn force_image_record_refetch(&mut self, id: ImageId) {
         if let Some(entry) = self.images.get_mut(&id) {
             for grant in entry.grants.values_mut() {
                 grant.fingerprint = [0; 32];
@@ -411,7 +411,7 @@ impl GrantTable {
             salt,
             at: clock::now(),
             records,
-            tickets: self.tickets(usize::MAX),
+            tickets: self.newest_invalidation_tokens(usize::MAX),
             grants,
         })
     }

@@ -105,12 +105,12 @@ impl<'a, D: Disk> Handshake<'a, D> {
             return Err(protocol_error("unknown flags"));
         }
         for _ in 0..MAX_OPTIONS {
-            let (option, data) = read_option(stream).await?;
+            let (option, data) = read_nbd_option(stream).await?;
             self.option = option;
             if option == OPT_EXPORT_NAME {
                 // NBD defines no error reply for `OPT_EXPORT_NAME`, so a failure closes the connection.
                 let export = self.open_export(&data).await.map_err(io::Error::other)?;
-                let mut info = size_and_flags(&export);
+                let mut info = encode_export_size_and_flags(&export);
                 if flags & u32::from(NO_ZEROES) == 0 {
                     info.put_bytes(0, 124);
                 }
@@ -169,14 +169,14 @@ impl<'a, D: Disk> Handshake<'a, D> {
     }
 
     async fn handle_info_option(&mut self, mut data: &[u8]) -> Result<Export<D>, OptionError> {
-        let name = take_string(&mut data)?;
+        let name = take_length_prefixed_string(&mut data)?;
         let requests = data.try_get_u16().map_err(|_| OptionError::Invalid)?;
         if data.len() != usize::from(requests) * 2 {
             return Err(OptionError::Invalid);
         }
         let export = self.open_export(name).await.map_err(OptionError::Export)?;
         let sizes = BLOCK_SIZES.map(u32::to_be_bytes);
-        let info = size_and_flags(&export);
+        let info = encode_export_size_and_flags(&export);
         let sizes = sizes.as_flattened();
         self.queue_reply(REP_INFO, &[&INFO_EXPORT.to_be_bytes(), &info]);
         self.queue_reply(REP_INFO, &[&INFO_BLOCK_SIZE.to_be_bytes(), sizes]);
@@ -188,17 +188,19 @@ impl<'a, D: Disk> Handshake<'a, D> {
         if sets {
             self.allocation_export = None;
         }
-        let name = take_string(&mut data)?;
+        let name = take_length_prefixed_string(&mut data)?;
         let queries = data.try_get_u32().map_err(|_| OptionError::Invalid)?;
         let mut is_selected = queries == 0 && !sets;
         for _ in 0..queries {
-            let query = take_string(&mut data)?;
+            let query = take_length_prefixed_string(&mut data)?;
             is_selected |= query == ALLOCATION || (query == b"base:" && !sets);
         }
         if !data.is_empty() || !self.structured {
             return Err(OptionError::Invalid);
         }
-        let id = self.export_id(name).map_err(OptionError::Export)?;
+        let id = self
+            .resolve_export_name(name)
+            .map_err(OptionError::Export)?;
         if is_selected {
             let number = if sets { ALLOCATION_ID } else { 0 };
             self.queue_reply(REP_META_CONTEXT, &[&number.to_be_bytes(), ALLOCATION]);
@@ -209,7 +211,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         Ok(())
     }
 
-    fn export_id(&self, name: &[u8]) -> Result<ImageId, DiskError> {
+    fn resolve_export_name(&self, name: &[u8]) -> Result<ImageId, DiskError> {
         let named = str::from_utf8(name).ok().and_then(|name| name.parse().ok());
         let reason = match (self.image, named) {
             (None, Some(id)) => return Ok(id),
@@ -221,7 +223,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
     }
 
     async fn open_export(&self, name: &[u8]) -> Result<Export<D>, DiskError> {
-        let id = self.export_id(name)?;
+        let id = self.resolve_export_name(name)?;
         Ok(Export {
             disk: D::open(self.source, id, self.client).await?,
             structured: self.structured,
@@ -239,7 +241,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
     }
 }
 
-async fn read_option(stream: &mut CountedStream) -> io::Result<(u32, Vec<u8>)> {
+async fn read_nbd_option(stream: &mut CountedStream) -> io::Result<(u32, Vec<u8>)> {
     if stream.read_u64().await? != OPTION_MAGIC {
         return Err(protocol_error("an option with an invalid magic number"));
     }
@@ -253,13 +255,13 @@ async fn read_option(stream: &mut CountedStream) -> io::Result<(u32, Vec<u8>)> {
 }
 
 /// Takes a length-prefixed string from the front of `data`.
-fn take_string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], OptionError> {
+fn take_length_prefixed_string<'d>(data: &mut &'d [u8]) -> Result<&'d [u8], OptionError> {
     let length = data.try_get_u32().map_err(|_| OptionError::Invalid)?;
     data.split_off(..length as usize)
         .ok_or(OptionError::Invalid)
 }
 
-fn size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
+fn encode_export_size_and_flags(export: &Export<impl Disk>) -> Vec<u8> {
     let unfragmented = if export.structured { SEND_DF } else { 0 };
     let mut info = export.disk.size().to_be_bytes().to_vec();
     info.put_u16(HAS_FLAGS | READ_ONLY | CAN_MULTI_CONN | SEND_CACHE | unfragmented);

@@ -59,7 +59,7 @@ pub enum DiskError {
 }
 
 /// Returns the index of each chunk that `range` overlaps, with the overlapping byte range within that chunk.
-pub(crate) fn chunk_spans(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize>)> {
+pub(crate) fn split_range_by_chunk(range: Range<u64>) -> impl Iterator<Item = (u32, Range<usize>)> {
     overlapping_chunks(&range)
         .map(move |index| (index, range_in_chunk(&range, index, CHUNK_SIZE as usize)))
 }

@@ -10,7 +10,7 @@ use glimpse_client::{
 };
 use glimpse_registry::image::ImageId;
 
-use super::{Disk, DiskError, chunk_spans};
+use super::{Disk, DiskError, split_range_by_chunk};
 
 /// One image on a remote Image API.
 pub struct RemoteDisk {
@@ -65,7 +65,7 @@ impl Disk for Arc<RemoteDisk> {
 
     async fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, DiskError> {
         let mut bytes = self.fetch(&range).await?;
-        Ok(chunk_spans(range)
+        Ok(split_range_by_chunk(range)
             .map(|(_, within)| bytes.split_to(within.len()))
             .collect())
     }

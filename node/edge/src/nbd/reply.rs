@@ -7,9 +7,9 @@ use bytes::{BufMut as _, Bytes};
 use glimpse_cache::{CHUNK_SIZE, chunk_index};
 
 use super::{
-    Disk, DiskError, chunk_spans,
+    Disk, DiskError,
     requests::{Command, MAX_PAYLOAD, Request},
-    sanitize_nbd_message,
+    sanitize_nbd_message, split_range_by_chunk,
 };
 
 const SIMPLE_MAGIC: u32 = 0x6744_6698;
@@ -76,7 +76,7 @@ impl<D: Disk> Export<D> {
                 self.disk
                     .read(self.validate_range(request, 0, MAX_PAYLOAD)?)
                     .await?;
-                Ok(vec![simple_reply(request, 0)])
+                Ok(vec![encode_nbd_simple_reply(request, 0)])
             }
             Command::BlockStatus if self.allocation => {
                 let range = self.validate_range(request, ONE_EXTENT, u32::MAX)?;
@@ -98,10 +98,10 @@ impl<D: Disk> Export<D> {
             NbdError::Invalid(_) => EINVAL,
         };
         if !self.structured {
-            return simple_reply(request, number);
+            return encode_nbd_simple_reply(request, number);
         }
         let message = sanitize_nbd_message(&error.to_string());
-        let mut reply = structured_header(request, TYPE_ERROR, true, 6 + message.len());
+        let mut reply = encode_nbd_structured_header(request, TYPE_ERROR, true, 6 + message.len());
         reply.put_u32(number);
         reply.put_u16(message.len() as u16);
         reply.extend(message);
@@ -130,7 +130,7 @@ impl<D: Disk> Export<D> {
 
     fn data_reply(&self, request: Request, mut pieces: Vec<Bytes>) -> Vec<Bytes> {
         let data_head = |at: u64, length: usize, is_last| {
-            let mut head = structured_header(request, TYPE_DATA, is_last, 8 + length);
+            let mut head = encode_nbd_structured_header(request, TYPE_DATA, is_last, 8 + length);
             head.put_u64(at);
             Bytes::from(head)
         };
@@ -138,7 +138,7 @@ impl<D: Disk> Export<D> {
             let head = if self.structured {
                 data_head(request.offset, request.length as usize, true)
             } else {
-                simple_reply(request, 0)
+                encode_nbd_simple_reply(request, 0)
             };
             pieces.insert(0, head);
             return pieces;
@@ -150,7 +150,7 @@ impl<D: Disk> Export<D> {
             let length = piece.len();
             at += length as u64;
             if self.disk.is_zero(chunk_index(start)) {
-                let mut hole = structured_header(request, TYPE_HOLE, at == end, 12);
+                let mut hole = encode_nbd_structured_header(request, TYPE_HOLE, at == end, 12);
                 hole.put_u64(start);
                 hole.put_u32(length as u32);
                 reply.push(hole.into());
@@ -163,7 +163,7 @@ impl<D: Disk> Export<D> {
 
     fn block_status_reply(&self, request: Request, range: Range<u64>) -> Bytes {
         let mut extents: Vec<(u32, bool)> = Vec::new();
-        for (index, within) in chunk_spans(range) {
+        for (index, within) in split_range_by_chunk(range) {
             let length = within.len() as u32;
             let is_zero = self.disk.is_zero(index);
             match extents.last_mut() {
@@ -172,7 +172,8 @@ impl<D: Disk> Export<D> {
                 Some(_) | None => extents.push((length, is_zero)),
             }
         }
-        let mut reply = structured_header(request, TYPE_BLOCK_STATUS, true, 4 + 8 * extents.len());
+        let mut reply =
+            encode_nbd_structured_header(request, TYPE_BLOCK_STATUS, true, 4 + 8 * extents.len());
         reply.put_u32(ALLOCATION_ID);
         for (length, is_zero) in extents {
             reply.put_u32(length);
@@ -182,7 +183,7 @@ impl<D: Disk> Export<D> {
     }
 }
 
-fn simple_reply(request: Request, error: u32) -> Bytes {
+fn encode_nbd_simple_reply(request: Request, error: u32) -> Bytes {
     let mut reply = Vec::with_capacity(16);
     reply.put_u32(SIMPLE_MAGIC);
     reply.put_u32(error);
@@ -191,7 +192,12 @@ fn simple_reply(request: Request, error: u32) -> Bytes {
 }
 
 /// Builds the header of one part of a structured reply, whose payload is `length` bytes long.
-fn structured_header(request: Request, kind: u16, is_last: bool, length: usize) -> Vec<u8> {
+fn encode_nbd_structured_header(
+    request: Request,
+    kind: u16,
+    is_last: bool,
+    length: usize,
+) -> Vec<u8> {
     // 28 bytes hold this header and the offset that follows it in a data reply. `Bytes` can take over an exactly full
     // `Vec` without another allocation.
     let mut head = Vec::with_capacity(28);

@@ -64,7 +64,7 @@ impl RequestParser {
     ) -> Poll<io::Result<Option<Request>>> {
         loop {
             if self.next.is_none() && self.unread.len() >= REQUEST_BYTES {
-                self.next = Some(parse_request_header(&self.buffer[self.unread.clone()])?);
+                self.next = Some(parse_nbd_request_header(&self.buffer[self.unread.clone()])?);
                 self.unread.start += REQUEST_BYTES;
             }
             if let Some((_, data)) = &mut self.next {
@@ -88,7 +88,7 @@ impl RequestParser {
 }
 
 /// Parses a request header. Also returns the number of payload bytes that follow it.
-fn parse_request_header(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
+fn parse_nbd_request_header(mut bytes: &[u8]) -> io::Result<(Request, usize)> {
     if bytes.get_u32() != MAGIC {
         return Err(protocol_error("a request with an invalid magic number"));
     }

@@ -50,15 +50,15 @@ pub(super) fn apply_file_action(
             if is_refused
                 || !found
                     .offer
-                    .is_some_and(|offer| Disks::scan(nova).accept_format(offer))
+                    .is_some_and(|offer| Disks::scan(nova).all_expect_offered_format(offer))
             {
                 let cause = "its state changed during the update";
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
             }
             if action == FileAction::InstallFile {
-                locked.install_file(&file.path)?
+                locked.install_hard_link(&file.path)?
             } else {
-                locked.install_link(file.name)?
+                locked.install_symlink(file.name)?
             }
         }
         FileAction::Withdraw => {
@@ -66,17 +66,17 @@ pub(super) fn apply_file_action(
             let since = untouched.map_or_else(Instant::now, |(since, _)| since);
             withdrawals.insert(file.path.clone(), (since, file.modified));
             if since.elapsed() >= interval {
-                return remove_entry(nova, found);
+                return remove_cache_entry_if_unused(nova, found);
             }
         }
-        FileAction::RemoveLink => return remove_entry(nova, found),
+        FileAction::RemoveLink => return remove_cache_entry_if_unused(nova, found),
         FileAction::Delete if found.status.is_some() => lazy.withdraw(file.name),
         FileAction::Delete => not_found_as_none(fs::remove_file(&file.path))?.unwrap_or_default(),
     }
     Ok(false)
 }
 
-fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
+fn remove_cache_entry_if_unused(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
     let file = &found.file;
     let locked = nova.base.lock_image_entry(found.file.name.id)?;
     let is_unused = file.relation_to_cache_entry(locked.entry()?) == found.facts.attachment
@@ -90,7 +90,7 @@ fn remove_entry(nova: &Nova, found: &ScannedFile<'_>) -> io::Result<bool> {
 
 /// Returns the state of a file's image after `action` has succeeded, with its reason. `no_links` is the reason why the
 /// edge can make no links, if there is one.
-pub(super) fn state_after_action(
+pub(super) fn image_state_after_file_action(
     found: &ScannedFile<'_>,
     action: FileAction,
     no_links: Option<&str>,

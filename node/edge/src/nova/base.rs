@@ -197,7 +197,7 @@ impl BaseDirectory {
 
     /// Replaces the link to a lazy image with its backing file, which must be complete, verified and synced. Changes
     /// nothing if the entry is not that link.
-    pub(super) fn replace_link(&self, name: ImageName) -> io::Result<()> {
+    pub(super) fn replace_symlink_with_backing_file(&self, name: ImageName) -> io::Result<()> {
         let locked = self.lock_image_entry(name.id)?;
         if locked.entry()? != Entry::Link(name) {
             return Ok(());
@@ -206,7 +206,7 @@ impl BaseDirectory {
         not_found_as_none(fs::remove_file(&new))?;
         fs::hard_link(self.layout.backing_file(name), &new)?;
         fs::rename(&new, &locked.path)?;
-        locked.sync()
+        locked.sync_parent_directory()
     }
 }
 
@@ -226,24 +226,24 @@ impl LockedEntry<'_> {
     }
 
     /// Makes the entry a hard link to `file`, which must be complete, verified and synced. Fails if the entry exists.
-    pub(super) fn install_file(&self, file: &Path) -> io::Result<()> {
+    pub(super) fn install_hard_link(&self, file: &Path) -> io::Result<()> {
         fs::hard_link(file, &self.path)?;
-        self.sync()
+        self.sync_parent_directory()
     }
 
     /// Makes the entry a link into the view. Fails if the entry exists.
-    pub(super) fn install_link(&self, name: ImageName) -> io::Result<()> {
+    pub(super) fn install_symlink(&self, name: ImageName) -> io::Result<()> {
         symlink(link_target(name), &self.path)?;
-        self.sync()
+        self.sync_parent_directory()
     }
 
     /// Removes the entry, which the caller has checked to be the edge's.
     pub(super) fn remove(&self) -> io::Result<()> {
         not_found_as_none(fs::remove_file(&self.path))?;
-        self.sync()
+        self.sync_parent_directory()
     }
 
-    fn sync(&self) -> io::Result<()> {
+    fn sync_parent_directory(&self) -> io::Result<()> {
         File::open(&self.base.path)?.sync_all()
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
-use glimpse_text::pattern::matches_pattern;
+use glimpse_text::pattern::matches_glob_pattern;
 use http::Method;
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -23,7 +23,7 @@ use tokio::{
 use super::{
     LOCALHOST, Nova, blocking,
     format::{self, QCOW2, RAW},
-    settings::link_fallback_mode,
+    settings::fallback_for_lazy_mode,
 };
 use crate::{caller::Caller, data::DataAttributes};
 
@@ -77,7 +77,7 @@ struct Records {
 }
 
 /// Reads Nova's settings and lists the upstream's images, every `edge.nova.poll_interval` and after an outage.
-pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+pub(super) async fn poll_upstream_image_list(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
     let mut reachability = nova.plane.upstream.watch_reachability();
     let mut settings = NovaSettings::default();
     let mut failing_since: Option<Instant> = None;
@@ -88,13 +88,13 @@ pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listi
             settings = read.await.unwrap_or(settings);
         }
         let before = listings.borrow().catalog.clone();
-        let mut listed = list_images(&nova, &settings).await;
+        let mut listed = list_images_matching_rules(&nova, &settings).await;
         // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
         if let (Some(before), Ok(now)) = (&before, &listed)
             && nova.config.credentials.is_some()
             && before.keys().any(|id| !now.contains_key(id))
         {
-            listed = list_with_new_token(&nova, &settings).await;
+            listed = list_images_with_new_token(&nova, &settings).await;
         }
         failing_since = listed
             .is_err()
@@ -104,20 +104,28 @@ pub(super) async fn poll_upstream(nova: Arc<Nova>, listings: watch::Sender<Listi
                 .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
             failure: listed.as_ref().err().map(ToString::to_string),
             catalog: listed.ok().map(Arc::new).or(before),
-            has_fallback: link_fallback_mode(&settings, &nova.config).is_some(),
+            has_fallback: fallback_for_lazy_mode(&settings, &nova.config).is_some(),
         });
         let _ = timeout(nova.config.poll_interval, reachability.changed()).await;
     }
 }
 
-async fn list_with_new_token(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
-    let old = nova.account.session(LOCALHOST, None).await?;
-    nova.account.session(LOCALHOST, Some(&old)).await?;
-    list_images(nova, settings).await
+async fn list_images_with_new_token(
+    nova: &Nova,
+    settings: &NovaSettings,
+) -> anyhow::Result<Catalog> {
+    let old = nova.account.get_or_renew_session(LOCALHOST, None).await?;
+    nova.account
+        .get_or_renew_session(LOCALHOST, Some(&old))
+        .await?;
+    list_images_matching_rules(nova, settings).await
 }
 
 /// Lists the images of every visibility that the rules select.
-async fn list_images(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Catalog> {
+async fn list_images_matching_rules(
+    nova: &Nova,
+    settings: &NovaSettings,
+) -> anyhow::Result<Catalog> {
     let default = [NovaRule::default()];
     let rules = match nova.config.images.as_slice() {
         [] => default.as_slice(),
@@ -134,14 +142,19 @@ async fn list_images(nova: &Nova, settings: &NovaSettings) -> anyhow::Result<Cat
     for id in &settings.rescue_kernel_and_ramdisk {
         found.copied.extend(id.parse::<ImageId>().ok());
     }
-    let fallback = link_fallback_mode(settings, &nova.config);
+    let fallback = fallback_for_lazy_mode(settings, &nova.config);
     let mut catalog = Catalog::new();
     for (id, (record, mode)) in found.selected {
         let is_lazy = mode == NovaMode::Lazy;
         let offer = match fallback.filter(|_| is_lazy) {
             Some(instead) if instead.mode == NovaMode::Skip => Err(instead.reason),
-            Some(_) => build_offer(nova, id, &record, false),
-            None => build_offer(nova, id, &record, is_lazy && !found.copied.contains(&id)),
+            Some(_) => check_nova_cache_eligibility(nova, id, &record, false),
+            None => check_nova_cache_eligibility(
+                nova,
+                id,
+                &record,
+                is_lazy && !found.copied.contains(&id),
+            ),
         };
         let title = text_field(&record, "name")
             .chars()
@@ -163,7 +176,7 @@ async fn list_images_with_visibility(
     for _ in 0..MAX_PAGES {
         let path = &format!("/v2/images?visibility={visibility}&limit={PAGE_SIZE}{marker}");
         let fetch = |caller: Arc<Caller>| async move {
-            let request = || caller.request(Method::GET, path);
+            let request = || caller.build_authenticated_request(Method::GET, path);
             plane
                 .upstream
                 .get(request, plane.config.limits.page_bytes)
@@ -178,7 +191,7 @@ async fn list_images_with_visibility(
             let Ok(id) = text_field(record, "id").parse::<ImageId>() else {
                 continue;
             };
-            let rule = rules.iter().find(|rule| matches_rule(rule, record));
+            let rule = rules.iter().find(|rule| image_matches_rule(rule, record));
             if let Some(rule) = rule.filter(|rule| rule.mode != NovaMode::Skip) {
                 found.selected.insert(id, (record.clone(), rule.mode));
             }
@@ -210,7 +223,7 @@ fn text_field<'a>(record: &'a Value, key: &str) -> &'a str {
     record[key].as_str().unwrap_or_default()
 }
 
-fn matches_rule(rule: &NovaRule, record: &Value) -> bool {
+fn image_matches_rule(rule: &NovaRule, record: &Value) -> bool {
     let tags = || record["tags"].as_array().into_iter().flatten();
     let allows_signed = rule.signed || rule.mode == NovaMode::Skip;
     rule.visibility
@@ -225,10 +238,10 @@ fn matches_rule(rule: &NovaRule, record: &Value) -> bool {
             .properties
             .iter()
             .all(|(key, value)| record[key] == *value)
-        && matches_pattern(&rule.name, text_field(record, "name"))
+        && matches_glob_pattern(&rule.name, text_field(record, "name"))
 }
 
-fn build_offer(
+fn check_nova_cache_eligibility(
     nova: &Nova,
     id: ImageId,
     record: &Value,
@@ -257,7 +270,7 @@ fn build_offer(
     let size = size.ok_or("its size is unknown, 0, or above limits.image_size_cap")?;
     let attributes = DataAttributes::deserialize(record).ok();
     let tag = attributes
-        .and_then(|attributes| attributes.tag_by_hash(id))
+        .and_then(|attributes| attributes.identity_hash_if_checksummed(id))
         .ok_or("it has no hash")?;
     Ok(Offer {
         name: ImageName::new(id, &tag),

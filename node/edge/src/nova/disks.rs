@@ -19,7 +19,7 @@ pub(super) type BackingFiles = HashMap<String, Vec<String>>;
 
 /// Reads the header of every `disk*` file in the directories below `instances`. Fails if one cannot be read, because
 /// that disk may need any entry. Blocks on disk I/O.
-pub(super) fn scan_instance_disks(instances: &Path) -> io::Result<BackingFiles> {
+pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<BackingFiles> {
     let mut found = BackingFiles::new();
     for folder in fs::read_dir(instances)? {
         let folder = folder?.path();
@@ -27,7 +27,7 @@ pub(super) fn scan_instance_disks(instances: &Path) -> io::Result<BackingFiles> 
             continue;
         }
         let files = not_found_as_none(fs::read_dir(&folder))
-            .map_err(|cause| read_error(&folder, &cause))?;
+            .map_err(|cause| read_error_with_path(&folder, &cause))?;
         for file in files.into_iter().flatten() {
             let file = file?;
             let path = file.path();
@@ -45,20 +45,20 @@ pub(super) fn scan_instance_disks(instances: &Path) -> io::Result<BackingFiles> 
                 continue;
             }
             let header = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
-                .map_err(|cause| read_error(&path, &cause))?
+                .map_err(|cause| read_error_with_path(&path, &cause))?
                 .unwrap_or_default();
-            if let Some(name) = backing_name(&header) {
+            if let Some(name) = parse_qcow2_backing_name(&header) {
                 found
                     .entry(name)
                     .or_default()
-                    .extend(backing_format(&header));
+                    .extend(parse_qcow2_backing_format(&header));
             }
         }
     }
     Ok(found)
 }
 
-fn read_error(path: &Path, cause: &io::Error) -> io::Error {
+fn read_error_with_path(path: &Path, cause: &io::Error) -> io::Error {
     io::Error::new(
         cause.kind(),
         format!("cannot read {}: {cause}", path.display()),
@@ -72,7 +72,7 @@ fn read_big_endian(header: &[u8], at: usize, len: usize) -> Option<usize> {
 }
 
 /// Returns the last component of a qcow2 file's backing file. Nova in a container may have written another directory.
-fn backing_name(header: &[u8]) -> Option<String> {
+fn parse_qcow2_backing_name(header: &[u8]) -> Option<String> {
     header.strip_prefix(b"QFI\xfb")?;
     let at = read_big_endian(header, 8, 8).filter(|at| *at > 0)?;
     let path = header.get(at..)?.get(..read_big_endian(header, 16, 4)?)?;
@@ -81,7 +81,7 @@ fn backing_name(header: &[u8]) -> Option<String> {
 }
 
 /// Returns the format that a qcow2 file expects of its backing file, if a header extension names it.
-fn backing_format(header: &[u8]) -> Option<String> {
+fn parse_qcow2_backing_format(header: &[u8]) -> Option<String> {
     let mut at = match read_big_endian(header, 4, 4)? {
         2 => 72,
         _ => read_big_endian(header, 100, 4)?,

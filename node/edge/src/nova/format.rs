@@ -45,7 +45,7 @@ impl Offer {
     }
 
     /// Returns the name of the backing file that the image gets if it is lazy.
-    pub(super) fn backing_name(&self) -> ImageName {
+    pub(super) fn backing_file_name(&self) -> ImageName {
         if self.needs_conversion() {
             raw_disk_name(self.name)
         } else {

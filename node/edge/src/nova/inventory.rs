@@ -98,17 +98,17 @@ impl OwnFile {
 }
 
 /// Returns the path of a complete seeded file, which records its format.
-pub(super) fn seed_path(nova: &Nova, name: ImageName, format: &str) -> PathBuf {
+pub(super) fn seeded_image_path(nova: &Nova, name: ImageName, format: &str) -> PathBuf {
     nova.base.seeds_directory().join(format!("{name}.{format}"))
 }
 
 /// Returns the path of the file that a lazy image has beside its backing file while it is translated from qcow2.
-pub(super) fn translation_path(nova: &Nova, name: ImageName) -> PathBuf {
+pub(super) fn qcow2_translation_file_path(nova: &Nova, name: ImageName) -> PathBuf {
     nova.layout.images().join(format!("{name}.{TRANSLATION}"))
 }
 
 /// Returns a new path for a file that is being seeded. It is random because an aborted attempt may still use its own.
-pub(super) fn partial_path(nova: &Nova) -> PathBuf {
+pub(super) fn new_temporary_seed_path(nova: &Nova) -> PathBuf {
     nova.base
         .seeds_directory()
         .join(format!("{:016x}.{PARTIAL}", rand::random::<u64>()))
@@ -116,7 +116,10 @@ pub(super) fn partial_path(nova: &Nova) -> PathBuf {
 
 /// Returns the edge's files and their total disk space. Translation files and the files of an unfinished seed count
 /// only towards the total. The latter are removed unless `is_seeding`.
-pub(super) fn list_own_files(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<OwnFile>, u64)> {
+pub(super) fn scan_files_and_remove_partials(
+    nova: &Nova,
+    is_seeding: bool,
+) -> io::Result<(Vec<OwnFile>, u64)> {
     let mut files = Vec::new();
     let mut partial_usage = 0;
     for (folder, is_seed) in [
@@ -166,7 +169,7 @@ pub(super) fn list_own_files(nova: &Nova, is_seeding: bool) -> io::Result<(Vec<O
 }
 
 /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.
-pub(super) fn remaining_space(nova: &Nova, used: u64) -> io::Result<i128> {
+pub(super) fn remaining_disk_budget(nova: &Nova, used: u64) -> io::Result<i128> {
     let free = DiskSpace::of(&nova.base.instances)?.free;
     let on_disk = i128::from(free) - i128::from(nova.config.min_free_space);
     Ok(on_disk.min(i128::from(nova.config.budget) - i128::from(used)))
@@ -182,9 +185,9 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
     if bytes == 0 {
         return Ok(true);
     }
-    let (_, used) = list_own_files(nova, true)?;
+    let (_, used) = scan_files_and_remove_partials(nova, true)?;
     let evictable = nova.evictable.load(Ordering::Relaxed);
-    Ok(i128::from(bytes) <= remaining_space(nova, used.saturating_sub(evictable))?)
+    Ok(i128::from(bytes) <= remaining_disk_budget(nova, used.saturating_sub(evictable))?)
 }
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.
@@ -198,6 +201,6 @@ pub(super) fn lock_edge_directory(nova: &Nova) -> io::Result<File> {
     }
 }
 
-pub(super) fn is_on_network(path: &Path) -> io::Result<bool> {
+pub(super) fn is_on_network_file_system(path: &Path) -> io::Result<bool> {
     Ok(NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }

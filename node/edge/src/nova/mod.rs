@@ -97,8 +97,8 @@ impl Nova {
         &self,
         work: impl Fn(Arc<Caller>) -> F,
     ) -> Result<T, AccountError> {
-        let session = Mutex::new(self.account.session(LOCALHOST, None).await?);
-        self.account.with_session(&session, work).await
+        let session = Mutex::new(self.account.get_or_renew_session(LOCALHOST, None).await?);
+        self.account.run_with_relogin(&session, work).await
     }
 
     /// Authorizes the login for an image and returns a reader for it. This fetches the manifest if the edge does not

@@ -24,13 +24,18 @@ pub(super) async fn renew_authorizations_loop(
         let mut known: BTreeSet<ImageId> = catalog.keys().copied().collect();
         known.extend(nova.plane.images.all().iter().map(|image| image.id));
         let shared = Arc::clone(&nova);
-        let Ok(cached) = blocking(move || cached_images(&shared, known)).await else {
+        let Ok(cached) = blocking(move || images_cached_for_offline_use(&shared, known)).await
+        else {
             continue;
         };
         // An image that has left the cache is checked once more, because it may have been deleted.
         for id in &cached | &authorized {
             let max_age = 2 * nova.config.poll_interval;
-            if authorizations.table.lock().is_confirmed(id, max_age) {
+            if authorizations
+                .table
+                .lock()
+                .is_image_recently_confirmed(id, max_age)
+            {
                 authorized.remove(&id);
                 continue;
             }
@@ -58,7 +63,10 @@ pub(super) async fn renew_authorizations_loop(
 }
 
 /// Returns the images of `known` whose entries would stay in Nova's cache during an outage. Blocks on disk I/O.
-fn cached_images(nova: &Nova, known: BTreeSet<ImageId>) -> io::Result<BTreeSet<ImageId>> {
+fn images_cached_for_offline_use(
+    nova: &Nova,
+    known: BTreeSet<ImageId>,
+) -> io::Result<BTreeSet<ImageId>> {
     let disks = Disks::scan(nova);
     let mut cached = BTreeSet::new();
     for id in known {

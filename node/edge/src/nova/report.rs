@@ -162,12 +162,12 @@ impl Report {
 pub(super) fn check_nova_host_setup(nova: &Nova, found: &mut Vec<Finding>) {
     // The directories in an unusable instances directory would only repeat its problem.
     if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
-        found.extend(check_directories(nova));
+        found.extend(find_unwritable_directories(nova));
     }
     found.extend(settings::find_incompatible_settings(nova));
 }
 
-fn check_directories(nova: &Nova) -> Vec<Finding> {
+fn find_unwritable_directories(nova: &Nova) -> Vec<Finding> {
     let base = &nova.base;
     let mut found = Vec::new();
     for path in [

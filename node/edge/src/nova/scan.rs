@@ -20,21 +20,21 @@ pub(super) struct Disks(pub(super) io::Result<BackingFiles>);
 
 impl Disks {
     pub(super) fn scan(nova: &Nova) -> Self {
-        Self(disks::scan_instance_disks(&nova.base.instances))
+        Self(disks::find_instance_backing_files(&nova.base.instances))
     }
 
     /// Returns true if a disk may have the image's entry as its backing file.
     pub(super) fn may_use_image(&self, id: ImageId) -> bool {
-        self.may_refer_to(&nova_cache_file_name(id))
+        self.may_use_backing_file(&nova_cache_file_name(id))
     }
 
     /// Returns true if an instance may use a file of this name, as a backing file or through its own copy of a link.
-    fn may_refer_to(&self, name: &str) -> bool {
+    fn may_use_backing_file(&self, name: &str) -> bool {
         !matches!(&self.0, Ok(disks) if !disks.contains_key(name))
     }
 
     /// Returns true if no disk can expect the image's entry in another format than `offer` has.
-    pub(super) fn accept_format(&self, offer: &Offer) -> bool {
+    pub(super) fn all_expect_offered_format(&self, offer: &Offer) -> bool {
         self.0.as_ref().is_ok_and(|disks| {
             let mut formats = disks
                 .get(&nova_cache_file_name(offer.name.id))
@@ -59,7 +59,7 @@ pub(super) struct ScannedFile<'a> {
 
 impl ScannedFile<'_> {
     /// Marks the file as not wanted.
-    pub(super) fn reject(&mut self, reason: impl ToString) {
+    pub(super) fn mark_unwanted(&mut self, reason: impl ToString) {
         (self.facts.is_wanted, self.reason) = (Some(false), reason.to_string());
     }
 
@@ -71,7 +71,7 @@ impl ScannedFile<'_> {
 }
 
 /// Describes `files`. `catalog` is `None` until the edge has listed the images once.
-pub(super) fn scan_files<'a>(
+pub(super) fn collect_cache_file_facts<'a>(
     nova: &Nova,
     lazy: &LazyImages,
     files: Vec<OwnFile>,
@@ -82,13 +82,13 @@ pub(super) fn scan_files<'a>(
     let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
     let statuses = Vec::from_iter(files.iter().map(status));
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
-    let offered: HashSet<_> = lazy.names().into_iter().collect();
+    let offered: HashSet<_> = lazy.offered_image_names().into_iter().collect();
     let mut scanned = Vec::new();
     for (file, status) in files.into_iter().zip(statuses) {
         let is_seed = file.seeded_as.is_some();
         let state = status.as_ref().map(|status| status.state);
         let is_complete = is_seed || state == Some(LazyState::Complete);
-        let offer = matching_offer(catalog, &file, is_complete);
+        let offer = find_catalog_entry_for_file(catalog, &file, is_complete);
         let refusal = status.as_ref().and_then(|status| {
             let is_removed = !offered.contains(&file.name);
             status
@@ -102,9 +102,10 @@ pub(super) fn scan_files<'a>(
                 attachment: file.relation_to_cache_entry(nova.base.entry(file.name.id)?),
                 is_complete,
                 is_open: !is_seed
-                    && (lazy.is_in_use(file.name) || disks.may_refer_to(&file.name.to_string())),
+                    && (lazy.is_in_use(file.name)
+                        || disks.may_use_backing_file(&file.name.to_string())),
                 has_disks: disks.may_use_image(file.name.id),
-                suits_disks: offer.is_ok_and(|offer| disks.accept_format(offer)),
+                suits_disks: offer.is_ok_and(|offer| disks.all_expect_offered_format(offer)),
                 can_link: no_links.is_none() && status.is_some(),
                 may_be_booting: no_links == Some(NO_UPSTREAM)
                     && state.is_some_and(|state| state != LazyState::Offered),
@@ -115,13 +116,13 @@ pub(super) fn scan_files<'a>(
             reason: offer.err().unwrap_or_default().to_owned(),
         };
         if let Some(refusal) = refusal.filter(|_| found.facts.is_wanted != Some(false)) {
-            found.reject(refusal);
+            found.mark_unwanted(refusal);
         }
         if found.facts.is_wanted == Some(true)
             && found.facts.attachment == Attachment::Absent
             && found.file.is_read_only()
         {
-            found.reject("its file has another owner now, and is made again");
+            found.mark_unwanted("its file has another owner now, and is made again");
         }
         scanned.push(found);
     }
@@ -129,7 +130,7 @@ pub(super) fn scan_files<'a>(
 }
 
 /// Returns the offer that a file satisfies, or why there is none. A complete file satisfies both modes.
-fn matching_offer<'a>(
+fn find_catalog_entry_for_file<'a>(
     catalog: Option<&'a Catalog>,
     file: &OwnFile,
     is_complete: bool,

@@ -57,22 +57,22 @@ pub(super) enum SeedError {
 }
 
 /// Seeds one image, using at most `free_space` bytes of disk space at any time.
-pub(super) async fn seed_image(
+pub(super) async fn download_image_for_nova_cache(
     nova: Arc<Nova>,
     offer: Offer,
     free_space: u64,
 ) -> Result<(), SeedError> {
     let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
-    let needed = reader.image.needed_bytes();
+    let needed = reader.image.nonzero_chunk_bytes();
     if needed > free_space {
         return Err(SeedError::NoSpace(needed));
     }
     let seeds = nova.base.seeds_directory();
-    let mut path = inventory::partial_path(&nova);
+    let mut path = inventory::new_temporary_seed_path(&nova);
     let mut file = create_file(path.clone()).await?;
     download_and_verify(&nova, &offer, reader, &file).await?;
     if offer.needs_conversion() {
-        let source = std::mem::replace(&mut path, inventory::partial_path(&nova));
+        let source = std::mem::replace(&mut path, inventory::new_temporary_seed_path(&nova));
         let config = &nova.plane.config;
         let qemu_img = config.import.conversion.qemu_img(&seeds);
         let vmdk_types = &config.image_format.vmdk_allowed_types;
@@ -98,7 +98,10 @@ pub(super) async fn seed_image(
     }
     let finish = move || {
         file.sync_all()?;
-        fs::rename(path, inventory::seed_path(&nova, offer.name, offer.format))?;
+        fs::rename(
+            path,
+            inventory::seeded_image_path(&nova, offer.name, offer.format),
+        )?;
         File::open(seeds)?.sync_all()
     };
     Ok(blocking(finish).await?)
@@ -134,7 +137,7 @@ async fn download_and_verify(
     let config = &nova.plane.config;
     let (algorithm, expected) = image
         .attributes
-        .hash()
+        .strongest_checksum()
         .ok_or(EdgeError::Uncacheable("it has no hash"))?;
     let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
     let mut check = FormatCheck::new(config, &offer.disk_format);
@@ -165,20 +168,20 @@ async fn download_and_verify(
         let nova = Arc::clone(nova);
         let file = Arc::clone(file);
         let offset = chunk_offset(next);
-        blocking(move || write_chunk(&nova, &file, offset, &bytes)).await?;
+        blocking(move || append_sparse_chunk(&nova, &file, offset, &bytes)).await?;
         next += 1;
     }
     let digests = hashers.finish().await.or(Err(EdgeError::Busy))?;
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
         // The edge's own verification evicts the chunks, so that no other client gets them.
-        drop(reader.verify().await);
+        drop(reader.start_or_join_verification().await);
         return Err(refusal_error(EdgeError::Mismatch(Duration::ZERO)));
     }
     check.finish().map_err(refusal_error)
 }
 
 /// Appends a chunk, leaving holes for its blocks of zeros.
-fn write_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+fn append_sparse_chunk(nova: &Nova, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
     // Instances' disks grow too, so the free space at the start is no guarantee.
     if DiskSpace::of(&nova.base.instances)?.free < nova.config.min_free_space {
         return Err(io::Error::other(

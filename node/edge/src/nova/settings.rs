@@ -20,7 +20,10 @@ pub(super) struct Fallback {
 }
 
 /// Returns what the edge does instead of making links, or `None` if links are safe or no rule asks for them.
-pub(super) fn link_fallback_mode(settings: &NovaSettings, config: &NovaConfig) -> Option<Fallback> {
+pub(super) fn fallback_for_lazy_mode(
+    settings: &NovaSettings,
+    config: &NovaConfig,
+) -> Option<Fallback> {
     let instead = |mode, reason| Some(Fallback { mode, reason });
     let skip = |reason| instead(NovaMode::Skip, reason);
     let seed = |reason| instead(NovaMode::Seed, reason);
@@ -51,7 +54,7 @@ pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
         };
         match NovaSettings::read(path) {
             Ok(settings) => {
-                makes_links &= link_fallback_mode(&settings, &nova.config).is_none();
+                makes_links &= fallback_for_lazy_mode(&settings, &nova.config).is_none();
                 report_setting_conflicts(&settings, nova, add);
             }
             Err(cause) => add(
@@ -112,7 +115,7 @@ fn report_setting_conflicts(
             SAME_VALUE,
         );
     }
-    if let Some(Fallback { mode, reason }) = link_fallback_mode(settings, config) {
+    if let Some(Fallback { mode, reason }) = fallback_for_lazy_mode(settings, config) {
         if mode == NovaMode::Seed {
             add(
                 format!("makes the edge seed its lazy images: {reason}"),

@@ -25,7 +25,7 @@ use super::{
     lazy::{LazyImages, LazyState, OfferError},
     plan::{self, Attachment},
     report::{GRANT_ACCESS, Report, State},
-    scan::{Disks, ScannedFile, scan_files},
+    scan::{Disks, ScannedFile, collect_cache_file_facts},
     seed::SeedError,
 };
 
@@ -116,15 +116,17 @@ impl Updater {
         let mut outcome = Outcome::default();
         nova.base.create_directories()?;
         nova.base.remove_dangling_links()?;
-        let (files, used) = inventory::list_own_files(&nova, self.seeding.is_some())?;
+        let (files, used) =
+            inventory::scan_files_and_remove_partials(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
-        let free_space = inventory::remaining_space(&nova, used)?;
+        let free_space = inventory::remaining_disk_budget(&nova, used)?;
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
             let problem = Finding::new("the instances' disks", cause.to_string(), GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
-        let mut files = scan_files(&nova, &self.lazy, files, catalog, &disks, no_links)?;
+        let mut files =
+            collect_cache_file_facts(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.prune_stale_state(&files, catalog);
         let evictable = self.mark_for_eviction(&mut files, free_space);
         nova.evictable.store(evictable, Ordering::Relaxed);
@@ -136,7 +138,7 @@ impl Updater {
         };
         let mut handled = HashSet::new();
         for found in &mut files {
-            self.recheck_offer(found, &host, &mut outcome);
+            self.recheck_lazy_image_eligibility(found, &host, &mut outcome);
             if self.reconcile_cache_file(found, &host, &mut outcome) {
                 handled.insert(found.file.name.id);
             }
@@ -158,7 +160,7 @@ impl Updater {
         let offers = &mut outcome.offers;
         let failed = &self.failed_offers;
         offers.retain(|offer| failed.is_due(&offer.name));
-        offers.sort_by_key(|offer| failed.count(&offer.name));
+        offers.sort_by_key(|offer| failed.failure_count(&offer.name));
         Ok(outcome)
     }
 
@@ -191,14 +193,19 @@ impl Updater {
         let evictable = unused.iter().map(|(_, usage)| usage).sum();
         let missing = at_least_zero(i128::from(self.wanted_space) - free_space);
         for found in plan::choose_evictions(unused, missing) {
-            found.reject("its disk space is needed");
+            found.mark_unwanted("its disk space is needed");
         }
         evictable
     }
 
     /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit or be verified.
     /// Rejects it if that offer has failed for good.
-    fn recheck_offer(&self, found: &mut ScannedFile<'_>, host: &HostFacts, outcome: &mut Outcome) {
+    fn recheck_lazy_image_eligibility(
+        &self,
+        found: &mut ScannedFile<'_>,
+        host: &HostFacts,
+        outcome: &mut Outcome,
+    ) {
         let is_wanted = found.file.seeded_as.is_none() && found.facts.is_wanted == Some(true);
         let Some(offer) = found.offer.filter(|_| is_wanted) else {
             return;
@@ -220,10 +227,10 @@ impl Updater {
             outcome.offers.push(offer.clone());
         }
         if needs_check
-            && let Some(reason) = self.failed_offers.cause(&offer.name)
+            && let Some(reason) = self.failed_offers.last_failure_cause(&offer.name)
             && !matches!(reason, OfferError::Unavailable(_))
         {
-            found.reject(reason);
+            found.mark_unwanted(reason);
         }
     }
 
@@ -241,7 +248,7 @@ impl Updater {
         let (state, reason) = match applied {
             Ok(has_removed) => {
                 outcome.has_removed |= has_removed;
-                apply::state_after_action(found, action, host.no_links)
+                apply::image_state_after_file_action(found, action, host.no_links)
             }
             Err(cause) if matches!(cause.kind(), WouldBlock | AlreadyExists) => {
                 (State::Waiting, Some(cause.to_string()))
@@ -271,14 +278,14 @@ impl Updater {
         outcome: &mut Outcome,
     ) -> io::Result<(State, Option<String>)> {
         let is_seeding = self.seeding.as_ref() == Some(offer);
-        let needed = match self.failed_seeds.cause(&offer.name) {
+        let needed = match self.failed_seeds.last_failure_cause(&offer.name) {
             Some(SeedError::NoSpace(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
         let skipped = |reason: &str| (State::Skipped, Some(reason.to_owned()));
         let state = if self.nova.base.entry(offer.name.id)? != Entry::Absent {
             (State::Foreign, None)
-        } else if !host.disks.accept_format(offer) {
+        } else if !host.disks.all_expect_offered_format(offer) {
             skipped("an instance's disk may need it in another format")
         } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
             skipped(reason)
@@ -286,7 +293,7 @@ impl Updater {
             skipped(plan::NO_SPACE)
         } else if offer.is_lazy {
             outcome.offers.push(offer.clone());
-            let failure = self.failed_offers.cause(&offer.name);
+            let failure = self.failed_offers.last_failure_cause(&offer.name);
             let state = match failure {
                 Some(OfferError::NoSpace | OfferError::Unsuitable(_)) => State::Skipped,
                 Some(OfferError::Refused(_)) => State::Failed,
@@ -309,16 +316,16 @@ impl Updater {
         free_space: u64,
         outcome: &mut Outcome,
     ) -> (State, Option<String>) {
-        let failure = self
-            .failed_seeds
-            .cause(&offer.name)
-            .filter(|cause| match cause {
-                SeedError::NoSpace(_) => false,
-                SeedError::Refused(_) => true,
-                SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
-                    !self.failed_seeds.is_due(&offer.name)
-                }
-            });
+        let failure =
+            self.failed_seeds
+                .last_failure_cause(&offer.name)
+                .filter(|cause| match cause {
+                    SeedError::NoSpace(_) => false,
+                    SeedError::Refused(_) => true,
+                    SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
+                        !self.failed_seeds.is_due(&offer.name)
+                    }
+                });
         if let Some(cause) = failure {
             return (State::Failed, Some(cause.to_string()));
         }

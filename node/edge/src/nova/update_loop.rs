@@ -87,11 +87,11 @@ impl NovaCache {
 
     /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
-        let (_lock, lazy, is_on_network) = self.acquire_directories().await;
+        let (_lock, lazy, is_on_network) = self.create_and_lock_directories().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();
         let (listing_sender, listing_receiver) = watch::channel(Listing::default());
-        tasks.spawn(catalog::poll_upstream(
+        tasks.spawn(catalog::poll_upstream_image_list(
             Arc::clone(&self.nova),
             listing_sender,
         ));
@@ -124,18 +124,18 @@ impl NovaCache {
     }
 
     /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
-    async fn acquire_directories(&self) -> (File, Arc<LazyImages>, bool) {
+    async fn create_and_lock_directories(&self) -> (File, Arc<LazyImages>, bool) {
         loop {
             let nova = Arc::clone(&self.nova);
             let opened = blocking(move || {
                 nova.base.create_directories()?;
                 let lock = inventory::lock_edge_directory(&nova)?;
-                let is_on_network = inventory::is_on_network(&nova.base.instances)?;
+                let is_on_network = inventory::is_on_network_file_system(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
             match opened.await {
                 Ok(opened) => return opened,
-                Err(cause) => self.publish_report(failed_outcome(&cause).report),
+                Err(cause) => self.publish_report(unusable_directory_outcome(&cause).report),
             }
             sleep(self.nova.config.poll_interval.min(MAX_OPEN_RETRY_DELAY)).await;
         }
@@ -181,7 +181,7 @@ impl NovaCache {
                     .update_nova_cache(catalog.as_deref(), no_links)
             })
             .await;
-            let mut outcome = updated.unwrap_or_else(|cause| failed_outcome(&cause));
+            let mut outcome = updated.unwrap_or_else(|cause| unusable_directory_outcome(&cause));
             outcome.report.is_mounted = mount.is_mounted;
             outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
             let no_view = no_view.filter(|_| !listed.has_fallback);
@@ -200,7 +200,11 @@ impl NovaCache {
             nova.plane.metrics.nova_updates.inc();
             if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
-                seeding.spawn(seed::seed_image(Arc::clone(nova), offer, free_space));
+                seeding.spawn(seed::download_image_for_nova_cache(
+                    Arc::clone(nova),
+                    offer,
+                    free_space,
+                ));
             }
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(create_backing_files(Arc::clone(lazy), outcome.offers));
@@ -282,7 +286,7 @@ impl NovaCache {
 }
 
 /// Returns the outcome of an update that could not use Nova's directories.
-fn failed_outcome(cause: &io::Error) -> Outcome {
+fn unusable_directory_outcome(cause: &io::Error) -> Outcome {
     let mut outcome = Outcome::default();
     outcome.report.problems = vec![report::unusable_directory_finding(cause)];
     outcome
@@ -325,7 +329,7 @@ async fn check_mount(
 async fn create_backing_files(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> OfferResults {
     let mut results = Vec::new();
     for offer in offers {
-        let result = lazy.offer(&offer).await;
+        let result = lazy.ensure_backing_file(&offer).await;
         let is_unavailable = matches!(result, Err(OfferError::Unavailable(_)));
         results.push((offer.name, result));
         if is_unavailable {

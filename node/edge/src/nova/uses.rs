@@ -12,7 +12,7 @@ use glimpse_registry::image::ImageId;
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
-use super::{Nova, base::nova_cache_file_name, blocking, disks::scan_instance_disks};
+use super::{Nova, base::nova_cache_file_name, blocking, disks::find_instance_backing_files};
 use crate::{caller::Caller, error::EdgeError};
 
 /// How often an image is reported again while a disk uses it.
@@ -30,7 +30,8 @@ pub(super) async fn report_disk_uses_loop(
         nova.plane.upstream.wait_until_online().await;
         let shared = Arc::clone(&nova);
         // `glimpse doctor` reports disks that cannot be read.
-        let Ok(disks) = blocking(move || scan_instance_disks(&shared.base.instances)).await else {
+        let Ok(disks) = blocking(move || find_instance_backing_files(&shared.base.instances)).await
+        else {
             continue;
         };
         reported.retain(|_, time| time.elapsed() < REPEAT_INTERVAL);

@@ -37,7 +37,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Removes the headers in which a proxy describes its client, such as `X-Forwarded-For`, because the upstream may trust
 /// forged ones that come through this edge. Also removes names with `_`, which WSGI treats like `-`.
-pub(crate) fn remove_proxy_only_headers(headers: &mut HeaderMap, passes_identity: bool) {
+pub(crate) fn remove_spoofable_headers(headers: &mut HeaderMap, passes_identity: bool) {
     remove_matching_headers(headers, |name| {
         let name = name.as_str();
         name.contains('_')

@@ -39,7 +39,7 @@ impl<'a> Links<'a> {
     }
 
     /// Rewrites the `Location` and `Content-Location` headers so that they point at this edge.
-    pub(super) fn rewrite_locations(&self, headers: &mut HeaderMap) {
+    pub(super) fn rewrite_location_headers(&self, headers: &mut HeaderMap) {
         for name in [header::LOCATION, header::CONTENT_LOCATION] {
             let url =
                 header_text(headers, name.as_str()).and_then(|url| self.rewrite_api_link(url));
@@ -65,9 +65,9 @@ impl<'a> Links<'a> {
             .map(|endpoint| &endpoint.url)
             .chain([&from.prefix]);
         let mut allowed = self.plane.config.edge.allowed_redirects.iter();
-        let url = match bases.find_map(|base| relative_path(target, base)) {
+        let url = match bases.find_map(|base| strip_base_url(target, base)) {
             Some(path) => Some(self.edge_url(path)),
-            None if allowed.any(|origin| relative_path(target, origin).is_some()) => {
+            None if allowed.any(|origin| strip_base_url(target, origin).is_some()) => {
                 Some(target.to_owned())
             }
             // Accept a redirect to `/v2/` on any host, because the upstream redirects `/v2` using its public host name.
@@ -82,7 +82,7 @@ impl<'a> Links<'a> {
     }
 
     /// Rewrites the links in a version list so that they point at this edge. Any other document is returned unchanged.
-    pub(crate) fn rewrite_versions(&self, document: Bytes) -> Bytes {
+    pub(crate) fn rewrite_version_list_links(&self, document: Bytes) -> Bytes {
         let Ok(mut json) = serde_json::from_slice::<Value>(&document) else {
             return document;
         };
@@ -102,7 +102,7 @@ impl<'a> Links<'a> {
 }
 
 /// Returns the path of `url` relative to `base`, or `None` if the URL is not under `base`.
-fn relative_path<'u>(url: &'u str, base: &str) -> Option<&'u str> {
+fn strip_base_url<'u>(url: &'u str, base: &str) -> Option<&'u str> {
     let path = url.strip_prefix(base.trim_end_matches('/'))?;
     (path.starts_with('/') && !path.starts_with("//")).then_some(path)
 }

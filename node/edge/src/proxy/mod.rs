@@ -57,7 +57,11 @@ pub(crate) async fn proxy_request(
         }
         request
     };
-    let mut sending = pin!(plane.upstream.send(make, PoolKind::Proxied(&progress)));
+    let mut sending = pin!(
+        plane
+            .upstream
+            .send_with_failover(make, PoolKind::Proxied(&progress))
+    );
     let response = loop {
         tokio::select! {
             biased;
@@ -66,7 +70,7 @@ pub(crate) async fn proxy_request(
                     outgoing.iter().for_each(OutgoingBody::allow_forwarding);
                 } else if let Some(client) = client.filter(|_| head.version == http::Version::HTTP_11) {
                     fields::remove_hop_by_hop(&mut headers);
-                    Links::new(plane, &head.headers).rewrite_locations(&mut headers);
+                    Links::new(plane, &head.headers).rewrite_location_headers(&mut headers);
                     client.send_interim(fields::encode_interim_response(status, &headers)).await;
                 }
             }
@@ -96,7 +100,7 @@ async fn relay_response(
     if head.status.is_redirection() && head.status != StatusCode::MULTIPLE_CHOICES {
         links.rewrite_redirect(&mut head.headers, &body.endpoint)?;
     } else {
-        links.rewrite_locations(&mut head.headers);
+        links.rewrite_location_headers(&mut head.headers);
     }
     // A 300 on any path carries the version list, whose links need rewriting. The upstream sends it for unknown
     // versions.
@@ -109,7 +113,7 @@ async fn relay_response(
     if is_document && head.status == StatusCode::OK {
         plane.documents.insert(request.uri.path(), &document);
     }
-    let document = links.rewrite_versions(document);
+    let document = links.rewrite_version_list_links(document);
     head.headers
         .insert(header::CONTENT_LENGTH, document.len().into());
     Ok(Response::from_parts(head, document.into()))

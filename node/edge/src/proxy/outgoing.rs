@@ -86,17 +86,17 @@ impl OutgoingBody {
 
     /// Lets the client's body be read and forwarded. Call it when the upstream has sent `100 Continue`.
     pub(super) fn allow_forwarding(&self) {
-        set_gate_if_closed(&self.gate, Gate::Open);
+        set_body_gate_if_closed(&self.gate, Gate::Open);
     }
 
     /// Records that the upstream has sent its final response. If it never asked for the body, returns a guard that must
     /// be kept until the response has been read: dropping the guard fails the body, which closes the connection.
     pub(super) fn on_final_response(&self) -> Option<impl Send + use<>> {
-        set_gate_if_closed(&self.gate, Gate::Unwanted).then(|| Arc::clone(&self.gate))
+        set_body_gate_if_closed(&self.gate, Gate::Unwanted).then(|| Arc::clone(&self.gate))
     }
 }
 
-fn set_gate_if_closed(gate: &watch::Sender<Gate>, to: Gate) -> bool {
+fn set_body_gate_if_closed(gate: &watch::Sender<Gate>, to: Gate) -> bool {
     gate.send_if_modified(|gate| {
         let is_closed = *gate == Gate::Closed;
         if is_closed {
@@ -115,7 +115,7 @@ impl GatedBody {
                 .is_err()
                 && let Some(gate) = self.opener.upgrade()
             {
-                set_gate_if_closed(&gate, Gate::Open);
+                set_body_gate_if_closed(&gate, Gate::Open);
             }
             self.gate
                 .wait_for(is_open)

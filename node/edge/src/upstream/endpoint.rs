@@ -209,7 +209,7 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn record_response(&self) {
+    pub(super) fn update_last_response_time(&self) {
         *self.last_response.lock() = Instant::now();
     }
 
@@ -249,7 +249,7 @@ impl Endpoint {
                 // Upload progress counts as a sign of life, because a server that is receiving an upload may have no
                 // time for anything else.
                 if bytes >= MIN_PROGRESS_BYTES {
-                    self.record_response();
+                    self.update_last_response_time();
                 }
             }
         };
@@ -320,7 +320,7 @@ impl Endpoint {
             .unwrap_or(Err(EdgeError::Timeout));
         *last_check = Some(Instant::now());
         if result.is_ok() {
-            self.record_response();
+            self.update_last_response_time();
         }
         let is_silent = self.last_response.lock().elapsed() >= self.health_timeout;
         match &result {

@@ -91,7 +91,12 @@ impl LinkPolicy {
         self.max_concurrency.min(self.concurrency as usize)
     }
 
-    fn record_fetch(&mut self, took: Duration, target_delay: Duration, in_use: usize) {
+    fn adapt_concurrency_to_latency(
+        &mut self,
+        took: Duration,
+        target_delay: Duration,
+        in_use: usize,
+    ) {
         // Let the baseline (the fastest fetch time seen) rise slowly, because the link may have become slower for good.
         self.fastest = took.min(self.fastest.saturating_add(self.fastest / 64));
         if took > self.fastest + target_delay {
@@ -199,10 +204,11 @@ impl Link {
     }
 
     /// Records how long a chunk took to fetch, and adjusts the concurrency limit.
-    pub(crate) fn record_fetch(&self, took: Duration) {
+    pub(crate) fn adapt_concurrency_to_latency(&self, took: Duration) {
         let target_delay = self.config.load().target_delay;
-        self.permits
-            .with_policy(|policy, in_use| policy.record_fetch(took, target_delay, in_use));
+        self.permits.with_policy(|policy, in_use| {
+            policy.adapt_concurrency_to_latency(took, target_delay, in_use)
+        });
     }
 
     /// Drops the concurrency limit to its minimum after an outage, because the link's capacity is then unknown and all
@@ -214,7 +220,7 @@ impl Link {
     }
 
     /// Counts received bytes. If a rate limit applies, returns the time until which no more should be read.
-    pub(super) fn throttle(&self, bytes: usize) -> Option<Instant> {
+    pub(super) fn count_bytes_and_throttle(&self, bytes: usize) -> Option<Instant> {
         self.bytes.inc_by(bytes as u64);
         self.limiter.reserve(bytes, self.rate())
     }
@@ -278,7 +284,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn permits_are_shared_fairly() {
+    async fn flooding_project_cannot_starve_others_of_permits() {
         let link = link();
         let projects = ["flooding", "booting", "copying"].map(Project::from);
         let mut held = VecDeque::new();
@@ -313,8 +319,9 @@ mod tests {
             let took = Duration::from_millis(millis);
             let target_delay = link.config.load().target_delay;
             for _ in 0..chunks {
-                link.permits
-                    .with_policy(|policy, _| policy.record_fetch(took, target_delay, 100));
+                link.permits.with_policy(|policy, _| {
+                    policy.adapt_concurrency_to_latency(took, target_delay, 100)
+                });
             }
             link.status().parallel
         };
@@ -326,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rate_limit_applies_within_window() {
+    async fn rate_limit_applies_only_during_scheduled_window() {
         let bounded = |window: &str| {
             let rate_window = window.to_owned().try_into().unwrap();
             let config = LinkConfig {
@@ -337,12 +344,12 @@ mod tests {
             Link::new(&config, Counter::default())
         };
         let link = bounded("");
-        link.throttle(500);
+        link.count_bytes_and_throttle(500);
         assert_eq!(
-            link.throttle(1500),
+            link.count_bytes_and_throttle(1500),
             Some(Instant::now() + Duration::from_secs(2))
         );
-        assert_eq!(bounded("0 0 29 2 *").throttle(500), None);
+        assert_eq!(bounded("0 0 29 2 *").count_bytes_and_throttle(500), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -354,7 +361,7 @@ mod tests {
                 ..LinkConfig::default()
             });
             let expected = Instant::now() + Duration::from_secs(seconds);
-            assert_eq!(link.throttle(1000), Some(expected));
+            assert_eq!(link.count_bytes_and_throttle(1000), Some(expected));
         }
     }
 }

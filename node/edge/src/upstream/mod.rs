@@ -85,7 +85,7 @@ impl Upstream {
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
-        let response = self.send(make, PoolKind::Own).await?;
+        let response = self.send_with_failover(make, PoolKind::Own).await?;
         // The status may come from a load balancer whose backends are all down, so check whether the edge is now
         // offline.
         if endpoint::is_down_status(response.status()) {
@@ -123,7 +123,7 @@ impl Upstream {
 
     /// Sends a request to the first reachable address. Retries, possibly at the next address, only if that cannot
     /// repeat a side effect (RFC 9110 9.2.2).
-    pub(crate) async fn send(
+    pub(crate) async fn send_with_failover(
         &self,
         make: impl Fn() -> Request<Body>,
         pool: PoolKind<'_>,

@@ -87,7 +87,7 @@ impl UpstreamBody {
     pub(crate) async fn read_all(mut self, max_bytes: usize) -> Result<Bytes, EdgeError> {
         let declared = usize::try_from(self.size_hint().lower()).unwrap_or(max_bytes);
         let mut all = BytesMut::with_capacity(declared.min(max_bytes));
-        while let Some(piece) = self.next_piece_in_time().await? {
+        while let Some(piece) = self.next_piece_enforcing_min_rate().await? {
             if all.len() + piece.len() > max_bytes {
                 return Err(EdgeError::InvalidResponse("the body is too long"));
             }
@@ -103,7 +103,7 @@ impl UpstreamBody {
         all.extend_from_slice(&start);
         while all.len() < len {
             if self.unread.is_empty() {
-                let piece = self.next_piece_in_time().await?;
+                let piece = self.next_piece_enforcing_min_rate().await?;
                 self.unread = piece.ok_or(EdgeError::InvalidResponse("the body is too short"))?;
             }
             let taken = self.unread.len().min(len - all.len());
@@ -112,7 +112,7 @@ impl UpstreamBody {
         Ok(all.freeze())
     }
 
-    async fn next_piece_in_time(&mut self) -> Result<Option<Bytes>, EdgeError> {
+    async fn next_piece_enforcing_min_rate(&mut self) -> Result<Option<Bytes>, EdgeError> {
         let began = Instant::now();
         let grace = self.endpoint.response_timeout;
         let piece = self.next_piece().await?;
@@ -162,9 +162,9 @@ impl Body for UpstreamBody {
         let Some(piece) = frame.and_then(|frame| frame.into_data().ok()) else {
             return Poll::Ready(None);
         };
-        this.endpoint.record_response();
+        this.endpoint.update_last_response_time();
         let link = this.link.as_ref();
-        let until = link.and_then(|link| link.throttle(piece.len()));
+        let until = link.and_then(|link| link.count_bytes_and_throttle(piece.len()));
         this.throttle = until.map(|until| Box::pin(sleep_until(until)));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }

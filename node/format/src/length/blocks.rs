@@ -20,7 +20,7 @@ pub(super) fn vhd_length_parser() -> Box<dyn MinLength> {
 fn read_vhd_footer_copy(walk: &mut Walk<Geometry>, _: u64, footer: &[u8]) -> Option<u64> {
     if footer.starts_with(b"conectix") && be32(footer, 60)? == VHD_DYNAMIC {
         walk.state.disk = be64(footer, 48)?;
-        walk.require_table(be64(footer, 16)?, 1024, 0..1, read_vhd_header);
+        walk.schedule_required_table_read(be64(footer, 16)?, 1024, 0..1, read_vhd_header);
     }
     None
 }
@@ -32,11 +32,11 @@ fn read_vhd_header(walk: &mut Walk<Geometry>, _: u64, header: &[u8]) -> Option<u
     walk.state.block = be32(header, 32)?;
     let start = be64(header, 16)?;
     let blocks = be32(header, 28)?.min(walk.state.block_count()?);
-    walk.require_table(start, 4, 0..blocks, read_vhd_block);
+    walk.schedule_required_table_read(start, 4, 0..blocks, vhd_block_end_offset);
     start.checked_add(blocks * 4 + VHD_FOOTER)
 }
 
-fn read_vhd_block(walk: &mut Walk<Geometry>, _: u64, entry: &[u8]) -> Option<u64> {
+fn vhd_block_end_offset(walk: &mut Walk<Geometry>, _: u64, entry: &[u8]) -> Option<u64> {
     let sector = be32(entry, 0).filter(|sector| *sector != VHD_UNALLOCATED)?;
     // A bitmap with one bit per sector precedes the data. QEMU demands that even the last block is whole.
     let bitmap = (walk.state.block / SECTOR / 8).next_multiple_of(SECTOR);
@@ -77,11 +77,11 @@ fn read_vdi_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option<u
         unit: block + block_prefix,
     };
     let blocks = le32(header, 0x180)?;
-    walk.require_table(le32(header, 0x154)?, 4, 0..blocks, read_vdi_block);
+    walk.schedule_required_table_read(le32(header, 0x154)?, 4, 0..blocks, vdi_block_end_offset);
     None
 }
 
-fn read_vdi_block(walk: &mut Walk<BlockMap>, index: u64, entry: &[u8]) -> Option<u64> {
+fn vdi_block_end_offset(walk: &mut Walk<BlockMap>, index: u64, entry: &[u8]) -> Option<u64> {
     let entry = le32(entry, 0).filter(|entry| *entry < VDI_DISCARDED)?;
     walk.state.block_end(entry, index)
 }
@@ -104,11 +104,11 @@ fn read_ploop_header(walk: &mut Walk<BlockMap>, _: u64, header: &[u8]) -> Option
         unit,
     };
     let blocks = le32(header, 32)?;
-    walk.require_table(64, 4, 0..blocks, read_ploop_block);
+    walk.schedule_required_table_read(64, 4, 0..blocks, ploop_block_end_offset);
     None
 }
 
-fn read_ploop_block(walk: &mut Walk<BlockMap>, index: u64, entry: &[u8]) -> Option<u64> {
+fn ploop_block_end_offset(walk: &mut Walk<BlockMap>, index: u64, entry: &[u8]) -> Option<u64> {
     let entry = le32(entry, 0).filter(|entry| *entry != 0)?;
     walk.state.block_end(entry, index)
 }

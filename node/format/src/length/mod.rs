@@ -15,7 +15,7 @@ use walk::MinLength;
 use crate::{
     FormatError,
     capture::{be32, be64, le16, le32, le64},
-    waiver_hint,
+    safety_check_waiver_hint,
 };
 
 const SECTOR: u64 = 512;
@@ -77,7 +77,7 @@ impl LengthCheck {
                 "Image data is truncated: it has {length} bytes, but its {name} tables need {required}, so at least \
                  {} bytes are missing{}",
                 required - length,
-                waiver_hint(name)
+                safety_check_waiver_hint(name)
             ))),
             Some(_) | None => Ok(()),
         }

@@ -3,7 +3,7 @@
 
 use super::{
     Geometry, SECTOR, be32, be64,
-    walk::{MinLength, Walk, indexes_of_table},
+    walk::{MinLength, Walk, table_entry_index_range},
 };
 use crate::capture::bytes_at;
 
@@ -32,7 +32,7 @@ struct Qcow {
 impl Qcow {
     /// Returns the length that the reference counts demand. They only stand in for L2 tables that could not be read,
     /// because a crash can leave a harmless count for a cluster that was never written.
-    fn length_by_refcounts(&self) -> Option<u64> {
+    fn min_length_from_refcounts(&self) -> Option<u64> {
         (self.has_missed_table && self.has_usable_refcounts).then_some(self.counted_length)
     }
 }
@@ -64,46 +64,55 @@ fn read_qcow2_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64
         ..Qcow::default()
     };
     let l1_entries = be32(header, 36)?;
-    walk.require_table(be64(header, 40)?, 8, 0..l1_entries, read_l1);
+    walk.schedule_required_table_read(be64(header, 40)?, 8, 0..l1_entries, parse_qcow2_l1_entry);
     let refcount_blocks = be32(header, 56)? * cluster / 8;
-    walk.require_table(
+    walk.schedule_required_table_read(
         be64(header, 48)?,
         8,
         0..refcount_blocks,
-        read_refcount_table,
+        parse_qcow2_refcount_table_entry,
     );
     let snapshots = be32(header, 60).filter(|count| *count > 0)?;
     be64(header, 64)?.checked_add(snapshots * MIN_SNAPSHOT_BYTES)
 }
 
-fn read_refcount_table(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = entry_offset(entry)?;
-    let clusters = indexes_of_table(index, walk.state.geometry.block / 2)?;
-    walk.require_table(start, 2, clusters, read_refcount);
+fn parse_qcow2_refcount_table_entry(
+    walk: &mut Walk<Qcow>,
+    index: u64,
+    entry: &[u8],
+) -> Option<u64> {
+    let start = qcow2_entry_target_offset(entry)?;
+    let clusters = table_entry_index_range(index, walk.state.geometry.block / 2)?;
+    walk.schedule_required_table_read(start, 2, clusters, parse_qcow2_refcount);
     None
 }
 
-fn read_refcount(walk: &mut Walk<Qcow>, cluster: u64, count: &[u8]) -> Option<u64> {
+fn parse_qcow2_refcount(walk: &mut Walk<Qcow>, cluster: u64, count: &[u8]) -> Option<u64> {
     if matches!(count, [0, 0]) {
         return None;
     }
     let qcow = &mut walk.state;
     let start = cluster.checked_mul(qcow.geometry.block)?;
     qcow.counted_length = qcow.counted_length.max(start + 1);
-    qcow.length_by_refcounts()
+    qcow.min_length_from_refcounts()
 }
 
-fn read_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = entry_offset(entry)?;
+fn parse_qcow2_l1_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+    let start = qcow2_entry_target_offset(entry)?;
     if walk.has_passed_offset(start) {
         walk.state.has_missed_table = true;
     }
-    let clusters = indexes_of_table(index, walk.state.l2_entries)?;
-    walk.require_table(start, walk.state.l2_entry_bytes, clusters, read_l2);
-    walk.state.length_by_refcounts()
+    let clusters = table_entry_index_range(index, walk.state.l2_entries)?;
+    walk.schedule_required_table_read(
+        start,
+        walk.state.l2_entry_bytes,
+        clusters,
+        parse_qcow2_l2_entry,
+    );
+    walk.state.min_length_from_refcounts()
 }
 
-fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+fn parse_qcow2_l2_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let qcow = &walk.state;
     let descriptor = be64(entry, 0)?;
     if descriptor & COMPRESSED != 0 {
@@ -116,7 +125,7 @@ fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     if descriptor & READS_AS_ZEROS != 0 {
         return None;
     }
-    let start = entry_offset(entry)?;
+    let start = qcow2_entry_target_offset(entry)?;
     // Only an extended entry has a bitmap of the allocated subclusters.
     let subclusters = match be32(entry, 12) {
         Some(allocated) => u64::from(allocated.checked_ilog2()?) + 1,
@@ -127,7 +136,7 @@ fn read_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
 }
 
 /// Returns the offset that a qcow2 table entry points to, or `None` if the entry is unallocated.
-fn entry_offset(entry: &[u8]) -> Option<u64> {
+fn qcow2_entry_target_offset(entry: &[u8]) -> Option<u64> {
     let offset = be64(entry, 0)? & OFFSET_MASK;
     (offset != 0).then_some(offset)
 }
@@ -137,10 +146,10 @@ fn low_bits(value: u64, count: u64) -> u64 {
 }
 
 pub(super) fn qcow1_length_parser() -> Box<dyn MinLength> {
-    Walk::starting_at_header(0, 48, read_v1_header)
+    Walk::starting_at_header(0, 48, read_qcow1_header)
 }
 
-fn read_v1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
+fn read_qcow1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
     let [cluster_bits, l2_bits] = bytes_at(header, 32)?;
     if !header.starts_with(b"QFI\xfb\0\0\0\x01") || cluster_bits > 16 || l2_bits > 13 {
         return None;
@@ -156,18 +165,18 @@ fn read_v1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
     };
     let clusters = walk.state.geometry.block_count()?;
     let l1_entries = clusters.div_ceil(walk.state.l2_entries);
-    walk.require_table(be64(header, 40)?, 8, 0..l1_entries, read_v1_l1);
+    walk.schedule_required_table_read(be64(header, 40)?, 8, 0..l1_entries, parse_qcow1_l1_entry);
     None
 }
 
-fn read_v1_l1(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+fn parse_qcow1_l1_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let start = be64(entry, 0).filter(|start| *start != 0)?;
-    let clusters = indexes_of_table(index, walk.state.l2_entries)?;
-    walk.require_table(start, 8, clusters, read_v1_l2);
+    let clusters = table_entry_index_range(index, walk.state.l2_entries)?;
+    walk.schedule_required_table_read(start, 8, clusters, parse_qcow1_l2_entry);
     None
 }
 
-fn read_v1_l2(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
+fn parse_qcow1_l2_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let descriptor = be64(entry, 0).filter(|descriptor| *descriptor != 0)?;
     let is_compressed = descriptor >> 63 == 1;
     if !is_compressed {

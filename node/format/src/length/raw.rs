@@ -34,7 +34,7 @@ pub(super) fn partitioned_disk_length_parser() -> Box<dyn MinLength> {
 fn read_mbr(walk: &mut Walk<()>, _: u64, sector: &[u8]) -> Option<u64> {
     let entries = sector.strip_suffix(b"\x55\xaa")?.get(446..)?;
     if entries.get(4) == Some(&GPT_PROTECTIVE) {
-        walk.require_table(SECTOR, 92, 0..1, read_gpt_header);
+        walk.schedule_required_table_read(SECTOR, 92, 0..1, read_gpt_header);
         return None;
     }
     entries.chunks(16).filter_map(mbr_partition_end).max()
@@ -52,12 +52,17 @@ fn mbr_partition_end(entry: &[u8]) -> Option<u64> {
 fn read_gpt_header(walk: &mut Walk<()>, _: u64, header: &[u8]) -> Option<u64> {
     if header.starts_with(b"EFI PART") && le32(header, 84)? == GPT_ENTRY_BYTES as u64 {
         let start = le64(header, 72)?.checked_mul(SECTOR)?;
-        walk.require_table(start, GPT_ENTRY_BYTES, 0..le32(header, 80)?, read_gpt_entry);
+        walk.schedule_required_table_read(
+            start,
+            GPT_ENTRY_BYTES,
+            0..le32(header, 80)?,
+            gpt_partition_end,
+        );
     }
     None
 }
 
-fn read_gpt_entry(_: &mut Walk<()>, _: u64, entry: &[u8]) -> Option<u64> {
+fn gpt_partition_end(_: &mut Walk<()>, _: u64, entry: &[u8]) -> Option<u64> {
     let is_unused = entry.starts_with(&[0; 16]);
     let last_sector = le64(entry, 40).filter(|_| !is_unused)?;
     last_sector.checked_add(1)?.checked_mul(SECTOR)
@@ -82,7 +87,7 @@ fn read_tar_header(walk: &mut Walk<u64>, _: u64, header: &[u8]) -> Option<u64> {
     let end = walk.state.checked_add(SECTOR)?.checked_add(size)?;
     let next = end.checked_next_multiple_of(SECTOR)?;
     walk.state = next;
-    walk.read_if_present(next, 512, read_tar_header);
+    walk.schedule_optional_read(next, 512, read_tar_header);
     Some(end)
 }
 

@@ -41,16 +41,21 @@ impl VhdxTables {
 }
 
 pub(super) fn vhdx_length_parser() -> Box<dyn MinLength> {
-    Walk::starting_at_header(0, 8, read_magic)
+    Walk::starting_at_header(0, 8, read_vhdx_signature)
 }
 
-fn read_magic(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> {
+fn read_vhdx_signature(walk: &mut Walk<VhdxTables>, _: u64, magic: &[u8]) -> Option<u64> {
     if magic != b"vhdxfile" {
         return None;
     }
-    walk.require_table(REGION_TABLE, 16, 0..1, |walk, _, header| {
+    walk.schedule_required_table_read(REGION_TABLE, 16, 0..1, |walk, _, header| {
         let regions = le32(header, 8)?;
-        walk.require_table(REGION_TABLE + 16, 32, 0..regions, read_vhdx_region_entry);
+        walk.schedule_required_table_read(
+            REGION_TABLE + 16,
+            32,
+            0..regions,
+            read_vhdx_region_entry,
+        );
         None
     });
     Some(HEADER_SECTION)
@@ -60,41 +65,43 @@ fn read_vhdx_region_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> 
     let start = le64(entry, 16)?;
     let length = le32(entry, 24)?;
     match bytes_at::<16>(entry, 0)? {
-        BAT_REGION => walk.require_table(start, 8, 0..length / 8, read_bat_entry),
+        BAT_REGION => {
+            walk.schedule_required_table_read(start, 8, 0..length / 8, read_vhdx_bat_entry)
+        }
         METADATA_REGION => {
             walk.state.metadata = start;
-            walk.require_table(start, 32, 0..1, read_metadata_header);
+            walk.schedule_required_table_read(start, 32, 0..1, read_vhdx_metadata_header);
         }
         _ => return None,
     }
     start.checked_add(length)
 }
 
-fn read_bat_entry(walk: &mut Walk<VhdxTables>, index: u64, entry: &[u8]) -> Option<u64> {
+fn read_vhdx_bat_entry(walk: &mut Walk<VhdxTables>, index: u64, entry: &[u8]) -> Option<u64> {
     let entry = le64(entry, 0).filter(|entry| *entry & STATE_MASK == FULLY_PRESENT)?;
     let block = Some((entry & OFFSET_MASK, index));
     walk.state.last_block = walk.state.last_block.max(block);
     walk.state.last_block_end()
 }
 
-fn read_metadata_header(walk: &mut Walk<VhdxTables>, _: u64, header: &[u8]) -> Option<u64> {
+fn read_vhdx_metadata_header(walk: &mut Walk<VhdxTables>, _: u64, header: &[u8]) -> Option<u64> {
     let start = walk.state.metadata.checked_add(32)?;
-    walk.require_table(start, 32, 0..le16(header, 10)?, read_metadata_entry);
+    walk.schedule_required_table_read(start, 32, 0..le16(header, 10)?, read_vhdx_metadata_entry);
     None
 }
 
-fn read_metadata_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64> {
+fn read_vhdx_metadata_entry(walk: &mut Walk<VhdxTables>, _: u64, entry: &[u8]) -> Option<u64> {
     let start = walk.state.metadata.checked_add(le32(entry, 16)?)?;
     match bytes_at::<16>(entry, 0)? {
-        FILE_PARAMETERS => walk.read_if_present(start, 4, |walk, _, item| {
+        FILE_PARAMETERS => walk.schedule_optional_read(start, 4, |walk, _, item| {
             walk.state.geometry.block = le32(item, 0)?;
             walk.state.last_block_end()
         }),
-        VIRTUAL_DISK_SIZE => walk.read_if_present(start, 8, |walk, _, item| {
+        VIRTUAL_DISK_SIZE => walk.schedule_optional_read(start, 8, |walk, _, item| {
             walk.state.geometry.disk = le64(item, 0)?;
             walk.state.last_block_end()
         }),
-        LOGICAL_SECTOR_SIZE => walk.read_if_present(start, 4, |walk, _, item| {
+        LOGICAL_SECTOR_SIZE => walk.schedule_optional_read(start, 4, |walk, _, item| {
             walk.state.sector = le32(item, 0)?;
             walk.state.last_block_end()
         }),

@@ -3,7 +3,7 @@
 
 use super::{
     Geometry, SECTOR, le32, le64,
-    walk::{MinLength, Walk, indexes_of_table},
+    walk::{MinLength, Walk, table_entry_index_range},
 };
 
 const COMPRESSED: u64 = 1 << 16;
@@ -42,26 +42,31 @@ fn read_vmdk_header(walk: &mut Walk<Grains>, _: u64, header: &[u8]) -> Option<u6
     };
     let grains = walk.state.geometry.block_count()?;
     let tables = grains.div_ceil(walk.state.per_table);
-    walk.require_table(directory, 4, 0..tables, read_grain_directory_entry);
+    walk.schedule_required_table_read(directory, 4, 0..tables, read_grain_directory_entry);
     // QEMU does not open a file that ends before the place of its first grain.
     in_bytes(64)
 }
 
 fn read_grain_directory_entry(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
-    let grains = indexes_of_table(index, walk.state.per_table)?;
-    walk.require_table(entry_offset(entry)?, 4, grains, read_grain);
+    let grains = table_entry_index_range(index, walk.state.per_table)?;
+    walk.schedule_required_table_read(
+        vmdk_entry_target_offset(entry)?,
+        4,
+        grains,
+        parse_vmdk_grain_table_entry,
+    );
     None
 }
 
-fn read_grain(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
-    let start = entry_offset(entry)?;
+fn parse_vmdk_grain_table_entry(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> {
+    let start = vmdk_entry_target_offset(entry)?;
     if walk.state.flags & (COMPRESSED | HAS_MARKERS) == 0 {
         return walk.state.geometry.block_end(start, index);
     }
     if walk.state.flags & HAS_MARKERS != 0 && start > walk.state.last_marker {
         let earlier = std::mem::replace(&mut walk.state.last_marker, start);
         walk.cancel_table_read(earlier);
-        walk.require_table(start, MARKER_BYTES, 0..1, |walk, _, marker| {
+        walk.schedule_required_table_read(start, MARKER_BYTES, 0..1, |walk, _, marker| {
             Some(walk.state.last_marker + MARKER_BYTES as u64 + le32(marker, 8)?)
         });
     }
@@ -69,7 +74,7 @@ fn read_grain(walk: &mut Walk<Grains>, index: u64, entry: &[u8]) -> Option<u64> 
 }
 
 /// Returns the offset that an entry points to. The entries 0 and 1 mean that nothing is stored.
-fn entry_offset(entry: &[u8]) -> Option<u64> {
+fn vmdk_entry_target_offset(entry: &[u8]) -> Option<u64> {
     let sector = le32(entry, 0)?;
     (sector > 1).then_some(sector * SECTOR)
 }

@@ -62,14 +62,14 @@ impl<S: Default + Send + 'static> Walk<S> {
         read: ReadEntry<S>,
     ) -> Box<dyn MinLength> {
         let mut walk = Self::default();
-        walk.read_if_present(start, bytes, read);
+        walk.schedule_optional_read(start, bytes, read);
         Box::new(walk)
     }
 }
 
 impl<S> Walk<S> {
     /// Announces a table that the file must contain.
-    pub(super) fn require_table(
+    pub(super) fn schedule_required_table_read(
         &mut self,
         start: u64,
         entry_bytes: usize,
@@ -90,7 +90,7 @@ impl<S> Walk<S> {
     }
 
     /// Announces a header that is read only if the file is long enough to have it.
-    pub(super) fn read_if_present(&mut self, start: u64, bytes: usize, read: ReadEntry<S>) {
+    pub(super) fn schedule_optional_read(&mut self, start: u64, bytes: usize, read: ReadEntry<S>) {
         self.schedule_table_read(Table {
             next: start,
             entry_bytes: bytes,
@@ -173,7 +173,7 @@ impl<S: Send> MinLength for Walk<S> {
 }
 
 /// Returns the indexes of the entries in table `number` of a series of tables with `entries` entries each.
-pub(super) fn indexes_of_table(number: u64, entries: u64) -> Option<Range<u64>> {
+pub(super) fn table_entry_index_range(number: u64, entries: u64) -> Option<Range<u64>> {
     let first = number.checked_mul(entries)?;
     Some(first..first.checked_add(entries)?)
 }

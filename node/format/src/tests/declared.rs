@@ -37,7 +37,7 @@ fn detected_format_must_match_declared() {
 }
 
 #[test]
-fn allowed_mismatch_keeps_safety_checks() {
+fn allowing_format_mismatch_keeps_safety_checks() {
     let lenient = |declared| InspectionRules {
         require_match: false,
         ..rules(declared)
@@ -60,7 +60,7 @@ fn allowed_mismatch_keeps_safety_checks() {
 }
 
 #[test]
-fn multiple_formats_are_rejected() {
+fn image_matching_multiple_formats_is_rejected() {
     let mut qcow2_and_disk = qcow2(3);
     put(&mut qcow2_and_disk, 446, &mbr()[446..512]);
     let mut qcow2_and_iso = qcow2(3);
@@ -138,7 +138,7 @@ fn bad_image_is_rejected_before_stream_ends() {
 }
 
 #[test]
-fn buffers_are_freed_after_detection() {
+fn inspector_frees_buffers_after_format_detection() {
     let text_and_zeros = [&b"text"[..], &vec![0; 64 << 10]].concat();
     for head in [vec![0xff; 64 << 10], vec![0; 64 << 10], text_and_zeros] {
         let mut inspector = Inspector::new(rules("raw"));

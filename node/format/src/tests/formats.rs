@@ -247,7 +247,7 @@ fn vhdx_that_points_beyond_its_end_is_refused() {
 
 /// A file that ends within its header is rejected, because a program that reads missing bytes as zeros would open it.
 #[test]
-fn truncated_headers_are_rejected() {
+fn truncated_disk_image_headers_are_rejected() {
     for (format, data, magic) in [
         ("qcow2", qcow2(3), 4),
         ("qed", qed(), 4),
@@ -330,7 +330,7 @@ fn vmdk_allows_non_ascii_names() {
 }
 
 #[test]
-fn rejection_names_relevant_setting() {
+fn format_rejection_names_relevant_config_key() {
     let mut no_partition = mbr();
     no_partition[450] = 0;
     let no_types = InspectionRules {

@@ -87,7 +87,7 @@ fn truncation_is_rejected_only_in_new_data() {
 }
 
 #[test]
-fn partial_last_cluster_is_accepted() {
+fn qcow2_with_partial_last_cluster_is_accepted() {
     let mut data = qcow2_with_data();
     put(&mut data, 24, &100u64.to_be_bytes());
     assert!(inspect_new(rules("qcow2"), &data[..1636], 512).is_ok());

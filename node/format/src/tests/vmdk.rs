@@ -36,7 +36,7 @@ fn invalid_vmdk_header_is_rejected() {
 }
 
 #[test]
-fn largest_descriptor_is_accepted() {
+fn largest_allowed_vmdk_descriptor_is_accepted() {
     let mut text = DESCRIPTOR.to_owned();
     while text.len() < 2047 * 512 - 100 {
         text.push_str("# 0123456789012345678901234567890123456789\n");
@@ -46,7 +46,7 @@ fn largest_descriptor_is_accepted() {
 }
 
 #[test]
-fn only_allowed_sparse_types_are_accepted() {
+fn only_allowed_sparse_vmdk_types_are_accepted() {
     for kind in [
         "monolithicFlat",
         "twoGbMaxExtentSparse",
@@ -86,7 +86,7 @@ fn only_allowed_sparse_types_are_accepted() {
 }
 
 #[test]
-fn unknown_descriptor_content_is_rejected() {
+fn unsafe_or_malformed_vmdk_descriptor_is_rejected() {
     let extent = "RW 2048 SPARSE \"disk.vmdk\"";
     for (from, to, reason) in [
         ("createType=\"monolithicSparse\"\n", "", "no createType"),
@@ -193,7 +193,7 @@ fn cve_2022_47951_comment_cannot_hide_descriptor() {
 }
 
 #[test]
-fn cve_2022_47951_any_separator_is_detected() {
+fn cve_2022_47951_create_type_syntax_variants_are_rejected() {
     for sign in [
         "==", "= ", "  ", "\n\"", "\t\t", ":\"", "'\"", "ab", "=\u{e9}", "=", "",
     ] {
@@ -263,7 +263,7 @@ fn cve_2022_47951_detects_qemu_readable_descriptors() {
 }
 
 #[test]
-fn descriptor_is_detected_at_any_offset() {
+fn vmdk_descriptor_keyword_is_detected_at_any_offset() {
     // Prefix the keyword with filler, so that it moves byte by byte across the sector and piece boundaries.
     for before in (0..=1030).step_by(7).chain(480..520) {
         let mut data = vec![b'c'; before];
@@ -292,7 +292,7 @@ fn esx_sparse_file_is_rejected() {
 }
 
 #[test]
-fn unterminated_descriptor_is_rejected() {
+fn vmdk_descriptor_without_nul_is_rejected() {
     let mut text = DESCRIPTOR.to_owned();
     while text.len() < 1024 {
         text.push('#');
@@ -311,7 +311,7 @@ fn unterminated_descriptor_is_rejected() {
 }
 
 #[test]
-fn non_descriptor_data_is_raw() {
+fn text_merely_resembling_vmdk_descriptor_is_raw() {
     let mut long = b"a line of text\n".repeat(200_000);
     long.extend(DESCRIPTOR.as_bytes());
     let late = [&vec![b'\n'; (1 << 20) - 10], &b"createType"[..]].concat();
@@ -336,7 +336,7 @@ fn non_descriptor_data_is_raw() {
 }
 
 #[test]
-fn footer_must_match_header() {
+fn vmdk_footer_must_match_header() {
     let sound = stream_optimized();
     assert_eq!(accepted("vmdk", &sound), ("vmdk", Some(1 << 20)));
     let footer = sound.len() - 1536;

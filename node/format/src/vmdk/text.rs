@@ -13,7 +13,7 @@ const KEYWORD: &[u8] = b"createtype";
 
 /// Returns true if, in the file's first sector, the first line that is neither blank nor a comment starts with
 /// `version=`. QEMU's format probe recognizes a descriptor this way, but is stricter about version and whitespace.
-pub(super) fn starts_like_descriptor(sector: &[u8]) -> bool {
+pub(super) fn starts_like_vmdk_descriptor(sector: &[u8]) -> bool {
     sector
         .split(|byte| *byte == b'\n')
         .map(<[u8]>::trim_ascii)

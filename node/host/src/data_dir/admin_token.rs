@@ -18,7 +18,7 @@ use rustix::fs::OFlags;
 use super::{
     error::{DataDirError, path_error},
     files::replace,
-    identity::read_identity,
+    identity::read_data_dir_identity,
 };
 
 /// The name of the token's file in the data directory.
@@ -100,12 +100,12 @@ impl AdminToken {
 /// Returns true if `root` is a data directory that does not require the token by default, because an earlier version
 /// created it.
 pub fn is_optional_in(root: &Path) -> bool {
-    matches!(read_identity(root), Ok(Some(identity)) if !identity.requires_admin_token)
+    matches!(read_data_dir_identity(root), Ok(Some(identity)) if !identity.requires_admin_token)
 }
 
 /// Describes a failure to read the token at `path`. If permission was denied, it also names the user who has it.
 pub fn describe_read_error(path: &Path, cause: &io::Error) -> String {
-    let user = describe_user(rustix::process::geteuid().as_raw());
+    let user = format_user_name_and_uid(rustix::process::geteuid().as_raw());
     let mut message = format!(
         "{user} cannot read the admin token {}: {cause}",
         path.display()
@@ -114,12 +114,15 @@ pub fn describe_read_error(path: &Path, cause: &io::Error) -> String {
     if cause.kind() == ErrorKind::PermissionDenied
         && let Some(found) = path.ancestors().find_map(|path| fs::metadata(path).ok())
     {
-        message += &format!(". Run this command as {}", describe_user(found.uid()));
+        message += &format!(
+            ". Run this command as {}",
+            format_user_name_and_uid(found.uid())
+        );
     }
     message
 }
 
-fn describe_user(uid: u32) -> String {
+fn format_user_name_and_uid(uid: u32) -> String {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let uid = uid.to_string();
     let entry = users
@@ -140,7 +143,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join(FILE_NAME);
         let message = describe_read_error(&path, &ErrorKind::PermissionDenied.into());
-        let owner = describe_user(temp.path().metadata().unwrap().uid());
+        let owner = format_user_name_and_uid(temp.path().metadata().unwrap().uid());
         assert!(message.contains(path.to_str().unwrap()), "{message}");
         assert!(
             message.ends_with(&format!("Run this command as {owner}")),
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn token_must_be_regular_file() {
+    fn admin_token_must_be_regular_file() {
         let temp = tempfile::tempdir().unwrap();
         let token = AdminToken::read_or_create(temp.path()).unwrap();
         let (path, link) = (temp.path().join(FILE_NAME), temp.path().join("link"));

@@ -17,7 +17,7 @@ use super::{
 
 /// Returns options that create a file for writing which only its owner can access. They refuse a symbolic link, which
 /// could point anywhere.
-pub(super) fn write_options() -> OpenOptions {
+pub(super) fn private_file_write_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).create(true).mode(0o600);
     options.custom_flags(OFlags::NOFOLLOW.bits() as i32);
@@ -25,7 +25,7 @@ pub(super) fn write_options() -> OpenOptions {
 }
 
 /// Converts the result of an operation on `path`, so that a missing file is `None` and other errors name the path.
-pub(super) fn none_if_missing<T>(
+pub(super) fn not_found_as_none<T>(
     path: &Path,
     result: io::Result<T>,
 ) -> Result<Option<T>, DataDirError> {
@@ -37,18 +37,18 @@ pub(super) fn none_if_missing<T>(
 
 /// Reads a text file, or returns `None` if it is missing. Invalid UTF-8 is replaced instead of causing an I/O error, so
 /// that the caller's checks report the file as damaged.
-pub(super) fn read_text(path: &Path) -> Result<Option<String>, DataDirError> {
-    let bytes = none_if_missing(path, fs::read(path))?;
+pub(super) fn read_optional_text_file(path: &Path) -> Result<Option<String>, DataDirError> {
+    let bytes = not_found_as_none(path, fs::read(path))?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
-pub(super) fn read_toml<T: DeserializeOwned>(
+pub(super) fn read_checksummed_toml<T: DeserializeOwned>(
     root: &Path,
     name: &str,
 ) -> Result<Option<T>, DataDirError> {
     let path = root.join(name);
-    let Some(text) = read_text(&path)? else {
+    let Some(text) = read_optional_text_file(&path)? else {
         return Ok(None);
     };
     let value = parse_toml(&path, &text)?;
@@ -61,7 +61,7 @@ pub(super) fn parse_toml<T: DeserializeOwned>(path: &Path, text: &str) -> Result
 }
 
 /// Writes a checksummed TOML file in the data directory, atomically and durably.
-pub(super) fn write_toml(
+pub(super) fn write_checksummed_toml(
     root: &Path,
     name: &str,
     value: &impl Serialize,
@@ -74,20 +74,20 @@ pub(super) fn write_toml(
 /// Durably removes a file from the data directory, if it exists.
 pub(super) fn remove_durably(root: &Path, name: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
-    none_if_missing(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| sync_folder(root))
+    not_found_as_none(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| fsync_directory(root))
 }
 
 /// Replaces the content of a file in the data directory, atomically and durably.
 pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
     let new = root.join(format!("{name}.new"));
-    let opened = write_options().truncate(true).open(&new);
+    let opened = private_file_write_options().truncate(true).open(&new);
     let mut file = opened.map_err(path_error(&new))?;
     file.write_all(text.as_bytes())
         .and_then(|()| file.sync_all())
         .map_err(path_error(&new))?;
     fs::rename(&new, &path).map_err(path_error(&path))?;
-    sync_folder(root)
+    fsync_directory(root)
 }
 
 /// Durably creates a directory that only its owner can access. Does not create parent directories.
@@ -95,7 +95,7 @@ pub(super) fn create_private_directory(path: &Path) -> Result<(), DataDirError> 
     glimpse_store::file::disk::make_folder(path, 0o700).map_err(path_error(path))
 }
 
-pub(super) fn sync_folder(path: &Path) -> Result<(), DataDirError> {
+pub(super) fn fsync_directory(path: &Path) -> Result<(), DataDirError> {
     File::open(path)
         .and_then(|folder| folder.sync_all())
         .map_err(path_error(path))

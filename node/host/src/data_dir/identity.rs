@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     checksum,
     error::{DataDirError, damaged_file_error, path_error},
-    files::{parse_toml, read_text},
+    files::{parse_toml, read_optional_text_file},
 };
 
 /// The version of the directory layout that this build reads and writes.
@@ -84,7 +84,7 @@ pub fn new_raft_id() -> u64 {
 }
 
 /// Reads and validates `FORMAT`. Returns `None` if the file is missing.
-pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
+pub(super) fn read_data_dir_identity(root: &Path) -> Result<Option<Identity>, DataDirError> {
     /// The fields that `FORMAT` has in every version.
     #[derive(Deserialize)]
     struct Versions {
@@ -93,14 +93,14 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
         formats: Formats,
     }
     let path = root.join("FORMAT");
-    let Some(text) = read_text(&path)? else {
+    let Some(text) = read_optional_text_file(&path)? else {
         return Ok(None);
     };
     // Check the versions first, because other versions may structure the rest differently.
     let found: Versions = parse_toml(&path, &text)?;
     let log = root.join("registry/log");
     let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
-    let unknown = describe_unsupported_versions(found.version, found.formats, in_log);
+    let unknown = describe_unsupported_format_versions(found.version, found.formats, in_log);
     if !unknown.is_empty() {
         return Err(DataDirError::Format {
             dir: root.to_owned(),
@@ -125,7 +125,11 @@ pub(super) fn read_identity(root: &Path) -> Result<Option<Identity>, DataDirErro
 
 /// Describes each format version that this build does not support. `in_log` is the version found in the log files
 /// themselves.
-fn describe_unsupported_versions(layout: u32, found: Formats, in_log: Option<u32>) -> Vec<String> {
+fn describe_unsupported_format_versions(
+    layout: u32,
+    found: Formats,
+    in_log: Option<u32>,
+) -> Vec<String> {
     let mut known = supported_format_versions();
     known.insert("layout".to_owned(), FORMAT_VERSION);
     let in_log = in_log.map(|version| ("log".to_owned(), version));

@@ -10,13 +10,16 @@ use rustix::fs::FlockOperation;
 
 use super::{
     error::{DataDirError, path_error},
-    files::write_options,
+    files::private_file_write_options,
 };
 
 /// Takes the lock without waiting, and writes this process's ID to the file. Closing the file releases the lock.
 pub(super) fn lock(root: &Path) -> Result<File, DataDirError> {
     let path = root.join("LOCK");
-    let opened = write_options().read(true).truncate(false).open(&path);
+    let opened = private_file_write_options()
+        .read(true)
+        .truncate(false)
+        .open(&path);
     let mut file = opened.map_err(path_error(&path))?;
     if !file.metadata().map_err(path_error(&path))?.is_file() {
         return Err(path_error(&path)(io::Error::other("not a regular file")));

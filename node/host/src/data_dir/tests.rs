@@ -27,7 +27,7 @@ fn snapshot_files(root: &Path) -> BTreeMap<String, (Vec<u8>, std::time::SystemTi
 }
 
 #[test]
-fn identity_survives_restart() {
+fn data_directory_identity_survives_reopening() {
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("data");
     let first = DataDir::open(&root, NOW).unwrap();
@@ -48,7 +48,7 @@ fn identity_survives_restart() {
 }
 
 #[test]
-fn directory_identities_are_unique() {
+fn new_data_directories_get_distinct_ids() {
     let temp = tempfile::tempdir().unwrap();
     let a = DataDir::open(&temp.path().join("a"), NOW).unwrap();
     let b = DataDir::open(&temp.path().join("b"), NOW).unwrap();
@@ -116,8 +116,8 @@ fn directory_of_other_user_is_rejected() {
         return;
     }
     // When the directory belongs to another user, opening it checks who would own a newly created file.
-    assert!(super::creates_files_as(temp.path(), ours));
-    assert!(!super::creates_files_as(temp.path(), ours + 4711));
+    assert!(super::new_files_have_owner(temp.path(), ours));
+    assert!(!super::new_files_have_owner(temp.path(), ours + 4711));
     let before = snapshot_files(temp.path());
     let error = DataDir::inspect(temp.path()).unwrap_err();
     assert!(matches!(error, DataDirError::Owner { .. }), "{error}");
@@ -182,7 +182,7 @@ fn begin_registry(root: &Path) {
 }
 
 #[test]
-fn incomplete_registry_is_rejected() {
+fn data_directory_missing_registry_files_is_rejected() {
     for part in super::REGISTRY_PARTS {
         let temp = tempfile::tempdir().unwrap();
         DataDir::open(temp.path(), NOW)
@@ -273,7 +273,7 @@ fn missing_format_file_is_rejected() {
 }
 
 #[test]
-fn interrupted_initialization_is_repeated() {
+fn partly_initialized_data_directory_opens_successfully() {
     for left in [
         &["LOCK"][..],
         &["LOCK", "registry/"],

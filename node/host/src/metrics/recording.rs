@@ -59,7 +59,7 @@ impl Metrics {
     ) -> RouteMetrics {
         let labels = RequestLabels {
             route,
-            method: method_label(method),
+            method: http_method_metric_label(method),
             status: status_class(status),
         };
         RouteMetrics {
@@ -73,7 +73,7 @@ impl Metrics {
     /// Counts one request whose handler panicked.
     pub fn record_panic(&self) {
         self.http_panics.inc();
-        self.http_last_panic.set(unix_seconds());
+        self.http_last_panic.set(current_unix_seconds());
     }
 
     /// The released name of [`Self::record_panic`].
@@ -85,7 +85,7 @@ impl Metrics {
     /// Returns true if a handler panicked less than `within` ago.
     pub fn has_recent_panic(&self, within: Duration) -> bool {
         let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
-        self.http_panics.get() > 0 && unix_seconds() - self.http_last_panic.get() < within
+        self.http_panics.get() > 0 && current_unix_seconds() - self.http_last_panic.get() < within
     }
 
     /// The released name of [`Self::has_recent_panic`].
@@ -109,12 +109,12 @@ impl Metrics {
     }
 }
 
-pub(super) fn unix_seconds() -> i64 {
+pub(super) fn current_unix_seconds() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     i64::try_from(now.unwrap_or_default().as_secs()).unwrap_or(i64::MAX)
 }
 
-fn method_label(method: &http::Method) -> &'static str {
+fn http_method_metric_label(method: &http::Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",
         "HEAD" => "HEAD",

@@ -1,6 +1,6 @@
 //! Tests of metric names, descriptions and scrape output.
 
-use super::{recording::unix_seconds, *};
+use super::{recording::current_unix_seconds, *};
 
 #[test]
 fn metrics_reference_is_current() {
@@ -35,7 +35,7 @@ fn recent_panic_is_reported() {
     assert!(!metrics.has_recent_panic(minute));
     metrics.record_panic();
     assert!(metrics.has_recent_panic(minute));
-    metrics.http_last_panic.set(unix_seconds() - 60);
+    metrics.http_last_panic.set(current_unix_seconds() - 60);
     assert!(!metrics.has_recent_panic(minute));
 }
 

@@ -119,7 +119,7 @@ impl AccessLog {
 }
 
 /// Writes an RFC 3339 timestamp with microseconds, matching the other log lines.
-fn write_time(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
+fn write_log_timestamp(out: &mut Vec<u8>, now: Duration) -> std::io::Result<()> {
     timestamp::write(out, Timestamp(now.as_secs().saturating_mul(1_000_000)));
     out.pop();
     write!(out, ".{:06}Z", now.subsec_micros())
@@ -141,7 +141,7 @@ fn write_json_access_line(
         serde_json::to_writer(out, &number)
     }
     out.extend_from_slice(b"{\"timestamp\":\"");
-    write_time(out, now)?;
+    write_log_timestamp(out, now)?;
     out.extend_from_slice(b"\",\"level\":\"INFO\",\"message\":\"request\",\"request.id\":");
     serde_json::to_writer(&mut *out, access.id)?;
     // Methods and routes contain no characters that JSON escapes.
@@ -181,7 +181,7 @@ fn write_human_access_line(
     now: Duration,
     access: &Access<'_>,
 ) -> std::io::Result<()> {
-    write_time(out, now)?;
+    write_log_timestamp(out, now)?;
     write!(
         out,
         "  INFO {ACCESS}: request request.id={:?} http.method={} http.route={} http.status={} \
@@ -232,7 +232,7 @@ mod tests {
     };
 
     #[test]
-    fn json_line_has_every_field() {
+    fn json_access_log_line_has_every_field() {
         let (log, text) = AccessLog::capturing(false);
         log.write(&ACCESSED);
         log.write(&Access {
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn overflowing_lines_are_dropped_whole() {
+    fn full_log_buffer_drops_whole_lines() {
         let shared = Arc::new(SharedLog::new(600));
         let log = AccessLog(Some(AccessSink {
             shared: Arc::clone(&shared),

@@ -79,12 +79,15 @@ fn encode_journal_entry(mut fields: Map<String, Value>) -> String {
     };
     fields.remove("timestamp");
     let message = fields.remove("message");
-    let mut message = message.as_ref().map(encode_value).unwrap_or_default();
+    let mut message = message
+        .as_ref()
+        .map(escape_and_truncate_journal_value)
+        .unwrap_or_default();
     let mut entry = format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=glimpse\n");
     for (key, value) in &fields {
         let name = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         let name = name.to_ascii_uppercase();
-        let value = encode_value(value);
+        let value = escape_and_truncate_journal_value(value);
         entry.extend(["GLIMPSE_", name.as_str(), "=", value.as_str(), "\n"]);
         if key != "target" {
             message.extend([" ", key.as_str(), "=", value.as_str()]);
@@ -95,7 +98,7 @@ fn encode_journal_entry(mut fields: Map<String, Value>) -> String {
 }
 
 /// Escapes control characters, so that a user's text cannot begin another field.
-fn encode_value(value: &Value) -> String {
+fn escape_and_truncate_journal_value(value: &Value) -> String {
     let text = value
         .as_str()
         .map_or_else(|| value.to_string(), escape_inline);

@@ -89,7 +89,7 @@ const MOVED: &[(&str, &str)] = &[
 
 /// Adds a directive for each moved module, with the level that `filter` gives the module's old path. A directive that
 /// names the new path takes precedence.
-pub(super) fn with_moved_modules(filter: Targets) -> Targets {
+pub(super) fn translate_old_log_targets(filter: Targets) -> Targets {
     if !filter
         .iter()
         .any(|(target, _)| target.starts_with("glimpse"))

@@ -63,7 +63,7 @@ pub fn listener_token(
 }
 
 /// The middleware that checks the token. `listen` is the address that the listener is bound to.
-pub(super) async fn check_token(
+pub(super) async fn require_admin_token_for_writes(
     State((own, listen)): State<(Arc<ListenerToken>, SocketAddr)>,
     mut request: Request,
     next: Next,

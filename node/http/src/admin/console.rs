@@ -51,11 +51,11 @@ pub fn router<S: Clone + Send + Sync + 'static>(
     tenant_data: Router<S>,
     history: Arc<History>,
 ) -> Router<S> {
-    let samples = move |uri: Uri| std::future::ready(history_response(&history, &uri));
+    let samples = move |uri: Uri| std::future::ready(traffic_history_response(&history, &uri));
     let api = public
         .route("/console/api/history", get(samples))
         .route_layer(middleware::from_fn(require_token_for_host_names))
-        .merge(tenant_data.route_layer(middleware::from_fn(require_token)));
+        .merge(tenant_data.route_layer(middleware::from_fn(require_admin_token)));
     // The redirects are relative, so that they also work behind a proxy that adds a prefix.
     api.route("/console", get(async || Redirect::permanent("console/")))
         .route("/", get(async || Redirect::temporary("console/")))
@@ -91,14 +91,14 @@ pub fn cache_summary(cache: &Cache) -> Value {
     })
 }
 
-fn history_response(history: &History, uri: &Uri) -> Response {
+fn traffic_history_response(history: &History, uri: &Uri) -> Response {
     match parameter(uri, "seconds").and_then(|seconds| seconds.parse().ok()) {
         Some(seconds) => json(StatusCode::OK, &history.recent_samples(seconds)),
         None => error_response(StatusCode::BAD_REQUEST, "seconds must be a whole number"),
     }
 }
 
-async fn require_token(request: Request, next: Next) -> Response {
+async fn require_admin_token(request: Request, next: Next) -> Response {
     if has_token(&request) {
         return next.run(request).await;
     }
@@ -106,7 +106,7 @@ async fn require_token(request: Request, next: Next) -> Response {
 }
 
 async fn require_token_for_host_names(request: Request, next: Next) -> Response {
-    if has_token(&request) || request.headers().get(HOST).is_some_and(is_fixed_address) {
+    if has_token(&request) || request.headers().get(HOST).is_some_and(is_ip_or_localhost) {
         return next.run(request).await;
     }
     let why = "the console needs the admin token unless it is opened by IP address or as localhost";
@@ -114,7 +114,7 @@ async fn require_token_for_host_names(request: Request, next: Next) -> Response 
 }
 
 /// Returns true if DNS has no say in where a `Host` header leads.
-fn is_fixed_address(host: &HeaderValue) -> bool {
+fn is_ip_or_localhost(host: &HeaderValue) -> bool {
     Authority::try_from(host.as_bytes()).is_ok_and(|authority| {
         let host = authority.host().trim_matches(['[', ']']);
         host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok()

@@ -21,7 +21,7 @@ pub struct Finding {
 impl Finding {
     /// Formats the subject of a finding about an image's copies in a store.
     #[doc(hidden)]
-    pub fn copy_subject(image: impl Display, store: &str) -> String {
+    pub fn format_image_in_store(image: impl Display, store: &str) -> String {
         format!("image {image} in store {store}")
     }
 

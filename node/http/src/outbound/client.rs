@@ -189,7 +189,7 @@ impl Outbound {
     ) -> Result<Fetch, FetchError> {
         let source = FetchSource {
             is_import: false,
-            ..self.import_source(url, HeaderMap::new(), follow)
+            ..self.build_import_fetch_source(url, HeaderMap::new(), follow)
         };
         Fetch::open(source, range, cap).await
     }
@@ -197,7 +197,7 @@ impl Outbound {
     /// Starts fetching the source of an import. No client waits for an import, so this retries more persistently than
     /// [`Self::get`]: it honors `Retry-After`, resumes for as long as it makes progress, and can start over.
     pub async fn download(self: &Arc<Self>, url: &str, cap: u64) -> Result<Fetch, FetchError> {
-        let source = self.import_source(url, HeaderMap::new(), RedirectPolicy::All);
+        let source = self.build_import_fetch_source(url, HeaderMap::new(), RedirectPolicy::All);
         Fetch::open(source, None, cap).await
     }
 
@@ -212,11 +212,11 @@ impl Outbound {
         let mut token = token.clone();
         token.set_sensitive(true);
         let headers = HeaderMap::from_iter([(HeaderName::from_static("x-auth-token"), token)]);
-        let source = self.import_source(url, headers, RedirectPolicy::Never);
+        let source = self.build_import_fetch_source(url, headers, RedirectPolicy::Never);
         Fetch::open(source, None, cap).await
     }
 
-    fn import_source(
+    fn build_import_fetch_source(
         self: &Arc<Self>,
         url: &str,
         headers: HeaderMap,

@@ -16,7 +16,7 @@ use super::{
         require_success_status,
     },
     error::{FetchError, format_request_error},
-    retry_delays::retry_after,
+    retry_delays::parse_retry_after,
 };
 
 /// The delays between attempts, which double each time.
@@ -51,7 +51,7 @@ impl FetchSource {
 
     /// Sends the first request of a fetch. An import retries it a limited number of times while the server responds
     /// with `Retry-After`.
-    async fn send_first_request(
+    async fn send_initial_get_with_retries(
         &self,
         range: Option<&Range<u64>>,
         deadline: Instant,
@@ -64,7 +64,7 @@ impl FetchSource {
         let mut delays = RETRY_DELAYS.with_max_times(max_retries).build();
         loop {
             let response = self.send_get(headers.clone(), deadline).await?;
-            let Some((wait, delay)) = self.requested_wait(&response).zip(delays.next()) else {
+            let Some((wait, delay)) = self.retry_after_delay(&response).zip(delays.next()) else {
                 return Ok(response);
             };
             drop(response);
@@ -74,8 +74,8 @@ impl FetchSource {
 
     /// Returns how long an import should wait because of `Retry-After`, or `None` if the header is absent or this is
     /// not an import.
-    fn requested_wait(&self, response: &Response) -> Option<Duration> {
-        let delay = retry_after(response).filter(|_| self.is_import)?;
+    fn retry_after_delay(&self, response: &Response) -> Option<Duration> {
+        let delay = parse_retry_after(response).filter(|_| self.is_import)?;
         Some(delay.min(self.outbound.max_import_wait))
     }
 }
@@ -113,7 +113,9 @@ impl Fetch {
         cap: u64,
     ) -> Result<Self, FetchError> {
         let deadline = Instant::now() + source.outbound.config.timeout;
-        let response = source.send_first_request(range.as_ref(), deadline).await?;
+        let response = source
+            .send_initial_get_with_retries(range.as_ref(), deadline)
+            .await?;
         let at = range.as_ref().map_or(0, |range| range.start);
         let (head, skip) = validate_range_response(&response, at, range.as_ref())?;
         let end = range.map(|range| range.end).or(head.size);
@@ -160,7 +162,10 @@ impl Fetch {
         sleep_within_deadline(backoff_delay(self.restarts), self.deadline).await;
         self.restarts += 1;
         self.needs_restart = false;
-        let response = self.source.send_first_request(None, self.deadline).await?;
+        let response = self
+            .source
+            .send_initial_get_with_retries(None, self.deadline)
+            .await?;
         let (head, _) = validate_range_response(&response, 0, None)?;
         if head.size.is_some_and(|size| size > self.max_bytes) {
             return Err(FetchError::TooLarge(self.max_bytes));
@@ -213,7 +218,7 @@ impl Fetch {
             }
             let overflow = std::mem::take(&mut self.overflow);
             if !overflow.is_empty() {
-                match self.take_in_range(overflow)? {
+                match self.trim_to_range_and_advance(overflow)? {
                     Some(bytes) => return Ok(Some(bytes)),
                     None => continue,
                 }
@@ -229,7 +234,7 @@ impl Fetch {
                 Ok(Ok(Some(bytes))) => {
                     match self.min_rate.add(waited, bytes.len(), idle, minimum) {
                         Err(_) => "the transfer was slower than outbound.min_rate".to_owned(),
-                        Ok(()) => match self.take_in_range(bytes)? {
+                        Ok(()) => match self.trim_to_range_and_advance(bytes)? {
                             Some(bytes) => return Ok(Some(bytes)),
                             None => continue,
                         },
@@ -253,7 +258,7 @@ impl Fetch {
     }
 
     /// Returns the part of the received bytes that is within the requested range, if any.
-    fn take_in_range(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
+    fn trim_to_range_and_advance(&mut self, mut bytes: Bytes) -> Result<Option<Bytes>, FetchError> {
         if Instant::now() >= self.deadline {
             return Err(FetchError::Slow);
         }
@@ -298,7 +303,7 @@ impl Fetch {
             let response = match self.source.send_get(headers, self.deadline).await {
                 Ok(response) if matches!(response.status().as_u16(), 429 | 500..=599) => {
                     failure = format!("status {}", response.status());
-                    wait = self.source.requested_wait(&response).unwrap_or_default();
+                    wait = self.source.retry_after_delay(&response).unwrap_or_default();
                     continue;
                 }
                 Ok(response) => response,

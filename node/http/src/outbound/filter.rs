@@ -74,7 +74,7 @@ impl UrlFilter {
             return Err(UrlRejected("the IP address is in a non-standard form"));
         }
         // The host lists have IPv6 addresses without the brackets that `Host` would print.
-        let address = ip_address(&host);
+        let address = host_ip_address(&host);
         let name = address.map_or_else(|| host.to_string(), |address| address.to_string());
         let plain = normalize_host(&name);
         if !passes_allow_and_deny_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
@@ -104,7 +104,7 @@ impl UrlFilter {
         let passed: Vec<IpAddr> = resolved
             .iter()
             .copied()
-            .filter(|address| !is_local_or_special(*address) && !denied(*address))
+            .filter(|address| !is_local_or_special_ip(*address) && !denied(*address))
             .collect();
         if passed.is_empty() {
             return Err(UrlRejected("the host has no allowed address"));
@@ -126,7 +126,7 @@ fn passes_allow_and_deny_lists<T: PartialEq<U>, U: ?Sized>(
     }
 }
 
-fn ip_address(host: &Host<&str>) -> Option<IpAddr> {
+fn host_ip_address(host: &Host<&str>) -> Option<IpAddr> {
     match *host {
         Host::Ipv4(address) => Some(address.into()),
         Host::Ipv6(address) => Some(address.into()),
@@ -140,7 +140,7 @@ fn normalize_host(host: &str) -> String {
 
 /// Returns true for a loopback, link-local, unspecified, broadcast or multicast address, including such an IPv4 address
 /// embedded in an IPv6 address.
-fn is_local_or_special(address: IpAddr) -> bool {
+fn is_local_or_special_ip(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_local_or_special_v4(address),
         IpAddr::V6(address) => {
@@ -393,7 +393,7 @@ mod tests {
         fn accepted_urls_are_never_local(text in "https?://\\PC{0,40}") {
             if let Ok(url) = any_port().url(&text) {
                 let host = url.host().unwrap();
-                prop_assert!(ip_address(&host).is_none_or(|address| !is_local_or_special(address)), "{}", url);
+                prop_assert!(host_ip_address(&host).is_none_or(|address| !is_local_or_special_ip(address)), "{}", url);
             }
         }
     }

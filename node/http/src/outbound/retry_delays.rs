@@ -27,7 +27,7 @@ impl Default for RetryAfterTable {
 impl RetryAfterTable {
     /// Records the delay that a response asks for with `Retry-After`, capped at `max_delay`.
     pub(super) fn record_delay(&self, url: &Url, response: &Response, max_delay: Duration) {
-        if let Some(delay) = retry_after(response) {
+        if let Some(delay) = parse_retry_after(response) {
             let end = Instant::now() + delay.min(max_delay);
             self.0.insert(url.clone(), end);
         }
@@ -40,7 +40,7 @@ impl RetryAfterTable {
 }
 
 /// Returns the delay that a 429 or 503 response asks for. `Retry-After` may be a number of seconds or a date.
-pub(super) fn retry_after(response: &Response) -> Option<Duration> {
+pub(super) fn parse_retry_after(response: &Response) -> Option<Duration> {
     if !matches!(response.status().as_u16(), 429 | 503) {
         return None;
     }

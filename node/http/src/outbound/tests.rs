@@ -214,7 +214,7 @@ async fn dns_rebinding_is_rejected() {
 }
 
 #[tokio::test]
-async fn connection_uses_filtered_address() {
+async fn fetch_connects_without_second_dns_lookup() {
     let server = Server::start([ok_response("Content-Length: 2\r\n", "ok")]).await;
     let dns = Arc::new(Rebinding(Mutex::new(["127.0.0.1".parse().unwrap()].into())));
     let outbound = Outbound::with_dns(

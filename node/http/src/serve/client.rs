@@ -96,13 +96,13 @@ impl Client {
     }
 
     /// Takes the pending interim response, if there is one.
-    pub(super) fn take_interim(&self) -> Option<Interim> {
+    pub(super) fn take_interim_response(&self) -> Option<Interim> {
         let is_pending = self.0.has_interim.load(Ordering::Acquire);
         is_pending.then(|| self.0.interim.lock().take()).flatten()
     }
 
     /// Puts back the unsent rest of an interim response. `None` means that it was sent completely.
-    pub(super) fn put_back_interim(&self, left: Option<Interim>) {
+    pub(super) fn requeue_interim_response(&self, left: Option<Interim>) {
         self.0.has_interim.store(left.is_some(), Ordering::Release);
         *self.0.interim.lock() = left;
     }
@@ -147,7 +147,7 @@ impl Client {
     }
 
     /// Records what a socket error reveals about why the connection was lost.
-    pub(super) fn record_error(&self, error: &io::Error) {
+    pub(super) fn record_disconnect_cause(&self, error: &io::Error) {
         // `TCP_USER_TIMEOUT` produces this error.
         if error.kind() == io::ErrorKind::TimedOut {
             self.0.slow.store(true, Ordering::Relaxed);
@@ -181,7 +181,7 @@ mod tests {
             (Errno::CONNRESET.into(), "left"),
         ] {
             let client = client("192.0.2.1:1");
-            client.record_error(&error);
+            client.record_disconnect_cause(&error);
             assert_eq!(client.disconnect_reason(), why, "{error}");
         }
     }

@@ -145,7 +145,7 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Marks the remaining connections as aborted, so that the access log attributes their end to the shutdown.
-    pub(super) fn mark_aborted(&self) {
+    pub(super) fn mark_connections_aborted(&self) {
         self.aborted.store(true, Ordering::Relaxed);
     }
 
@@ -161,7 +161,7 @@ impl<S: Service> ListenerState<S> {
     pub(super) fn reject_connection(&self, stream: TcpStream, peer: SocketAddr, client: IpAddr) {
         self.counters.refused.inc();
         let mut rejector = self.rejector.lock();
-        if let Some(count) = rejector.count_rejection(Instant::now()) {
+        if let Some(count) = rejector.count_rejection_for_throttled_log(Instant::now()) {
             tracing::warn!(
                 count,
                 listener = %self.address,
@@ -235,7 +235,7 @@ impl<S: Service> ListenerState<S> {
                 return Ok(());
             };
             let draining = Arc::clone(&self.draining);
-            offers.add_offer(offer);
+            offers.add_prepared_read(offer);
             let served = offers.serve_prepared_reads(idle, &self.settings, draining);
             stream = served
                 .await
@@ -276,7 +276,7 @@ impl<S: Service> ListenerState<S> {
                 ended = Pin::new(&mut connection).poll(context);
             }
             if ended.is_pending()
-                && let Some(offer) = client.handover().take_offer()
+                && let Some(offer) = client.handover().take_offer_if_flushed()
             {
                 return Poll::Ready(Ok(Some(offer)));
             }
@@ -288,7 +288,7 @@ impl<S: Service> ListenerState<S> {
         };
         let parts = connection.into_parts();
         let mut stream = parts.io.into_inner();
-        stream.put_back(&parts.read_buf);
+        stream.push_back_unread_bytes(&parts.read_buf);
         Ok(Some((offer, stream)))
     }
 
@@ -308,7 +308,7 @@ impl<S: Service> ListenerState<S> {
     }
 
     /// Waits until the listener is draining.
-    async fn wait_for_drain(&self) {
+    async fn wait_until_draining_starts(&self) {
         let mut drained = pin!(self.drain.notified());
         // Register for the drain notification before checking the flag, so that a drain starting in between is seen.
         drained.as_mut().enable();
@@ -325,7 +325,7 @@ impl<S: Service> ListenerState<S> {
     ) -> Result<Option<SocketAddr>, HeaderError> {
         let header = proxy::read_proxied_client_address(stream, peer, self.settings.header_bytes);
         let grace = async {
-            self.wait_for_drain().await;
+            self.wait_until_draining_starts().await;
             sleep(self.settings.idle_grace).await;
         };
         tokio::select! {
@@ -342,7 +342,7 @@ impl<S: Service> ListenerState<S> {
         });
         tokio::select! {
             biased;
-            () = self.wait_for_drain() => Ok(None),
+            () = self.wait_until_draining_starts() => Ok(None),
             accepted = timeout(tls.handshake_timeout, accept) => match accepted {
                 Ok(accepted) => accepted.map(|stream| Some(Stream::Tls(Box::new(stream)))),
                 Err(_) => Err(io::ErrorKind::TimedOut.into()),

@@ -49,7 +49,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FileReads<S> {
     ) -> Poll<io::Result<usize>> {
         let Self { stream, mappings } = &mut *self;
         match mappings.get() {
-            Some(mappings) => send::poll_copy(Pin::new(stream), mappings, context, slices),
+            Some(mappings) => {
+                send::poll_write_avoiding_mmap_reads(Pin::new(stream), mappings, context, slices)
+            }
             None => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }

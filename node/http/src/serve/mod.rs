@@ -325,7 +325,7 @@ impl Server {
             }
         }
         let cut = connections.len();
-        serving.mark_aborted();
+        serving.mark_connections_aborted();
         connections.abort_all();
         while let Some(ended) = connections.join_next().await {
             record_connection_end(&counters, &mut bad_request_log, ended);

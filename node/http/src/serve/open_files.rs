@@ -22,7 +22,8 @@ pub fn fit_connection_limits(config: &mut Config) {
         Err(_) => limit.current,
     };
     let Some(max_files) = max_files else { return };
-    let capacity = connection_capacity(config, usize::try_from(max_files).unwrap_or(usize::MAX));
+    let capacity =
+        max_connections_for_file_limit(config, usize::try_from(max_files).unwrap_or(usize::MAX));
     let limits = &mut config.limits;
     if capacity >= limits.connections {
         return;
@@ -43,13 +44,13 @@ pub fn fit_connection_limits(config: &mut Config) {
 }
 
 /// Returns the number of connections that fit within a limit of `files` open files.
-fn connection_capacity(config: &Config, files: usize) -> usize {
+fn max_connections_for_file_limit(config: &Config, files: usize) -> usize {
     let stores: usize = config.stores.iter().map(|store| store.threads).sum();
     let others = RESERVED_FILES
         .saturating_add(splice_descriptor_count())
         .saturating_add(config.admin.connections)
-        .saturating_add(max_store_reads(config))
-        .saturating_add(segment_descriptor_count(config))
+        .saturating_add(max_concurrent_store_reads(config))
+        .saturating_add(cache_file_descriptor_count(config))
         .saturating_add(stores);
     let left = files.saturating_sub(others);
     // An upload needs both a connection and a file.
@@ -65,13 +66,13 @@ fn splice_descriptor_count() -> usize {
 
 /// Returns the number of file descriptors that the disk cache needs at its full size. Each of its segment files is
 /// opened twice, once for direct I/O writes.
-fn segment_descriptor_count(config: &Config) -> usize {
+fn cache_file_descriptor_count(config: &Config) -> usize {
     let segments = config.cache.size.div_ceil(glimpse_cache::SEGMENT_SIZE);
     usize::try_from(segments.saturating_mul(2)).unwrap_or(usize::MAX)
 }
 
 /// Returns the maximum number of concurrent chunk reads from stores. Each needs a file or a connection.
-fn max_store_reads(config: &Config) -> usize {
+fn max_concurrent_store_reads(config: &Config) -> usize {
     let stores = config.stores.len().max(1);
     config.cache.max_fills.saturating_mul(stores)
 }
@@ -84,7 +85,7 @@ mod tests {
     fn connection_capacity_fits_open_file_limit() {
         let mut config = Config::default();
         config.cache.size = 50 << 30;
-        assert_eq!(segment_descriptor_count(&config), 400);
+        assert_eq!(cache_file_descriptor_count(&config), 400);
         let others = RESERVED_FILES
             + splice_descriptor_count()
             + config.admin.connections
@@ -92,15 +93,15 @@ mod tests {
             + 400
             + 10;
         for files in [others + 20, 1024, 4096, 1 << 20] {
-            let capacity = connection_capacity(&config, files);
+            let capacity = max_connections_for_file_limit(&config, files);
             let uploads = config.limits.concurrent_uploads.min(capacity);
             assert!(
                 capacity > 8 && others + capacity + uploads <= files + 1,
                 "{files}: {capacity}"
             );
         }
-        assert_eq!(connection_capacity(&config, 0), 8);
-        assert_eq!(connection_capacity(&config, others), 8);
-        assert!(connection_capacity(&config, 1 << 20) >= config.limits.connections);
+        assert_eq!(max_connections_for_file_limit(&config, 0), 8);
+        assert_eq!(max_connections_for_file_limit(&config, others), 8);
+        assert!(max_connections_for_file_limit(&config, 1 << 20) >= config.limits.connections);
     }
 }

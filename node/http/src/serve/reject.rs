@@ -54,7 +54,7 @@ impl Default for ConnectionRejector {
 
 impl ConnectionRejector {
     /// Counts one rejection. If it is time to log, returns the number of rejections since the last message.
-    pub(super) fn count_rejection(&mut self, now: Instant) -> Option<u64> {
+    pub(super) fn count_rejection_for_throttled_log(&mut self, now: Instant) -> Option<u64> {
         self.log_throttle.record(now)
     }
 
@@ -88,14 +88,20 @@ mod tests {
     fn rejection_logs_are_throttled() {
         let mut refusals = ConnectionRejector::default();
         let begin = Instant::now();
-        assert_eq!(refusals.count_rejection(begin), Some(1));
+        assert_eq!(refusals.count_rejection_for_throttled_log(begin), Some(1));
         for second in 0..60 {
             assert_eq!(
-                refusals.count_rejection(begin + Duration::from_secs(second)),
+                refusals.count_rejection_for_throttled_log(begin + Duration::from_secs(second)),
                 None
             );
         }
-        assert_eq!(refusals.count_rejection(begin + LOG_INTERVAL), Some(61));
-        assert_eq!(refusals.count_rejection(begin + LOG_INTERVAL), None);
+        assert_eq!(
+            refusals.count_rejection_for_throttled_log(begin + LOG_INTERVAL),
+            Some(61)
+        );
+        assert_eq!(
+            refusals.count_rejection_for_throttled_log(begin + LOG_INTERVAL),
+            None
+        );
     }
 }

@@ -24,7 +24,7 @@ use super::splice;
 /// call.
 const MIN_FILE_SEND_BYTES: usize = 32 << 10;
 
-/// Returns true if [`send_slices`] would send any of the slices from a file. It looks up each slice's file again, which
+/// Returns true if [`send_slices_zero_copy`] would send any of the slices from a file. It looks up each slice's file again, which
 /// is cheaper than passing it a list of the results.
 pub(super) fn has_file_backed_slices(mappings: &Mappings, slices: &[IoSlice<'_>]) -> bool {
     slices
@@ -44,7 +44,7 @@ pub const TLS_WRITE_BYTES: usize = 7 * (16 << 10);
 /// Writes a prefix of `slices` to a stream that must read the bytes itself, such as TLS, and returns the number
 /// written. Data that is mapped from disk is read from its file, so that a disk failure is an error instead of a signal
 /// that kills the process.
-pub(super) fn poll_copy(
+pub(super) fn poll_write_avoiding_mmap_reads(
     mut stream: Pin<&mut impl AsyncWrite>,
     mappings: &Mappings,
     context: &mut Context<'_>,
@@ -84,7 +84,7 @@ fn poll_copy_from_file(
 
 /// Writes a prefix of `slices` to a non-blocking socket, and returns the number of bytes written. Fails with
 /// `WouldBlock` if the socket currently accepts none.
-pub(super) fn send_slices(
+pub(super) fn send_slices_zero_copy(
     socket: impl AsFd,
     mappings: &Mappings,
     slices: &[IoSlice<'_>],

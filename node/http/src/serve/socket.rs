@@ -92,7 +92,7 @@ impl CountedStream {
     }
 
     /// Makes `bytes` the next bytes to be read.
-    pub(super) fn put_back(&mut self, bytes: &[u8]) {
+    pub(super) fn push_back_unread_bytes(&mut self, bytes: &[u8]) {
         self.unread = [bytes, &self.unread[..]].concat().into();
     }
 
@@ -106,15 +106,15 @@ impl CountedStream {
             .write_timer
             .get_or_insert_with(|| Box::pin(sleep(write_timeout)));
         ready!(timer.as_mut().poll(context));
-        self.record_sent(Err(ErrorKind::TimedOut.into()))
+        self.record_write_result(Err(ErrorKind::TimedOut.into()))
     }
 
-    fn record_sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
+    fn record_write_result(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
         match &result {
             Ok(count) => {
                 self.sent.inc_by(*count as u64);
             }
-            Err(error) => self.client.record_error(error),
+            Err(error) => self.client.record_disconnect_cause(error),
         }
         Poll::Ready(result)
     }
@@ -130,7 +130,7 @@ fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-fn poll_send(
+fn poll_send_zero_copy(
     stream: &TcpStream,
     mappings: &Mappings,
     context: &mut Context<'_>,
@@ -138,7 +138,7 @@ fn poll_send(
 ) -> Poll<io::Result<usize>> {
     loop {
         ready!(stream.poll_write_ready(context))?;
-        let send = || send::send_slices(stream, mappings, slices);
+        let send = || send::send_slices_zero_copy(stream, mappings, slices);
         match stream.try_io(Interest::WRITABLE, send) {
             // The socket was not ready after all. tokio has now cleared its readiness, so wait again.
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -168,7 +168,7 @@ impl AsyncRead for CountedStream {
                 read => read,
             },
         };
-        read.inspect_err(|error| self.client.record_error(error))?;
+        read.inspect_err(|error| self.client.record_disconnect_cause(error))?;
         self.received
             .inc_by((buffer.filled().len() - before) as u64);
         Poll::Ready(Ok(()))
@@ -185,7 +185,7 @@ impl AsyncWrite for CountedStream {
             Stream::Plain(stream) => Pin::new(stream).poll_write(context, data),
             Stream::Tls(stream) => Pin::new(stream).poll_write(context, data),
         };
-        self.record_sent(ready!(result))
+        self.record_write_result(ready!(result))
     }
 
     fn poll_write_vectored(
@@ -197,10 +197,12 @@ impl AsyncWrite for CountedStream {
         let mappings = &this.mappings;
         let mut write = || match &mut this.stream {
             Stream::Plain(stream) if send::has_file_backed_slices(mappings, slices) => {
-                poll_send(stream, mappings, context, slices)
+                poll_send_zero_copy(stream, mappings, context, slices)
             }
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Stream::Tls(stream) => send::poll_copy(Pin::new(stream), mappings, context, slices),
+            Stream::Tls(stream) => {
+                send::poll_write_avoiding_mmap_reads(Pin::new(stream), mappings, context, slices)
+            }
         };
         let result = match this.blocked_since {
             Some(since) if since.elapsed() > PAGE_OUT_THRESHOLD => run_blocking(&mut write),
@@ -211,7 +213,7 @@ impl AsyncWrite for CountedStream {
         };
         self.blocked_since = None;
         self.write_timer = None;
-        self.record_sent(result)
+        self.record_write_result(result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -221,13 +223,13 @@ impl AsyncWrite for CountedStream {
     /// Writes any pending interim response, then flushes. hyper flushes only when it has nothing left to write, so an
     /// interim response can safely be inserted here.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(mut interim) = self.client.take_interim() {
+        while let Some(mut interim) = self.client.take_interim_response() {
             let written = self.as_mut().poll_write(context, &interim.head);
             if let Poll::Ready(Ok(count)) = written {
                 interim.head.advance(count);
             }
             let left = (!interim.head.is_empty()).then_some(interim);
-            self.client.put_back_interim(left);
+            self.client.requeue_interim_response(left);
             ready!(written)?;
         }
         ready!(match &mut self.stream {
@@ -235,7 +237,7 @@ impl AsyncWrite for CountedStream {
             Stream::Tls(stream) => Pin::new(stream).poll_flush(context),
         })?;
         // No waker is needed, because the connection's task looks for a handover whenever hyper is pending.
-        if self.client.handover().stops_at_flush() {
+        if self.client.handover().record_flush_and_check_ready() {
             Poll::Pending
         } else {
             Poll::Ready(Ok(()))

@@ -412,12 +412,12 @@ impl Source for Chunk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn disk_tier_bytes_arrive_in_order() {
+async fn disk_cached_response_bytes_arrive_in_order() {
     assert_mixed_buffers_arrive_in_order(0).await;
 }
 
 #[tokio::test]
-async fn memory_tier_bytes_arrive_in_order() {
+async fn memory_cached_response_bytes_arrive_in_order() {
     assert_mixed_buffers_arrive_in_order(4 << 20).await;
 }
 

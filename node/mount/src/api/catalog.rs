@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn file_names_are_unique() {
+    fn clashing_image_names_get_unique_file_names() {
         let long = "€".repeat(100);
         let imitation = format!("twin~{}", id(1));
         let cases = [
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn added_hash_keeps_data_identity() {
+    fn image_that_gains_checksum_counts_as_same_data() {
         let version = |key: &str, value: &str| {
             let mut record = record(0, "a");
             record.image[key] = value.into();

@@ -184,7 +184,7 @@ impl ConnectionTask {
 }
 
 /// Returns true if an edge listens on the socket.
-pub(super) fn is_listening(layout: &Layout) -> bool {
+pub(super) fn is_edge_listening(layout: &Layout) -> bool {
     connect_to_edge(layout).is_ok()
 }
 

@@ -110,7 +110,7 @@ impl LazyImage {
     }
 
     /// Returns when a first open has made no progress for too long. The edge shows progress by touching the map.
-    async fn wait_until_stalled(self: &Arc<Self>) -> io::Result<()> {
+    async fn wait_until_first_open_stalls(self: &Arc<Self>) -> io::Result<()> {
         if !is_backing_file_unused(&self.metadata(|image| &image.file).await?) {
             return std::future::pending().await;
         }
@@ -148,7 +148,7 @@ impl LazyImage {
     }
 
     /// Marks a chunk as reported, and returns true if it was not before.
-    fn mark_reported(&self, index: u32) -> bool {
+    fn mark_chunk_read_reported(&self, index: u32) -> bool {
         let reported = self.reported.get(index as usize);
         reported.is_some_and(|reported| !reported.swap(true, Ordering::Relaxed))
     }
@@ -166,7 +166,7 @@ impl OpenImage for LazyImage {
     async fn confirm(self: Arc<Self>) -> io::Result<()> {
         tokio::select! {
             result = self.wait_until_opened() => result,
-            stalled = timeout(OPEN_TIMEOUT, self.wait_until_stalled()) => {
+            stalled = timeout(OPEN_TIMEOUT, self.wait_until_first_open_stalls()) => {
                 stalled.unwrap_or(Ok(()))?;
                 *self.timeouts.0.lock() = Some(Instant::now());
                 Err(io::Error::other("the edge is down, or gets no data from its upstream in time"))
@@ -180,7 +180,8 @@ impl OpenImage for LazyImage {
             return Ok(false);
         }
         self.file.read_exact_at(buffer, range.start)?;
-        for index in overlapping_chunks(range).filter(|index| self.mark_reported(*index)) {
+        for index in overlapping_chunks(range).filter(|index| self.mark_chunk_read_reported(*index))
+        {
             self.connection.report_read(index);
         }
         Ok(true)
@@ -194,7 +195,7 @@ impl OpenImage for LazyImage {
                 .missing_chunks_async(overlapping_chunks(&range))
                 .await?
             {
-                self.mark_reported(index);
+                self.mark_chunk_read_reported(index);
                 answers.push(self.connection.send_request(Subject::Chunk(index)));
             }
             is_answered = true;

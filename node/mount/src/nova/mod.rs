@@ -118,7 +118,7 @@ impl NovaView {
         }
     }
 
-    fn open_files(&self, backing: &BackingFile) -> io::Result<(File, ChunkMap)> {
+    fn open_backing_file_and_map(&self, backing: &BackingFile) -> io::Result<(File, ChunkMap)> {
         // The map comes first, because its lock keeps the edge from removing the files.
         let map = ChunkMap::open_shared(&self.layout, backing.name)?;
         let file = self.open_backing(backing)?;
@@ -148,7 +148,7 @@ impl NovaView {
     }
 
     /// Continues with a file that a dead mount had open.
-    fn take_over_file(
+    fn adopt_inherited_file(
         &self,
         inherited: InheritedFile,
     ) -> io::Result<(BackingFile, Arc<LazyImage>)> {
@@ -204,7 +204,7 @@ impl Source for NovaView {
     fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
         let (backing, metadata) = self.find_file(name)?;
         if is_backing_file_unused(&metadata)
-            && (self.timeouts.has_recent() || !connection::is_listening(&self.layout))
+            && (self.timeouts.has_recent() || !connection::is_edge_listening(&self.layout))
         {
             return Err(Errno::NOENT.into());
         }
@@ -259,7 +259,7 @@ impl Source for NovaView {
 
     fn open(&self, node: &Self::Node) -> io::Result<Arc<LazyImage>> {
         let backing = node.ok_or(Errno::ISDIR)?;
-        let opened = self.get_or_open(backing, || self.open_files(&backing));
+        let opened = self.get_or_open(backing, || self.open_backing_file_and_map(&backing));
         opened.map_err(|cause| {
             if cause.kind() == io::ErrorKind::NotFound {
                 // With this error the kernel resolves the path again, and finds the file that has replaced Nova's link.

@@ -84,7 +84,9 @@ impl Standby {
             if state.is_stopped {
                 return None;
             }
-            if let Err(cause) = state.ensure_running(&mut command, &mounted, connection.as_fd()) {
+            if let Err(cause) =
+                state.ensure_standby_running(&mut command, &mounted, connection.as_fd())
+            {
                 tracing::warn!(%cause, "cannot start the mount's standby");
                 return Some(RETRY_INTERVAL);
             }
@@ -115,18 +117,18 @@ impl Standby {
     pub(super) fn record_open_file(&self, handle: u64, inode: u64, image: &Arc<LazyImage>) {
         let mut state = self.0.lock();
         state.files.insert(handle, (inode, Arc::clone(image)));
-        state.update_child(|process| process.send_file(handle, inode, image));
+        state.send_to_standby(|process| process.send_file_descriptors(handle, inode, image));
     }
 
     pub(super) fn record_closed_file(&self, handle: u64) {
         let mut state = self.0.lock();
         state.files.remove(&handle);
-        state.update_child(|process| process.send(&Message::Closed(handle), &[]));
+        state.send_to_standby(|process| process.send(&Message::Closed(handle), &[]));
     }
 }
 
 impl State {
-    fn ensure_running(
+    fn ensure_standby_running(
         &mut self,
         command: &mut Command,
         mounted: &Message,
@@ -145,14 +147,14 @@ impl State {
         let process = Process::spawn(command)?;
         process.send(mounted, &[connection])?;
         for (handle, (inode, image)) in &self.files {
-            process.send_file(*handle, *inode, image)?;
+            process.send_file_descriptors(*handle, *inode, image)?;
         }
         self.process = Some(process);
         Ok(())
     }
 
     /// Sends a change to the child. A child that misses one is replaced.
-    fn update_child(&mut self, send: impl FnOnce(&Process) -> io::Result<()>) {
+    fn send_to_standby(&mut self, send: impl FnOnce(&Process) -> io::Result<()>) {
         if let Some(Err(cause)) = self.process.as_ref().map(send) {
             tracing::warn!(%cause, "the mount's standby does not respond; starting another");
             self.process = None;
@@ -183,7 +185,7 @@ impl Process {
         })
     }
 
-    fn send_file(&self, handle: u64, inode: u64, image: &LazyImage) -> io::Result<()> {
+    fn send_file_descriptors(&self, handle: u64, inode: u64, image: &LazyImage) -> io::Result<()> {
         let opened = OpenedFile {
             handle,
             inode,

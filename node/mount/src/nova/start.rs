@@ -23,7 +23,7 @@ use super::{NovaView, standby};
 use crate::{
     filesystem::ImageFilesystem,
     layout::{self, Layout},
-    resume::{resend_requests, resume_session},
+    resume::{resend_pending_fuse_requests, resume_fuse_session},
     session::{Mount, MountOptions, MountPoint},
 };
 
@@ -35,7 +35,7 @@ const OPTIONS: MountOptions = MountOptions {
 
 /// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
 pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
-    let view = prepare_view(instances_path)?;
+    let view = prepare_nova_mount_point(instances_path)?;
     let directory = view.layout.view();
     Mount::new(view, &directory, OPTIONS)
 }
@@ -43,11 +43,11 @@ pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
 /// Like [`mount_nova`], but open files survive the death of this process. `command` must call [`run_standby`].
 #[doc(hidden)]
 pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::Result<Mount> {
-    let view = prepare_view(instances_path)?;
+    let view = prepare_nova_mount_point(instances_path)?;
     let directory = view.layout.view();
     let standby = Arc::clone(&view.standby);
     let (session, point) = MountPoint::mount(view, &directory, OPTIONS)?;
-    serve_nova_view(session, point, standby, command)
+    serve_mount_with_standby(session, point, standby, command)
 }
 
 /// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
@@ -73,18 +73,18 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
     for (handle, file) in files {
         let inode = INodeNo(file.inode);
         let id = file.name.id;
-        match filesystem.source.take_over_file(file) {
+        match filesystem.source.adopt_inherited_file(file) {
             Ok((node, image)) => {
                 filesystem.restore_open_file(FileHandle(handle), inode, Some(node), image)
             }
             Err(cause) => tracing::error!(image = %id, %cause, "cannot take over an open file"),
         }
     }
-    let session = resume_session(filesystem, connection.as_fd(), OPTIONS.config())?;
-    serve_nova_view(session, point, standby, command)
+    let session = resume_fuse_session(filesystem, connection.as_fd(), OPTIONS.config())?;
+    serve_mount_with_standby(session, point, standby, command)
 }
 
-fn serve_nova_view(
+fn serve_mount_with_standby(
     session: Session<ImageFilesystem<NovaView>>,
     point: MountPoint,
     standby: Arc<standby::Standby>,
@@ -92,7 +92,7 @@ fn serve_nova_view(
 ) -> io::Result<Mount> {
     // On a new connection this only probes the kernel. Without the feature, a standby would leave the reads that were
     // under way waiting for ever, and their guests could not even be killed.
-    match resend_requests(session.as_fd()) {
+    match resend_pending_fuse_requests(session.as_fd()) {
         Ok(()) => standby.start(
             command,
             point.clone(),
@@ -108,7 +108,7 @@ fn serve_nova_view(
 }
 
 /// Creates the mount point, and returns the view to mount on it.
-fn prepare_view(instances_path: &Path) -> io::Result<NovaView> {
+fn prepare_nova_mount_point(instances_path: &Path) -> io::Result<NovaView> {
     let instances = File::open(instances_path)?;
     let owner = instances.metadata()?;
     let layout = Layout::new(instances_path);
@@ -118,8 +118,8 @@ fn prepare_view(instances_path: &Path) -> io::Result<NovaView> {
             return Err(io::Error::other(problem));
         }
     }
-    create_directory(&instances, layout::ROOT, &owner)?;
-    create_directory(
+    create_directory_with_owner(&instances, layout::ROOT, &owner)?;
+    create_directory_with_owner(
         &layout.open(layout.root(), OFlags::PATH)?,
         layout::VIEW,
         &owner,
@@ -128,7 +128,7 @@ fn prepare_view(instances_path: &Path) -> io::Result<NovaView> {
 }
 
 /// Creates a directory unless it exists, and gives it the user and group of `owner` so that the edge can write to it.
-fn create_directory(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
+fn create_directory_with_owner(parent: &File, name: &str, owner: &Metadata) -> io::Result<()> {
     match mkdirat(parent, name, Mode::RWXU) {
         // A dead mount exists too.
         Err(Errno::EXIST | Errno::NOTCONN) => return Ok(()),

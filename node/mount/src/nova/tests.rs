@@ -158,7 +158,7 @@ async fn only_zero_chunks_are_holes() {
 }
 
 #[tokio::test]
-async fn only_backing_files_are_shown() {
+async fn mount_lists_only_regular_backing_files() {
     let host = Host::new();
     assert_eq!(host.view.list(&None).unwrap().len(), 1);
     assert!(host.lookup(&format!("{NAME}.map")).is_err());
@@ -179,7 +179,7 @@ async fn symlinked_directory_is_not_followed() {
 }
 
 #[tokio::test]
-async fn irregular_map_file_fails_open() {
+async fn open_fails_if_chunk_map_is_not_regular() {
     let host = Host::new();
     let node = host.lookup(NAME).unwrap();
     let map = host.view.layout.chunk_map(host.name);
@@ -192,7 +192,7 @@ async fn irregular_map_file_fails_open() {
 }
 
 #[tokio::test]
-async fn view_protects_hard_linked_and_private_files() {
+async fn mount_hides_private_files_and_never_touches_hardlinks() {
     let host = Host::new();
     let node = host.lookup(NAME).unwrap();
     let path = host.view.layout.backing_file(host.name);
@@ -232,7 +232,7 @@ async fn shared_read_survives_cancelled_reader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn progress_cannot_extend_open_indefinitely() {
+async fn image_open_times_out_despite_progress_reports() {
     let host = Host::new();
     let opening = tokio::spawn(host.open().confirm());
     for second in 0..35 {

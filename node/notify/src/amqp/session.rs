@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     Delivery,
-    message::{format_event_json, wrap_in_envelope},
+    message::{format_event_json, wrap_in_oslo_envelope},
 };
 
 /// The reply code for declaring an exchange or a queue that exists with other settings.
@@ -59,7 +59,7 @@ impl Session {
         heartbeat_timeout: Duration,
     ) -> Result<Self, Error> {
         let (connection, socket) = connect_to_broker(broker, tls, heartbeat_timeout).await?;
-        let channel = open_channel(&connection).await?;
+        let channel = open_confirming_channel(&connection).await?;
         Ok(Self {
             broker: broker.to_string(),
             channel,
@@ -74,11 +74,11 @@ impl Session {
         self.connection.status().connected() && self.channel.status().connected()
     }
 
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(super) fn is_blocked_by_broker(&self) -> bool {
         self.connection.status().blocked()
     }
 
-    pub(super) async fn publish(
+    pub(super) async fn publish_events(
         &mut self,
         config: &NotificationsConfig,
         events: &[Event],
@@ -86,17 +86,25 @@ impl Session {
         delivery: &mut Delivery,
     ) -> Result<(), Error> {
         // Declare first, because a declaration may replace the channel and lose its pending confirms.
-        let keys = BTreeSet::from_iter(events.iter().flat_map(|it| routing_keys(&config.amqp, it)));
+        let keys = BTreeSet::from_iter(
+            events
+                .iter()
+                .flat_map(|it| routing_keys_for_event(&config.amqp, it)),
+        );
         for key in keys {
             if !self.declared.contains(&key) {
-                with_timeout(config.timeout, self.declare_queue(&config.amqp, &key)).await?;
+                with_timeout(
+                    config.timeout,
+                    self.declare_and_bind_queue(&config.amqp, &key),
+                )
+                .await?;
                 self.declared.insert(key);
             }
         }
         let mut rest = events;
         while let Some(first) = rest.first() {
             confirmed.retain(|(sequence, _)| *sequence >= first.sequence);
-            let (window, later) = rest.split_at(distinct_image_prefix_len(rest));
+            let (window, later) = rest.split_at(count_events_before_repeated_image(rest));
             match self
                 .publish_and_confirm(config, window, confirmed, delivery)
                 .await
@@ -104,11 +112,12 @@ impl Session {
                 Ok(()) => rest = later,
                 Err(error) => {
                     // Repeat the window only with a lower size limit. The broker has closed the channel.
-                    let limit = error.max_message_bytes();
+                    let limit = error.parse_broker_size_limit();
                     let limit = limit.filter(|limit| *limit < self.max_message_bytes);
                     self.max_message_bytes = limit.ok_or(error)?;
                     self.channel =
-                        with_timeout(config.timeout, open_channel(&self.connection)).await?;
+                        with_timeout(config.timeout, open_confirming_channel(&self.connection))
+                            .await?;
                 }
             }
         }
@@ -137,7 +146,7 @@ impl Session {
         let mut messages = Vec::new();
         let mut oversized = Vec::new();
         for event in events {
-            for key in routing_keys(&config.amqp, event) {
+            for key in routing_keys_for_event(&config.amqp, event) {
                 let body = format_amqp_body(config, event);
                 if body.len() > self.max_message_bytes {
                     oversized.push(event);
@@ -179,13 +188,17 @@ impl Session {
         delivery.sent += (events.len() - oversized.len()) as u64;
         delivery.position = events.last().map_or(delivery.position, |it| it.sequence);
         for event in oversized {
-            delivery.drop_oversized(AmqpConfig::NAME, event);
+            delivery.record_oversized_event(AmqpConfig::NAME, event);
         }
         Ok(())
     }
 
     /// Declares the exchange and a queue that is named after the routing key, so that messages wait for a consumer.
-    async fn declare_queue(&mut self, config: &AmqpConfig, key: &ShortString) -> lapin::Result<()> {
+    async fn declare_and_bind_queue(
+        &mut self,
+        config: &AmqpConfig,
+        key: &ShortString,
+    ) -> lapin::Result<()> {
         let exchange = ShortString::truncated(config.exchange.as_str());
         let durable = config.durable_queues || config.quorum_queues;
         let auto_delete = config.auto_delete;
@@ -198,7 +211,7 @@ impl Session {
         };
         let declared = self
             .channel
-            .queue_declare(key.clone(), options, queue_arguments(config))
+            .queue_declare(key.clone(), options, amqp_queue_arguments(config))
             .await;
         self.ignore_declare_conflict(declared.map(drop)).await?;
         let options = ExchangeDeclareOptions {
@@ -234,12 +247,12 @@ impl Session {
             return Err(error);
         }
         tracing::warn!(%error, "an exchange or queue exists with other settings and is used as it is");
-        self.channel = open_channel(&self.connection).await?;
+        self.channel = open_confirming_channel(&self.connection).await?;
         Ok(())
     }
 }
 
-async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
+async fn open_confirming_channel(connection: &Connection) -> lapin::Result<Channel> {
     let channel = connection.create_channel().await?;
     channel
         .confirm_select(ConfirmSelectOptions::default())
@@ -252,13 +265,13 @@ async fn open_channel(connection: &Connection) -> lapin::Result<Channel> {
 fn format_amqp_body(config: &NotificationsConfig, event: &Event) -> String {
     let message = format_event_json(event, &config.publisher_id, Uuid::new_v4());
     match config.amqp.driver {
-        AmqpDriver::MessagingV2 => wrap_in_envelope(&message),
+        AmqpDriver::MessagingV2 => wrap_in_oslo_envelope(&message),
         AmqpDriver::Messaging => message,
     }
 }
 
 /// Returns the event's routing key for each topic, such as `notifications.info`.
-fn routing_keys(config: &AmqpConfig, event: &Event) -> Vec<ShortString> {
+fn routing_keys_for_event(config: &AmqpConfig, event: &Event) -> Vec<ShortString> {
     let priority = event.priority.as_str().to_ascii_lowercase();
     let key = |topic: &String| ShortString::truncated(format!("{topic}.{priority}"));
     config.topics.iter().map(key).collect()
@@ -266,12 +279,12 @@ fn routing_keys(config: &AmqpConfig, event: &Event) -> Vec<ShortString> {
 
 /// Counts the leading events that all concern different images. Events without an image count as those of one image, so
 /// that they keep their order too.
-fn distinct_image_prefix_len(events: &[Event]) -> usize {
+fn count_events_before_repeated_image(events: &[Event]) -> usize {
     let mut seen = BTreeSet::new();
     events.iter().take_while(|it| seen.insert(it.image)).count()
 }
 
-fn queue_arguments(config: &AmqpConfig) -> FieldTable {
+fn amqp_queue_arguments(config: &AmqpConfig) -> FieldTable {
     let mut arguments = FieldTable::default();
     if config.ha_queues {
         arguments.insert("x-ha-policy".into(), AMQPValue::LongString("all".into()));

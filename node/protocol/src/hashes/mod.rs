@@ -120,7 +120,9 @@ impl<T: Send + 'static> HashThread<T> {
 }
 
 /// Returns a thread body that computes one digest.
-fn digest_worker(algorithm: Algorithm) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
+fn make_hashing_closure(
+    algorithm: Algorithm,
+) -> impl FnOnce(&mut dyn Iterator<Item = Bytes>) -> Vec<u8> {
     move |pieces| {
         // ring's assembly code is faster than sha2's for this algorithm.
         if algorithm == Algorithm::Sha512 {
@@ -201,7 +203,9 @@ impl Hashers {
                 .map(|algorithm| ImageHashers::start_with_capacity(algorithm, capacity))
                 .transpose()?,
             signed: other
-                .map(|other| HashThread::start("upload-signed", capacity, digest_worker(other)))
+                .map(|other| {
+                    HashThread::start("upload-signed", capacity, make_hashing_closure(other))
+                })
                 .transpose()?,
             manifest: HashThread::start("upload-chunks", capacity, |pieces| {
                 let mut builder = ManifestBuilder::new();

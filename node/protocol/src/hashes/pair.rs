@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Algorithm, HashThread, QUEUE_CAPACITY, digest_worker};
+use super::{Algorithm, HashThread, QUEUE_CAPACITY, make_hashing_closure};
 
 /// The MD5 digest and the digest of the configured algorithm.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
@@ -16,7 +16,7 @@ pub(super) fn compute_md5_and_hash(
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {
     if algorithm == Algorithm::Md5 {
-        let md5 = digest_worker(algorithm)(pieces);
+        let md5 = make_hashing_closure(algorithm)(pieces);
         return Some((md5.clone(), md5));
     }
     #[cfg(target_arch = "x86_64")]
@@ -31,14 +31,18 @@ pub(super) fn hash_on_two_threads(
     algorithm: Algorithm,
     pieces: &mut dyn Iterator<Item = Bytes>,
 ) -> Option<Pair> {
-    let md5 = HashThread::start("upload-md5", QUEUE_CAPACITY, digest_worker(Algorithm::Md5));
+    let md5 = HashThread::start(
+        "upload-md5",
+        QUEUE_CAPACITY,
+        make_hashing_closure(Algorithm::Md5),
+    );
     let md5 = md5.inspect_err(|cause| tracing::error!(%cause, "cannot start a thread for MD5"));
     let HashThread {
         pieces: sender,
         result,
     } = md5.ok()?;
     // If the MD5 thread dies, the input ends early and the missing result reports it.
-    let hash = digest_worker(algorithm)(
+    let hash = make_hashing_closure(algorithm)(
         &mut pieces.take_while(|piece| sender.blocking_send(piece.clone()).is_ok()),
     );
     drop(sender);

@@ -63,7 +63,7 @@ fn only_short_pages_in_creation_order_are_cheap() {
 }
 
 #[test]
-fn limit_is_validated() {
+fn list_limit_is_validated_and_capped() {
     assert_eq!(query("limit=0").limit, 0);
     assert_eq!(query("limit=7").limit, 7);
     assert_eq!(query("limit=5000").limit, 1000);
@@ -177,7 +177,7 @@ fn sort_parameter_combines_key_with_direction() {
 }
 
 #[test]
-fn enumerated_values_are_validated() {
+fn enum_and_boolean_list_filters_are_validated() {
     assert_eq!(query("visibility=all").visibility, VisibilityFilter::All);
     assert_eq!(
         query("visibility=community").visibility,
@@ -332,7 +332,7 @@ fn range_filters_require_numbers() {
 }
 
 #[test]
-fn times_compare_in_whole_seconds() {
+fn time_filters_compare_in_whole_seconds() {
     let time = |text: &str| filters(&format!("created_at={text}"));
     let expect = |comparison, second: u64| {
         vec![Filter::Time(
@@ -387,7 +387,7 @@ fn times_compare_in_whole_seconds() {
 }
 
 #[test]
-fn links_keep_all_parameters_except_marker() {
+fn pagination_links_keep_all_parameters_except_marker() {
     let text = format!("tag=a&limit=2&marker={ID}&tag=b+c&sort_key=name&sort_key=id&x=%C3%A9%22");
     let listing = parse_listing(&text).unwrap();
     let mut first = Vec::new();
@@ -413,7 +413,7 @@ fn empty_query_links_have_no_parameters() {
 }
 
 #[test]
-fn invalid_utf8_is_rejected() {
+fn list_query_with_invalid_utf8_is_rejected() {
     assert_eq!(parse_listing("name=%FF"), Err(BadQuery::Encoding));
     assert_eq!(parse_listing("%FF=x"), Err(BadQuery::Encoding));
 }

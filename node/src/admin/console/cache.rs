@@ -7,27 +7,27 @@ use glimpse_data::cached::{self, CacheSurvey};
 use glimpse_http::admin::{blocking, console::MAX_ROWS};
 use serde_json::{Value, json};
 
-use super::json_or_unavailable;
-use crate::admin::{Admin, unavailable_response};
+use super::json_response_or_503;
+use crate::admin::{Admin, service_unavailable_response};
 
 pub(super) async fn list_cached_images(State(admin): State<Arc<Admin>>) -> Response {
     let acquire = Arc::clone(&admin.app.data.cached.survey_limiter).acquire_owned();
     let Ok(Ok(permit)) = tokio::time::timeout(admin.app.config.cluster.timeout, acquire).await
     else {
-        return unavailable_response("other requests are scanning the cache");
+        return service_unavailable_response("other requests are scanning the cache");
     };
     blocking(move || {
         let _permit = permit;
         let view = admin.app.registry.read_local();
         // An image in a local store is not counted as cached here, unlike in the cache API.
-        json_or_unavailable(
-            cached::survey(&admin.app, &view, &HashSet::new()).map(describe_cached_images),
+        json_response_or_503(
+            cached::survey(&admin.app, &view, &HashSet::new()).map(cached_images_json),
         )
     })
     .await
 }
 
-fn describe_cached_images(survey: CacheSurvey) -> Value {
+fn cached_images_json(survey: CacheSurvey) -> Value {
     let mut images = survey.cached;
     images.extend(survey.partial);
     images.sort_by_key(|entry| Reverse(entry.account.accessed));

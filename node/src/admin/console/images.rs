@@ -23,9 +23,9 @@ use http::{StatusCode, Uri};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{json_or_unavailable, search::Search, unix_seconds};
+use super::{json_response_or_503, search::Search, timestamp_to_unix_seconds};
 use crate::{
-    admin::{Admin, unavailable_response},
+    admin::{Admin, service_unavailable_response},
     app::App,
 };
 
@@ -41,7 +41,7 @@ pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Re
         Ok(search) => search,
         Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
     };
-    let coverage = last_use::sync_with_peers(&admin.app).await;
+    let coverage = last_use::merge_last_uses_from_peers(&admin.app).await;
     if search.usage.unused_for.is_some() && !coverage.missing_nodes.is_empty() {
         let nodes = coverage.missing_nodes.join(", ");
         let why = format!("which images are unused is unknown without a report from {nodes}");
@@ -56,7 +56,7 @@ pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Re
             let why = "the image before this page was deleted; start again from the first page";
             return error_response(StatusCode::NOT_FOUND, why);
         }
-        json_or_unavailable(describe_search_page(&admin.app, &view, search, &coverage))
+        json_response_or_503(search_images_as_json(&admin.app, &view, search, &coverage))
     })
     .await
 }
@@ -68,7 +68,7 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
     };
     let (reports, coverage, confirmed) = tokio::join!(
         reports::image_on_all_nodes(&admin.app, id),
-        last_use::sync_with_peers(&admin.app),
+        last_use::merge_last_uses_from_peers(&admin.app),
         timeout(CONFIRM_TIMEOUT, admin.app.registry.confirm()),
     );
     let is_current = matches!(confirmed, Ok(Ok(_)));
@@ -81,18 +81,18 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
             }
             Ok(None) => {
                 let why = "the registry is unreachable, so it is unknown whether the image exists";
-                return unavailable_response(why);
+                return service_unavailable_response(why);
             }
-            Err(error) => return unavailable_response(error),
+            Err(error) => return service_unavailable_response(error),
         };
         let nodes = reports.into_iter().map(|(node, report)| match report {
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
-        json_or_unavailable(
-            describe_image_details(&admin.app, &view, &image).map(|mut body| {
+        json_response_or_503(
+            image_details_json(&admin.app, &view, &image).map(|mut body| {
                 body["nodes"] = Value::from_iter(nodes);
-                body["coverage"] = describe_last_use_coverage(&coverage);
+                body["coverage"] = last_use_coverage_json(&coverage);
                 body
             }),
         )
@@ -100,33 +100,33 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
     .await
 }
 
-fn describe_search_page(
+fn search_images_as_json(
     app: &App,
     view: &View,
     search: Search,
     coverage: &Coverage,
 ) -> Result<Value> {
     let counter = CopyCounter::new(app, view)?;
-    let page = search.find_page(app, view, coverage, &counter)?;
+    let page = search.find_next_image_page(app, view, coverage, &counter)?;
     let rows = page
         .images
         .iter()
-        .map(|it| describe_image(app, &counter, it));
+        .map(|it| image_summary_json(app, &counter, it));
     Ok(json!({
         "images": Value::from_iter(rows),
         "next": page.next.map(|id| id.to_string()),
-        "coverage": describe_last_use_coverage(coverage),
+        "coverage": last_use_coverage_json(coverage),
     }))
 }
 
-fn describe_last_use_coverage(coverage: &Coverage) -> Value {
+fn last_use_coverage_json(coverage: &Coverage) -> Value {
     json!({
-        "tracked_since": coverage.tracked_since.map(unix_seconds),
+        "tracked_since": coverage.tracked_since.map(timestamp_to_unix_seconds),
         "missing_nodes": coverage.missing_nodes,
     })
 }
 
-fn describe_image_details(app: &App, view: &View, image: &Image) -> Result<Value> {
+fn image_details_json(app: &App, view: &View, image: &Image) -> Result<Value> {
     let properties = image.attributes.properties.iter().map(|(name, value)| {
         let mut value = value.clone().unwrap_or_default();
         if !value.contains(char::is_whitespace) {
@@ -145,9 +145,9 @@ fn describe_image_details(app: &App, view: &View, image: &Image) -> Result<Value
     let members = members.map(|it| json!({"project": it.member_id, "status": it.status.as_str()}));
     let holds = holds::valid_at(view, image.id, app.registry.clock())?
         .into_iter()
-        .map(|it| json!({"project": it.project(), "expires_at": unix_seconds(it.until)}));
+        .map(|it| json!({"project": it.project(), "expires_at": timestamp_to_unix_seconds(it.until)}));
     let length = image.manifest.map_or(0, |manifest| manifest.length);
-    let mut body = describe_image(app, &CopyCounter::new(app, view)?, image);
+    let mut body = image_summary_json(app, &CopyCounter::new(app, view)?, image);
     body["virtual_size"] = json!(image.virtual_size);
     body["checksum"] = json!(image.checksum);
     body["protected"] = json!(image.attributes.protected);
@@ -159,13 +159,13 @@ fn describe_image_details(app: &App, view: &View, image: &Image) -> Result<Value
     Ok(body)
 }
 
-fn describe_image(app: &App, counter: &CopyCounter, image: &Image) -> Value {
+fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image) -> Value {
     let copies = image.copies().map(|copy| {
         json!({
             "store": copy.store,
             "node": copy.holder(),
             "defect": copy.defect(),
-            "problem": counter.problem(&copy),
+            "problem": counter.unusable_copy_reason(&copy),
         })
     });
     let attributes = &image.attributes;
@@ -178,8 +178,8 @@ fn describe_image(app: &App, counter: &CopyCounter, image: &Image) -> Value {
         "hidden": attributes.os_hidden,
         "disk_format": attributes.disk_format,
         "size": image.size,
-        "created_at": unix_seconds(image.created_at),
-        "last_used": app.data.last_use.get(image).map(unix_seconds),
+        "created_at": timestamp_to_unix_seconds(image.created_at),
+        "last_used": app.data.last_use.get(image).map(timestamp_to_unix_seconds),
         "copies": Value::from_iter(copies),
         "copy_count": counter.count(image),
     })

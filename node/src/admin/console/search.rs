@@ -15,7 +15,7 @@ use glimpse_host::values::parse_duration;
 use glimpse_http::admin::console::parameter;
 use glimpse_registry::{
     Result, View,
-    collation::fold_text,
+    collation::fold_case_and_accents,
     image::{Image, ImageId, Visibility},
     query::{
         Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
@@ -67,7 +67,7 @@ pub(super) struct SearchPage {
 }
 
 /// Parses a query parameter. An empty one counts as absent.
-fn parse_parameter<T>(
+fn parse_optional_query_parameter<T>(
     uri: &Uri,
     name: &'static str,
     parse: impl FnOnce(&str) -> Option<T>,
@@ -85,13 +85,17 @@ impl Search {
             return Err(SearchError::TooLong);
         }
         let status_filter = |text: &str| Status::parse(text).map(|it| Filter::Status(vec![it]));
-        let mut filters = Vec::from_iter(parse_parameter(uri, "status", status_filter)?);
+        let mut filters = Vec::from_iter(parse_optional_query_parameter(
+            uri,
+            "status",
+            status_filter,
+        )?);
         let mut name_part = String::new();
         match parameter(uri, "by").as_deref().unwrap_or("name") {
             "name" | "owner" | "tag" | "status" if text.is_empty() => {}
             "name" => match text.parse() {
                 Ok(id) => filters.push(Filter::Id(vec![id])),
-                Err(_) => name_part = fold_text(&text),
+                Err(_) => name_part = fold_case_and_accents(&text),
             },
             "owner" => filters.push(Filter::Text(TextColumn::Owner, vec![text])),
             "tag" => filters.push(Filter::Tag(text)),
@@ -111,8 +115,9 @@ impl Search {
             "size" => SortKey::Size,
             _ => return Err(SearchError::Invalid("sort")),
         };
-        let visibility = parse_parameter(uri, "visibility", Visibility::parse)?;
-        let short = parse_parameter(uri, "copies", |text| (text == "short").then_some(()))?;
+        let visibility = parse_optional_query_parameter(uri, "visibility", Visibility::parse)?;
+        let short =
+            parse_optional_query_parameter(uri, "copies", |text| (text == "short").then_some(()))?;
         Ok(Self {
             query: ListQuery {
                 scope: Scope::Admin { project: None },
@@ -121,24 +126,30 @@ impl Search {
                 hidden: false,
                 filters,
                 sort: vec![(key, direction), (SortKey::CreatedAt, direction)],
-                marker: parse_parameter(uri, "marker", |text| text.parse::<ImageId>().ok())?,
+                marker: parse_optional_query_parameter(uri, "marker", |text| {
+                    text.parse::<ImageId>().ok()
+                })?,
                 limit: PAGE_IMAGES + 1,
                 weight: MAX_PAGE_BYTES,
             },
             usage: UseQuery {
-                unused_for: parse_parameter(uri, "unused_for", |text| parse_duration(text).ok())?,
+                unused_for: parse_optional_query_parameter(uri, "unused_for", |text| {
+                    parse_duration(text).ok()
+                })?,
                 order: (column == "use").then_some(direction),
-                // `find_page` applies this filter, so that one time limit covers both listings.
+                // `find_next_image_page` applies this filter, so that one time limit covers both listings.
                 short_of_copies: false,
             },
             name_part,
             only_short_of_copies: short.is_some(),
-            hidden: parse_parameter(uri, "hidden", |text| text.parse::<bool>().ok())?,
+            hidden: parse_optional_query_parameter(uri, "hidden", |text| {
+                text.parse::<bool>().ok()
+            })?,
         })
     }
 
     /// Returns the page that follows the query's marker, or the first page. Blocks.
-    pub(super) fn find_page(
+    pub(super) fn find_next_image_page(
         mut self,
         app: &App,
         view: &View,
@@ -146,16 +157,16 @@ impl Search {
         counter: &CopyCounter,
     ) -> Result<SearchPage> {
         if !self.name_part.is_empty() {
-            let filter = build_name_filter(view, &self.name_part)?;
+            let filter = build_name_substring_filter(view, &self.name_part)?;
             self.query.filters.extend(filter);
         }
         let started = Instant::now();
         let mut page = SearchPage::default();
         let mut bytes = 0;
         loop {
-            let batch = self.list_batch(app, view, coverage)?;
+            let batch = self.list_next_image_batch(app, view, coverage)?;
             for image in batch.images {
-                if !self.is_match(&image, counter) {
+                if !self.matches_unindexed_filters(&image, counter) {
                     continue;
                 }
                 if page.images.len() == PAGE_IMAGES || bytes >= MAX_PAGE_BYTES {
@@ -174,14 +185,20 @@ impl Search {
     }
 
     /// Checks the conditions that the registry has no index for.
-    fn is_match(&self, image: &Image, counter: &CopyCounter) -> bool {
+    fn matches_unindexed_filters(&self, image: &Image, counter: &CopyCounter) -> bool {
         let name = image.attributes.name.as_deref().unwrap_or_default();
         let copies = self.only_short_of_copies.then(|| counter.count(image));
-        fold_text(name).contains(&self.name_part) && copies.is_none_or(|it| it.short || it.lost)
+        fold_case_and_accents(name).contains(&self.name_part)
+            && copies.is_none_or(|it| it.short || it.lost)
     }
 
     /// Returns the next images of the query. It merges the listings of hidden images and of the others.
-    fn list_batch(&mut self, app: &App, view: &View, coverage: &Coverage) -> Result<SearchPage> {
+    fn list_next_image_batch(
+        &mut self,
+        app: &App,
+        view: &View,
+        coverage: &Coverage,
+    ) -> Result<SearchPage> {
         let mut merged = Vec::new();
         let mut ends = Vec::new();
         for hidden in [false, true] {
@@ -200,7 +217,10 @@ impl Search {
             }));
         }
         let (key, direction) = self.query.sort[0];
-        merged.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| compare_images(key, &a.1, &b.1)));
+        merged.sort_by(|a, b| {
+            a.0.cmp(&b.0)
+                .then_with(|| compare_images_by_sort_key(key, &a.1, &b.1))
+        });
         if direction == Direction::Descending {
             merged.reverse();
         }
@@ -217,7 +237,7 @@ impl Search {
     }
 }
 
-fn compare_images(key: SortKey, a: &Image, b: &Image) -> Ordering {
+fn compare_images_by_sort_key(key: SortKey, a: &Image, b: &Image) -> Ordering {
     if key == SortKey::Name {
         (&a.attributes.name, a.row).cmp(&(&b.attributes.name, b.row))
     } else if key == SortKey::Size {
@@ -228,11 +248,11 @@ fn compare_images(key: SortKey, a: &Image, b: &Image) -> Ordering {
 }
 
 /// Returns a filter for the names that contain `part`, or `None` if they are too many or take too long to find.
-fn build_name_filter(view: &View, part: &str) -> Result<Option<Filter>> {
+fn build_name_substring_filter(view: &View, part: &str) -> Result<Option<Filter>> {
     let started = Instant::now();
     let mut names: Vec<String> = Vec::new();
-    let is_complete = view.visit_names(|name| {
-        if fold_text(&name).contains(part) && names.last() != Some(&name) {
+    let is_complete = view.visit_image_names(|name| {
+        if fold_case_and_accents(&name).contains(part) && names.last() != Some(&name) {
             names.push(name);
         }
         names.len() <= MAX_FILTER_NAMES && started.elapsed() <= MAX_SCAN_TIME

@@ -17,9 +17,9 @@ use glimpse_workers::{framework::notes, snapshotter};
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::unix_seconds;
+use super::timestamp_to_unix_seconds;
 use crate::{
-    admin::{Admin, workers::describe_workers},
+    admin::{Admin, workers::worker_statuses_json},
     app::App,
 };
 
@@ -43,12 +43,12 @@ pub(super) async fn show_node_summary(
         let body = json!({
             "kind": "node",
             "authorized": authorized,
-            "now": unix_seconds(app.registry.clock()),
+            "now": timestamp_to_unix_seconds(app.registry.clock()),
             "status": admin.status(disks),
             "cache": cache_summary(&app.cache),
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),
-            "stores": describe_stores(app),
+            "stores": store_statuses_json(app),
         });
         json(StatusCode::OK, &body)
     })
@@ -59,12 +59,12 @@ pub(super) async fn show_node_summary(
 pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     blocking(move || {
-        let mut workers = describe_workers(&admin, &admin.workers);
+        let mut workers = worker_statuses_json(&admin, &admin.workers);
         for worker in &mut workers {
             let findings = worker["report"]["findings"].as_array().map_or(0, Vec::len);
             if !authorized {
-                retain_fields(worker, &PUBLIC_FIELDS);
-                retain_fields(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
+                retain_json_object_keys(worker, &PUBLIC_FIELDS);
+                retain_json_object_keys(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
             }
             worker["finding_count"] = findings.into();
         }
@@ -86,10 +86,12 @@ fn describe_newest_backup(admin: &Admin) -> Option<Value> {
     } else {
         (delay > admin.app.config.workers.snapshotter.timeout).then_some("overdue")
     };
-    Some(json!({"taken_at": status.report.last_pass.map(unix_seconds), "problem": problem}))
+    Some(
+        json!({"taken_at": status.report.last_pass.map(timestamp_to_unix_seconds), "problem": problem}),
+    )
 }
 
-fn retain_fields(object: &mut Value, keys: &[&str]) {
+fn retain_json_object_keys(object: &mut Value, keys: &[&str]) {
     if let Some(fields) = object.as_object_mut() {
         fields.retain(|key, _| keys.contains(&key.as_str()));
     }
@@ -112,7 +114,7 @@ fn describe_cluster_members(app: &App) -> Vec<Value> {
             Some(_) | None => "learner",
         };
         let heartbeat = roster::read_heartbeat(&view, node.raft_id).unwrap_or_default();
-        let (version, commit) = build::split_version(&node.version);
+        let (version, commit) = build::split_version_and_commit(&node.version);
         json!({
             "name": node.name,
             "address": node.address,
@@ -127,7 +129,7 @@ fn describe_cluster_members(app: &App) -> Vec<Value> {
     members.collect()
 }
 
-fn describe_stores(app: &App) -> Vec<Value> {
+fn store_statuses_json(app: &App) -> Vec<Value> {
     let stores = app.stores.by_name.iter().map(|(name, named)| {
         let configured = app.config.stores.iter().find(|store| store.name == *name);
         let (max_reads, reads) = named.reads.usage();

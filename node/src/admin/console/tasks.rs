@@ -12,7 +12,7 @@ use glimpse_registry::{
 };
 use serde_json::{Value, json};
 
-use super::{json_or_unavailable, unix_seconds};
+use super::{json_response_or_503, timestamp_to_unix_seconds};
 use crate::admin::Admin;
 
 const MAX_ENDED_TASKS: usize = 20;
@@ -20,12 +20,15 @@ const MAX_ENDED_TASKS: usize = 20;
 pub(super) async fn list_tasks(State(admin): State<Arc<Admin>>) -> Response {
     let progress = reports::imports_on_all_nodes(&admin.app).await;
     blocking(move || {
-        json_or_unavailable(describe_tasks(&admin.app.registry.read_local(), &progress))
+        json_response_or_503(open_and_recent_tasks_json(
+            &admin.app.registry.read_local(),
+            &progress,
+        ))
     })
     .await
 }
 
-fn describe_tasks(view: &View, progress: &ImportReport) -> Result<Value> {
+fn open_and_recent_tasks_json(view: &View, progress: &ImportReport) -> Result<Value> {
     let (cluster, open) = (view.cluster()?, view.open_tasks()?);
     let ended = view.tasks(None, true, MAX_ENDED_TASKS, |task| !task.is_open())?;
     let row = |task: &Task| -> Result<Value> {
@@ -41,8 +44,8 @@ fn describe_tasks(view: &View, progress: &ImportReport) -> Result<Value> {
             "image_name": image.and_then(|image| image.attributes.name.clone()),
             "node": node.map(|node| &node.name),
             "stores": task.made.plan.stores,
-            "created_at": unix_seconds(task.created_at),
-            "updated_at": unix_seconds(task.updated_at),
+            "created_at": timestamp_to_unix_seconds(task.created_at),
+            "updated_at": timestamp_to_unix_seconds(task.updated_at),
             "progress": progress.get(&id),
         }))
     };

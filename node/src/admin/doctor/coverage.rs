@@ -8,7 +8,7 @@ use glimpse_workers::{
 use crate::admin::Admin;
 
 /// Returns a problem for each store that `check` must skip because the store is unavailable.
-pub(super) fn skipped_store_findings(admin: &Admin, check: &str) -> Vec<Finding> {
+pub(super) fn unavailable_store_findings(admin: &Admin, check: &str) -> Vec<Finding> {
     if !matches!(check, "objects" | "orphans") {
         return Vec::new();
     }
@@ -29,7 +29,7 @@ pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Findi
             let problem = "has not finished a pass, so it is unknown whether the data is intact";
             Vec::from_iter(
                 paused_worker_finding(admin, name)
-                    .or_else(|| missing_worker_pass_finding(admin, name, problem)),
+                    .or_else(|| warn_if_worker_never_finished(admin, name, problem)),
             )
         }
         "upkeep" => [Updater::NAME, Purger::NAME]
@@ -44,7 +44,7 @@ pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Findi
 fn missing_snapshot_finding(admin: &Admin) -> Option<Finding> {
     let config = &admin.app.config;
     if config.workers.snapshotter.is_enabled() {
-        return missing_worker_pass_finding(admin, snapshotter::NAME, "knows of no snapshot yet");
+        return warn_if_worker_never_finished(admin, snapshotter::NAME, "knows of no snapshot yet");
     }
     Some(Finding::new(
         "workers.snapshotter.schedule",
@@ -53,7 +53,7 @@ fn missing_snapshot_finding(admin: &Admin) -> Option<Finding> {
     ))
 }
 
-fn missing_worker_pass_finding(admin: &Admin, name: &str, problem: &str) -> Option<Finding> {
+fn warn_if_worker_never_finished(admin: &Admin, name: &str, problem: &str) -> Option<Finding> {
     let mut workers = admin.workers.iter().filter(|worker| worker.name == name);
     let has_passed = workers.any(|worker| worker.status().report.last_pass.is_some());
     let remedy = format!("glimpse worker run {name}");

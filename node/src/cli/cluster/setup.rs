@@ -18,7 +18,7 @@ use glimpse_host::{data_dir::DataDir, timestamp};
 use glimpse_registry::image::Timestamp;
 use serde_json::json;
 
-use crate::cli::host_checks::check_directory;
+use crate::cli::host_checks::check_directory_writable_or_creatable;
 
 /// The number of tokens that `init` prints, which makes a cluster of three nodes.
 const INITIAL_TOKENS: usize = 2;
@@ -49,13 +49,16 @@ pub(in crate::cli) struct Join {
 }
 
 /// Loads the configuration of a node that is about to get the cluster's CA.
-fn load_config_without_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
-    let file = common.config.or_packaged().path();
+fn load_config_allowing_missing_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
+    let file = common.config.or_packaged_config().path();
     Config::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
 }
 
-pub(super) fn init_cluster(common: &ConfigAndOutput, replace_ca: bool) -> CommandResult {
-    let config = load_config_without_ca(common)?;
+pub(super) fn create_ca_and_join_tokens(
+    common: &ConfigAndOutput,
+    replace_ca: bool,
+) -> CommandResult {
+    let config = load_config_allowing_missing_ca(common)?;
     create_ca(&config, replace_ca)?;
     let root = crate::node::format_absolute_path(&config.node.data_dir);
     let next = if replace_ca {
@@ -80,8 +83,13 @@ pub(in crate::cli) fn ensure_ca_for_restore(file: &ConfigFile) -> Result<(), Com
     Ok(())
 }
 
-pub(super) fn print_new_tokens(common: &ConfigAndOutput, count: u8) -> CommandResult {
-    create_and_print_join_tokens(common, &load_config_without_ca(common)?, count.into(), "")
+pub(super) fn run_cluster_token_command(common: &ConfigAndOutput, count: u8) -> CommandResult {
+    create_and_print_join_tokens(
+        common,
+        &load_config_allowing_missing_ca(common)?,
+        count.into(),
+        "",
+    )
 }
 
 /// Creates `count` tokens, and prints a join command with each below `heading`.
@@ -113,8 +121,8 @@ fn create_and_print_join_tokens(
 }
 
 /// Checks that the data directory can be written, before the cluster records the node and its token is used up.
-fn check_data_dir(config: &Config) -> Result<(), CommandError> {
-    match check_directory(&config.node.data_dir, false) {
+fn require_writable_data_dir(config: &Config) -> Result<(), CommandError> {
+    match check_directory_writable_or_creatable(&config.node.data_dir, false) {
         Some(problem) => Err(format!("cannot join: node.data_dir: {problem}").into()),
         None => Ok(()),
     }
@@ -124,16 +132,16 @@ impl Join {
     pub(super) async fn run(&self) -> CommandResult {
         let (config, message) = match &self.member {
             Some(member) => {
-                let config = self.common.config.or_packaged().load()?;
-                check_data_dir(&config)?;
+                let config = self.common.config.or_packaged_config().load()?;
+                require_writable_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join(&config, member, self.replace).await?;
                 (config, message)
             }
             None => {
-                let config = load_config_without_ca(&self.common)?;
+                let config = load_config_allowing_missing_ca(&self.common)?;
                 let token = self.read_token()?;
-                check_data_dir(&config)?;
+                require_writable_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join_with_token(&config, &token, self.replace).await?;
                 (config, message)

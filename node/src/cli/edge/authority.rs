@@ -32,7 +32,10 @@ pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// Ensures that the files in `site.tls` hold an edge certificate from the site CA in `dir`, creating the CA if needed.
 /// Valid existing files are kept, in which case `dir` need not exist.
-pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<(), CommandError> {
+pub(super) fn ensure_edge_site_certificate(
+    dir: &Path,
+    site: &EdgeSiteConfig,
+) -> Result<(), CommandError> {
     let cert_file = dir.join(CERT);
     let files = &site.tls;
     if let Ok(id) = SiteTls::verify_files(site) {
@@ -55,11 +58,11 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
         create_ca(dir)?;
     }
     let issued = load_site_ca(dir)?.delegate(&site.name);
-    let (cert, key) = issued.map_err(|cause| invalid_ca(dir, &cause))?;
+    let (cert, key) = issued.map_err(|cause| invalid_ca_error(dir, &cause))?;
     replace_file_atomically(&files.key, &key, SECRET_FILE_MODE)?;
     replace_file_atomically(&files.cert, &cert, PUBLIC_FILE_MODE)?;
     replace_file_atomically(&files.ca, &read_pem_file(&cert_file)?, PUBLIC_FILE_MODE)?;
-    let id = SiteTls::verify_files(site).map_err(|cause| invalid_ca(dir, &cause))?;
+    let id = SiteTls::verify_files(site).map_err(|cause| invalid_ca_error(dir, &cause))?;
     print_message(&format!("issued {} with the ID {id}", files.cert.display()));
     record_issued_certificate(dir, &id);
     Ok(())
@@ -69,10 +72,10 @@ pub(super) fn ensure_certificate(dir: &Path, site: &EdgeSiteConfig) -> Result<()
 pub(super) fn load_site_ca(dir: &Path) -> Result<Authority, CommandError> {
     let cert = read_pem_file(&dir.join(CERT))?;
     let key = read_pem_file(&dir.join(KEY))?;
-    Authority::from_pem(&cert, &key).map_err(|cause| invalid_ca(dir, &cause))
+    Authority::from_pem(&cert, &key).map_err(|cause| invalid_ca_error(dir, &cause))
 }
 
-fn invalid_ca(dir: &Path, cause: &str) -> CommandError {
+fn invalid_ca_error(dir: &Path, cause: &str) -> CommandError {
     path_error(dir, format!("{CERT} and {KEY} are not a valid CA: {cause}"))
 }
 
@@ -86,7 +89,7 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
     let cert = create_root("Glimpse site authority", &read_pem_file(&key_file)?);
     let cert = cert.map_err(|cause| path_error(&key_file, cause))?;
     write_if_absent(&dir.join(CERT), &cert, PUBLIC_FILE_MODE)?;
-    sync_parent(&key_file)?;
+    fsync_parent_directory(&key_file)?;
     print_message(&format!(
         "created the site CA in {}. You need this directory to set up or revoke an edge. Keep it private, and do not \
          leave it on an edge: anyone who has it can join the site.",
@@ -96,14 +99,14 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
 }
 
 /// Returns true if the CA's directory lists the certificate `id`.
-pub(super) fn is_certificate_recorded(dir: &Path, id: &str) -> bool {
+pub(super) fn is_in_issued_certificate_list(dir: &Path, id: &str) -> bool {
     let issued = glimpse_text::read(dir.join(ISSUED)).unwrap_or_default();
     issued.lines().any(|line| line.starts_with(id))
 }
 
 /// Lists the certificate `id` once in the CA's directory, so that it can be revoked after the edge is lost.
 fn record_issued_certificate(dir: &Path, id: &str) {
-    if !is_certificate_recorded(dir, id)
+    if !is_in_issued_certificate_list(dir, id)
         && let Err(cause) = append_issued_certificate_id(dir, id)
     {
         let cause = path_error(&dir.join(ISSUED), cause);
@@ -135,10 +138,10 @@ pub(super) fn replace_file_atomically(
 ) -> Result<(), CommandError> {
     let written = write_temp_file(path, text, mode)?.persist(path);
     written.map_err(|cause| path_error(path, cause.error))?;
-    sync_parent(path)
+    fsync_parent_directory(path)
 }
 
-fn sync_parent(path: &Path) -> Result<(), CommandError> {
+fn fsync_parent_directory(path: &Path) -> Result<(), CommandError> {
     let synced = File::open(parent_dir(path)).and_then(|dir| dir.sync_all());
     synced.map_err(|cause| path_error(path, cause))
 }

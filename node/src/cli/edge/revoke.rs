@@ -7,7 +7,7 @@ use clap::Args;
 use glimpse_cli::{
     arguments::ConfigAndOutput,
     output::{CommandError, CommandResult, print_message},
-    packaged::{EDGE_FILE, find_usable},
+    packaged::{EDGE_FILE, find_usable_config},
 };
 use glimpse_config::peer_tls::revocations::{self, MAX_REVOCATIONS, Revocations};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
@@ -30,7 +30,7 @@ pub(in crate::cli) struct Revoke {
 impl Revoke {
     pub(super) fn run(&self) -> CommandResult {
         let config = self.common.config.load_edge()?;
-        let config = find_usable(config, &[EDGE_FILE], |config| config.edge.is_on());
+        let config = find_usable_config(config, &[EDGE_FILE], |config| config.edge.is_on());
         if config.edge.site.listen.is_empty() {
             let message = "edge.site.listen is empty: run this command on an edge of the site, with its --config";
             return Err(CommandError::Usage(message.to_owned()));
@@ -60,7 +60,7 @@ impl Revoke {
         }
         authority::replace_file_atomically(&path, &known.to_list(), PUBLIC_FILE_MODE)?;
         // A certificate's file cannot be mistyped.
-        if id == self.certificate && !authority::is_certificate_recorded(&self.site_ca, &id) {
+        if id == self.certificate && !authority::is_in_issued_certificate_list(&self.site_ca, &id) {
             print_message(&format!(
                 "warning: {} does not list {id}. Check the ID: if it is mistyped, the edge is still a member",
                 self.site_ca.join(authority::ISSUED).display()

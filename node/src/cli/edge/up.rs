@@ -83,7 +83,7 @@ pub(in crate::cli) struct Up {
 }
 
 pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
-    let report = block_on(up.prepare_config())?;
+    let report = block_on(up.validate_and_write_edge_config())?;
     // The edge starts even if standard output is closed.
     let code = up.output.output.print(&report, 0, String::new);
     if up.no_start {
@@ -95,14 +95,14 @@ pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
 
 impl Up {
     /// Checks and writes the configuration, and returns the report for `-o json`.
-    async fn prepare_config(&self) -> Result<Value, CommandError> {
+    async fn validate_and_write_edge_config(&self) -> Result<Value, CommandError> {
         let _notice = glimpse_cli::progress::WaitNotice::start("the upstream to respond");
-        let (upstream, ca_file) = self.connect_upstream().await?;
-        let file = absolute_path(&self.config)?;
+        let (upstream, ca_file) = self.build_upstream_client().await?;
+        let file = expand_to_absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
         let site = ClusterTls { cert, key, ca };
         let settings = self.build_config_table(upstream.base(), ca_file, &site)?;
-        let is_known = file_has_settings(&file, &settings)?;
+        let is_known = existing_config_file_matches(&file, &settings)?;
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
         let warn_or_fail = |cause: String| {
@@ -113,7 +113,7 @@ impl Up {
                 Err(cause)
             }
         };
-        match check_upstream(&upstream).await {
+        match probe_upstream_image_api(&upstream).await {
             Ok(kind) => print_message(&format!("{} is {kind}", upstream.base())),
             Err(cause) => warn_or_fail(format!("upstream {}: {cause}", upstream.base()))?,
         }
@@ -122,11 +122,11 @@ impl Up {
                 tls: site,
                 ..EdgeSiteConfig::default()
             };
-            authority::ensure_certificate(&absolute_path(dir)?, &site)?;
+            authority::ensure_edge_site_certificate(&expand_to_absolute_path(dir)?, &site)?;
         }
         let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
         let config = Config::load(Some(written.path()), std::env::vars_os())?;
-        let problems = startup_problems(&config);
+        let problems = edge_startup_problems(&config);
         if !problems.is_empty() {
             warn_or_fail(problems.join("\n"))?;
         }
@@ -145,7 +145,7 @@ impl Up {
     }
 
     /// Returns an unauthenticated client for the upstream, and the path of the CA file used to verify it, if any.
-    async fn connect_upstream(&self) -> Result<(Client, Option<String>), CommandError> {
+    async fn build_upstream_client(&self) -> Result<(Client, Option<String>), CommandError> {
         let name = self.os_cloud.as_deref();
         let region = self.os_region_name.as_deref();
         let mut cloud = match name {
@@ -219,7 +219,7 @@ impl Up {
 
 /// Returns true if the file already contains these settings, and false if it does not exist. Fails if it has other
 /// content.
-fn file_has_settings(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
+fn existing_config_file_matches(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
     match glimpse_text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(path_error(file, cause)),
@@ -232,11 +232,11 @@ fn file_has_settings(file: &Path, settings: &toml::Table) -> Result<bool, Comman
 }
 
 /// Checks that the upstream is an Image API, and describes whether it supports Glimpse's chunk extension.
-async fn check_upstream(upstream: &Client) -> Result<&'static str, CommandError> {
+async fn probe_upstream_image_api(upstream: &Client) -> Result<&'static str, CommandError> {
     let get = async |path| upstream.call(Method::GET, path, |request| request).await;
     let versions = get("/versions").await?;
     let document: Value = serde_json::from_slice(&versions.body).unwrap_or_default();
-    if !items(&document["versions"]).any(is_image_api) {
+    if !items(&document["versions"]).any(is_image_api_v2_entry) {
         let status = versions.status;
         return Err(
             format!("{NO_IMAGE_API}: /versions returned {status} and lists no version 2").into(),
@@ -250,7 +250,7 @@ async fn check_upstream(upstream: &Client) -> Result<&'static str, CommandError>
         )
         .into());
     }
-    Ok(if offers_chunks(upstream).await {
+    Ok(if upstream_supports_chunk_extension(upstream).await {
         "a Glimpse service: each chunk is verified separately, and image changes apply immediately"
     } else {
         "an Image API without chunks: images are verified as a whole, and changes apply after \
@@ -260,13 +260,13 @@ async fn check_upstream(upstream: &Client) -> Result<&'static str, CommandError>
 
 /// Returns true if a version entry belongs to the Image API v2. Nova also has a v2, but its entries include
 /// `min_version`.
-fn is_image_api(version: &Value) -> bool {
+fn is_image_api_v2_entry(version: &Value) -> bool {
     text(&version["id"]).starts_with("v2.") && version.get("min_version").is_none()
 }
 
 /// Returns true if the upstream is Glimpse and so offers the chunk extension. It probes the events route, the only
 /// extension route that needs no token. The request subscribes to nothing, so the response ends immediately.
-async fn offers_chunks(upstream: &Client) -> bool {
+async fn upstream_supports_chunk_extension(upstream: &Client) -> bool {
     let none = json!({"tickets": {}});
     let answer = upstream.call(Method::POST, "/v2/glimpse/v1/events", |request| {
         request.json(&none)
@@ -275,20 +275,22 @@ async fn offers_chunks(upstream: &Client) -> bool {
 }
 
 /// Returns the problems that would keep the edge from starting on this machine.
-fn startup_problems(config: &Config) -> Vec<String> {
-    let mut found = host_checks::host_warnings(config);
+fn edge_startup_problems(config: &Config) -> Vec<String> {
+    let mut found = host_checks::check_config_against_machine(config);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }
 
 /// Expands `~` and makes a path absolute, so that the configuration works from any directory.
-fn absolute_path(path: &Path) -> Result<PathBuf, CommandError> {
+fn expand_to_absolute_path(path: &Path) -> Result<PathBuf, CommandError> {
     let in_home = path.strip_prefix("~").ok().zip(std::env::home_dir());
     let path = in_home.map_or_else(|| path.to_owned(), |(rest, home)| home.join(rest));
     absolute(&path).map_err(|cause| path_error(&path, cause))
 }
 
 fn absolute_path_string(path: &Path) -> Result<String, CommandError> {
-    let text = absolute_path(path)?.into_os_string().into_string();
+    let text = expand_to_absolute_path(path)?
+        .into_os_string()
+        .into_string();
     text.map_err(|_| path_error(path, "paths in a configuration must be valid UTF-8"))
 }

@@ -23,7 +23,7 @@ pub(super) async fn mirror_database_locally(
     database: &Database,
     scratch: &ScratchDir,
 ) -> Result<(Mirror, Vec<Finding>)> {
-    let mut copy = scratch.create_mirror()?;
+    let mut copy = scratch.create_empty_registry_copy()?;
     let flaws = glimpse_sql::read(database, &mut copy, now()).await?;
     Ok((copy, flaws))
 }
@@ -36,14 +36,15 @@ fn closed_registry_finding(why: Option<String>) -> Option<Finding> {
 pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result<CommandOutput> {
     let config = &context.config;
     let scratch = ScratchDir::new(&context.config)?;
-    if let Some(database) = context.configured_database()? {
+    if let Some(database) = context.configured_database_settings()? {
         let clock = Arc::new(SystemClock::default());
-        let mut findings = glimpse_sql::check(&database, scratch.create_mirror()?, clock).await?;
+        let mut findings =
+            glimpse_sql::check(&database, scratch.create_empty_registry_copy()?, clock).await?;
         let closed = glimpse_sql::closed(&database).await?;
         findings.extend(closed_registry_finding(closed));
         return Ok(CommandOutput::Findings(findings, "findings"));
     }
-    let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
+    let (_, copy) = context.connect_node()?.fetch_registry_snapshot(&scratch)?;
     let stores = config.stores.iter().map(|store| store.name.clone());
     let mut audit = Audit::new(
         &copy.view(),
@@ -60,12 +61,12 @@ pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result
 }
 
 pub(super) async fn show_registry_stats(context: &CommandContext) -> Result<CommandOutput> {
-    if let Some(database) = context.configured_database()? {
+    if let Some(database) = context.configured_database_settings()? {
         let stats = glimpse_sql::stats(&database).await?;
         return Ok(CommandOutput::Record(stats.into_iter().collect()));
     }
     let scratch = ScratchDir::new(&context.config)?;
-    let (_, copy) = context.connect_node()?.snapshot(&scratch)?;
+    let (_, copy) = context.connect_node()?.fetch_registry_snapshot(&scratch)?;
     let changes = [("changes", copy.applied())].into_iter();
     let stats = changes.chain(glimpse_sql::counts(&copy.view())?);
     Ok(CommandOutput::Record(stats.collect()))
@@ -80,12 +81,12 @@ pub(super) async fn back_up_registry(
     }
     let node = &context.config.node;
     let scratch = ScratchDir::new(&context.config)?;
-    let (cluster_id, copy) = match context.configured_database()? {
+    let (cluster_id, copy) = match context.configured_database_settings()? {
         Some(database) => (
             glimpse_sql::identify(&database).await?,
             mirror_database_locally(&database, &scratch).await?.0,
         ),
-        None => context.connect_node()?.snapshot(&scratch)?,
+        None => context.connect_node()?.fetch_registry_snapshot(&scratch)?,
     };
     if let Some(why) = copy.view().note(CLOSED)? {
         // Fail, so that a forgotten scheduled job does not keep writing useless backups.
@@ -109,20 +110,24 @@ enum Side {
     Copy(Box<Mirror>),
 }
 
-fn open_compared_registry(
+fn open_registry_for_comparison(
     context: &CommandContext,
     name: &str,
     secrets: &Secrets,
     scratch: &ScratchDir,
 ) -> Result<Side> {
-    Ok(match (name, context.configured_database()?) {
+    Ok(match (name, context.configured_database_settings()?) {
         ("this", Some(database)) => Side::Database(Box::new(database)),
-        ("this", None) => Side::Copy(Box::new(context.connect_node()?.snapshot(scratch)?.1)),
-        _ if name.contains("://") => Side::Database(Box::new(context.database_at(name, secrets)?)),
+        ("this", None) => Side::Copy(Box::new(
+            context.connect_node()?.fetch_registry_snapshot(scratch)?.1,
+        )),
+        _ if name.contains("://") => {
+            Side::Database(Box::new(context.database_config_from_url(name, secrets)?))
+        }
         _ => {
             let opened = backup::open_backup(Path::new(name));
             let (_, mut snapshot) = opened.map_err(|error| Error::Refused(error.to_string()))?;
-            let mut copy = scratch.create_mirror()?;
+            let mut copy = scratch.create_empty_registry_copy()?;
             copy.load(&mut snapshot)?;
             Side::Copy(Box::new(copy))
         }
@@ -136,8 +141,8 @@ pub(super) async fn compare_registries(
 ) -> Result<CommandOutput> {
     let scratch = ScratchDir::new(&context.config)?;
     let (copy, rows, names) = match (
-        open_compared_registry(context, a, secrets, &scratch)?,
-        open_compared_registry(context, b, secrets, &scratch)?,
+        open_registry_for_comparison(context, a, secrets, &scratch)?,
+        open_registry_for_comparison(context, b, secrets, &scratch)?,
     ) {
         (Side::Copy(a), Side::Copy(b)) => {
             let found = glimpse_sql::differences([&a.view(), &b.view()], ["A", "B"])?;

@@ -47,7 +47,7 @@ pub(super) struct ExportArgs {
     secrets: Secrets,
 }
 
-fn step_seconds_json(times: Vec<(&'static str, Duration)>) -> Value {
+fn step_durations_json(times: Vec<(&'static str, Duration)>) -> Value {
     let seconds = |took: Duration| took.as_millis() as f64 / 1000.0;
     Value::from_iter(times.into_iter().map(|(step, took)| (step, seconds(took))))
 }
@@ -60,7 +60,7 @@ pub(super) async fn run_registry_import(
     context: &CommandContext,
     args: &ImportArgs,
 ) -> Result<CommandOutput> {
-    let from = context.database_at(&args.from, &args.secrets)?;
+    let from = context.database_config_from_url(&args.from, &args.secrets)?;
     if args.dry_run {
         let scratch = ScratchDir::new(&context.config)?;
         let (copy, mut flaws) = inspection::mirror_database_locally(&from, &scratch).await?;
@@ -93,7 +93,7 @@ pub(super) async fn run_registry_import(
              keep the nodes running. Then run this command with --cut-over"
     };
     Ok(CommandOutput::Record(json!({
-        "carried": Value::from_iter(done.counts), "flaws": format_findings(&done.flaws), "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
+        "carried": Value::from_iter(done.counts), "flaws": format_findings(&done.flaws), "seconds": step_durations_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
@@ -101,7 +101,7 @@ pub(super) async fn run_registry_export(
     context: &CommandContext,
     args: &ExportArgs,
 ) -> Result<CommandOutput> {
-    let to = context.database_at(&args.to, &args.secrets)?;
+    let to = context.database_config_from_url(&args.to, &args.secrets)?;
     let scratch = ScratchDir::new(&context.config)?;
     let until = match (args.dry_run, args.cut_over) {
         (true, _) => ExportStage::Checked,
@@ -123,16 +123,16 @@ pub(super) async fn run_registry_export(
     };
     Ok(CommandOutput::Record(json!({
         "carried": Value::from_iter(done.counts), "records_written": done.written, "left_out": format_findings(&done.left_out),
-        "seconds": step_seconds_json(done.times), "cut_over": done.is_cut_over, "next": next,
+        "seconds": step_durations_json(done.times), "cut_over": done.is_cut_over, "next": next,
     })))
 }
 
 pub(super) async fn reopen_registry(context: &CommandContext) -> Result<CommandOutput> {
-    match context.configured_database()? {
-        None => context.connect_node()?.set_closed(None)?,
+    match context.configured_database_settings()? {
+        None => context.connect_node()?.close_or_reopen_registry(None)?,
         Some(database) => {
             let scratch = ScratchDir::new(&context.config)?;
-            let (path, memory) = scratch.allocate_path();
+            let (path, memory) = scratch.new_path_with_memory_budget();
             glimpse_sql::reopen(&database, (&path, memory), Arc::new(SystemClock::default()))
                 .await?;
         }

@@ -157,7 +157,7 @@ enum CommandOutput {
 }
 
 impl CommandContext {
-    fn with_progress(&self, database: Database) -> Database {
+    fn apply_database_timeout_and_progress(&self, database: Database) -> Database {
         let bar = self.bar.clone();
         Database {
             timeout: self.timeout,
@@ -171,18 +171,20 @@ impl CommandContext {
     }
 
     /// Returns the configured database, or `None` if the registry is replicated.
-    fn configured_database(&self) -> Result<Option<Database>> {
+    fn configured_database_settings(&self) -> Result<Option<Database>> {
         let configured = self.config.registry.database();
         let configured = configured.map_err(|problem| Error::Refused(problem.to_string()))?;
-        Ok(configured.map(|it| self.with_progress(it)))
+        Ok(configured.map(|it| self.apply_database_timeout_and_progress(it)))
     }
 
     /// Returns the settings for a database given by URL on the command line.
-    fn database_at(&self, url: &str, secrets: &Secrets) -> Result<Database> {
+    fn database_config_from_url(&self, url: &str, secrets: &Secrets) -> Result<Database> {
         let password = secrets.password_file.as_ref();
         let key = secrets.encryption_key_file.as_ref();
         let database = self.config.registry.database_at(url, password, key);
-        Ok(self.with_progress(database.map_err(|problem| Error::Refused(problem.to_string()))?))
+        Ok(self.apply_database_timeout_and_progress(
+            database.map_err(|problem| Error::Refused(problem.to_string()))?,
+        ))
     }
 
     fn connect_node(&self) -> Result<Client> {
@@ -198,29 +200,33 @@ pub(super) fn run_registry_subcommand(command: &RegistryCommand) -> CommandResul
         action,
         Action::Import(_) | Action::Restore { .. } | Action::Compare { .. }
     ) {
-        config.mention_packaged();
+        config.print_packaged_config_hint();
         if matches!(action, Action::Restore { .. }) {
             ensure_ca_for_restore(config)?;
         }
-        return load_config_and_run_action(action, config, options);
+        return load_and_run_registry_action(action, config, options);
     }
-    load_config_and_run_action(action, &config.or_packaged(), options)
+    load_and_run_registry_action(action, &config.or_packaged_config(), options)
 }
 
 /// Runs `glimpse backup`.
 pub(super) fn run_backup(file: &Path, options: &RegistryOptions) -> CommandResult {
     let action = Action::Backup { file: file.into() };
-    load_config_and_run_action(&action, &options.common.config.or_packaged(), options)
+    load_and_run_registry_action(
+        &action,
+        &options.common.config.or_packaged_config(),
+        options,
+    )
 }
 
 /// Runs `glimpse restore`.
 pub(super) fn run_restore(file: &Path, options: &RegistryOptions) -> CommandResult {
-    let config = options.common.config.or_packaged();
+    let config = options.common.config.or_packaged_config();
     ensure_ca_for_restore(&config)?;
-    load_config_and_run_action(&Action::Restore { file: file.into() }, &config, options)
+    load_and_run_registry_action(&Action::Restore { file: file.into() }, &config, options)
 }
 
-fn load_config_and_run_action(
+fn load_and_run_registry_action(
     action: &Action,
     file: &ConfigFile,
     options: &RegistryOptions,
@@ -259,7 +265,7 @@ fn load_config_and_run_action(
         Err(Error::Database(cause)) if cause.lacks_password() => {
             format!("{cause}; pass --password-file or set registry.password_file")
         }
-        Err(Error::Database(cause)) => match (action, context.configured_database()) {
+        Err(Error::Database(cause)) => match (action, context.configured_database_settings()) {
             (Action::Compare { .. }, _) | (_, Ok(None) | Err(_)) => {
                 format!("the database: {cause}")
             }
@@ -273,7 +279,7 @@ fn load_config_and_run_action(
 async fn run_registry_action(action: &Action, context: &CommandContext) -> Result<CommandOutput> {
     let database = || {
         context
-            .configured_database()?
+            .configured_database_settings()?
             .ok_or_else(|| Error::Refused("no database is configured".to_owned()))
     };
     match action {
@@ -298,7 +304,7 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
         }
         Action::Backup { file } => inspection::back_up_registry(context, file).await,
         Action::Restore { file } => {
-            let database = context.configured_database()?;
+            let database = context.configured_database_settings()?;
             let restored = backup::restore_backup(&context.config, database.as_ref(), file).await;
             let (report, text) = restored.map_err(|error| Error::Refused(error.to_string()))?;
             Ok(CommandOutput::Report(report, text))

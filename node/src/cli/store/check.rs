@@ -54,7 +54,7 @@ pub(super) async fn run_store_checks(stores: &[OpenedStore], output: Output) -> 
     let checks = tokio::select! {
         // Install the signal handlers before anything is written.
         biased;
-        signalled = wait_for_second_signal(&stop) => return match signalled {
+        signalled = cancel_then_await_second_signal(&stop) => return match signalled {
             Ok(()) => fail(1, &"interrupted: test objects with \"-check-\" in their names may remain"),
             Err(cause) => fail(1, &cause),
         },
@@ -67,7 +67,7 @@ pub(super) async fn run_store_checks(stores: &[OpenedStore], output: Output) -> 
 
 /// Handles SIGINT and SIGTERM. The first signal cancels `stop`, so that no further step starts, and the second makes
 /// this function return.
-async fn wait_for_second_signal(stop: &CancellationToken) -> io::Result<()> {
+async fn cancel_then_await_second_signal(stop: &CancellationToken) -> io::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     loop {
@@ -125,8 +125,11 @@ impl<'a> StoreCheck<'a> {
                 self.run_step(Step::Range, probe.read_and_verify(size / 8 * 7..size - 1))
                     .await;
             }
-            self.run_step(Step::List, probe.find_in_listing(settings.timeout))
-                .await;
+            self.run_step(
+                Step::List,
+                probe.wait_until_in_store_listing(settings.timeout),
+            )
+            .await;
             if has_parts && !self.stop.is_cancelled() {
                 self.check_unfinished_upload_cleanup(store, unfinished)
                     .await;
@@ -156,12 +159,15 @@ impl<'a> StoreCheck<'a> {
         probe: &mut ProbeObject<'_>,
     ) {
         let aborted = async {
-            let write = probe.begin_upload().await?;
+            let write = probe.upload_without_finishing().await?;
             // Only stores backed by a network service need a separate listing call to find unfinished uploads.
             if store.capabilities().one_server {
                 let timeout = self.config.timeout.unwrap_or_default();
-                self.run_step(Step::ListUnfinished, probe.find_unfinished(timeout))
-                    .await;
+                self.run_step(
+                    Step::ListUnfinished,
+                    probe.wait_until_unfinished_upload_listed(timeout),
+                )
+                .await;
             }
             probe.abort(write).await
         };

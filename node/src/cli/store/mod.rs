@@ -67,7 +67,7 @@ enum Action {
 }
 
 pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
-    command.common.config.mention_packaged();
+    command.common.config.print_packaged_config_hint();
     let config = command.common.config.load_node()?;
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
@@ -101,13 +101,13 @@ async fn run_store_action(
         Action::List => Ok(list_stores(&opened_stores, output).await),
         Action::Check { .. } => Ok(check::run_store_checks(&opened_stores, output).await),
         Action::Stat { url } => {
-            let (opened, _, size, clones) = find_object(&opened_stores, url).await?;
+            let (opened, _, size, clones) = find_store_holding_object(&opened_stores, url).await?;
             let found = json!({"store": opened.config.name, "type": opened.config.kind, "where": opened.description, "size": size, "clones": clones});
             Ok(show(&found, output))
         }
         Action::Get { url, file } => {
             opened_stores.push(OpenedStore::open_staging(config));
-            let (_, store, size, _) = find_object(&opened_stores, url).await?;
+            let (_, store, size, _) = find_store_holding_object(&opened_stores, url).await?;
             get::download_object_to_file(store, url, size, file).await?;
             let report = json!({"file": file.to_string_lossy(), "bytes": size});
             Ok(output.print(&report, 0, String::new))
@@ -140,7 +140,7 @@ impl<'a> StoreRow<'a> {
             capabilities: opened
                 .store
                 .iter()
-                .flat_map(|store| capability_names(store.capabilities()))
+                .flat_map(|store| store_capability_names(store.capabilities()))
                 .collect(),
             r#where: &opened.description,
             answers: reached.as_ref().map(Result::is_ok),
@@ -165,7 +165,7 @@ impl<'a> StoreRow<'a> {
     }
 }
 
-fn capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
+fn store_capability_names(can: Capabilities) -> impl Iterator<Item = &'static str> {
     let all = [
         (true, "read"),
         (can.random_access, "range"),
@@ -186,7 +186,7 @@ async fn list_stores(opened_stores: &[OpenedStore], output: Output) -> ExitCode 
 
 /// Finds the store that holds the object at `url`, and returns it with the object's size and whether it has clones. The
 /// error omits the URL, which may contain credentials.
-async fn find_object<'a>(
+async fn find_store_holding_object<'a>(
     opened_stores: &'a [OpenedStore],
     url: &str,
 ) -> Result<(&'a OpenedStore, &'a dyn Store, u64, bool), CommandError> {

@@ -21,7 +21,7 @@ pub(super) struct ProbeObject<'a> {
     may_exist: bool,
 }
 
-fn mismatch_error(what: &str) -> StoreError {
+fn damaged_object_error(what: &str) -> StoreError {
     StoreError::Damaged(what.to_owned())
 }
 
@@ -40,7 +40,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     /// Uploads all the data without finishing the upload.
-    pub(super) async fn begin_upload(&mut self) -> Result<Box<dyn Write>> {
+    pub(super) async fn upload_without_finishing(&mut self) -> Result<Box<dyn Write>> {
         self.may_exist = true;
         let mut write = self.store.put(&self.key, Some(self.size())).await?;
         for block in self.data.chunks(BLOCK) {
@@ -54,7 +54,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     pub(super) async fn write(&mut self) -> Result<()> {
-        self.url = self.begin_upload().await?.finish().await?.url;
+        self.url = self.upload_without_finishing().await?.finish().await?.url;
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl<'a> ProbeObject<'a> {
 
     pub(super) async fn verify_size(&self) -> Result<()> {
         if self.store.stat(&self.url).await?.size != self.size() {
-            return Err(mismatch_error(
+            return Err(damaged_object_error(
                 "the object's size differs from the size written",
             ));
         }
@@ -72,7 +72,7 @@ impl<'a> ProbeObject<'a> {
     }
 
     pub(super) async fn read_and_verify(&self, range: Range<u64>) -> Result<()> {
-        let differs = || mismatch_error("the data read differs from the data written");
+        let differs = || damaged_object_error("the data read differs from the data written");
         let mut rest = &self.data[range.start as usize..range.end as usize];
         let mut pieces = self.store.get(&self.url, range).await?;
         while let Some(piece) = pieces.try_next().await? {
@@ -81,7 +81,7 @@ impl<'a> ProbeObject<'a> {
         rest.is_empty().then_some(()).ok_or_else(differs)
     }
 
-    pub(super) async fn find_in_listing(&self, timeout: Duration) -> Result<()> {
+    pub(super) async fn wait_until_in_store_listing(&self, timeout: Duration) -> Result<()> {
         wait_until_listed(timeout, async || {
             let all = self.store.list().await?;
             all.try_any(|one| ready(one.key == self.key)).await
@@ -89,7 +89,10 @@ impl<'a> ProbeObject<'a> {
         .await
     }
 
-    pub(super) async fn find_unfinished(&self, timeout: Duration) -> Result<()> {
+    pub(super) async fn wait_until_unfinished_upload_listed(
+        &self,
+        timeout: Duration,
+    ) -> Result<()> {
         wait_until_listed(timeout, async || {
             Ok(!self.store.attempts(Some(&self.key)).await?.is_empty())
         })
@@ -105,7 +108,9 @@ impl<'a> ProbeObject<'a> {
     pub(super) async fn delete(&mut self) -> Result<()> {
         self.store.delete(&self.url).await?;
         if self.exists_at(&self.url).await? {
-            return Err(mismatch_error("the object still exists after its deletion"));
+            return Err(damaged_object_error(
+                "the object still exists after its deletion",
+            ));
         }
         self.may_exist = false;
         Ok(())

@@ -2,7 +2,7 @@
 
 use clap::{Command, CommandFactory as _, Parser as _, error::ErrorKind};
 
-use crate::cli::{Cli, man::example_lines};
+use crate::cli::{Cli, man::help_example_lines};
 
 /// Returns `command` and all commands below it in depth-first order, each with its full name.
 pub(super) fn list_all_commands<'a>(
@@ -50,7 +50,7 @@ fn help_examples_parse_successfully() {
     let mut wrong = Vec::new();
     for (name, command) in list_all_commands("glimpse", &build_command_tree()) {
         let short_help = command.clone().render_help().to_string();
-        let lines = example_lines(command);
+        let lines = help_example_lines(command);
         if !short_help.contains("\nExample") || !lines.iter().any(|line| line.contains(&name)) {
             wrong.push(format!("{name} has no example"));
         }

@@ -8,7 +8,7 @@ use glimpse_cli::{admin::AdminOptions, arguments::ConfigAndOutput, client::Serve
 use super::conventions::list_all_commands;
 use crate::cli::{
     Cli,
-    man::{example_lines, value_placeholder},
+    man::{argument_value_placeholder, help_example_lines},
 };
 
 const INTRODUCTION: &str = "# Commands
@@ -71,7 +71,10 @@ impl Page {
             }
         }
         if !command.has_subcommands() {
-            self.text += &format!("\n```text\n{}\n```\n", example_lines(command).join("\n"));
+            self.text += &format!(
+                "\n```text\n{}\n```\n",
+                help_example_lines(command).join("\n")
+            );
         }
         self.add_argument_table(name, command);
     }
@@ -84,7 +87,7 @@ fn format_sentence(text: &str) -> String {
 }
 
 fn format_argument_row(argument: &Arg) -> String {
-    let value = value_placeholder(argument);
+    let value = argument_value_placeholder(argument);
     let value = if argument.is_require_equals_set() {
         format!("[={}]", value.trim_start())
     } else {

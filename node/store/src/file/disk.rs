@@ -113,7 +113,7 @@ impl RealDisk {
 /// Durably creates a directory if it is missing. Does not create its parents, because a missing parent suggests a disk
 /// that was not mounted. `mode` is subject to the umask.
 pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
-    create_one_dir(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
+    create_dir_and_sync(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
 }
 
 /// Durably creates a directory and any missing parents, as Glance does for a store. `mode` is subject to the umask.
@@ -133,7 +133,7 @@ pub(super) fn create_dir_all_durably(path: &Path, mode: u32) -> io::Result<()> {
     make_folder(path, mode)
 }
 
-fn create_one_dir(
+fn create_dir_and_sync(
     path: &Path,
     mode: u32,
     sync: &mut dyn FnMut(&Path) -> io::Result<()>,
@@ -182,7 +182,7 @@ impl Disk for RealDisk {
                 .custom_flags(flags.bits().cast_signed())
                 .open(&path)
         };
-        let file = open_direct(direct, open, || match fs::remove_file(&path) {
+        let file = open_direct_or_buffered(direct, open, || match fs::remove_file(&path) {
             // Remove the file before the retry without `O_DIRECT`: some file systems reject that flag after creating
             // it.
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
@@ -206,7 +206,7 @@ impl Disk for RealDisk {
                 .custom_flags(flags.bits().cast_signed())
                 .open(&path)
         };
-        let file = open_direct(direct, open, || Ok(()))?;
+        let file = open_direct_or_buffered(direct, open, || Ok(()))?;
         if !file.file.metadata()?.is_file() {
             return Err(Errno::LOOP.into());
         }
@@ -258,7 +258,7 @@ impl Disk for RealDisk {
 
 /// Opens a file for direct I/O if `direct` is set. If the file system rejects that, calls `undo` and falls back to
 /// buffered I/O.
-fn open_direct(
+fn open_direct_or_buffered(
     direct: bool,
     open: impl Fn(OFlags) -> io::Result<fs::File>,
     undo: impl Fn() -> io::Result<()>,
@@ -290,7 +290,7 @@ impl RealFile {
 
     /// Reads with direct I/O into an aligned buffer.
     fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
-        let mut block = Block::for_read(len.next_multiple_of(DIRECT_ALIGNMENT));
+        let mut block = Block::reuse_or_create_read_buffer(len.next_multiple_of(DIRECT_ALIGNMENT));
         let unfilled = block.unfilled_mut();
         let mut read = 0;
         while let Some(rest) = unfilled.get_mut(read..).filter(|rest| !rest.is_empty()) {
@@ -305,7 +305,7 @@ impl RealFile {
                 break;
             }
         }
-        Ok(block.finish_read(read.min(len)))
+        Ok(block.into_pooled_bytes(read.min(len)))
     }
 
     fn disable_direct_io(&self) -> io::Result<()> {
@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(missing.kind(), ErrorKind::NotFound);
         assert!(!path.exists());
         let mut synced = Vec::new();
-        create_one_dir(&path, 0o700, &mut |folder| {
+        create_dir_and_sync(&path, 0o700, &mut |folder| {
             synced.push(folder.to_owned());
             Ok(())
         })

@@ -66,7 +66,7 @@ impl FreeSpace {
 
     /// Like [`Self::require_space_for`] for data that a client has only announced. The cache keeps its space until the
     /// data arrives.
-    pub(super) fn check_announced(&self, size: u64) -> io::Result<()> {
+    pub(super) fn check_declared_size_fits(&self, size: u64) -> io::Result<()> {
         let needed = self.keep_free.saturating_add(size);
         let lacking = needed.saturating_sub(self.disk.free()?);
         if lacking == 0 || lacking <= reclaim_space(&self.path, 0) {
@@ -77,7 +77,7 @@ impl FreeSpace {
 
     /// Takes space from the cache for a write of `more` bytes, and fails if the write would use the reserve. Without a
     /// reserve the write itself decides, because holes and compressed data need less space than their length.
-    pub(super) fn prepare_write(&self, more: u64) -> io::Result<()> {
+    pub(super) fn reclaim_space_for_write(&self, more: u64) -> io::Result<()> {
         if self.has_reserve() {
             return self.require_space_for(more);
         }

@@ -13,7 +13,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::{Result, StoreError, key::is_valid_key};
+use crate::{Result, StoreError, key::is_valid_object_key};
 
 /// The characters that are percent-encoded in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -57,12 +57,12 @@ impl Locations {
         let path: Vec<u8> = percent_decode_str(path).collect();
         std::iter::once(&self.root)
             .chain(&self.other_roots)
-            .find_map(|root| key_under_root(root, &path))
+            .find_map(|root| key_from_path_under_root(root, &path))
             .ok_or(StoreError::BadLocation)
     }
 }
 
-fn key_under_root(root: &Path, path: &[u8]) -> Option<String> {
+fn key_from_path_under_root(root: &Path, path: &[u8]) -> Option<String> {
     let rest = path.strip_prefix(root.as_os_str().as_bytes())?;
     // The root `/` already ends with the separator.
     let name = match rest.strip_prefix(b"/") {
@@ -71,7 +71,7 @@ fn key_under_root(root: &Path, path: &[u8]) -> Option<String> {
         None => return None,
     };
     let key = std::str::from_utf8(name).ok()?;
-    is_valid_key(key).then(|| key.to_owned())
+    is_valid_object_key(key).then(|| key.to_owned())
 }
 
 #[cfg(test)]
@@ -145,7 +145,7 @@ mod tests {
         fn parsed_url_never_escapes_root(tail in "\\PC{0,40}") {
             for prefix in ["file:///var/lib/glance%20images/", "file://", ""] {
                 if let Ok(key) = locations().key_from_url(&format!("{prefix}{tail}")) {
-                    prop_assert!(is_valid_key(&key));
+                    prop_assert!(is_valid_object_key(&key));
                 }
             }
         }

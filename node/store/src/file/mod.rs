@@ -39,8 +39,8 @@ use self::{
 use crate::{
     Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write,
     blocking_limiter::BlockingLimiter,
-    errors::is_media_error,
-    key::{is_valid_key, validate_key},
+    errors::is_disk_media_error,
+    key::{is_valid_object_key, validate_key},
 };
 
 pub use config::Config;
@@ -129,14 +129,14 @@ impl FileStore {
         &self,
         work: impl FnOnce(&dyn Disk) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.check_ownership().await?;
+        self.check_directory_owner().await?;
         let disk = Arc::clone(&self.disk);
         self.limiter.run(move || work(&*disk)).await
     }
 
     /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
     /// store. Returns the time up to which files predate the store's claim on the directory (`None` without an owner).
-    async fn check_ownership(&self) -> Result<Option<SystemTime>> {
+    async fn check_directory_owner(&self) -> Result<Option<SystemTime>> {
         let Some(owner) = self.config.owner.clone() else {
             return Ok(None);
         };
@@ -188,7 +188,7 @@ impl Store for FileStore {
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let url = self.url(key)?;
-        self.check_ownership().await?;
+        self.check_directory_owner().await?;
         Ok(Box::new(FileWrite::begin(self, key, url, size).await?))
     }
 
@@ -209,7 +209,7 @@ impl Store for FileStore {
                 let len = left.min(PIECE_BYTES as u64) as usize;
                 let start = rest.start;
                 let read = move || match file.read_at(start, len) {
-                    Err(error) if is_media_error(&error) => Ok(Err(error)),
+                    Err(error) if is_disk_media_error(&error) => Ok(Err(error)),
                     read => read.map(Ok),
                 };
                 let piece = limiter.run(read).await?.map_err(|error| {
@@ -227,7 +227,7 @@ impl Store for FileStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let since = self.check_ownership().await?;
+        let since = self.check_directory_owner().await?;
         let (_, size) = self.open_object(url, false).await?;
         let foreign = match since {
             None => false,
@@ -279,7 +279,7 @@ impl Store for FileStore {
                     return Ok(None);
                 };
                 let (batch, rest) = limiter
-                    .run(move || read_listing_batch(entries, &locations))
+                    .run(move || read_directory_listing_batch(entries, &locations))
                     .await?;
                 Ok::<_, StoreError>(Some((stream::iter(batch.into_iter().map(Ok)), rest)))
             }
@@ -294,7 +294,7 @@ impl Store for FileStore {
 
 /// Reads up to `LIST_BATCH` directory entries, and also returns the iterator if it may have more. Skips files that are
 /// neither objects nor unfinished uploads, so that callers never act on them.
-fn read_listing_batch(
+fn read_directory_listing_batch(
     mut entries: Entries,
     locations: &Locations,
 ) -> io::Result<(Vec<Listed>, Option<Entries>)> {
@@ -305,7 +305,7 @@ fn read_listing_batch(
         };
         let entry = entry?;
         let key = match entry.name.as_str() {
-            name if is_valid_key(name) => name,
+            name if is_valid_object_key(name) => name,
             name if name.starts_with(TEMP_PREFIX) => "",
             _ => continue,
         };

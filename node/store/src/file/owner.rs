@@ -118,7 +118,7 @@ impl Owner {
             return Err(NotOurs::Blank { dir: dir() });
         }
         match Self::parse_marker(&text) {
-            Some(owner) if owner == *self => Ok(marker_cutoff_time(&text).unwrap_or(since)),
+            Some(owner) if owner == *self => Ok(parse_marker_cutoff_time(&text).unwrap_or(since)),
             Some(owner) => Err(NotOurs::Other { dir: dir(), owner }),
             None => Err(NotOurs::Unknown { path }),
         }
@@ -128,7 +128,7 @@ impl Owner {
     /// marker without an ID, its modification time is used. Blocks.
     pub fn directory_id(dir: &Path) -> io::Result<String> {
         let path = dir.join(MARKER);
-        if let Some(id) = marker_value(&fs::read_to_string(&path)?, "id") {
+        if let Some(id) = marker_file_field(&fs::read_to_string(&path)?, "id") {
             return Ok(id.to_owned());
         }
         let age = fs::metadata(&path)?.modified()?.duration_since(UNIX_EPOCH);
@@ -142,7 +142,7 @@ impl Owner {
         let claimed = match self.claimable(dir, known) {
             Ok(false) => return Ok(()),
             Ok(true) => create_dir_all_durably(dir, 0o777)
-                .map_err(io_error_at(dir))
+                .map_err(io_error_mapper_for_path(dir))
                 .and_then(|()| self.write_marker(dir)),
             Err(problem) => Err(problem),
         };
@@ -188,7 +188,7 @@ impl Owner {
     }
 
     fn write_marker(&self, dir: &Path) -> Result<(), NotOurs> {
-        let since = newest_mtime(dir).map_err(io_error_at(dir))?;
+        let since = newest_mtime(dir).map_err(io_error_mapper_for_path(dir))?;
         // The time and process ID keep the temporary marker's name and the directory's ID distinct from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let nanos = now.unwrap_or_default().as_nanos();
@@ -202,7 +202,7 @@ impl Owner {
             fs::rename(&new, &path)?;
             File::open(dir)?.sync_all()
         };
-        write().map_err(io_error_at(&path))
+        write().map_err(io_error_mapper_for_path(&path))
     }
 
     fn format_marker(&self, since: Duration, id: &str) -> String {
@@ -215,17 +215,17 @@ impl Owner {
     }
 
     fn parse_marker(text: &str) -> Option<Self> {
-        if marker_value(text, "version")? != VERSION {
+        if marker_file_field(text, "version")? != VERSION {
             return None;
         }
         Some(Self {
-            cluster: marker_value(text, "cluster")?.to_owned(),
-            store: marker_value(text, "store")?.to_owned(),
+            cluster: marker_file_field(text, "cluster")?.to_owned(),
+            store: marker_file_field(text, "store")?.to_owned(),
         })
     }
 }
 
-fn marker_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+fn marker_file_field<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     let mut pairs = text.lines().filter_map(|line| line.split_once(" = "));
     let (_, value) = pairs.find(|(name, _)| *name == key)?;
     Some(value)
@@ -233,8 +233,8 @@ fn marker_value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
 
 /// Returns the marker's `since` value, the newest file time in the directory when the store claimed it. Older markers
 /// have none, and the caller then uses the marker's own modification time.
-fn marker_cutoff_time(text: &str) -> Option<SystemTime> {
-    let nanoseconds = marker_value(text, "since")?.parse().ok()?;
+fn parse_marker_cutoff_time(text: &str) -> Option<SystemTime> {
+    let nanoseconds = marker_file_field(text, "since")?.parse().ok()?;
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
@@ -244,7 +244,7 @@ fn newest_mtime(dir: &Path) -> io::Result<Duration> {
     let mut newest = Duration::ZERO;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name() != MARKER && !is_ignored_entry(&entry.file_name()) {
+        if entry.file_name() != MARKER && !is_ignored_directory_entry(&entry.file_name()) {
             let changed = entry.metadata()?.modified()?.duration_since(UNIX_EPOCH);
             newest = newest.max(changed.unwrap_or_default());
         }
@@ -253,11 +253,11 @@ fn newest_mtime(dir: &Path) -> io::Result<Duration> {
 }
 
 /// Returns true for entries that are ignored when deciding whether a directory is empty.
-fn is_ignored_entry(name: &OsStr) -> bool {
+fn is_ignored_directory_entry(name: &OsStr) -> bool {
     name == "lost+found" || name.to_string_lossy().starts_with(TEMP_MARKER_PREFIX)
 }
 
-fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
+fn io_error_mapper_for_path(path: &Path) -> impl FnOnce(io::Error) -> NotOurs {
     let path = path.to_owned();
     move |cause| NotOurs::Io { path, cause }
 }
@@ -267,11 +267,11 @@ fn require_empty_directory(dir: &Path) -> Result<(), NotOurs> {
         Ok(entries) => entries,
         // A missing directory will be created.
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(cause) => return Err(io_error_at(dir)(cause)),
+        Err(cause) => return Err(io_error_mapper_for_path(dir)(cause)),
     };
     for entry in entries {
-        let found = entry.map_err(io_error_at(dir))?.file_name();
-        if !is_ignored_entry(&found) {
+        let found = entry.map_err(io_error_mapper_for_path(dir))?.file_name();
+        if !is_ignored_directory_entry(&found) {
             return Err(NotOurs::NotEmpty {
                 dir: dir.to_owned(),
                 found: found.to_string_lossy().into_owned(),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn first_claim_creates_marked_directory() {
+    fn first_store_claim_creates_directory_with_owner_marker() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         assert!(matches!(
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_marker_is_reported_as_damaged() {
+    fn non_utf8_owner_marker_file_is_rejected() {
         let temp = tempfile::tempdir().unwrap();
         fs::write(temp.path().join(MARKER), b"version = 1\xff").unwrap();
         let refused = owner("a").claim(temp.path(), true).unwrap_err();
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_nodes_can_claim_one_directory() {
+    fn concurrent_directory_claims_by_same_owner_succeed() {
         let temp = tempfile::tempdir().unwrap();
         for round in 0..50 {
             let dir = temp.path().join(round.to_string());
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_directory_needs_empty_marker() {
+    fn replaced_store_directory_requires_empty_marker_file() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         for _ in 0..2 {
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn preexisting_files_stay_foreign_after_claim() {
+    fn store_does_not_own_files_predating_directory_claim() {
         let temp = tempfile::tempdir().unwrap();
         let old = File::create(temp.path().join("old")).unwrap();
         let hour = std::time::Duration::from_secs(3600);
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn claimed_empty_directory_has_no_foreign_files() {
+    fn file_ownership_uses_recorded_cutoff_not_marker_mtime() {
         let temp = tempfile::tempdir().unwrap();
         let ahead = SystemTime::now() + Duration::from_secs(86_400);
         let touch = |name: &str| {
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn claim_check_changes_nothing() {
+    fn checking_if_directory_is_claimable_writes_nothing() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("images");
         assert!(owner("a").claimable(&dir, false).unwrap());

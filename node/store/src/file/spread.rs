@@ -34,7 +34,7 @@ impl SpreadStore {
     }
 
     /// Returns the directories in the order in which an upload should try them.
-    async fn upload_order(&self) -> Vec<&FileStore> {
+    async fn rank_directories_for_upload(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
         for (weight, store) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
@@ -50,7 +50,7 @@ impl SpreadStore {
 
     /// Returns the directory that a location URL refers to. After a store was moved, several can match the URL. In that
     /// case, prefers the first that has the object, and otherwise returns the first match.
-    async fn directory_for(&self, url: &str) -> Result<&FileStore> {
+    async fn find_directory_for_url(&self, url: &str) -> Result<&FileStore> {
         let mut matching = Vec::from_iter(self.stores());
         matching.retain(|store| store.locations.key_from_url(url).is_ok());
         if matching.len() > 1 {
@@ -95,7 +95,7 @@ impl Store for SpreadStore {
             }
         }
         let mut last_error = StoreError::Full;
-        for store in self.upload_order().await {
+        for store in self.rank_directories_for_upload().await {
             match store.put(key, size).await {
                 Ok(write) => return Ok(write),
                 Err(conflict @ (StoreError::Exists | StoreError::BadLocation)) => {
@@ -109,23 +109,30 @@ impl Store for SpreadStore {
     }
 
     async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
-        self.directory_for(url).await?.get(url, range).await
+        self.find_directory_for_url(url)
+            .await?
+            .get(url, range)
+            .await
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        self.directory_for(url).await?.stat(url).await
+        self.find_directory_for_url(url).await?.stat(url).await
     }
 
     async fn file_path(&self, url: &str) -> Option<PathBuf> {
-        self.directory_for(url).await.ok()?.file_path(url).await
+        self.find_directory_for_url(url)
+            .await
+            .ok()?
+            .file_path(url)
+            .await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        self.directory_for(url).await?.link(url, key).await
+        self.find_directory_for_url(url).await?.link(url, key).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        self.directory_for(url).await?.delete(url).await
+        self.find_directory_for_url(url).await?.delete(url).await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {

@@ -125,7 +125,7 @@ async fn non_regular_files_are_rejected() {
 }
 
 #[tokio::test]
-async fn declared_size_reserves_no_space() {
+async fn upload_preallocates_in_steps_not_whole_declared_size() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(Config::new(dir.path()));
     let announced = 130 * MIB as u64;
@@ -412,7 +412,7 @@ async fn timed_out_finish_never_publishes_object() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timed_out_finish_keeps_newer_object() {
+async fn timed_out_upload_never_removes_newer_object() {
     let disk = SlowDisk::new(HangingCall::DirectorySync);
     let store = slow_store(&disk);
     let write = start_upload(&store, b"first").await;
@@ -478,7 +478,7 @@ async fn upload_to_full_disk_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn uploads_respect_keep_free() {
+async fn uploads_cannot_use_reserved_disk_space() {
     let keep_free = 2 * MIB as u64;
     for thin_provisioning in [false, true] {
         let disk = SimDisk::new();

@@ -36,7 +36,7 @@ struct TempFileGuard {
 impl TempFileGuard {
     /// Renames the temporary file to `key`, and disarms the guard. Removing the file after that would be unsafe,
     /// because it may have been deleted in the meantime and another object may have its name.
-    fn publish(&mut self, key: &str) -> io::Result<()> {
+    fn rename_to_final_name(&mut self, key: &str) -> io::Result<()> {
         if let Some(name) = &self.name {
             self.disk.rename(name, key)?;
             self.name = None;
@@ -91,11 +91,11 @@ struct WritePlan {
 impl WritePlan {
     fn write(&self, file: &dyn File, space: &FreeSpace, data: &[u8]) -> io::Result<()> {
         if self.checks_space {
-            space.prepare_write(data.len() as u64)?;
+            space.reclaim_space_for_write(data.len() as u64)?;
         }
         if let Some(ahead) = &self.preallocate {
             let len = ahead.end.saturating_sub(ahead.start);
-            space.prepare_write(len)?;
+            space.reclaim_space_for_write(len)?;
             file.allocate(ahead.start, len)?;
         }
         if !self.thin {
@@ -185,7 +185,7 @@ impl FileWrite {
             // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
             let dense_size = declared.filter(|_| !thin || space.has_reserve());
             if dense_size.is_some() || space.has_reserve() {
-                space.warn_if_full(space.check_announced(dense_size.unwrap_or(0)))?;
+                space.warn_if_full(space.check_declared_size_fits(dense_size.unwrap_or(0)))?;
             }
             let direct = declared.is_none_or(|size| size >= BLOCK as u64);
             let (file, name) = create_temp_file(&*disk, &object, direct)?;
@@ -213,7 +213,7 @@ impl FileWrite {
     }
 
     /// Waits for the previous write, then starts writing `aligned`, or the filled block if that is `None`.
-    async fn start_write(&mut self, aligned: Option<Bytes>) -> Result<()> {
+    async fn start_background_write(&mut self, aligned: Option<Bytes>) -> Result<()> {
         self.broken = true;
         let free = self.await_previous_write().await?;
         let mut free = free.unwrap_or_else(|| Block::with_size(BLOCK));
@@ -273,7 +273,7 @@ impl FileWrite {
         writing.await.map_err(join_error)?
     }
 
-    fn check_usable(&self) -> Result<()> {
+    fn fail_if_earlier_write_failed(&self) -> Result<()> {
         if self.broken {
             let text = "an earlier write of this object failed";
             return Err(StoreError::Unavailable(text.into()));
@@ -285,17 +285,17 @@ impl FileWrite {
 #[async_trait]
 impl Write for FileWrite {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
-        self.check_usable()?;
+        self.fail_if_earlier_write_failed()?;
         if let Err(error) = self.count.add(data.len()) {
             self.broken = true;
             return Err(error);
         }
         while !data.is_empty() {
             if self.block.is_full() {
-                self.start_write(None).await?;
+                self.start_background_write(None).await?;
             }
             if self.block.is_empty() && WriteData::is_aligned_for_direct_io(&data) {
-                return self.start_write(Some(data)).await;
+                return self.start_background_write(Some(data)).await;
             }
             self.block.fill(&mut data);
         }
@@ -304,7 +304,7 @@ impl Write for FileWrite {
 
     async fn finish(mut self: Box<Self>) -> Result<Stored> {
         let last = async {
-            self.check_usable()?;
+            self.fail_if_earlier_write_failed()?;
             self.count.finish()?;
             self.await_previous_write().await.map(drop)
         };
@@ -334,7 +334,7 @@ impl Write for FileWrite {
                 if caller.strong_count() == 0 {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
-                object.publish(&key)?;
+                object.rename_to_final_name(&key)?;
                 object.disk.sync()
             };
             let published = publish(&mut object);

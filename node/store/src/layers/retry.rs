@@ -43,7 +43,7 @@ impl Retry {
 
     /// Retries `call` like [`Retry::run`], but twice as often while the server asks for fewer requests. Uploads get
     /// more retries because one failed request loses all that was sent, whereas a read may fall back to another copy.
-    pub(crate) async fn run_for_upload<T, F: Future<Output = Result<T>>>(
+    pub(crate) async fn run_with_extra_throttling_retries<T, F: Future<Output = Result<T>>>(
         self,
         call: impl Fn() -> F,
     ) -> Result<T> {
@@ -102,7 +102,7 @@ impl Layer for Retry {
         call: &(dyn Fn() -> Call<'a, T> + Sync),
     ) -> Result<T> {
         if matches!(operation, Operation::Put) {
-            return self.run_for_upload(call).await;
+            return self.run_with_extra_throttling_retries(call).await;
         }
         self.run(call).await
     }

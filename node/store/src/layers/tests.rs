@@ -147,7 +147,7 @@ async fn read_stream_holds_permit_until_dropped() {
 }
 
 #[tokio::test]
-async fn meter_counts_each_operation_separately() {
+async fn store_metrics_count_each_operation_separately() {
     let (store, faults) = faulty_store().await;
     let meter = Arc::new(Meter::default());
     let store = around(store, Arc::clone(&meter));

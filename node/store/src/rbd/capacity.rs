@@ -8,7 +8,7 @@ use super::{Config, client::Client};
 use crate::Capacity;
 
 /// Returns the capacity of the pool that holds the images' data.
-pub(super) async fn measure_pool(client: &Arc<Client>) -> Option<Capacity> {
+pub(super) async fn query_ceph_pool_capacity(client: &Arc<Client>) -> Option<Capacity> {
     let permit = Arc::clone(&client.measuring).acquire_owned().await.ok()?;
     let session = client.get_or_connect().await.ok()?;
     let report = session.run_blocking(move |pool| {
@@ -17,10 +17,10 @@ pub(super) async fn measure_pool(client: &Arc<Client>) -> Option<Capacity> {
         Ok(pool.disk_usage_json().ok())
     });
     let report: Value = serde_json::from_slice(&report.await.ok()??).ok()?;
-    parse_capacity(&report, &client.config)
+    parse_ceph_pool_capacity(&report, &client.config)
 }
 
-fn parse_capacity(report: &Value, config: &Config) -> Option<Capacity> {
+fn parse_ceph_pool_capacity(report: &Value, config: &Config) -> Option<Capacity> {
     let name = if config.data_pool.is_empty() {
         &config.pool
     } else {
@@ -57,10 +57,10 @@ mod tests {
                 {"name": "data", "stats": {"stored": 30, "max_avail": 70, "quota_bytes": quota}},
             ]});
             assert_eq!(
-                parse_capacity(&report, &config),
+                parse_ceph_pool_capacity(&report, &config),
                 Some(Capacity { free, total })
             );
-            assert_eq!(parse_capacity(&report, &Config::default()), None);
+            assert_eq!(parse_ceph_pool_capacity(&report, &Config::default()), None);
         }
     }
 }

@@ -150,7 +150,10 @@ impl Session {
         work: impl FnOnce(&Arc<Pool>) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         let session = Arc::clone(self);
-        let work = move || Ok(work(&session.pool).map_err(|error| session.classify_error(&error)));
+        let work = move || {
+            Ok(work(&session.pool)
+                .map_err(|error| session.convert_error_and_flag_reconnect(&error)))
+        };
         self.limiter.run(work).await?
     }
 
@@ -161,10 +164,10 @@ impl Session {
     ) -> Result<T> {
         let result = tokio::time::timeout(self.timeout, call).await;
         let result = result.unwrap_or_else(|_| Err(Errno::TIMEDOUT.into()));
-        result.map_err(|error| self.classify_error(&error))
+        result.map_err(|error| self.convert_error_and_flag_reconnect(&error))
     }
 
-    fn classify_error(&self, error: &io::Error) -> StoreError {
+    fn convert_error_and_flag_reconnect(&self, error: &io::Error) -> StoreError {
         match Errno::from_io_error(error) {
             Some(Errno::BUSY) => return StoreError::InUse,
             // These errors require a new connection. `ESHUTDOWN` means that the cluster has blocklisted this client.

@@ -1,6 +1,6 @@
 //! Configuration of the `rbd` driver.
 
-use crate::{key::is_valid_name, remote::Problem};
+use crate::{key::is_safe_path_segment, remote::Problem};
 
 glimpse_text::section! {
     /// The `[stores.rbd]` section of the configuration.
@@ -23,10 +23,10 @@ impl Config {
     pub fn problems(&self) -> Vec<Problem> {
         let name = "must be a valid name";
         let mut problems = Vec::new();
-        if !is_valid_name(&self.pool) {
+        if !is_safe_path_segment(&self.pool) {
             problems.push(("pool", name));
         }
-        if !self.data_pool.is_empty() && !is_valid_name(&self.data_pool) {
+        if !self.data_pool.is_empty() && !is_safe_path_segment(&self.data_pool) {
             problems.push(("data_pool", name));
         }
         if self.user.starts_with("client.") {

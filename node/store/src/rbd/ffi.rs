@@ -136,7 +136,7 @@ impl Ceph {
 /// Registers an exit handler that ends the process before the Ceph libraries' destructors run. Those would free state
 /// that Ceph's threads still use, and the threads cannot be stopped while the cluster hangs. Exit handlers run in
 /// reverse order, so call this after the libraries have registered theirs.
-fn skip_destructors() {
+fn skip_library_destructors_at_exit() {
     #[cfg(target_env = "gnu")]
     {
         unsafe extern "C" {
@@ -164,7 +164,7 @@ fn is_buffer_too_small(result: c_int) -> bool {
 }
 
 /// Returns a pointer to `text`, or null if it is empty, which selects the library's default.
-fn ptr_or_null(text: &CStr) -> CStrPtr {
+fn c_string_ptr_or_null(text: &CStr) -> CStrPtr {
     if text.is_empty() {
         ptr::null()
     } else {
@@ -206,14 +206,14 @@ impl Pool {
         // SAFETY: all strings outlive their calls, and the output pointers are valid. From the second statement on,
         // `pool` owns every handle that has been created.
         unsafe {
-            let created = (ceph.rados_create)(&raw mut cluster, ptr_or_null(&user));
+            let created = (ceph.rados_create)(&raw mut cluster, c_string_ptr_or_null(&user));
             check("starting", created)?;
             let mut pool = Self {
                 ceph,
                 cluster,
                 io: NONE,
             };
-            let read = (ceph.rados_conf_read_file)(cluster, ptr_or_null(&file));
+            let read = (ceph.rados_conf_read_file)(cluster, c_string_ptr_or_null(&file));
             check("reading ceph_conf", read)?;
             for (option, value) in options {
                 let value = text(value)?;
@@ -221,7 +221,7 @@ impl Pool {
                 check("applying the Ceph settings", set)?;
             }
             let connected = (ceph.rados_connect)(cluster);
-            skip_destructors();
+            skip_library_destructors_at_exit();
             check_errno(connected)
                 .map_err(|error| (keyring::describe_connect_failure(&pool), error))?;
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
@@ -302,7 +302,7 @@ impl Pool {
 
     /// Creates the pool's `rbd_trash` object if it is missing. Removing an image needs that object, and a full pool can
     /// no longer create it. Ceph 16 would then report the image as missing but keep it.
-    pub(super) fn ensure_trash(&self) -> io::Result<()> {
+    pub(super) fn ensure_rbd_trash_object(&self) -> io::Result<()> {
         // SAFETY: the handle is live, the strings are static, and the length is 0.
         check_errno(unsafe {
             (self.ceph.rados_append)(self.io, c"rbd_trash".as_ptr(), c"".as_ptr(), 0)
@@ -373,7 +373,7 @@ impl Pool {
         let name = CString::new(name)?;
         let snapshot = CString::new(snapshot.unwrap_or_default())?;
         let mut handle = NONE;
-        let snapshot_ptr = ptr_or_null(&snapshot);
+        let snapshot_ptr = c_string_ptr_or_null(&snapshot);
         // SAFETY: the pool handle is live, and the strings and the output pointer outlive the call.
         check_errno(unsafe { open(self.io, name.as_ptr(), &raw mut handle, snapshot_ptr) })?;
         Ok(Image {

@@ -14,7 +14,7 @@ use crate::{Attempt, remote::mark};
 pub(super) const MARK_KEY: &CStr = c"glimpse.put";
 
 /// Maps the `expected` errors to `Ok(None)`.
-fn ignore_errors<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
+fn ignore_expected_errnos<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Option<T>> {
     let is_expected = |errno| expected.contains(&errno);
     match result {
         Err(error) if Errno::from_io_error(&error).is_some_and(is_expected) => Ok(None),
@@ -24,14 +24,14 @@ fn ignore_errors<T>(expected: &[Errno], result: io::Result<T>) -> io::Result<Opt
 
 /// Maps `ENOENT` to `Ok(None)`.
 fn ignore_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    ignore_errors(&[Errno::NOENT], result)
+    ignore_expected_errnos(&[Errno::NOENT], result)
 }
 
 /// Returns the [`mark`] that records which upload created the image. Returns `None` if there is none, if the image is
 /// of RBD format 1, which has no metadata, or if the value is too long to be a mark.
 pub(super) fn read_ownership_mark(image: &Image) -> io::Result<Option<String>> {
     let no_mark = [Errno::NOENT, Errno::OPNOTSUPP, Errno::RANGE];
-    ignore_errors(&no_mark, image.metadata(MARK_KEY))
+    ignore_expected_errnos(&no_mark, image.metadata(MARK_KEY))
 }
 
 /// Returns the unfinished upload under `key`, if `owner` started it.
@@ -55,14 +55,14 @@ pub(super) fn find_unfinished_upload(
         // An upload creates an empty image and then sets its mark. If an unmarked image is empty, assume that an upload
         // of this store was killed between the two steps.
         None => image.size()? == 0,
-        mark => mark::is_own_mark(mark.as_deref(), owner, key),
+        mark => mark::ownership_mark_matches(mark.as_deref(), owner, key),
     };
     let id = image.id()?;
     Ok(is_own.then(|| Attempt::new(key, &id)))
 }
 
 /// Removes the image that an upload created, finished or not. Leaves a later image with the same name alone.
-pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
+pub(super) fn remove_image_if_id_matches(pool: &Arc<Pool>, attempt: &Attempt) -> io::Result<()> {
     let id = || {
         let image = pool.open_read_only(&attempt.key, None);
         ignore_missing(image.and_then(|image| image.id()))
@@ -72,7 +72,7 @@ pub(super) fn remove_own_image(pool: &Arc<Pool>, attempt: &Attempt) -> io::Resul
         // image and create a new one with the same name.
         let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
         let removed = remove_image_and_snapshot(pool, &attempt.key, SNAPSHOT, &is_same);
-        ignore_errors(&[Errno::NOENT, Errno::CANCELED], removed)?;
+        ignore_expected_errnos(&[Errno::NOENT, Errno::CANCELED], removed)?;
     }
     Ok(())
 }
@@ -98,7 +98,7 @@ pub(super) fn remove_image_and_snapshot(
     is_wanted: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let check_wanted = || is_wanted().then_some(()).ok_or(Errno::CANCELED);
-    pool.ensure_trash()?;
+    pool.ensure_rbd_trash_object()?;
     if let Some(image) = ignore_missing(pool.open_writable(name))?
         && image.has_snapshot(snapshot)?
     {
@@ -109,14 +109,14 @@ pub(super) fn remove_image_and_snapshot(
         check_wanted()?;
         let unprotected = image.apply_snapshot_op(SnapshotOp::Unprotect, snapshot);
         // These errors mean that the snapshot is not protected or does not support protection.
-        ignore_errors(&[Errno::INVAL, Errno::NOSYS], unprotected)?;
+        ignore_expected_errnos(&[Errno::INVAL, Errno::NOSYS], unprotected)?;
         check_wanted()?;
         image.apply_snapshot_op(SnapshotOp::Remove, snapshot)?;
     }
     check_wanted()?;
     // Even if this call stalls, it cannot remove a newer image of the same name: Ceph refuses to remove an image that
     // is open for an upload or has a snapshot.
-    if ignore_errors(&[Errno::NOTEMPTY], pool.remove_image(name))?.is_none() {
+    if ignore_expected_errnos(&[Errno::NOTEMPTY], pool.remove_image(name))?.is_none() {
         check_wanted()?;
         pool.move_to_trash(name)?;
     }

@@ -4,7 +4,7 @@
 use super::Config;
 use crate::{
     Result, StoreError,
-    key::{decode_name, encode_name},
+    key::{percent_decode_name, percent_encode_name},
 };
 
 /// Name of the snapshot that holds an image's data.
@@ -29,7 +29,7 @@ impl Location {
 
     pub(super) fn parse(config: &Config, url: &str) -> Result<Self> {
         let parts = url.strip_prefix("rbd://").unwrap_or_default().split('/');
-        let parts: Option<Vec<_>> = parts.map(decode_name).collect();
+        let parts: Option<Vec<_>> = parts.map(percent_decode_name).collect();
         match parts.as_deref() {
             Some([image]) => Ok(Self::from_key(None, image)),
             Some([fsid, pool, image, snapshot]) if *pool == config.pool => Ok(Self {
@@ -41,13 +41,16 @@ impl Location {
     }
 
     pub(super) fn url(&self, config: &Config) -> String {
-        let image = encode_name(&self.image);
+        let image = percent_encode_name(&self.image);
         let Some((fsid, snapshot)) = &self.fsid_and_snapshot else {
             return format!("rbd://{image}");
         };
-        let fsid = encode_name(fsid);
-        let pool = encode_name(&config.pool);
-        format!("rbd://{fsid}/{pool}/{image}/{}", encode_name(snapshot))
+        let fsid = percent_encode_name(fsid);
+        let pool = percent_encode_name(&config.pool);
+        format!(
+            "rbd://{fsid}/{pool}/{image}/{}",
+            percent_encode_name(snapshot)
+        )
     }
 
     pub(super) fn is_in_cluster(&self, cluster: &str) -> bool {

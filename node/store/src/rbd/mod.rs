@@ -36,7 +36,7 @@ use crate::{
     Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, StoreError,
     Write,
     errors::NotFoundExt as _,
-    key::{self, is_valid_key},
+    key::{self, is_valid_object_key},
     remote::{Settings, mark},
 };
 
@@ -65,7 +65,7 @@ impl RbdStore {
     }
 
     /// Parses a location, connects, and checks that the location names the connected cluster.
-    async fn resolve_location(&self, url: &str) -> Result<(Arc<Session>, Location)> {
+    async fn parse_location_and_connect(&self, url: &str) -> Result<(Arc<Session>, Location)> {
         let location = Location::parse(&self.0.config, url)?;
         let session = self.0.get_or_connect().await?;
         if location.is_in_cluster(&session.fsid) {
@@ -81,7 +81,7 @@ impl RbdStore {
         url: &str,
         test: fn(&Image) -> io::Result<bool>,
     ) -> Result<bool> {
-        let (session, location) = self.resolve_location(url).await?;
+        let (session, location) = self.parse_location_and_connect(url).await?;
         let query = session.run_blocking(move |pool| {
             test(&pool.open_read_only(&location.image, location.snapshot().or(Some(SNAPSHOT)))?)
         });
@@ -95,12 +95,12 @@ impl RbdStore {
     async fn list_keys(&self) -> Result<Vec<String>> {
         let session = self.0.get_or_connect().await?;
         let mut names = session.run_blocking(|pool| pool.list_image_names()).await?;
-        names.retain(|name| is_valid_key(name));
+        names.retain(|name| is_valid_object_key(name));
         Ok(names)
     }
 
     /// Describes the image `key` for `Store::list`, or returns `None` if it has no snapshot yet or is gone.
-    async fn listing_entry(self, key: String) -> Result<Option<Listed>> {
+    async fn fetch_listing_entry(self, key: String) -> Result<Option<Listed>> {
         let url = self.url(&key)?;
         let stat = self.stat(&url).await.optional()?;
         Ok(stat.map(|Stat { size, .. }| Listed { key, url, size }))
@@ -153,7 +153,7 @@ impl Store for RbdStore {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let (session, location) = self.resolve_location(url).await?;
+        let (session, location) = self.parse_location_and_connect(url).await?;
         let owner = self.0.settings.owner.clone();
         let stat = session.run_blocking(move |pool| {
             let image = pool.open_read_only(&location.image, location.snapshot())?;
@@ -161,7 +161,7 @@ impl Store for RbdStore {
             let mark = images::read_ownership_mark(&image)?;
             Ok(Stat {
                 size,
-                foreign: !mark::is_own_mark(mark.as_deref(), &owner, &location.image),
+                foreign: !mark::ownership_mark_matches(mark.as_deref(), &owner, &location.image),
                 // Only a snapshot is immutable, so only a snapshot gets a version tag.
                 parts: location.snapshot().map(|_| image.id()).transpose()?,
             })
@@ -170,7 +170,7 @@ impl Store for RbdStore {
     }
 
     async fn capacity(&self) -> Option<Capacity> {
-        capacity::measure_pool(&self.0).await
+        capacity::query_ceph_pool_capacity(&self.0).await
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
@@ -183,7 +183,7 @@ impl Store for RbdStore {
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
-        let (session, location) = self.resolve_location(url).await?;
+        let (session, location) = self.parse_location_and_connect(url).await?;
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
@@ -201,7 +201,7 @@ impl Store for RbdStore {
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
         let keys = stream::iter(self.list_keys().await?).map(Ok);
-        let entries = keys.try_filter_map(move |key| store.clone().listing_entry(key));
+        let entries = keys.try_filter_map(move |key| store.clone().fetch_listing_entry(key));
         Ok(entries.boxed())
     }
 

@@ -29,7 +29,7 @@ impl RbdStore {
         range: Range<u64>,
         id: Option<&str>,
     ) -> Result<Pieces> {
-        let (session, location) = self.resolve_location(url).await?;
+        let (session, location) = self.parse_location_and_connect(url).await?;
         let open = || {
             let location = location.clone();
             session.run_blocking(move |pool| {

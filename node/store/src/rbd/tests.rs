@@ -7,7 +7,7 @@ fn locate(url: &str) -> Option<Located> {
 }
 
 #[test]
-fn location_urls_are_normalized() {
+fn rbd_location_urls_are_normalized() {
     for (told, kept, image) in [
         ("rbd://id", "rbd://id", "id"),
         ("rbd://f/%69mages/%69d/s", "rbd://f/images/id/s", "id"),
@@ -40,7 +40,7 @@ fn location_outside_pool_is_rejected() {
 }
 
 #[test]
-fn config_errors_name_their_key() {
+fn rbd_config_errors_name_invalid_setting() {
     assert_eq!(Config::default().problems(), []);
     let wrong = Config {
         pool: String::new(),

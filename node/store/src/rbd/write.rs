@@ -20,7 +20,7 @@ use crate::{
     Attempt, Result, StoreError, Stored, Write,
     buffer::{Buffer, Buffers},
     errors::NotFoundExt as _,
-    remote::{log_cleanup_failure, mark, spawn_cleanup},
+    remote::{log_cleanup_failure, mark, spawn_upload_cleanup},
     upload::{SizeCheck, nonzero_ranges},
 };
 
@@ -53,7 +53,7 @@ impl RbdWrite {
         // caller was cancelled.
         let runner = Arc::clone(&session);
         let begun = runner.run_blocking(move |pool| {
-            let (image, id) = create_image(&client, pool, &key)?;
+            let (image, id) = create_rbd_image_for_upload(&client, pool, &key)?;
             Ok(Self {
                 buffers: Buffers::new(client.settings.parallel_parts + 1, PIECE_BYTES),
                 client,
@@ -163,7 +163,7 @@ impl RbdWrite {
             // Get the current connection, since the upload's own may be what failed.
             let session = client.get_or_connect().await?;
             session
-                .run_blocking(move |pool| images::remove_own_image(pool, &attempt))
+                .run_blocking(move |pool| images::remove_image_if_id_matches(pool, &attempt))
                 .await
         }
     }
@@ -171,9 +171,13 @@ impl RbdWrite {
 
 /// Creates an empty image, records in its metadata that this upload created it, and returns it open with its ID.
 /// Blocks.
-fn create_image(client: &Client, pool: &Arc<Pool>, key: &str) -> io::Result<(Image, String)> {
+fn create_rbd_image_for_upload(
+    client: &Client,
+    pool: &Arc<Pool>,
+    key: &str,
+) -> io::Result<(Image, String)> {
     let order = client.settings.part_size.max(1).ilog2();
-    pool.ensure_trash()?;
+    pool.ensure_rbd_trash_object()?;
     pool.create_image(key, order, &client.config.data_pool)?;
     let marked = pool.open_writable(key).and_then(|image| {
         let mark = mark::new_ownership_mark(&client.settings.owner, key);
@@ -225,7 +229,7 @@ impl Write for RbdWrite {
 impl Drop for RbdWrite {
     fn drop(&mut self) {
         if self.image.is_some() {
-            spawn_cleanup(self.remove_partial_image());
+            spawn_upload_cleanup(self.remove_partial_image());
         }
     }
 }

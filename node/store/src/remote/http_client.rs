@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::Settings;
-use crate::{Result, StoreError, errors::STATUS_PREFIX, key::encode_name};
+use crate::{Result, StoreError, errors::STATUS_PREFIX, key::percent_encode_name};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
 const MAX_DOCUMENT_BYTES: usize = 16 << 20;
@@ -46,7 +46,7 @@ impl Request {
     pub(crate) fn new<'a>(method: Method, names: impl IntoIterator<Item = &'a str>) -> Self {
         let names = names
             .into_iter()
-            .map(|name| format!("/{}", encode_name(name)));
+            .map(|name| format!("/{}", percent_encode_name(name)));
         Self {
             method,
             target: names.collect(),
@@ -62,7 +62,7 @@ impl Request {
 
     pub(crate) fn query(mut self, name: &str, value: &str) -> Self {
         let separator = if self.target.contains('?') { '&' } else { '?' };
-        self.target += &format!("{separator}{name}={}", encode_name(value));
+        self.target += &format!("{separator}{name}={}", percent_encode_name(value));
         self
     }
 
@@ -89,13 +89,13 @@ impl Request {
     }
 
     /// Extends the timeout for a request that makes the server process `parts` parts before it responds.
-    pub(crate) fn with_timeout_for_parts(mut self, parts: usize) -> Self {
+    pub(crate) fn scale_timeout_by_part_count(mut self, parts: usize) -> Self {
         self.timeout_factor = u32::try_from(1 + parts / 100).unwrap_or(u32::MAX);
         self
     }
 
     /// Builds the method, URI and headers for sending this request to `base`.
-    pub(crate) fn build_parts(&self, base: &str) -> Result<Parts> {
+    pub(crate) fn build_http_request_head(&self, base: &str) -> Result<Parts> {
         let mut head = http::Request::builder().method(&self.method);
         for (name, value) in &self.headers {
             head = head.header(*name, value);
@@ -187,12 +187,12 @@ impl HttpClient {
     }
 
     pub(crate) async fn read_json<T: DeserializeOwned>(&self, response: Response) -> Result<T> {
-        let body = self.read_document(response).await?;
-        serde_json::from_slice(&body).map_err(|_| malformed_response())
+        let body = self.read_limited_body(response).await?;
+        serde_json::from_slice(&body).map_err(|_| malformed_response_error())
     }
 
     /// Reads a whole response body that is not image data, within size and time limits.
-    pub(crate) async fn read_document(&self, mut response: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn read_limited_body(&self, mut response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         let began = Instant::now();
         loop {
@@ -236,7 +236,7 @@ pub(crate) fn transport_error(error: reqwest::Error) -> StoreError {
 }
 
 /// Returns the error for a malformed response. It omits the parser's error, which could quote the response.
-pub(crate) fn malformed_response() -> StoreError {
+pub(crate) fn malformed_response_error() -> StoreError {
     StoreError::unavailable("the response is malformed")
 }
 
@@ -256,7 +256,9 @@ pub(crate) fn etag(response: &Response) -> Option<&str> {
 
 /// Returns the ETag of a response that must have one.
 pub(crate) fn required_etag(response: &Response) -> Result<String> {
-    Ok(etag(response).ok_or_else(malformed_response)?.to_owned())
+    Ok(etag(response)
+        .ok_or_else(malformed_response_error)?
+        .to_owned())
 }
 
 /// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.

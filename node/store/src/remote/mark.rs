@@ -10,11 +10,11 @@ pub(crate) fn new_ownership_mark(owner: &str, key: &str) -> String {
 }
 
 /// Returns true if `mark` shows that `owner` uploaded the object under `key`.
-pub(crate) fn is_own_mark(mark: Option<&str>, owner: &str, key: &str) -> bool {
+pub(crate) fn ownership_mark_matches(mark: Option<&str>, owner: &str, key: &str) -> bool {
     mark.is_some_and(|mark| mark.starts_with(&format!("{owner}/{key}/")))
 }
 
 /// Returns the mark's unique suffix of 16 hexadecimal digits.
-pub(crate) fn extract_nonce(mark: &str) -> &str {
+pub(crate) fn ownership_mark_nonce(mark: &str) -> &str {
     mark.rsplit('/').next().unwrap_or(mark)
 }

@@ -73,7 +73,7 @@ pub(crate) async fn read_credentials_file(path: &str) -> std::io::Result<String>
 
 /// Runs `undo`, which removes the data of a dropped upload, in the background. If it fails, the store later reports the
 /// data as an unfinished upload ([`crate::Attempt`]).
-pub(crate) fn spawn_cleanup(undo: impl Future<Output = Result<()>> + Send + 'static) {
+pub(crate) fn spawn_upload_cleanup(undo: impl Future<Output = Result<()>> + Send + 'static) {
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {
         runtime.spawn(async { log_cleanup_failure(undo.await) });
     }

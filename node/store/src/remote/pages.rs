@@ -14,7 +14,7 @@ pub(crate) type Page<T, M> = (Vec<T>, Option<M>);
 
 /// Streams the items of all pages, starting with the empty marker. A page that returns an already seen marker is
 /// retried like a failed request, so no item appears twice and the listing cannot loop forever.
-pub(crate) fn stream_pages<T, M, F>(
+pub(crate) fn stream_paginated_listing<T, M, F>(
     retry: Retry,
     page: impl Fn(M) -> F + Send + Sync + 'static,
 ) -> BoxStream<'static, Result<T>>

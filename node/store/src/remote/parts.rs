@@ -17,7 +17,7 @@ use tokio::{
 use super::{
     Settings,
     http_client::{self, Request},
-    log_cleanup_failure, mark, spawn_cleanup,
+    log_cleanup_failure, mark, spawn_upload_cleanup,
 };
 use crate::{
     Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK,
@@ -77,7 +77,7 @@ impl ObjectHead {
     pub(crate) fn from_response(response: &Response, mark_header: &str) -> Result<Self> {
         Ok(Self {
             size: http_client::content_length(response)
-                .ok_or_else(http_client::malformed_response)?,
+                .ok_or_else(http_client::malformed_response_error)?,
             etag: http_client::etag(response).map(str::to_owned),
             mark: http_client::header(response, mark_header).map(str::to_owned),
         })
@@ -87,7 +87,7 @@ impl ObjectHead {
     pub(crate) fn into_stat(self, owner: &str, name: &str) -> Stat {
         Stat {
             size: self.size,
-            foreign: !mark::is_own_mark(self.mark.as_deref(), owner, name),
+            foreign: !mark::ownership_mark_matches(self.mark.as_deref(), owner, name),
             parts: self.etag,
         }
     }
@@ -101,7 +101,7 @@ pub(crate) struct Part {
 
 impl Part {
     /// Sets this part as the body of `request`, with its checksum, if any, in `header`.
-    pub(crate) fn attach_to(&self, request: Request, header: &'static str) -> Request {
+    pub(crate) fn set_as_request_body(&self, request: Request, header: &'static str) -> Request {
         let request = request.body(self.blocks.clone());
         match &self.checksum {
             Some(checksum) => request.header(header, checksum),
@@ -168,7 +168,7 @@ impl Uploads {
 /// Cloudflare R2 requires that all parts but the last have one size, so parts grow only if `max_parts` equal ones might
 /// not hold the object. They never start larger for a large declared size, or a client could claim memory with a
 /// header.
-fn part_size(min_size: u64, max_parts: u64, declared: Option<u64>, before: u64) -> u64 {
+fn next_upload_part_size(min_size: u64, max_parts: u64, declared: Option<u64>, before: u64) -> u64 {
     // Round up to whole blocks, so that no chunk spans two parts.
     let equal = min_size.max(1).next_multiple_of(BLOCK as u64);
     let fits = declared.is_some_and(|size| size.div_ceil(equal) <= max_parts);
@@ -189,7 +189,7 @@ struct Target<S> {
 }
 
 impl<S: UploadProtocol> Target<S> {
-    async fn prepare_part(&self, blocks: Vec<BytesMut>) -> Result<Part> {
+    async fn build_part_with_checksum(&self, blocks: Vec<BytesMut>) -> Result<Part> {
         let checksums = self.uploads.settings.checksums;
         let part = spawn_blocking(move || {
             let blocks: Vec<_> = blocks.into_iter().map(BytesMut::freeze).collect();
@@ -213,7 +213,11 @@ impl<S: UploadProtocol> Target<S> {
             let done = request().await.optional()?;
             done.ok_or_else(|| StoreError::unavailable("the server no longer has the upload"))
         };
-        self.uploads.settings.retry.run_for_upload(attempt).await
+        self.uploads
+            .settings
+            .retry
+            .run_with_extra_throttling_retries(attempt)
+            .await
     }
 
     async fn start_multipart(&self) -> Result<Attempt> {
@@ -231,7 +235,7 @@ impl<S: UploadProtocol> Target<S> {
 
     /// Creates the object with `request` unless it already exists, then checks that it comes from this upload and has
     /// `size` bytes. An existing object may be another writer's, or this upload's if a response was lost.
-    async fn commit<F: Future<Output = Result<()>>>(
+    async fn create_and_verify_object<F: Future<Output = Result<()>>>(
         &self,
         size: u64,
         request: impl Fn() -> F,
@@ -302,7 +306,7 @@ impl<S: UploadProtocol> PartWrite<S> {
         };
         self.sending.spawn(glimpse_trace::propagate(async move {
             let _memory = memory;
-            let part = target.prepare_part(blocks).await?;
+            let part = target.build_part_with_checksum(blocks).await?;
             let put = || target.server.put_part(&attempt, number, &part);
             let response = target.send_with_retry(put).await?;
             let etag = http_client::required_etag(&response)?;
@@ -330,12 +334,14 @@ impl<S: UploadProtocol> PartWrite<S> {
             self.wait_for_parts(0).await?;
             self.sent.sort_by_key(|part| part.number);
             let complete = || server.complete_multipart(&attempt, mark, &self.sent);
-            target.commit(size, complete).await?;
+            target.create_and_verify_object(size, complete).await?;
             self.attempt = None;
         } else {
-            let part = target.prepare_part(mem::take(&mut self.filling)).await?;
+            let part = target
+                .build_part_with_checksum(mem::take(&mut self.filling))
+                .await?;
             let put = || server.put_whole(key, mark, &part);
-            target.commit(size, put).await?;
+            target.create_and_verify_object(size, put).await?;
         }
         Ok(size)
     }
@@ -366,7 +372,9 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
         let declared = self.count.declared;
         while !data.is_empty() {
             // Send a full part only once more data has arrived, so that the last part is never empty.
-            if self.filled == part_size(min_size, S::PART_LIMIT, declared, self.earlier_bytes) {
+            if self.filled
+                == next_upload_part_size(min_size, S::PART_LIMIT, declared, self.earlier_bytes)
+            {
                 self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and cannot wait until the server has the whole part.
@@ -398,7 +406,7 @@ impl<S: UploadProtocol> Write for PartWrite<S> {
 impl<S: UploadProtocol> Drop for PartWrite<S> {
     fn drop(&mut self) {
         if self.attempt.is_some() {
-            spawn_cleanup(self.discard_parts());
+            spawn_upload_cleanup(self.discard_parts());
         }
     }
 }
@@ -415,7 +423,7 @@ mod tests {
             let mut bytes = 0;
             let mut parts = 0_u64;
             while bytes < size {
-                bytes += part_size(min_size, SwiftStore::PART_LIMIT, Some(size), bytes);
+                bytes += next_upload_part_size(min_size, SwiftStore::PART_LIMIT, Some(size), bytes);
                 parts += 1;
             }
             assert!(parts + parts.div_ceil(1000) < 10_000, "{size}: {parts}");
@@ -429,19 +437,22 @@ mod tests {
         let mut bytes = 0;
         let mut parts = 0;
         while bytes < largest {
-            let part = part_size(min_size, MAX_PARTS, None, bytes);
+            let part = next_upload_part_size(min_size, MAX_PARTS, None, bytes);
             assert!((min_size..=5 << 30).contains(&part));
             (bytes, parts) = (bytes + part, parts + 1);
         }
         assert!(parts <= MAX_PARTS, "{parts}");
-        assert_eq!(part_size(min_size, MAX_PARTS, None, 5 << 30), min_size);
+        assert_eq!(
+            next_upload_part_size(min_size, MAX_PARTS, None, 5 << 30),
+            min_size
+        );
     }
 
     #[test]
     fn part_size_grows_only_when_needed() {
         let min_size = 16 << 20;
         let is_equal = |declared, parts: u64| {
-            part_size(min_size, MAX_PARTS, declared, parts * min_size) == min_size
+            next_upload_part_size(min_size, MAX_PARTS, declared, parts * min_size) == min_size
         };
         let largest = min_size * MAX_PARTS;
         assert!((0..MAX_PARTS).all(|parts| is_equal(Some(largest), parts)));

@@ -106,7 +106,13 @@ impl HttpSend for ProviderIo {
         let request = Request::new(head.method.clone(), []).body(vec![body]);
         let response = self.0.send(head, &request).await.map_err(failed)?;
         let head = http::Response::builder().status(response.status());
-        Ok(head.body(self.0.read_document(response).await.map_err(failed)?.into())?)
+        Ok(head.body(
+            self.0
+                .read_limited_body(response)
+                .await
+                .map_err(failed)?
+                .into(),
+        )?)
     }
 }
 

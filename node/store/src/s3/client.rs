@@ -62,19 +62,19 @@ impl Client {
     /// Sends a request and returns the response if it is successful. If access is denied, reloads the credentials and
     /// tries once more.
     pub(super) async fn send(&self, request: &Request) -> Result<Response> {
-        match self.send_once(request).await {
+        match self.send_following_region_redirect(request).await {
             Err(StoreError::Denied(_)) => self.auth.discard_credentials(),
             response => return response,
         }
-        self.send_once(request).await
+        self.send_following_region_redirect(request).await
     }
 
     /// Sends the request, and repeats it once if the server names another region.
-    async fn send_once(&self, request: &Request) -> Result<Response> {
+    async fn send_following_region_redirect(&self, request: &Request) -> Result<Response> {
         let mut route = self.route.lock().clone();
         let mut has_moved = false;
         let (status, body) = loop {
-            let response = self.send_via(&route, request).await?;
+            let response = self.sign_and_send(&route, request).await?;
             let status = response.status();
             if status.is_success() {
                 return Ok(response);
@@ -91,18 +91,18 @@ impl Client {
                 _ => break (status, body),
             }
             has_moved = true;
-            self.set_route(&route);
+            self.switch_bucket_region(&route);
         };
         // A 400 without a body, as for HEAD, may mean that the session token has expired, so reload the credentials.
         if status == StatusCode::BAD_REQUEST && body.is_empty() {
             self.auth.discard_credentials();
         }
-        Err(parse_error_document(status, &body)
+        Err(parse_s3_error_xml(status, &body)
             .unwrap_or_else(|| http_client::error_for_status(status, None)))
     }
 
-    async fn send_via(&self, route: &Route, request: &Request) -> Result<Response> {
-        let mut head = request.build_parts(&route.base)?;
+    async fn sign_and_send(&self, route: &Route, request: &Request) -> Result<Response> {
+        let mut head = request.build_http_request_head(&route.base)?;
         self.auth.sign(&mut head, &route.region).await?;
         // Add the trace context after signing, so that a proxy in front of the server may replace it.
         glimpse_trace::inject(&mut head.headers);
@@ -112,7 +112,7 @@ impl Client {
     /// Returns the region that an error response names, if any, and the response's body.
     async fn read_error_response(&self, response: Response) -> (Option<String>, Vec<u8>) {
         let header = http_client::header(&response, "x-amz-bucket-region").map(str::to_owned);
-        let body = self.http_client.read_document(response).await;
+        let body = self.http_client.read_limited_body(response).await;
         let body = body.unwrap_or_default();
         (region::region_from_response(header, &body), body)
     }
@@ -121,12 +121,12 @@ impl Client {
     /// it.
     async fn discover_region(&self, route: &Route) -> Option<String> {
         let listing = Request::new(Method::GET, []).query("max-keys", "0");
-        let response = self.send_via(route, &listing).await.ok()?;
+        let response = self.sign_and_send(route, &listing).await.ok()?;
         self.read_error_response(response).await.0
     }
 
     /// Sends all later requests by `route`, and logs a warning if that is a change.
-    fn set_route(&self, route: &Route) {
+    fn switch_bucket_region(&self, route: &Route) {
         let before = std::mem::replace(&mut *self.route.lock(), route.clone());
         if before != *route {
             tracing::warn!(
@@ -139,20 +139,23 @@ impl Client {
     }
 
     /// Reads a whole response body and checks it for an error document, which S3 can send after a success status.
-    pub(super) async fn read_body(&self, response: Response) -> Result<Vec<u8>> {
-        let body = self.http_client.read_document(response).await?;
-        parse_error_document(StatusCode::OK, &body).map_or(Ok(body), Err)
+    pub(super) async fn read_body_checking_s3_error(&self, response: Response) -> Result<Vec<u8>> {
+        let body = self.http_client.read_limited_body(response).await?;
+        parse_s3_error_xml(StatusCode::OK, &body).map_or(Ok(body), Err)
     }
 
     /// Sends a request and parses its XML response.
     pub(super) async fn request_xml<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        let body = self.read_body(self.send(request).await?).await?;
-        quick_xml::de::from_reader(body.as_slice()).map_err(|_| http_client::malformed_response())
+        let body = self
+            .read_body_checking_s3_error(self.send(request).await?)
+            .await?;
+        quick_xml::de::from_reader(body.as_slice())
+            .map_err(|_| http_client::malformed_response_error())
     }
 }
 
 /// Converts an S3 error document to a store error. Returns `None` if `body` is not one.
-fn parse_error_document(status: StatusCode, body: &[u8]) -> Option<StoreError> {
+fn parse_s3_error_xml(status: StatusCode, body: &[u8]) -> Option<StoreError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct ErrorDocument {

@@ -8,7 +8,7 @@ use super::{S3Store, location};
 use crate::{
     Attempt, Listed, Result,
     errors::NotFoundExt as _,
-    key::is_valid_key,
+    key::is_valid_object_key,
     remote::{http_client::Request, pages::Page},
 };
 
@@ -42,7 +42,8 @@ impl S3Store {
         let request = Request::new(Method::GET, []).query_if_nonempty("marker", &marker);
         let mut page = self.fetch_page(request).await?;
         let last = page.contents.last().map_or(marker, |last| last.key.clone());
-        page.contents.retain(|object| is_valid_key(&object.key));
+        page.contents
+            .retain(|object| is_valid_object_key(&object.key));
         let listed = page.contents.into_iter().map(|Object { key, size }| {
             let url = location::s3_location_url(&self.config, &key);
             Listed { key, url, size }
@@ -62,8 +63,9 @@ impl S3Store {
             .query_if_nonempty("upload-id-marker", &marker.upload_id);
         let page = self.fetch_page(request).await?;
         let last = page.upload.last().cloned().unwrap_or(marker);
-        let is_wanted =
-            |found: &Upload| is_valid_key(&found.key) && key.iter().all(|key| *key == found.key);
+        let is_wanted = |found: &Upload| {
+            is_valid_object_key(&found.key) && key.iter().all(|key| *key == found.key)
+        };
         let wanted = page.upload.into_iter().filter(is_wanted);
         let attempts = wanted.map(|Upload { key, upload_id: id }| Attempt { key, id });
         Ok((attempts.collect(), page.is_truncated.then_some(last)))

@@ -3,7 +3,7 @@
 //! A URL only identifies an object in the configured bucket. Its scheme and credentials are never used for requests.
 
 use super::Config;
-use crate::{Result, StoreError, key::is_valid_name, remote::http_client::without_scheme};
+use crate::{Result, StoreError, key::is_safe_path_segment, remote::http_client::without_scheme};
 
 /// Returns the location URL of an object, in the form that Glance writes.
 pub(super) fn s3_location_url(config: &Config, name: &str) -> String {
@@ -28,7 +28,7 @@ pub(super) fn object_name_from_url<'a>(config: &Config, url: &'a str) -> Result<
             && !rest.contains("://")
             && host.eq_ignore_ascii_case(without_scheme(&config.endpoint))
             && bucket == config.bucket;
-        (is_ours && is_valid_name(name)).then_some(name)
+        (is_ours && is_safe_path_segment(name)).then_some(name)
     };
     parse().ok_or(StoreError::BadLocation)
 }

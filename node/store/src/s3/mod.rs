@@ -141,7 +141,10 @@ impl Store for S3Store {
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
         let page = move |marker| store.clone().list_objects_page(marker);
-        Ok(pages::stream_pages(self.uploads.settings.retry, page))
+        Ok(pages::stream_paginated_listing(
+            self.uploads.settings.retry,
+            page,
+        ))
     }
 
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
@@ -152,13 +155,13 @@ impl Store for S3Store {
                 .clone()
                 .list_unfinished_uploads_page(key.clone(), marker)
         };
-        pages::stream_pages(self.uploads.settings.retry, page)
+        pages::stream_paginated_listing(self.uploads.settings.retry, page)
             .try_collect()
             .await
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
-        let request = write::multipart_request(Method::DELETE, attempt);
+        let request = write::s3_multipart_upload_request(Method::DELETE, attempt);
         self.client.send(&request).await.optional().map(drop)
     }
 }

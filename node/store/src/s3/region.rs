@@ -26,7 +26,7 @@ impl Route {
     /// that no response can redirect requests to a third party.
     pub(super) fn in_region(config: &Config, region: String) -> Self {
         let mut config = config.clone();
-        if let Some(endpoint) = aws_endpoint(&config.endpoint, &region) {
+        if let Some(endpoint) = aws_endpoint_for_region(&config.endpoint, &region) {
             config.endpoint = endpoint;
         }
         config.region = region;
@@ -35,7 +35,7 @@ impl Route {
 }
 
 /// Returns the endpoint of `region` if `endpoint` is the global or a regional endpoint of AWS.
-fn aws_endpoint(endpoint: &str, region: &str) -> Option<String> {
+fn aws_endpoint_for_region(endpoint: &str, region: &str) -> Option<String> {
     let (scheme, host) = endpoint.trim_end_matches('/').split_once("://")?;
     let labels: Vec<&str> = host.strip_suffix(".amazonaws.com")?.split('.').collect();
     let service = match labels[..] {

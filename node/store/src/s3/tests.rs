@@ -28,7 +28,7 @@ fn credentials_are_stripped_from_locations() {
 }
 
 #[test]
-fn only_aws_uses_short_ranges() {
+fn s3_prefers_long_range_reads_except_on_aws() {
     for (endpoint, expected) in [
         ("http://s3.example:8443/", true),
         ("https://s3.eu-west-1.amazonaws.com/", false),
@@ -63,7 +63,8 @@ fn location_outside_bucket_is_rejected() {
         );
     }
     // A percent sign in a name is itself encoded, so the server does not decode it as an escape.
-    let head = Request::new(Method::GET, ["%2e%2e"]).build_parts(&config().bucket_url());
+    let head =
+        Request::new(Method::GET, ["%2e%2e"]).build_http_request_head(&config().bucket_url());
     assert_eq!(head.unwrap().uri.path(), "/images/%252e%252e");
 }
 
@@ -85,7 +86,10 @@ fn addressing_style_determines_bucket_url() {
         };
         assert_eq!(config.bucket_url(), format!("https://{base}"));
         let listing = Request::new(Method::GET, []).query("uploads", "");
-        let uri = listing.build_parts(&config.bucket_url()).unwrap().uri;
+        let uri = listing
+            .build_http_request_head(&config.bucket_url())
+            .unwrap()
+            .uri;
         assert!(uri.path().starts_with('/') && uri.query() == Some("uploads="));
     }
 }
@@ -123,7 +127,7 @@ fn only_aws_endpoints_change_with_region() {
 }
 
 #[test]
-fn config_errors_name_their_key() {
+fn s3_config_errors_name_invalid_setting() {
     let named = |change: fn(&mut Config)| {
         let mut config = config();
         change(&mut config);

@@ -24,7 +24,7 @@ const MARK_HEADER: &str = "x-amz-meta-glimpse-put";
 const CHECKSUM_HEADER: &str = "x-amz-content-sha256";
 
 /// Creates a request that refers to a multipart upload.
-pub(super) fn multipart_request(method: Method, attempt: &Attempt) -> Request {
+pub(super) fn s3_multipart_upload_request(method: Method, attempt: &Attempt) -> Request {
     Request::new(method, [attempt.key.as_str()]).query("uploadId", &attempt.id)
 }
 
@@ -37,7 +37,10 @@ impl S3Store {
             Err(StoreError::Unsupported(_)) => self.client.send(&request).await,
             response => response,
         };
-        self.client.read_body(response?).await.map(drop)
+        self.client
+            .read_body_checking_s3_error(response?)
+            .await
+            .map(drop)
     }
 }
 
@@ -85,7 +88,7 @@ impl UploadProtocol for S3Store {
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
         let request = Request::new(Method::PUT, [key]).header(MARK_HEADER, mark);
-        self.create_object_if_absent(part.attach_to(request, CHECKSUM_HEADER))
+        self.create_object_if_absent(part.set_as_request_body(request, CHECKSUM_HEADER))
             .await
     }
 
@@ -102,7 +105,10 @@ impl UploadProtocol for S3Store {
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
-        let request = part.attach_to(multipart_request(Method::PUT, attempt), CHECKSUM_HEADER);
+        let request = part.set_as_request_body(
+            s3_multipart_upload_request(Method::PUT, attempt),
+            CHECKSUM_HEADER,
+        );
         let request = request.query("partNumber", &number.to_string());
         self.client.send(&request).await
     }
@@ -119,10 +125,10 @@ impl UploadProtocol for S3Store {
         };
         let all: String = parts.iter().map(part).collect();
         let body = format!("<CompleteMultipartUpload>{all}</CompleteMultipartUpload>");
-        let request = multipart_request(Method::POST, attempt)
+        let request = s3_multipart_upload_request(Method::POST, attempt)
             .header("content-type", "application/xml")
             .body(vec![body.into()])
-            .with_timeout_for_parts(parts.len());
+            .scale_timeout_by_part_count(parts.len());
         self.create_object_if_absent(request).await
     }
 }

@@ -121,7 +121,7 @@ impl Authenticator<'_> {
             .filter_map(|endpoint| endpoint["url"].as_str());
         let lifetime = fields.expires_at.and_then(time_until);
         let (Some(user), Some(project)) = (fields.user_id, fields.project_id) else {
-            return Err(http_client::malformed_response());
+            return Err(http_client::malformed_response_error());
         };
         Ok(Login {
             user: user.to_owned(),
@@ -146,7 +146,7 @@ impl Authenticator<'_> {
         accounts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Login> {
         let token = token.and_then(|token| HeaderValue::from_str(token).ok());
-        let mut token = token.ok_or_else(http_client::malformed_response)?;
+        let mut token = token.ok_or_else(http_client::malformed_response_error)?;
         token.set_sensitive(true);
         let mut accounts = Vec::from_iter(accounts);
         accounts.dedup();
@@ -184,7 +184,7 @@ impl Authenticator<'_> {
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
-        let head = request.build_parts(self.config.auth_url())?;
+        let head = request.build_http_request_head(self.config.auth_url())?;
         let response = self.http_client.send(head, &request).await?;
         let text = format!("the authentication request returned {}", response.status());
         // Never return `NotFound` here, because callers would take it to mean that an object is missing.

@@ -62,8 +62,8 @@ impl Client {
     pub(super) async fn send(&self, to: Option<&str>, request: &Request) -> Result<Response> {
         let mut refused = None;
         loop {
-            let login = self.login(refused.as_ref()).await?;
-            let mut head = request.build_parts(to.unwrap_or(&login.account))?;
+            let login = self.get_or_renew_login(refused.as_ref()).await?;
+            let mut head = request.build_http_request_head(to.unwrap_or(&login.account))?;
             head.headers.insert("x-auth-token", login.token.clone());
             glimpse_trace::inject(&mut head.headers);
             let response = self.http_client.send(head, request).await?;
@@ -76,7 +76,10 @@ impl Client {
     }
 
     /// Returns the cached login. Logs in again if its token is due for renewal, or is the one that was `refused`.
-    pub(super) async fn login(&self, refused: Option<&Arc<Login>>) -> Result<Arc<Login>> {
+    pub(super) async fn get_or_renew_login(
+        &self,
+        refused: Option<&Arc<Login>>,
+    ) -> Result<Arc<Login>> {
         let requested_at = Instant::now();
         let mut last = self.last_login.lock().await;
         if let Some((outcome, at)) = &*last {
@@ -136,10 +139,16 @@ mod tests {
     #[tokio::test]
     async fn failed_renewal_keeps_valid_token() {
         let client = offline_client(85).await;
-        let old = client.login(None).await.unwrap();
+        let old = client.get_or_renew_login(None).await.unwrap();
         assert_eq!(old.token, "old");
         assert!(old.lifetime.unwrap() <= Duration::from_secs(15 * 60));
-        assert!(client.login(Some(&old)).await.is_err());
-        assert!(offline_client(101).await.login(None).await.is_err());
+        assert!(client.get_or_renew_login(Some(&old)).await.is_err());
+        assert!(
+            offline_client(101)
+                .await
+                .get_or_renew_login(None)
+                .await
+                .is_err()
+        );
     }
 }

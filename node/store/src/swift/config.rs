@@ -3,7 +3,7 @@
 use super::location::is_project_id;
 use crate::{
     Secret,
-    key::is_valid_name,
+    key::is_safe_path_segment,
     remote::{Problem, http_client::is_valid_endpoint_url},
 };
 
@@ -85,10 +85,10 @@ impl Config {
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
         let is_interface = matches!(self.interface.as_str(), "public" | "internal" | "admin");
         let mut problems = Vec::new();
-        if !is_valid_name(&self.reference) {
+        if !is_safe_path_segment(&self.reference) {
             problems.push(("reference", name));
         }
-        if !is_valid_name(&self.container) {
+        if !is_safe_path_segment(&self.container) {
             problems.push(("container", name));
         }
         if !is_valid_endpoint_url(&self.auth_url) {

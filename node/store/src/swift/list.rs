@@ -11,13 +11,13 @@ use serde::Deserialize;
 
 use super::{
     SwiftStore,
-    location::{Object, is_our_container},
+    location::{Object, matches_configured_container_name},
     segments,
 };
 use crate::{
     Attempt, Listed, Result, Store as _,
     errors::NotFoundExt as _,
-    key::is_valid_key,
+    key::is_valid_object_key,
     remote::{http_client::Request, pages},
 };
 
@@ -55,7 +55,7 @@ impl SwiftStore {
 
     /// Streams the entries whose names start with `prefix`, sorted by name. Lists `container`, or the account if that
     /// is `None`. A missing container or account is treated as empty.
-    pub(super) fn stream_entries(
+    pub(super) fn stream_listing_by_prefix(
         &self,
         container: Option<&str>,
         prefix: &str,
@@ -63,18 +63,19 @@ impl SwiftStore {
         let request = Request::new(Method::GET, container).query("format", "json");
         let request = request.query_if_nonempty("prefix", prefix);
         let account = self.account.clone();
-        let all = pages::stream_pages(self.uploads.settings.retry, move |marker: String| {
-            let request = request.clone().query_if_nonempty("marker", &marker);
-            let account = account.clone();
-            async move {
-                let page: Vec<Entry> = match account.fetch_json_list(&request).await {
-                    first if marker.is_empty() => first.optional()?.unwrap_or_default(),
-                    later => later?,
-                };
-                let next = page.last().map(|last| last.name.clone());
-                Ok((page, next))
-            }
-        });
+        let all =
+            pages::stream_paginated_listing(self.uploads.settings.retry, move |marker: String| {
+                let request = request.clone().query_if_nonempty("marker", &marker);
+                let account = account.clone();
+                async move {
+                    let page: Vec<Entry> = match account.fetch_json_list(&request).await {
+                        first if marker.is_empty() => first.optional()?.unwrap_or_default(),
+                        later => later?,
+                    };
+                    let next = page.last().map(|last| last.name.clone());
+                    Ok((page, next))
+                }
+            });
         // Do not rely on the server to filter by prefix, because callers may delete every object that is listed.
         let prefix = prefix.to_owned();
         all.take(self.limit_if_multi_tenant(MAX_TENANT_LISTING))
@@ -88,16 +89,19 @@ impl SwiftStore {
         if config.multiple_containers_seed == 0 {
             return Ok(vec![config.container.clone()]);
         }
-        let entries = self.stream_entries(None, &config.container);
+        let entries = self.stream_listing_by_prefix(None, &config.container);
         let mut names: Vec<_> = entries.map_ok(|entry| entry.name).try_collect().await?;
-        names.retain(|name| is_our_container(config, name));
+        names.retain(|name| matches_configured_container_name(config, name));
         Ok(names)
     }
 
     pub(super) async fn list_images(&self) -> Result<BoxStream<'static, Result<Listed>>> {
         let store = self.clone();
         let all = stream::iter(self.list_containers().await?).flat_map(move |container| {
-            let (entries, store) = (store.stream_entries(Some(&container), ""), store.clone());
+            let (entries, store) = (
+                store.stream_listing_by_prefix(Some(&container), ""),
+                store.clone(),
+            );
             entries.try_filter_map(move |entry| {
                 store.clone().into_listed_image(container.clone(), entry)
             })
@@ -107,7 +111,7 @@ impl SwiftStore {
 
     async fn into_listed_image(self, container: String, entry: Entry) -> Result<Option<Listed>> {
         let Entry { name, bytes, .. } = entry;
-        if !is_valid_key(&name) || segments::strip_segment_number(&name).is_some() {
+        if !is_valid_object_key(&name) || segments::strip_segment_number(&name).is_some() {
             return Ok(None);
         }
         let key = name.clone();
@@ -132,9 +136,10 @@ impl SwiftStore {
         let mut attempts = BTreeSet::new();
         let mut objects = BTreeSet::new();
         for container in containers {
-            let mut entries = self.stream_entries(Some(&container), key.unwrap_or_default());
+            let mut entries =
+                self.stream_listing_by_prefix(Some(&container), key.unwrap_or_default());
             while let Some(Entry { name, .. }) = entries.try_next().await? {
-                match segments::parse_segment_name(&name) {
+                match segments::upload_from_segment_name(&name) {
                     Some(attempt) => attempts.insert(attempt),
                     None => objects.insert(name),
                 };

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 use super::Config;
 use crate::{
     Result, StoreError,
-    key::is_valid_name,
+    key::is_safe_path_segment,
     remote::http_client::{Request, without_scheme},
 };
 
@@ -56,8 +56,9 @@ impl Object {
                 }
                 _ => false,
             };
-            let is_ours =
-                is_our_account && is_our_container(config, container) && is_valid_name(name);
+            let is_ours = is_our_account
+                && matches_configured_container_name(config, container)
+                && is_safe_path_segment(name);
             let container = container.to_owned();
             let name = name.to_owned();
             is_ours.then_some(Self { container, name })
@@ -95,7 +96,7 @@ impl Object {
 
 /// Returns true if `container` is the configured container, with or without a suffix from any past or present
 /// `multiple_containers_seed`, and so may hold this store's images.
-pub(super) fn is_our_container(config: &Config, container: &str) -> bool {
+pub(super) fn matches_configured_container_name(config: &Config, container: &str) -> bool {
     let is_id_char = |c: char| c.is_ascii_hexdigit() || c == '-';
     // Also allow letters that are not hex digits in the suffix, because a key need not be a UUID.
     let is_key_char = |c: char| config.multiple_containers_seed > 0 && c.is_ascii_alphabetic();

@@ -66,7 +66,7 @@ impl SwiftStore {
 
     /// Sends a HEAD request to the newest replica of an object. Deletions depend on the result, so it must not be
     /// stale.
-    async fn head_newest(&self, object: &Object) -> Result<Response> {
+    async fn head_newest_replica(&self, object: &Object) -> Result<Response> {
         let request = object.request(Method::HEAD).header("x-newest", "true");
         self.account.send(&request).await
     }
@@ -115,7 +115,8 @@ impl Store for SwiftStore {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         let object = Object::from_url(&self.config, url)?;
-        let head = ObjectHead::from_response(&self.head_newest(&object).await?, MARK_HEADER)?;
+        let head =
+            ObjectHead::from_response(&self.head_newest_replica(&object).await?, MARK_HEADER)?;
         Ok(head.into_stat(&self.uploads.settings.owner, &object.name))
     }
 
@@ -161,7 +162,7 @@ impl Store for SwiftStore {
         self.remove_unfinished_segments(attempt).await?;
         if self.config.multi_tenant {
             let object = Object::from_key(&self.config, &attempt.key);
-            self.remove_container(&object).await?;
+            self.remove_or_unshare_container(&object).await?;
         }
         Ok(())
     }

@@ -10,7 +10,9 @@ use percent_encoding::percent_decode_str;
 use reqwest::Response;
 
 use super::{MARK_HEADER, SwiftStore, list::Entry, location::Object};
-use crate::{Attempt, Result, errors::NotFoundExt as _, key::is_valid_key, remote::http_client};
+use crate::{
+    Attempt, Result, errors::NotFoundExt as _, key::is_valid_object_key, remote::http_client,
+};
 
 /// Maximum size of a manifest in bytes, which is Swift's default limit.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 8 << 20;
@@ -47,10 +49,10 @@ pub(super) fn strip_segment_number(name: &str) -> Option<&str> {
 }
 
 /// Returns the upload that a segment belongs to, if its name follows this driver's scheme.
-pub(super) fn parse_segment_name(name: &str) -> Option<Attempt> {
+pub(super) fn upload_from_segment_name(name: &str) -> Option<Attempt> {
     let (key, id) = strip_segment_number(name)?.split_once('.')?;
     let is_nonce = id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    (is_valid_key(key) && is_nonce).then(|| Attempt::new(key, id))
+    (is_valid_object_key(key) && is_nonce).then(|| Attempt::new(key, id))
 }
 
 impl SwiftStore {
@@ -90,14 +92,14 @@ impl SwiftStore {
             name: format!("/{}/{}", prefix.container, entry.name),
             ..entry
         };
-        let entries = self.stream_entries(Some(&prefix.container), &prefix.name);
+        let entries = self.stream_listing_by_prefix(Some(&prefix.container), &prefix.name);
         entries.map_ok(by_path).try_collect().await
     }
 
     /// Returns true if the object under the upload's key consists of that upload's segments.
     pub(super) async fn is_upload_finished(&self, attempt: &Attempt) -> Result<bool> {
         let object = Object::from_key(&self.config, &attempt.key);
-        let Some(head) = self.head_newest(&object).await.optional()? else {
+        let Some(head) = self.head_newest_replica(&object).await.optional()? else {
             return Ok(false);
         };
         let prefix = self.segment_prefix(attempt);
@@ -127,7 +129,7 @@ impl SwiftStore {
 
     /// Removes an object's segments and then the object, so that a retry can still find the remaining segments.
     pub(super) async fn delete_with_segments(&self, object: &Object) -> Result<()> {
-        match Manifest::from_response(&self.head_newest(object).await?) {
+        match Manifest::from_response(&self.head_newest_replica(object).await?) {
             None => {}
             // Keep the segments if their prefix lacks the object's full name, because it could match other images too.
             Some(Manifest::Dynamic(prefix)) if !prefix.name.contains(&object.name) => {
@@ -142,7 +144,8 @@ impl SwiftStore {
                     // Only the server knows the segments, so have it delete them.
                     let request = object.request(Method::DELETE);
                     let request = request.query("multipart-manifest", "delete");
-                    let request = request.with_timeout_for_parts(self.config.max_manifest_segments);
+                    let request =
+                        request.scale_timeout_by_part_count(self.config.max_manifest_segments);
                     self.account.send(&request).await?;
                 }
                 self.remove_segments(segments).await?;

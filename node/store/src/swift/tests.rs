@@ -1,6 +1,6 @@
 //! Tests of the `swift` driver that need no server.
 
-use super::{Config, SwiftStore, location::Object, segments::parse_segment_name};
+use super::{Config, SwiftStore, location::Object, segments::upload_from_segment_name};
 use crate::{Secret, Store as _, remote::Settings};
 
 fn config() -> Config {
@@ -73,18 +73,20 @@ fn container_names_match_glance() {
 }
 
 #[test]
-fn only_own_segment_names_identify_uploads() {
+fn swift_segment_name_parser_rejects_other_naming_schemes() {
     assert_eq!(
-        parse_segment_name("id.0123456789abcdef-00001").unwrap().key,
+        upload_from_segment_name("id.0123456789abcdef-00001")
+            .unwrap()
+            .key,
         "id"
     );
     for name in ["id", "id-00001", "id.iso-00001", "id.0123456789abcdef-1"] {
-        assert_eq!(parse_segment_name(name), None, "{name}");
+        assert_eq!(upload_from_segment_name(name), None, "{name}");
     }
 }
 
 #[test]
-fn config_errors_name_their_key() {
+fn swift_config_errors_name_invalid_setting() {
     let named = |change: fn(&mut Config)| {
         let mut config = config();
         change(&mut config);

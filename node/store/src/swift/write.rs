@@ -15,7 +15,7 @@ use super::{MARK_HEADER, SwiftStore, location::Object, segments::Manifest};
 use crate::{
     Attempt, Result, StoreError,
     errors::NotFoundExt as _,
-    key::encode_name,
+    key::percent_encode_name,
     remote::{
         http_client::{self, Request},
         mark,
@@ -43,7 +43,7 @@ const BULK_DELETE_FACTOR: usize = 10;
 fn with_static_manifest_body(request: Request, entries: Vec<Value>) -> Request {
     request
         .query("multipart-manifest", "put")
-        .with_timeout_for_parts(entries.len())
+        .scale_timeout_by_part_count(entries.len())
         .body(vec![Value::Array(entries).to_string().into()])
 }
 
@@ -68,7 +68,7 @@ impl SwiftStore {
     }
 
     /// Tests whether the server recognizes a manifest within a manifest. Ceph's gateway takes it for an empty segment.
-    async fn supports_nesting(&self, attempt: &Attempt) -> Result<bool> {
+    async fn probe_nested_manifest_support(&self, attempt: &Attempt) -> Result<bool> {
         let [inner, outer] = PROBE_NUMBERS.map(|number| self.segment_object(attempt, number));
         let first = self.segment_object(attempt, 1);
         let put = |manifest: &Object, segment: &Object| {
@@ -103,7 +103,11 @@ impl SwiftStore {
 
     /// Fails unless one page of a container listing holds more than `segments` names. Otherwise Swift would report no
     /// size for a dynamic large object.
-    async fn require_listing_limit(&self, attempt: &Attempt, segments: usize) -> Result<()> {
+    async fn check_segments_fit_listing_limit(
+        &self,
+        attempt: &Attempt,
+        segments: usize,
+    ) -> Result<()> {
         let Object { container, name } = self.segment_object(attempt, 1);
         let request = Request::new(Method::GET, [container.as_str()])
             .query("prefix", &name)
@@ -128,7 +132,7 @@ impl SwiftStore {
 
     /// Waits until the container listing shows all segments, since the listing defines the contents of a dynamic large
     /// object.
-    async fn wait_until_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
+    async fn wait_until_segments_listed(&self, attempt: &Attempt, segments: usize) -> Result<()> {
         let timeout = self.uploads.settings.timeout;
         for _ in 0..MAX_LISTING_POLLS {
             if self.list_prefix(&self.segment_prefix(attempt)).await?.len() == segments {
@@ -167,7 +171,7 @@ impl UploadProtocol for SwiftStore {
 
     async fn head(&self, key: &str) -> Result<ObjectHead> {
         let object = Object::from_key(&self.config, key);
-        ObjectHead::from_response(&self.head_newest(&object).await?, MARK_HEADER)
+        ObjectHead::from_response(&self.head_newest_replica(&object).await?, MARK_HEADER)
     }
 
     async fn ensure_container(&self, key: &str) -> Result<()> {
@@ -182,18 +186,19 @@ impl UploadProtocol for SwiftStore {
 
     async fn put_whole(&self, key: &str, mark: &str, part: &Part) -> Result<()> {
         self.require_container(key).await?;
-        let request = part.attach_to(self.put_if_absent_request(key, mark), CHECKSUM_HEADER);
+        let request =
+            part.set_as_request_body(self.put_if_absent_request(key, mark), CHECKSUM_HEADER);
         self.account.send(&request).await.map(drop)
     }
 
     async fn begin_multipart(&self, key: &str, mark: &str) -> Result<Attempt> {
         self.require_container(key).await?;
-        Ok(Attempt::new(key, mark::extract_nonce(mark)))
+        Ok(Attempt::new(key, mark::ownership_mark_nonce(mark)))
     }
 
     async fn put_part(&self, attempt: &Attempt, number: u32, part: &Part) -> Result<Response> {
         let request = self.segment_object(attempt, number).request(Method::PUT);
-        let request = part.attach_to(request, CHECKSUM_HEADER);
+        let request = part.set_as_request_body(request, CHECKSUM_HEADER);
         self.account.send(&request).await
     }
 
@@ -207,15 +212,17 @@ impl UploadProtocol for SwiftStore {
         let request = if parts.len() <= self.config.max_manifest_segments {
             with_static_manifest_body(request, self.manifest_entries(attempt, parts))
         } else if self.allows_nested_manifests(parts.len())
-            && self.supports_nesting(attempt).await?
+            && self.probe_nested_manifest_support(attempt).await?
         {
             let manifests = self.put_nested_manifests(attempt, parts).await?;
             with_static_manifest_body(request, self.manifest_entries(attempt, &manifests))
         } else {
-            self.require_listing_limit(attempt, parts.len()).await?;
-            self.wait_until_listed(attempt, parts.len()).await?;
+            self.check_segments_fit_listing_limit(attempt, parts.len())
+                .await?;
+            self.wait_until_segments_listed(attempt, parts.len())
+                .await?;
             let Object { container, name } = self.segment_prefix(attempt);
-            let prefix = format!("{}/{name}", encode_name(&container));
+            let prefix = format!("{}/{name}", percent_encode_name(&container));
             request.header("x-object-manifest", prefix)
         };
         self.account.send(&request).await.map(drop)

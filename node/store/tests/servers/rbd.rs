@@ -112,7 +112,7 @@ async fn only_format_1_clones_prevent_deletion() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn legacy_url_works_without_snapshot() {
+async fn legacy_rbd_url_works_without_snapshot() {
     let pool = Pool::new().await;
     pool.run("printf 'of old' | rbd import - $POOL/old").await;
     let store = pool.store();

@@ -71,7 +71,7 @@ async fn full_pool_rejects_uploads_but_allows_deletes() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn access_follows_current_ceph_key() {
+async fn rbd_store_picks_up_rotated_ceph_key() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let data = sample(9, 0);
@@ -305,7 +305,7 @@ async fn half_created_image_can_be_discarded() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn unsupported_key_type_is_reported() {
+async fn unsupported_ceph_key_type_is_reported() {
     let mut pool = Pool::new().await;
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("secret").display().to_string();

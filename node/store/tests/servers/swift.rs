@@ -119,7 +119,7 @@ async fn missing_segment_fails_reads_but_not_deletion() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn later_ranges_read_segments_directly() {
+async fn later_swift_range_reads_bypass_manifest() {
     let dynamic = Driver::SwiftDynamic;
     for (server, driver) in [(SWIFT, Driver::Swift), (SWIFT, dynamic), (GATEWAY, dynamic)] {
         let container = TestContainer::new(server, driver).await;
@@ -145,7 +145,7 @@ async fn later_ranges_read_segments_directly() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
-async fn access_follows_current_key_file() {
+async fn swift_store_picks_up_changed_password_file() {
     let mut container = TestContainer::new(SWIFT, Driver::Swift).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let key = mem::take(&mut container.swift.key);

@@ -52,7 +52,7 @@ pub(crate) enum VerifyOutcome {
 }
 
 impl VerifyOutcome {
-    /// Converts the outcome into the form that [`glimpse_data::copies::proof::prove_whole_copy`] needs.
+    /// Converts the outcome into the form that [`glimpse_data::copies::proof::verify_intact_copy_remains`] needs.
     pub(crate) fn into_result(self) -> Result<(), StoreError> {
         match self {
             Self::Healthy => Ok(()),
@@ -100,7 +100,7 @@ impl CopyVerifier {
             Ok(stat) => self
                 .find_size_mismatch(&stat)
                 .unwrap_or(VerifyOutcome::Healthy),
-            Err(error) => classify_store_error(&error),
+            Err(error) => store_error_to_defect(&error),
         }
     }
 
@@ -111,15 +111,15 @@ impl CopyVerifier {
         slice: u64,
     ) -> Option<VerifyOutcome> {
         let _permit = storage.acquire_read_permit(&self.copy).await;
-        let slice = cpu_throttle::read_size_per_step(slice).next_multiple_of(CHUNK_SIZE.into());
+        let slice = cpu_throttle::throttled_read_size(slice).next_multiple_of(CHUNK_SIZE.into());
         let read = self.hash_next_slice(storage, slice);
         read.await
-            .unwrap_or_else(|error| Some(classify_store_error(&error)))
+            .unwrap_or_else(|error| Some(store_error_to_defect(&error)))
     }
 
     /// Returns true if the check failed only because a peer did not answer, which says nothing about the copy. That is
     /// the case if a file store is unreadable, a peer is unreachable, and this node's own directory lacks the object.
-    pub(crate) async fn failed_at_peer(
+    pub(crate) async fn failed_due_to_unreachable_peer(
         &self,
         storage: &StorageContext,
         outcome: &VerifyOutcome,
@@ -183,7 +183,7 @@ impl CopyVerifier {
     }
 }
 
-fn classify_store_error(error: &StoreError) -> VerifyOutcome {
+fn store_error_to_defect(error: &StoreError) -> VerifyOutcome {
     let defect = match error {
         StoreError::NotFound | StoreError::BadLocation => Defect::Missing,
         StoreError::Damaged(_) => Defect::Corrupt,

@@ -50,7 +50,7 @@ impl HeartbeatWorker {
             has_torn_write,
             zone: self.storage.zone.clone(),
         };
-        notes::write_json_note(registry, &heartbeat_key(registry.node()), &heartbeat).await
+        notes::write_json_to_registry(registry, &heartbeat_key(registry.node()), &heartbeat).await
     }
 
     fn track_missed_heartbeats(&self) -> Result<(), Error> {

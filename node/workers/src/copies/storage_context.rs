@@ -111,7 +111,7 @@ impl StorageContext {
 
     /// Returns true if any node has saved a partly written (torn) end of its Raft log. The registry may then lack an
     /// acknowledged change.
-    pub(crate) async fn has_torn_write(&self) -> Result<bool, Error> {
+    pub(crate) async fn any_node_has_torn_write(&self) -> Result<bool, Error> {
         let roster = self.roster(&self.registry.read_local())?;
         let is_torn = |one: &Member| !roster.is_me(Some(&one.name)) && one.has_torn_write;
         Ok(roster.members.iter().any(is_torn) || self.machine.has_torn_write().await)

@@ -22,17 +22,21 @@ pub(crate) struct Checkpoint<T> {
 
 impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T> {
     /// Loads the checkpoint of a worker that runs on every node. Each node has its own.
-    pub(crate) fn per_node(registry: &Registry, worker: &str, interval: Duration) -> Self {
-        Self::cluster_wide(registry, &format!("{worker}/{}", registry.node()), interval)
+    pub(crate) fn load_for_this_node(
+        registry: &Registry,
+        worker: &str,
+        interval: Duration,
+    ) -> Self {
+        Self::load_cluster_wide(registry, &format!("{worker}/{}", registry.node()), interval)
     }
 
     /// Loads the cluster-wide checkpoint of a worker that runs on one node at a time.
-    pub(crate) fn cluster_wide(registry: &Registry, worker: &str, interval: Duration) -> Self {
+    pub(crate) fn load_cluster_wide(registry: &Registry, worker: &str, interval: Duration) -> Self {
         Self {
             registry: registry.clone(),
             key: worker.to_owned(),
             interval,
-            saved: notes::read_json_note(registry, worker),
+            saved: notes::read_json_from_registry(registry, worker),
             is_uncertain: false,
             saved_at: Instant::now(),
         }
@@ -44,13 +48,13 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
     }
 
     /// Reads the checkpoint again, and returns it if another node or process has changed it.
-    pub(crate) fn reload(&mut self) -> Option<T> {
-        let stored = notes::read_json_note(&self.registry, &self.key);
+    pub(crate) fn reload_if_changed(&mut self) -> Option<T> {
+        let stored = notes::read_json_from_registry(&self.registry, &self.key);
         (std::mem::replace(&mut self.saved, stored) != self.saved).then(|| self.saved())
     }
 
     /// Returns true if the checkpoint interval has passed since the last [`Checkpoint::save`].
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn is_save_due(&self) -> bool {
         self.saved_at.elapsed() >= self.interval
     }
 
@@ -65,7 +69,7 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
         let written = if *position == T::default() {
             self.registry.put_note(&self.key, None).await
         } else {
-            notes::write_json_note(&self.registry, &self.key, position).await
+            notes::write_json_to_registry(&self.registry, &self.key, position).await
         };
         match written {
             Ok(()) => self.saved.clone_from(position),

@@ -42,7 +42,7 @@ impl StepUsage {
 
 /// Returns how many bytes a worker's step should read at once: `configured`, or a single chunk if the step has been
 /// paused for clients. A read holds a `NoPauseGuard` and cannot be paused, so under load it must be short.
-pub(crate) fn read_size_per_step(configured: u64) -> u64 {
+pub(crate) fn throttled_read_size(configured: u64) -> u64 {
     match STEP.try_with(|step| step.has_waited.get()) {
         Ok(true) => CHUNK_SIZE.into(),
         Ok(false) | Err(_) => configured,
@@ -209,7 +209,7 @@ mod tests {
             let reading = async {
                 let _permit = ReadLimiter::new(1).take(&Reader::default()).await;
                 (
-                    read_size_per_step(8 << 20),
+                    throttled_read_size(8 << 20),
                     simulate_step(Instant::now()).await,
                 )
             };

@@ -9,7 +9,10 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
 /// is missing or unreadable.
-pub(crate) fn read_json_note<T: DeserializeOwned + Default>(registry: &Registry, key: &str) -> T {
+pub(crate) fn read_json_from_registry<T: DeserializeOwned + Default>(
+    registry: &Registry,
+    key: &str,
+) -> T {
     let note = match registry.read_local().note(key) {
         Ok(None) => Ok(T::default()),
         Ok(Some(note)) => serde_json::from_str(&note).map_err(|error| error.to_string()),
@@ -26,7 +29,7 @@ pub(crate) fn read_json_note<T: DeserializeOwned + Default>(registry: &Registry,
 }
 
 /// Writes `note` as JSON to the registry's key-value record `key`. Fails in the same cases as [`Registry::put_note`].
-pub(crate) async fn write_json_note(
+pub(crate) async fn write_json_to_registry(
     registry: &Registry,
     key: &str,
     note: &impl Serialize,
@@ -73,7 +76,7 @@ fn worker_settings_key(worker: &str) -> String {
 
 /// Returns the overrides for the workers with this name, from this node's local state.
 pub fn settings(registry: &Registry, worker: &str) -> Settings {
-    read_json_note(registry, &worker_settings_key(worker))
+    read_json_from_registry(registry, &worker_settings_key(worker))
 }
 
 /// Returns true if an operator has paused the workers with this name or put them in dry-run mode.
@@ -83,5 +86,5 @@ pub(crate) fn is_paused_or_dry_run(registry: &Registry, worker: &str) -> bool {
 
 /// Replaces the overrides for the workers with this name on all nodes.
 pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
-    write_json_note(registry, &worker_settings_key(worker), settings).await
+    write_json_to_registry(registry, &worker_settings_key(worker), settings).await
 }

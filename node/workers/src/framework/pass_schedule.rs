@@ -2,7 +2,7 @@
 //! everything that the worker looks after.
 //!
 //! Intervals run on the monotonic clock. Cron expressions and times from a checkpoint need the wall clock, which may
-//! jump. [`PassSchedule::due_after`] has the rule for that.
+//! jump. [`PassSchedule::next_due_time_after`] has the rule for that.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ impl PassSchedule {
     }
 
     /// Schedules a pass now, and then one per `interval`.
-    pub(crate) fn immediate(interval: Duration) -> Self {
+    pub(crate) fn periodic_starting_now(interval: Duration) -> Self {
         Self {
             interval: Some(interval),
             deadline: Some(Instant::now()),
@@ -52,7 +52,7 @@ impl PassSchedule {
     }
 
     /// Schedules a pass after each `interval`, or none if it is zero.
-    pub(crate) fn delayed(interval: Duration) -> Self {
+    pub(crate) fn periodic_after_interval(interval: Duration) -> Self {
         let mut schedule = Self {
             interval: (!interval.is_zero()).then_some(interval),
             ..Self::default()
@@ -62,7 +62,7 @@ impl PassSchedule {
     }
 
     /// Makes a pass due until the next one starts.
-    pub(crate) fn run_now(&mut self) {
+    pub(crate) fn request_pass(&mut self) {
         self.run_requested = true;
     }
 
@@ -104,18 +104,25 @@ impl PassSchedule {
     }
 
     pub(crate) fn is_due(&self, now: Timestamp) -> bool {
-        self.is_interval_over() || self.is_due_after(self.cron_since, now)
+        self.is_interval_over() || self.is_due_since_last_pass(self.cron_since, now)
     }
 
     /// Returns true if a pass is due for a worker that stores the time of its `last` one. Without such a time, only a
     /// request makes a pass due.
-    pub(crate) fn is_due_after(&self, last: Option<Timestamp>, now: Timestamp) -> bool {
-        self.run_requested || self.due_after(last, now).is_some_and(|due| due <= now)
+    pub(crate) fn is_due_since_last_pass(&self, last: Option<Timestamp>, now: Timestamp) -> bool {
+        self.run_requested
+            || self
+                .next_due_time_after(last, now)
+                .is_some_and(|due| due <= now)
     }
 
     /// Returns when the pass after the one at `last` is due, by whichever clock gets there first. A pass that is dated
     /// in the future must not suspend the schedule until then, so the next one is due at once.
-    pub(crate) fn due_after(&self, last: Option<Timestamp>, now: Timestamp) -> Option<Timestamp> {
+    pub(crate) fn next_due_time_after(
+        &self,
+        last: Option<Timestamp>,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
         let last = last?;
         let due = match self.interval {
             Some(interval) => last.plus(interval),
@@ -131,14 +138,14 @@ impl PassSchedule {
         Some(now.plus(self.deadline?.saturating_duration_since(Instant::now())))
     }
 
-    pub(crate) fn next_pass(&self, now: Timestamp) -> Option<Timestamp> {
-        let by_cron = self.due_after(self.cron_since, now);
+    pub(crate) fn next_pass_time(&self, now: Timestamp) -> Option<Timestamp> {
+        let by_cron = self.next_due_time_after(self.cron_since, now);
         by_cron.or(self.interval_end(now))
     }
 
     /// Returns how long the worker can sleep before checking again.
     pub(crate) fn sleep_time(&self, now: Timestamp) -> Duration {
-        let left = self.next_pass(now).map(|next| next.since(now));
+        let left = self.next_pass_time(now).map(|next| next.since(now));
         left.unwrap_or(Duration::MAX).min(CLOCK_POLL_INTERVAL)
     }
 
@@ -147,7 +154,7 @@ impl PassSchedule {
         Report {
             passes: self.passes,
             last_pass: self.last,
-            next_pass: self.next_pass(now),
+            next_pass: self.next_pass_time(now),
             ..Report::default()
         }
     }
@@ -196,34 +203,34 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pass_due_time_tolerates_clock_jumps() {
-        for schedule in [hourly_cron(), PassSchedule::delayed(HOUR)] {
+        for schedule in [hourly_cron(), PassSchedule::periodic_after_interval(HOUR)] {
             for (last, now, due) in [(60, 61, 120), (60, 9000, 120), (9000, 61, 61)] {
                 assert_eq!(
-                    schedule.due_after(Some(minute(last)), minute(now)),
+                    schedule.next_due_time_after(Some(minute(last)), minute(now)),
                     Some(minute(due))
                 );
             }
-            assert!(!schedule.is_due_after(Some(minute(60)), minute(59)));
+            assert!(!schedule.is_due_since_last_pass(Some(minute(60)), minute(59)));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn backward_jump_does_not_extend_interval() {
-        let schedule = PassSchedule::delayed(HOUR);
-        assert!(!schedule.is_due_after(Some(minute(60)), minute(70)));
+    async fn backward_clock_jump_does_not_delay_pass() {
+        let schedule = PassSchedule::periodic_after_interval(HOUR);
+        assert!(!schedule.is_due_since_last_pass(Some(minute(60)), minute(70)));
         advance(HOUR).await;
-        assert!(schedule.is_due_after(Some(minute(60)), minute(70)));
-        assert!(!schedule.is_due_after(None, minute(70)));
+        assert!(schedule.is_due_since_last_pass(Some(minute(60)), minute(70)));
+        assert!(!schedule.is_due_since_last_pass(None, minute(70)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn interval_without_checkpoint_ignores_clock_jumps() {
-        let mut schedule = PassSchedule::immediate(HOUR);
+    async fn interval_schedule_ignores_wall_clock_jumps() {
+        let mut schedule = PassSchedule::periodic_starting_now(HOUR);
         assert!(schedule.is_due(minute(600)));
         schedule.record_pass(minute(600));
         for now in [0, 9000] {
             assert!(!schedule.is_due(minute(now)));
-            assert_eq!(schedule.next_pass(minute(now)), Some(minute(now + 60)));
+            assert_eq!(schedule.next_pass_time(minute(now)), Some(minute(now + 60)));
         }
         advance(HOUR).await;
         assert!(schedule.is_due(minute(0)));
@@ -231,19 +238,19 @@ mod tests {
 
     #[test]
     fn disabled_schedule_runs_only_on_request() {
-        let mut schedule = PassSchedule::delayed(Duration::ZERO);
+        let mut schedule = PassSchedule::periodic_after_interval(Duration::ZERO);
         for now in [0, 9000] {
-            assert!(!schedule.is_due_after(Some(minute(600)), minute(now)));
+            assert!(!schedule.is_due_since_last_pass(Some(minute(600)), minute(now)));
         }
-        schedule.run_now();
-        assert!(schedule.is_due_after(None, minute(0)));
+        schedule.request_pass();
+        assert!(schedule.is_due_since_last_pass(None, minute(0)));
     }
 
     #[test]
-    fn request_during_pass_stays_due() {
-        let mut schedule = PassSchedule::delayed(HOUR);
+    fn run_request_during_pass_schedules_another() {
+        let mut schedule = PassSchedule::periodic_after_interval(HOUR);
         schedule.start_pass();
-        schedule.run_now();
+        schedule.request_pass();
         schedule.finish_pass(minute(1));
         assert!(schedule.is_due(minute(1)));
         schedule.start_pass();

@@ -42,7 +42,7 @@ pub struct RateLimit {
 
 impl RateLimit {
     /// Returns a rate limit on items per second, with no limit on bytes.
-    pub(crate) fn items(per_second: u32) -> Self {
+    pub(crate) fn from_items_per_second(per_second: u32) -> Self {
         Self {
             items_per_second: Some(per_second),
             ..Self::default()
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tighter_limit_determines_delay() {
+    fn stricter_of_byte_and_item_rates_sets_delay() {
         for (rate, items_per_second, millis) in [
             (None, None, 0),
             (Some(0), Some(0), 0),

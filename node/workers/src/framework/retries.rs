@@ -39,7 +39,9 @@ impl<K: Ord + Hash> RetryTable<K> {
     /// items. The item then gets no backoff, so the caller should move on to the items after it.
     pub fn record_failure(&mut self, item: K, cause: impl Display) -> bool {
         let config = &self.config;
-        if self.retries.count(&item) == 0 && self.retries.failures.len() >= config.max_failing {
+        if self.retries.failure_count(&item) == 0
+            && self.retries.failures.len() >= config.max_failing
+        {
             return false;
         }
         let adjust = |item: &K, count: u32, mut delay: Duration| {
@@ -98,7 +100,7 @@ impl<K: Ord + Hash> RetryTable<K> {
     /// Returns the items that have failed too many times in a row.
     pub fn quarantined(&self) -> impl Iterator<Item = &K> {
         let items = self.retries.failures.keys();
-        items.filter(|item| self.retries.count(item) >= self.config.quarantine_after)
+        items.filter(|item| self.retries.failure_count(item) >= self.config.quarantine_after)
     }
 
     /// Adds the quarantined items, which have failed too often in a row, to `report`. `subject` names an item in text.

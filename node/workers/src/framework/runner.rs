@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use glimpse_config::WorkersConfig;
 use glimpse_registry::image::Timestamp;
-use glimpse_util::{rate_limit::next_allowed, retries::backoff};
+use glimpse_util::{rate_limit::next_rate_limited_instant, retries::backoff};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -89,13 +89,14 @@ pub(crate) async fn run_worker<W: Worker>(
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
         };
         control.meter.lock().add(work);
-        next_step = next_allowed(next_step, begun, pace.time_for(work), MAX_CATCH_UP);
+        next_step = next_rate_limited_instant(next_step, begun, pace.time_for(work), MAX_CATCH_UP);
         ignores_window &= matches!(result, Ok(Progress::Busy | Progress::Did(_)));
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { current.load } else { 0.0 };
         let load_delay = config.throttle_delay(begun.elapsed().saturating_sub(paused_for), load);
         control.status.lock().report = report_with_capped_findings(&worker);
-        let pause = record_step_outcome(&mut control.status.lock(), &result, load_delay, config);
+        let pause =
+            record_step_and_compute_delay(&mut control.status.lock(), &result, load_delay, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a worker step failed and will be retried");
         }
@@ -136,7 +137,7 @@ pub(crate) async fn run_worker<W: Worker>(
 
 /// Records a step's outcome in `status` and returns the delay before the next step, or `None` if the worker should wait
 /// until there is work.
-fn record_step_outcome(
+fn record_step_and_compute_delay(
     status: &mut Status,
     result: &Result<Progress, StepError>,
     load_delay: Duration,
@@ -187,8 +188,8 @@ mod tests {
             })
         };
         let took = Duration::from_millis(7);
-        let first = record_step_outcome(&mut status, &failed(), took, &config);
-        let second = record_step_outcome(&mut status, &failed(), took, &config);
+        let first = record_step_and_compute_delay(&mut status, &failed(), took, &config);
+        let second = record_step_and_compute_delay(&mut status, &failed(), took, &config);
         assert_eq!(first, Some(config.first_backoff));
         assert_eq!(second, Some(config.first_backoff * 2));
         assert_eq!((status.failures, status.failures_in_a_row), (2, 2));
@@ -199,11 +200,11 @@ mod tests {
         );
 
         assert_eq!(
-            record_step_outcome(&mut status, &Ok(Progress::Busy), took, &config),
+            record_step_and_compute_delay(&mut status, &Ok(Progress::Busy), took, &config),
             Some(took)
         );
         assert_eq!(
-            record_step_outcome(&mut status, &Ok(Progress::Idle), took, &config),
+            record_step_and_compute_delay(&mut status, &Ok(Progress::Idle), took, &config),
             None
         );
         assert_eq!((status.steps, status.failures_in_a_row), (2, 0));
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_steps_reach_effective_rate_limit() {
+    async fn worker_throughput_matches_its_rate_limit() {
         for (rate, items_per_second, load, expected) in [
             (None, None, 0.0, 400),
             (Some(30_000), None, 0.0, 300),
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn run_request_keeps_throttle_delay() {
+    async fn run_requests_do_not_bypass_load_throttling() {
         let worker = Steady(u32::MAX);
         let config = WorkersConfig::default();
         let control = WorkerControl::for_worker(&worker);

@@ -103,7 +103,10 @@ impl SingletonLease {
             if let Ok(done) = timeout_at(until - lease / 4, &mut work).await {
                 return Some(done);
             }
-            timeout_at(until, self.acquire(registry)).await.ok()?.ok()?;
+            timeout_at(until, self.acquire_or_renew(registry))
+                .await
+                .ok()?
+                .ok()?;
         }
     }
 
@@ -117,7 +120,10 @@ impl SingletonLease {
     }
 
     /// Acquires the lease if it is free, or renews it if it is about to expire. Returns true if this node holds it.
-    pub(crate) async fn acquire(&mut self, registry: &Registry) -> Result<bool, StepError> {
+    pub(crate) async fn acquire_or_renew(
+        &mut self,
+        registry: &Registry,
+    ) -> Result<bool, StepError> {
         let Some(lease) = self.duration else {
             return Ok(true);
         };
@@ -175,7 +181,7 @@ mod tests {
         let registry = &fixture.services.registry;
         let mut duty = SingletonLease::new("any", Some(lease));
         let held = || registry.read_local().cluster().unwrap().duties.remove(0);
-        assert!(duty.acquire(registry).await.unwrap());
+        assert!(duty.acquire_or_renew(registry).await.unwrap());
         let first = held();
         let soon = Some(Instant::now() + lease / 4);
 

@@ -61,10 +61,10 @@ pub(super) fn decompress_file(path: PathBuf, size: u64, max_ratio: u64) -> Piece
         if Content::from_magic(&head) == Content::Zip {
             // The archive's own decoder may have a window of 128 MiB.
             return archive::extract_disk_from_zip(&file, &mut |disk| {
-                worker.unpack(disk, 1, Memory::Small)
+                worker.unpack_nested_layers(disk, 1, Memory::Small)
             });
         }
-        worker.unpack(&mut Cursor::new(head).chain(file), 0, Memory::Large)
+        worker.unpack_nested_layers(&mut Cursor::new(head).chain(file), 0, Memory::Large)
     })
 }
 
@@ -139,7 +139,7 @@ fn spawn_decoder(
         {
             worker
                 .sender
-                .blocking_send(Err(to_job_failure(&error)))
+                .blocking_send(Err(io_error_to_job_failure(&error)))
                 .ok();
         }
     });
@@ -157,38 +157,49 @@ struct DecompressThread {
 impl DecompressThread {
     /// Decompresses or unarchives `input` and sends the disk inside it to the receiver. `layers` counts the layers of
     /// compression and archiving that were already removed to get `input`, and `memory` is what they have left.
-    fn unpack(&self, input: &mut dyn Read, layers: usize, memory: Memory) -> io::Result<()> {
-        let mut input = self.limit_expansion(input);
+    fn unpack_nested_layers(
+        &self,
+        input: &mut dyn Read,
+        layers: usize,
+        memory: Memory,
+    ) -> io::Result<()> {
+        let mut input = self.limit_expansion_ratio(input);
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
         let content = Content::from_magic(&head);
         let mut input = Cursor::new(head).chain(input);
         match content {
             Content::Plain | Content::BootFile => self.send_all(&mut input),
-            Content::Unsupported(name) => Err(user_error(format!(
+            Content::Unsupported(name) => Err(user_facing_io_error(format!(
                 "The data is compressed with {name}, which image_decompression cannot expand."
             ))),
-            Content::Zip => Err(user_error(
+            Content::Zip => Err(user_facing_io_error(
                 "A zip archive inside compressed data or another archive cannot be expanded.",
             )),
-            Content::Compressed(_) | Content::Tar if layers >= MAX_LAYERS => Err(user_error(
-                format!("The data has more than {MAX_LAYERS} layers of compression and archives."),
-            )),
+            Content::Compressed(_) | Content::Tar if layers >= MAX_LAYERS => {
+                Err(user_facing_io_error(format!(
+                    "The data has more than {MAX_LAYERS} layers of compression and archives."
+                )))
+            }
             Content::Compressed(codec) => {
                 let left = if codec.has_large_window() {
                     Memory::Small
                 } else {
                     memory
                 };
-                self.unpack(&mut Decoder::new(codec, memory, input)?, layers + 1, left)
+                self.unpack_nested_layers(
+                    &mut Decoder::new(codec, memory, input)?,
+                    layers + 1,
+                    left,
+                )
             }
             Content::Tar => archive::extract_disk_from_tar(&mut input, &mut |disk| {
-                self.unpack(disk, layers + 1, memory)
+                self.unpack_nested_layers(disk, layers + 1, memory)
             }),
         }
     }
 
     fn send_all(&self, input: &mut dyn Read) -> io::Result<()> {
-        let mut input = self.limit_expansion(input);
+        let mut input = self.limit_expansion_ratio(input);
         loop {
             let piece = read_at_most(&mut input, PIECE_BYTES)?;
             if piece.is_empty() {
@@ -199,7 +210,7 @@ impl DecompressThread {
         }
     }
 
-    fn limit_expansion<R: Read>(&self, inner: R) -> Limited<'_, R> {
+    fn limit_expansion_ratio<R: Read>(&self, inner: R) -> Limited<'_, R> {
         Limited {
             inner,
             worker: self,
@@ -227,7 +238,7 @@ impl<R: Read> Read for Limited<'_, R> {
         let ratio = self.worker.max_ratio;
         let input_bytes = self.worker.input_bytes.load(Ordering::Relaxed);
         if ratio > 0 && self.total > input_bytes.saturating_mul(ratio).max(RATIO_FREE_BYTES) {
-            return Err(user_error(format!(
+            return Err(user_facing_io_error(format!(
                 "The compressed data expands too far: more than {ratio} times (import.decompression.max_ratio)."
             )));
         }
@@ -261,12 +272,12 @@ fn read_at_most(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
 }
 
 /// Creates an error whose text is a complete message for the user.
-fn user_error(text: impl Into<String>) -> io::Error {
+fn user_facing_io_error(text: impl Into<String>) -> io::Error {
     io::Error::other(JobFailure::Failed(text.into()))
 }
 
 /// Converts an error to a message for the user. The message contains no local paths.
-fn to_job_failure(error: &io::Error) -> JobFailure {
+fn io_error_to_job_failure(error: &io::Error) -> JobFailure {
     let inner = error.get_ref();
     let message = if inner.is_some_and(|inner| inner.is::<JobFailure>()) {
         error.to_string()

@@ -30,9 +30,9 @@ use super::{
     ImportJob, JobFailure,
     decompress::{self, Body, Codec, Content},
     job_failure,
-    plugins::{is_disk_image, refuse_archive},
-    put::{WriteSpec, staging_failure, transfer_failure},
-    work::{expected_signature, staged_key},
+    plugins::{is_disk_image, reject_compressed_or_archived},
+    put::{WriteSpec, staging_error_to_job_failure, transfer_error_to_job_failure},
+    work::{expected_image_signature, staged_file_key},
 };
 
 /// What is known about the data before it is fetched.
@@ -128,9 +128,15 @@ impl ImportJob {
         let quota = QuotaCheck::new(self, task, allowed);
         let mut fetch = self.open_download(uri).await?;
         let data = loop {
-            match self.put_in_store(store, task, &mut fetch, &quota).await {
+            match self
+                .write_download_to_store(store, task, &mut fetch, &quota)
+                .await
+            {
                 Ok(data) => break Box::new(data),
-                Err(failure) => self.restart_download(&mut fetch, failure).await?,
+                Err(failure) => {
+                    self.restart_download_if_possible(&mut fetch, failure)
+                        .await?
+                }
             }
         };
         let sized = Step::Sized {
@@ -141,7 +147,7 @@ impl ImportJob {
         self.record_step(Step::Stored { data }).await
     }
 
-    async fn put_in_store(
+    async fn write_download_to_store(
         &self,
         store: &str,
         task: &Task,
@@ -150,14 +156,14 @@ impl ImportJob {
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
         let to = self.require_store(store)?;
-        let signature = expected_signature(task)?;
+        let signature = expected_image_signature(task)?;
         let image = self.image()?;
         let (mut body, size) = self.decode_body(fetch)?;
         if is_disk_image(&image) {
             let (content, whole) = self
                 .unless_cancelled(Content::classify_body(body))
                 .await??;
-            refuse_archive(content)?;
+            reject_compressed_or_archived(content)?;
             body = whole;
         }
         let spec = WriteSpec {
@@ -172,17 +178,17 @@ impl ImportJob {
             signature: signature.as_ref(),
         };
         let put = self.write_object(spec, body, quota, |_| Ok(()));
-        put.await.map_err(transfer_failure)
+        put.await.map_err(transfer_error_to_job_failure)
     }
 
     pub(super) async fn open_download(&self, uri: &str) -> Result<Fetch, JobFailure> {
         let cap = self.services.config.limits.image_size_cap;
-        self.await_response(self.services.outbound.download(uri, cap))
+        self.await_fetch_unless_cancelled(self.services.outbound.download(uri, cap))
             .await
     }
 
     /// Restarts the download from the first byte if it broke off and could not be resumed. Otherwise returns `failure`.
-    async fn restart_download(
+    async fn restart_download_if_possible(
         &self,
         fetch: &mut Fetch,
         failure: JobFailure,
@@ -191,12 +197,12 @@ impl ImportJob {
             return Err(failure);
         }
         self.job_bytes.store(0, Ordering::Relaxed);
-        self.await_response(fetch.restart()).await
+        self.await_fetch_unless_cancelled(fetch.restart()).await
     }
 
     /// Waits for a possibly slow response from the source, unless the job is cancelled first. Logs the cause of a
     /// failure.
-    pub(super) async fn await_response<T>(
+    pub(super) async fn await_fetch_unless_cancelled<T>(
         &self,
         response: impl Future<Output = Result<T, FetchError>>,
     ) -> Result<T, JobFailure> {
@@ -221,9 +227,15 @@ impl ImportJob {
         let allowed = self.quota_limits(task).await?;
         let quota = QuotaCheck::new(self, task, allowed);
         let data = loop {
-            match self.put_in_staging(&mut fetch, &expected, &quota).await {
+            match self
+                .write_download_to_staging(&mut fetch, &expected, &quota)
+                .await
+            {
                 Ok(data) => break data,
-                Err(failure) => self.restart_download(&mut fetch, failure).await?,
+                Err(failure) => {
+                    self.restart_download_if_possible(&mut fetch, failure)
+                        .await?
+                }
             }
         };
         let staged = Staged {
@@ -241,7 +253,7 @@ impl ImportJob {
         Ok((task, staged))
     }
 
-    async fn put_in_staging(
+    async fn write_download_to_staging(
         &self,
         fetch: &mut Fetch,
         expected: &ExpectedData,
@@ -251,7 +263,7 @@ impl ImportJob {
         let (body, size) = self.decode_body(fetch)?;
         let spec = WriteSpec {
             to: &self.services.staging.named,
-            key: &staged_key(self.image, 0),
+            key: &staged_file_key(self.image, 0),
             size: expected.size.or(size),
             max_size: config.limits.image_size_cap,
             // The download has its own timeouts, so use its overall timeout here and not the idle timeout of uploads.
@@ -268,7 +280,7 @@ impl ImportJob {
             Some(_) | None => Ok(()),
         };
         let put = self.write_object(spec, body, quota, check_hash);
-        put.await.map_err(staging_failure)
+        put.await.map_err(staging_error_to_job_failure)
     }
 
     /// Returns the fetched data without its content codings, and its size if that is known.
@@ -284,7 +296,7 @@ impl ImportJob {
             let next = Fetch::next(&mut *fetch).await;
             let next = next.inspect_err(|error| self.log_fetch_error(error));
             Ok::<_, JobFailure>(next.map_err(job_failure)?.map(|bytes| {
-                self.count_bytes(bytes.len());
+                self.add_transferred_bytes(bytes.len());
                 (bytes, fetch)
             }))
         });

@@ -115,7 +115,7 @@ impl ImportJob {
                 Some(_) | None => Ok(()),
             }
         };
-        let data = data.inspect_ok(|bytes| self.count_bytes(bytes.len()));
+        let data = data.inspect_ok(|bytes| self.add_transferred_bytes(bytes.len()));
         self.write_object(spec, data, &PreReservedQuota, is_expected)
             .await
     }

@@ -56,9 +56,9 @@ impl ImportJob {
         // An image that stays `importing` is inspected in full before it becomes active.
         let image = self.image()?;
         if status == Status::Active
-            && external::needs_length_check(image.attributes.disk_format.as_deref())
+            && external::format_needs_truncation_check(image.attributes.disk_format.as_deref())
         {
-            external::check_length(store, &location.url, size)
+            external::check_location_not_truncated(store, &location.url, size)
                 .await
                 .map_err(job_failure)?;
         }

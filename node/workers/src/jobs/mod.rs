@@ -186,7 +186,7 @@ impl ImportJob {
         };
         let failure = match result {
             Ok(()) => return self.services.metrics.count_task("success"),
-            Err(failure) => self.resolve_interruption(failure),
+            Err(failure) => self.find_interruption_cause(failure),
         };
         match failure {
             JobFailure::Failed(message) | JobFailure::Rejected(message) => {
@@ -238,7 +238,7 @@ impl ImportJob {
         }
     }
 
-    fn count_bytes(&self, bytes: usize) {
+    fn add_transferred_bytes(&self, bytes: usize) {
         self.job_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.services.metrics.task_bytes.inc_by(bytes as u64);
     }
@@ -265,18 +265,21 @@ impl ImportJob {
     ) -> Result<Task, JobFailure> {
         let registry = self.services.registry.within(bounds);
         let record = || registry.step_task(self.id, step.clone());
-        Ok(self.retry_command(record).await?)
+        Ok(self.retry_while_registry_unavailable(record).await?)
     }
 
     /// Ends the task, retrying for as long as the registry is unavailable.
     async fn end_task(&self, success: bool, message: &str) -> Result<Task, RegistryError> {
         let registry = &self.services.registry;
         let end = || registry.end_task(self.id, success, message.to_owned());
-        self.retry_command(end).await
+        self.retry_while_registry_unavailable(end).await
     }
 
     /// Repeats a command for as long as the registry is unavailable but has not stopped.
-    async fn retry_command<F>(&self, command: impl FnMut() -> F) -> Result<Task, RegistryError>
+    async fn retry_while_registry_unavailable<F>(
+        &self,
+        command: impl FnMut() -> F,
+    ) -> Result<Task, RegistryError>
     where
         F: Future<Output = Result<Task, RegistryError>>,
     {
@@ -297,7 +300,7 @@ impl ImportJob {
 
     /// Turns `JobFailure::Interrupted` into the reason that the registry shows: the task was cancelled or taken over,
     /// or the image was deleted. Other failures are returned unchanged.
-    fn resolve_interruption(&self, failure: JobFailure) -> JobFailure {
+    fn find_interruption_cause(&self, failure: JobFailure) -> JobFailure {
         if !matches!(failure, JobFailure::Interrupted) {
             return failure;
         }

@@ -22,8 +22,8 @@ use super::{
     decompress::{self, Content, Pieces},
     fetch::QuotaCheck,
     job_failure,
-    put::{WriteSpec, staging_failure},
-    work::staged_key,
+    put::{WriteSpec, staging_error_to_job_failure},
+    work::staged_file_key,
 };
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
@@ -36,7 +36,7 @@ pub(super) fn is_disk_image(image: &Image) -> bool {
 }
 
 /// Fails if the content is compressed or an archive.
-pub(super) fn refuse_archive(content: Content) -> Result<(), JobFailure> {
+pub(super) fn reject_compressed_or_archived(content: Content) -> Result<(), JobFailure> {
     let reason = content.rejection_reason();
     reason.map_or(Ok(()), |reason| Err(job_failure(reason)))
 }
@@ -89,7 +89,7 @@ impl ImportJob {
             }
         }
         if is_disk_image(&*self.image()?) {
-            refuse_archive(self.classify_staged_data(&staged).await?)?;
+            reject_compressed_or_archived(self.classify_staged_data(&staged).await?)?;
         }
         Ok((task, staged))
     }
@@ -143,7 +143,9 @@ impl ImportJob {
     ) -> Result<Option<UploadedData>, JobFailure> {
         let config = &self.services.config.import.conversion;
         let target = config.output_format.as_str();
-        let source = self.source_format(image, staged).await?;
+        let source = self
+            .validate_conversion_source_format(image, staged)
+            .await?;
         let Some(source) = source.filter(|source| source != target) else {
             return Ok(None);
         };
@@ -167,7 +169,7 @@ impl ImportJob {
     /// Returns `None` for data that is not converted: an ISO, a kernel, a ramdisk, a container, a bare file system
     /// (`ami`), or no data. Unless declared as an ISO, all data must pass the safety checks, whatever its container
     /// format.
-    async fn source_format(
+    async fn validate_conversion_source_format(
         &self,
         image: &Image,
         staged: &Staged,
@@ -186,7 +188,7 @@ impl ImportJob {
             return Ok(None);
         }
         let content = self.classify_staged_data(staged).await?;
-        refuse_archive(content)?;
+        reject_compressed_or_archived(content)?;
         let found = self.detect_format(staged, rules).await?;
         match (declared.as_str(), found) {
             ("raw", "iso") => Ok(None),
@@ -225,7 +227,7 @@ impl ImportJob {
         let config = &self.services.config;
         let spec = WriteSpec {
             to: &self.services.staging.named,
-            key: &staged_key(self.image, plugins),
+            key: &staged_file_key(self.image, plugins),
             size,
             max_size: config.limits.image_size_cap,
             idle_timeout: config.limits.upload_idle_timeout,
@@ -236,7 +238,7 @@ impl ImportJob {
         };
         let pieces = stream::poll_fn(move |context| pieces.poll_recv(context));
         let put = self.write_object(spec, pieces, quota, |_| Ok(()));
-        put.await.map_err(staging_failure)
+        put.await.map_err(staging_error_to_job_failure)
     }
 
     fn staged_path(&self, staged: &Staged) -> PathBuf {

@@ -109,16 +109,16 @@ impl ImportJob {
 }
 
 /// Converts a failed write to staging into a message for the user.
-pub(super) fn staging_failure(error: TransferError) -> JobFailure {
+pub(super) fn staging_error_to_job_failure(error: TransferError) -> JobFailure {
     if let TransferError::Store(StoreError::Full) = error {
         return job_failure(STAGING_FULL);
     }
-    transfer_failure(error)
+    transfer_error_to_job_failure(error)
 }
 
 /// Converts a failed transfer into a job failure. If the source stopped sending data, the source's own error message is
 /// used, because it says more than the upload pipeline's.
-pub(super) fn transfer_failure(error: TransferError) -> JobFailure {
+pub(super) fn transfer_error_to_job_failure(error: TransferError) -> JobFailure {
     if let TransferError::Cut { cause, .. } = error {
         return JobFailure::Failed(cause);
     }

@@ -46,16 +46,16 @@ impl ImportJob {
         let size = size.ok_or_else(|| job_failure("The image in the other region has no size."))?;
         let local = self.image()?;
         let change =
-            remote_image::remote_metadata_change(&self.services, &context, &local, &record);
+            remote_image::metadata_to_copy_from_remote(&self.services, &context, &local, &record);
         let expected = ExpectedData {
             size: Some(size),
-            hash: expected_hash(&record),
+            hash: hash_from_image_record(&record),
             change: change.map_err(job_failure)?,
         };
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
         let fetch = self.services.outbound.get_with_token(&file, &token, cap);
-        let fetch = self.await_response(fetch).await?;
+        let fetch = self.await_fetch_unless_cancelled(fetch).await?;
         self.stage_download(task, fetch, expected).await
     }
 
@@ -67,9 +67,9 @@ impl ImportJob {
     ) -> Result<Map<String, Value>, JobFailure> {
         let max_bytes = self.services.config.limits.json_body_bytes as u64;
         let fetch = self.services.outbound.get_with_token(url, token, max_bytes);
-        let mut fetch = self.await_response(fetch).await?;
+        let mut fetch = self.await_fetch_unless_cancelled(fetch).await?;
         let mut text = Vec::new();
-        while let Some(piece) = self.await_response(fetch.next()).await? {
+        while let Some(piece) = self.await_fetch_unless_cancelled(fetch.next()).await? {
             text.extend_from_slice(&piece);
         }
         serde_json::from_slice(&text).map_err(|_| {
@@ -80,7 +80,7 @@ impl ImportJob {
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn expected_hash(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
+fn hash_from_image_record(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
     let text = |key| record.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));

@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 ///
 /// # Errors
 /// The same validation and quota errors that a client would get for these values.
-pub(crate) fn remote_metadata_change(
+pub(crate) fn metadata_to_copy_from_remote(
     services: &Services,
     context: &Context,
     image: &Image,

@@ -73,7 +73,7 @@ impl ImportJob {
             }
         }
         for number in 0..=self.services.config.import.plugins.len() {
-            let key = super::work::staged_key(self.image, number);
+            let key = super::work::staged_file_key(self.image, number);
             objects::remove_key(&self.services.staging.named, &key).await?;
         }
         Ok(())

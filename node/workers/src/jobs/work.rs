@@ -37,7 +37,7 @@ impl ImportJob {
         }
         let task = if task.remaining().next().is_none() {
             task
-        } else if let Some((store, uri)) = self.direct_download_target(&task)? {
+        } else if let Some((store, uri)) = self.target_if_staging_unneeded(&task)? {
             self.download_into_store(store, &task, uri).await?
         } else {
             let (task, origin) = self.prepare_source_data(task).await?;
@@ -75,7 +75,7 @@ impl ImportJob {
 
     /// Returns the target store and source URI if the task can skip staging: it is a web download to a single store,
     /// with no plugin to run and no checksum to verify.
-    fn direct_download_target<'a>(
+    fn target_if_staging_unneeded<'a>(
         &self,
         task: &'a Task,
     ) -> Result<Option<(&'a str, &'a str)>, JobFailure> {
@@ -154,7 +154,7 @@ impl ImportJob {
             DataOrigin::Image(_) => 1,
             DataOrigin::Staged(..) => self.services.config.import.max_parallel_stores,
         };
-        let signature = expected_signature(&task)?;
+        let signature = expected_image_signature(&task)?;
         let signature = signature.as_ref();
         let stores: Vec<String> = task.remaining().cloned().collect();
         let size = match origin {
@@ -235,13 +235,13 @@ impl ImportJob {
 }
 
 /// Returns the signature that the data must match, if the image is signed.
-pub(super) fn expected_signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
+pub(super) fn expected_image_signature(task: &Task) -> Result<Option<Arc<Signature>>, JobFailure> {
     let signature = task.made.plan.signed().map(Signature::new).transpose();
     Ok(signature.map_err(job_failure)?.map(Arc::new))
 }
 
 /// Returns the key of a staged file: the image ID, followed by the number of plugins applied, if any.
-pub(super) fn staged_key(image: ImageId, plugins: usize) -> String {
+pub(super) fn staged_file_key(image: ImageId, plugins: usize) -> String {
     match plugins {
         0 => image.to_string(),
         number => format!("{image}-{number}"),

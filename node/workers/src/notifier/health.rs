@@ -54,18 +54,21 @@ pub fn observe_backlog(services: &Services) {
 
 /// Returns a warning for each webhook that the filter rejects, and for each destination whose events are late.
 pub fn backlog_warnings(services: &Services) -> Vec<Problem> {
-    delivery_findings(services).iter().map(to_warning).collect()
+    find_notification_delivery_problems(services)
+        .iter()
+        .map(finding_to_warning)
+        .collect()
 }
 
 /// Returns a warning for each webhook that the filter rejects. It needs no running node.
 pub fn filter_warnings(config: &NotificationsConfig) -> Vec<Problem> {
     disallowed_webhook_findings(config)
         .iter()
-        .map(to_warning)
+        .map(finding_to_warning)
         .collect()
 }
 
-fn to_warning(found: &Finding) -> Problem {
+fn finding_to_warning(found: &Finding) -> Problem {
     Problem::new(
         "notifications",
         format!("{} {}", found.subject, found.wrong),
@@ -74,7 +77,7 @@ fn to_warning(found: &Finding) -> Problem {
 
 /// The check `notifications` of `glimpse doctor`. It sends nothing.
 pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>]) -> Vec<Finding> {
-    let mut found = delivery_findings(services);
+    let mut found = find_notification_delivery_problems(services);
     for (name, status) in read_destination_states(services) {
         if status.is_none() {
             let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
@@ -114,7 +117,7 @@ fn disallowed_webhook_findings(config: &NotificationsConfig) -> Vec<Finding> {
 
 /// Reports the webhooks that the filter rejects, and the destinations whose oldest event has waited for longer than
 /// `notifications.timeout`.
-fn delivery_findings(services: &Services) -> Vec<Finding> {
+fn find_notification_delivery_problems(services: &Services) -> Vec<Finding> {
     let mut found = disallowed_webhook_findings(&services.config.notifications);
     for (name, status) in read_destination_states(services) {
         if let Some(status) = status

@@ -10,7 +10,7 @@ use glimpse_registry::{View, image::ImageId};
 use crate::{StepError, cleaner::run_blocking};
 
 /// Pins and queues the images that newly match `workers.prefetcher.pinned_sets`, and unpins those that no longer do.
-pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), StepError> {
+pub(super) async fn update_pins_from_queries(services: &Arc<Services>) -> Result<(), StepError> {
     let sets = &services.config.workers.prefetcher.pinned_sets;
     if sets.is_empty() && !services.data.cached.has_pins_of_sets() {
         return Ok(());
@@ -19,7 +19,7 @@ pub(super) async fn sync_pinned_sets(services: &Arc<Services>) -> Result<(), Ste
     let services = Arc::clone(services);
     run_blocking(move || {
         let cached = &services.data.cached;
-        let members = find_pinned_set_images(&services, &view)?;
+        let members = find_images_matching_pin_queries(&services, &view)?;
         let mut wanted = cached.pin_sets(&members);
         // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
@@ -44,7 +44,7 @@ pub(super) async fn find_images_to_pin(
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     run_blocking(move || {
-        let mut members = find_pinned_set_images(&services, &view)?;
+        let mut members = find_images_matching_pin_queries(&services, &view)?;
         let pins = services.data.cached.pins();
         members.retain(|id| !pins.contains(id));
         Ok(members)
@@ -54,7 +54,7 @@ pub(super) async fn find_images_to_pin(
 
 /// Returns the images that match `workers.prefetcher.pinned_sets`, in the order in which the sets are configured. Cache
 /// space is allocated in that order.
-fn find_pinned_set_images(
+fn find_images_matching_pin_queries(
     services: &Services,
     view: &View,
 ) -> Result<Vec<ImageId>, glimpse_registry::Error> {

@@ -91,7 +91,7 @@ impl Purger {
             pending_deletions: BTreeMap::new(),
             causes: BTreeMap::new(),
             retries: RetryTable::new(&services.config.workers),
-            schedule: PassSchedule::immediate(services.config.workers.purger.interval),
+            schedule: PassSchedule::periodic_starting_now(services.config.workers.purger.interval),
             after: None,
             would_free: 0,
             found: 0,
@@ -242,12 +242,12 @@ impl Worker for Purger {
     }
 
     fn hurry(&mut self) {
-        self.schedule.run_now();
+        self.schedule.request_pass();
         self.retries.retry_all_now();
     }
 
     fn pace(&self) -> RateLimit {
-        RateLimit::items(self.config.steps_per_second)
+        RateLimit::from_items_per_second(self.config.steps_per_second)
     }
 
     fn report(&self) -> Report {
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_is_deleted_only_after_its_image() {
+    fn encryption_key_is_deleted_only_after_its_image() {
         let config = PurgerConfig::default();
         let now = Timestamp(1 << 50);
         let ago = |time: Duration| now.minus(time);

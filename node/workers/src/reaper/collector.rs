@@ -119,7 +119,7 @@ impl Collector {
     }
 
     /// Returns the progress made by the reaper's step, and resets the count of removals for the next step.
-    pub(crate) fn end_step(&mut self) -> Progress {
+    pub(crate) fn take_removal_progress(&mut self) -> Progress {
         match std::mem::take(&mut self.step_removals) as u64 {
             0 => Progress::Idle,
             items => Progress::Did(Work { bytes: 0, items }),
@@ -131,7 +131,7 @@ impl Collector {
     }
 
     /// Makes all scans and retries due now. Grace periods are not shortened.
-    pub(super) fn run_now(&mut self) {
+    pub(super) fn schedule_scans_and_retries_now(&mut self) {
         self.failed.retry_all_now();
         self.sweeps.clear();
     }
@@ -145,7 +145,7 @@ impl Collector {
         });
         let now = self.storage.registry.clock();
         let schedules = self.sweeps.values();
-        report.next_pass = schedules.filter_map(|it| it.next_pass(now)).min();
+        report.next_pass = schedules.filter_map(|it| it.next_pass_time(now)).min();
         let mut searched = BTreeMap::new();
         for (store, scan) in &self.scans {
             report.findings.extend(scan.findings(store, &self.config));
@@ -160,7 +160,7 @@ impl Collector {
     ///
     /// The reaper locks the key by starting an upload of its own, which the registry rejects if the image has data or
     /// another upload.
-    pub(super) async fn remove_reported_orphan(
+    pub(super) async fn quarantine_and_remove_orphan(
         &self,
         name: &str,
         id: ImageId,

@@ -91,7 +91,7 @@ pub(crate) enum OrphanAction {
 
 /// Decides whether an object is an orphan. `seen` is how long it has been suspected, or `None` if this is the first
 /// sighting.
-pub(crate) fn decide_orphan(
+pub(crate) fn decide_orphan_removal(
     object: &ObjectClass,
     seen: Option<Duration>,
     grace: Duration,
@@ -228,7 +228,7 @@ mod tests {
         ] {
             for seen in [None, Some(Duration::ZERO), long] {
                 assert_eq!(
-                    decide_orphan(&kept, seen, grace),
+                    decide_orphan_removal(&kept, seen, grace),
                     OrphanAction::Keep,
                     "{kept:?}"
                 );
@@ -243,14 +243,14 @@ mod tests {
         ];
         for (seen, expected_action) in table {
             assert_eq!(
-                decide_orphan(&ObjectClass::Leftover, seen, grace),
+                decide_orphan_removal(&ObjectClass::Leftover, seen, grace),
                 expected_action,
                 "{seen:?}"
             );
         }
         // An orphan must be seen twice, even with a grace period of zero.
         assert_eq!(
-            decide_orphan(&ObjectClass::Leftover, None, Duration::ZERO),
+            decide_orphan_removal(&ObjectClass::Leftover, None, Duration::ZERO),
             OrphanAction::Suspect
         );
     }

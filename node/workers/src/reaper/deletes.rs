@@ -111,7 +111,7 @@ impl Collector {
     pub(crate) async fn process_deletes(&mut self) -> Result<(), StepError> {
         let storage = Arc::clone(&self.storage);
         let registry = &storage.registry;
-        self.warn_of_overdue();
+        self.warn_of_overdue_deletion();
         let mut after = std::mem::take(&mut self.resume);
         let mut untracked_failures = 0;
         // The (store, node) pairs that were found unreachable. Their entries are skipped for the rest of this pass.
@@ -234,7 +234,7 @@ impl Collector {
             DeleteAction::Fail(error) => return Err(error),
         };
         named.health.check()?;
-        if !last_copy::prove_redundant_or_restore(storage, named, pending).await? {
+        if !last_copy::allow_deletion_unless_last_copy(storage, named, pending).await? {
             return Ok(());
         }
         match objects::remove(named.driver_for(location).as_ref(), &location.url).await {
@@ -317,15 +317,15 @@ impl Collector {
         self.exclude_held_images(&view, &head)
     }
 
-    fn is_overdue(&self, pending: &PendingDelete) -> bool {
+    fn is_deletion_overdue(&self, pending: &PendingDelete) -> bool {
         self.storage.registry.clock().since(pending.queued_at) >= self.config.overdue
     }
 
-    fn warn_of_overdue(&mut self) {
+    fn warn_of_overdue_deletion(&mut self) {
         let interval = self.config.sweep_interval;
         if self.warned.is_none_or(|at| at.elapsed() >= interval)
             && let Some(oldest) = self.next_pending_deletes().unwrap_or_default().first()
-            && self.is_overdue(oldest)
+            && self.is_deletion_overdue(oldest)
         {
             self.warned = Some(Instant::now());
             let store = &oldest.location.store;
@@ -340,16 +340,18 @@ impl Collector {
         let oldest = head.first();
         report.backlog_since = oldest.map(|oldest| oldest.queued_at);
         report.cursor = oldest.map(|oldest| format!("removal {}", oldest.sequence));
-        report.findings.extend(self.describe_pending_deletes(&head));
+        report
+            .findings
+            .extend(self.describe_stalled_deletions(&head));
         Ok(())
     }
 
     /// Returns findings for the overdue deletions in `head`, or for all of them during a pause or a dry run.
-    pub(super) fn describe_pending_deletes(&self, head: &[PendingDelete]) -> Vec<Finding> {
+    pub(super) fn describe_stalled_deletions(&self, head: &[PendingDelete]) -> Vec<Finding> {
         let mut findings = Vec::new();
         let is_suspended = !head.is_empty() && self.is_suspended();
         for pending in head {
-            let (wrong, remedy) = match self.is_overdue(pending) {
+            let (wrong, remedy) = match self.is_deletion_overdue(pending) {
                 true => (
                     "deleted, and overdue for removal",
                     "see the log for the cause",
@@ -357,7 +359,7 @@ impl Collector {
                 false if is_suspended => ("deleted", "the reaper would remove it"),
                 false => break,
             };
-            let subject = Finding::copy_subject(pending.image_id, &pending.location.store);
+            let subject = Finding::format_image_in_store(pending.image_id, &pending.location.store);
             findings.push(Finding::new(subject, wrong, remedy));
         }
         findings

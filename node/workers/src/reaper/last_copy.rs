@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use glimpse_data::{
-    copies::proof::{Loss, Unproven, check_size, prove_whole_copy},
+    copies::proof::{Loss, Unproven, check_stored_copy_size, verify_intact_copy_remains},
     stores::named::NamedStore,
 };
 use glimpse_registry::{
@@ -18,7 +18,7 @@ use crate::copies::{copy_verifier::CopyVerifier, storage_context::StorageContext
 
 /// Returns true if the queued object may be deleted. If it is the last copy, this puts it back into the image's record
 /// and returns false. It fails while the other copies cannot be checked.
-pub(super) async fn prove_redundant_or_restore(
+pub(super) async fn allow_deletion_unless_last_copy(
     storage: &StorageContext,
     named: &NamedStore,
     pending: &PendingDelete,
@@ -37,13 +37,15 @@ pub(super) async fn prove_redundant_or_restore(
     }
     // The replicator has read the other copies in the same store. A client that deletes from a store has read none.
     let is_verified = image.is_in(&queued.store);
-    let check = |copy, store| check_copy(storage, &image, copy, store, is_verified);
+    let check =
+        |copy, store| verify_copy_size_or_content(storage, &image, copy, store, is_verified);
     let copies = image.copies().collect();
-    let Err(unproven) = prove_whole_copy(&storage.stores, copies, Loss::Copy(queued), check).await
+    let Err(unproven) =
+        verify_intact_copy_remains(&storage.stores, copies, Loss::Copy(queued), check).await
     else {
         return Ok(true);
     };
-    match check_size(image.size, queued.clone(), named.driver_for(queued)).await {
+    match check_stored_copy_size(image.size, queued.clone(), named.driver_for(queued)).await {
         Ok(()) => {}
         Err(StoreError::NotFound | StoreError::BadLocation | StoreError::Damaged(_)) => {
             return Ok(true);
@@ -79,7 +81,7 @@ pub(super) async fn prove_redundant_or_restore(
     Ok(false)
 }
 
-async fn check_copy(
+async fn verify_copy_size_or_content(
     storage: &StorageContext,
     image: &Arc<Image>,
     copy: Location,
@@ -87,7 +89,7 @@ async fn check_copy(
     is_verified: bool,
 ) -> Result<(), StoreError> {
     if is_verified {
-        return check_size(image.size, copy, store).await;
+        return check_stored_copy_size(image.size, copy, store).await;
     }
     let mut verifier = CopyVerifier::new(Arc::clone(image), copy, store);
     loop {

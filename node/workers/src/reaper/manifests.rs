@@ -19,7 +19,7 @@ const PAGE: usize = 64;
 
 impl Reaper {
     /// Examines the next `max_suspects` stored manifests and removes those that no image refers to, if a sweep is due.
-    pub(super) async fn sweep_manifests(&mut self) -> Result<(), StepError> {
+    pub(super) async fn remove_unreferenced_manifests(&mut self) -> Result<(), StepError> {
         if !self.manifest_sweeps.is_interval_over() {
             return Ok(());
         }

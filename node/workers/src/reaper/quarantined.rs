@@ -59,7 +59,7 @@ impl Collector {
             else {
                 continue;
             };
-            if !self.may_remove_more() || self.storage.has_torn_write().await? {
+            if !self.may_remove_more() || self.storage.any_node_has_torn_write().await? {
                 break;
             }
             // Keep the object if an admin has added it as a location of its image.

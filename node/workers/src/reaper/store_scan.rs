@@ -176,7 +176,9 @@ impl StoreScan {
             // Do not fail the scan, because the permission to list unfinished uploads may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
             scan.listing_error = Some(error.to_string());
-            before.map(Self::suspected_attempts).unwrap_or_default()
+            before
+                .map(Self::orphaned_unfinished_uploads)
+                .unwrap_or_default()
         });
         scan.unfinished = attempts.len() as u64;
         let attempts = stream::iter(attempts).map(|attempt| Ok(StoreItem::Attempt(attempt)));
@@ -228,7 +230,7 @@ impl StoreScan {
     ) {
         self.objects += 1;
         let seen = since.map(|since| since.elapsed());
-        match decide::decide_orphan(&class, seen, config.orphan_grace) {
+        match decide::decide_orphan_removal(&class, seen, config.orphan_grace) {
             OrphanAction::Keep if class == ObjectClass::Unknown => {
                 self.unknown += 1;
                 if item.key().parse::<ImageId>().is_ok() {
@@ -264,7 +266,7 @@ impl StoreScan {
         }
     }
 
-    fn suspected_attempts(&self) -> Vec<Attempt> {
+    fn orphaned_unfinished_uploads(&self) -> Vec<Attempt> {
         let attempt = |item: &StoreItem| match item {
             StoreItem::Attempt(attempt) => Some(attempt.clone()),
             StoreItem::Object { .. } => None,
@@ -273,7 +275,7 @@ impl StoreScan {
     }
 
     /// Drops a suspected orphan from the results after it has been dealt with.
-    pub(super) fn remove_suspect(&mut self, item: &StoreItem) {
+    pub(super) fn forget_suspected_orphan(&mut self, item: &StoreItem) {
         if self.suspects.remove(item).is_some() {
             (self.orphans, self.objects) = (self.orphans - 1, self.objects - 1);
             self.unfinished -= u64::from(matches!(item, StoreItem::Attempt(_)));
@@ -343,7 +345,7 @@ impl StoreScan {
         let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
             if suspect.is_surplus {
                 return Finding::new(
-                    Finding::copy_subject(item.key(), store),
+                    Finding::format_image_in_store(item.key(), store),
                     "has a surplus copy on this node; its recorded copies are on other nodes",
                     surplus_remedy,
                 );

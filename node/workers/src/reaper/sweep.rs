@@ -43,7 +43,7 @@ impl Collector {
             }
             let schedule = self.sweeps.get(name);
             if schedule.is_none_or(PassSchedule::is_interval_over) {
-                let result = self.scan_store(named).await;
+                let result = self.scan_and_clean_store(named).await;
                 let pause = match result {
                     Ok(()) => self.config.sweep_interval,
                     Err(_) => self.config.sweep_interval.min(self.config.max_backoff),
@@ -61,7 +61,7 @@ impl Collector {
     }
 
     /// Has the store remove the unfinished writes that it knows to be abandoned, then scans the store for orphans.
-    async fn scan_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
+    async fn scan_and_clean_store(&mut self, named: &NamedStore) -> Result<(), StepError> {
         let name = &named.name;
         let failed = |error| StepError::store(name, error);
         named.health.check().map_err(failed)?;
@@ -137,7 +137,8 @@ impl Collector {
             }
         }
         self.totals.healed += gone.len() as u64;
-        gone.iter().for_each(|item| scan.remove_suspect(item));
+        gone.iter()
+            .for_each(|item| scan.forget_suspected_orphan(item));
         outcome
     }
 
@@ -155,7 +156,7 @@ impl Collector {
         let view = self.storage.registry.read().await?;
         let class = item.classify(&view, &self.storage.roster(&view)?, name)?;
         let seen = Some(suspect.since.elapsed());
-        let action = decide::decide_orphan(&class, seen, self.config.orphan_grace);
+        let action = decide::decide_orphan_removal(&class, seen, self.config.orphan_grace);
         let (Ok(id), OrphanAction::Remove, false) =
             (key.parse::<ImageId>(), action, self.is_suspended())
         else {
@@ -189,7 +190,7 @@ impl Collector {
             return Ok(false);
         }
         // The image still exists, so it may receive data at any moment, and another node may be removing the same
-        // orphan. `remove_reported_orphan` prevents both races by starting an upload of its own, since an image can
+        // orphan. `quarantine_and_remove_orphan` prevents both races by starting an upload of its own, since an image can
         // have only one.
         if view.image(id)?.is_some() {
             drop(view);
@@ -199,7 +200,7 @@ impl Collector {
                 .urls(key)
                 .map_err(|error| StepError::store(name, error));
             let blocks_upload = store.projects().is_none() || urls?.contains(url);
-            return Ok(blocks_upload && self.remove_reported_orphan(name, id).await?);
+            return Ok(blocks_upload && self.quarantine_and_remove_orphan(name, id).await?);
         }
         drop(view);
         // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is
@@ -240,7 +241,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
         }
     }
     for collector in Collector::for_all_stores(&storage) {
-        findings.extend(collector.describe_pending_deletes(&collector.next_pending_deletes()?));
+        findings.extend(collector.describe_stalled_deletions(&collector.next_pending_deletes()?));
     }
     let named = &storage.staging;
     match list_quarantined_in_staging(named).await {

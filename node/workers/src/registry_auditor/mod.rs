@@ -66,7 +66,7 @@ impl RegistryAuditor {
         let interval = services.config.workers.registry_auditor.checkpoint_interval;
         Self {
             suspects: InconsistencyTracker::new(&services.config.workers),
-            checkpoint: Checkpoint::per_node(&services.registry, Self::NAME, interval),
+            checkpoint: Checkpoint::load_for_this_node(&services.registry, Self::NAME, interval),
             services,
             parked: None,
             bookmark: None,
@@ -74,7 +74,7 @@ impl RegistryAuditor {
     }
 
     /// Returns the audit in progress, which an earlier process may have started, or else a new one if one is due.
-    async fn next_audit(&mut self) -> Result<Option<AuditState>, Error> {
+    async fn resume_or_start_audit(&mut self) -> Result<Option<AuditState>, Error> {
         if let Some(parked) = self.parked.take()
             && let Some(audit) = parked.take().await
         {
@@ -85,7 +85,7 @@ impl RegistryAuditor {
             Some(_) => registry.read().await?,
             None if self.suspects.is_due() => {
                 let view = self.suspects.begin_audit(registry).await?;
-                self.checkpoint.reload();
+                self.checkpoint.reload_if_changed();
                 self.bookmark = self.checkpoint.saved();
                 view
             }
@@ -97,11 +97,11 @@ impl RegistryAuditor {
         )))
     }
 
-    async fn park_audit(&mut self, audit: Audit) {
+    async fn suspend_and_checkpoint_audit(&mut self, audit: Audit) {
         let config = &self.services.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
         self.parked = Some(ParkedAudit::new(audit, config.max_hold));
-        if self.checkpoint.is_due()
+        if self.checkpoint.is_save_due()
             && let Err(error) = self.checkpoint.save(&self.bookmark).await
         {
             tracing::warn!(%error, "cannot save the progress of the registry audit");
@@ -116,7 +116,7 @@ impl RegistryAuditor {
         self.bookmark = None;
         let dry_run = notes::settings(registry, Self::NAME).dry_run;
         self.suspects
-            .record_audit_results(registry, flaws, dry_run)
+            .record_and_repair_inconsistencies(registry, flaws, dry_run)
             .await;
         Ok(())
     }
@@ -169,12 +169,12 @@ impl Worker for RegistryAuditor {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        let Some(state) = self.next_audit().await? else {
+        let Some(state) = self.resume_or_start_audit().await? else {
             return Ok(Progress::Idle);
         };
         match audit_next_batch(&self.services, state).await? {
             Ok(flaws) => self.finish_audit(flaws).await?,
-            Err(audit) => self.park_audit(audit).await,
+            Err(audit) => self.suspend_and_checkpoint_audit(audit).await,
         }
         let items = self.services.config.workers.registry_auditor.slice as u64;
         Ok(Progress::Did(Work { bytes: 0, items }))
@@ -188,12 +188,12 @@ impl Worker for RegistryAuditor {
     }
 
     fn hurry(&mut self) {
-        self.suspects.schedule.run_now();
+        self.suspects.schedule.request_pass();
     }
 
     fn pace(&self) -> RateLimit {
         let config = &self.services.config.workers.registry_auditor;
-        RateLimit::items(config.rows_per_second)
+        RateLimit::from_items_per_second(config.rows_per_second)
     }
 
     fn report(&self) -> Report {

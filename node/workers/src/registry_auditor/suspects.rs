@@ -29,7 +29,7 @@ enum SuspectStage {
 
 /// Returns the next stage of an inconsistency that an audit has just found and that was at stage `before`. `is_old`
 /// says whether it has existed for long enough to count as confirmed.
-fn next_suspect_stage(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
+fn next_inconsistency_state(before: SuspectStage, is_old: bool, may_repair: bool) -> SuspectStage {
     match before {
         _ if !is_old => SuspectStage::Suspected,
         SuspectStage::Suspected | SuspectStage::Confirmed if may_repair => SuspectStage::Repaired,
@@ -63,7 +63,7 @@ impl InconsistencyTracker {
     /// more often than the audit interval would otherwise never run one.
     pub fn new(config: &WorkersConfig) -> Self {
         let own = config.registry_auditor.clone();
-        let mut schedule = PassSchedule::delayed(own.interval);
+        let mut schedule = PassSchedule::periodic_after_interval(own.interval);
         if own.second_look < own.interval {
             schedule.schedule_in(own.second_look);
         }
@@ -106,12 +106,13 @@ impl InconsistencyTracker {
             glimpse_registry::audit::Audit::new(&self.begin_audit(registry).await?, terms);
         let flaws = audit.advance(usize::MAX)?.unwrap_or_default();
         drop(audit);
-        self.record_audit_results(registry, flaws, false).await;
+        self.record_and_repair_inconsistencies(registry, flaws, false)
+            .await;
         Ok(())
     }
 
     /// Records the results of an audit, repairs the inconsistencies that it confirmed, and schedules the next audit.
-    pub(super) async fn record_audit_results(
+    pub(super) async fn record_and_repair_inconsistencies(
         &mut self,
         registry: &Registry,
         flaws: Vec<Flaw>,
@@ -129,7 +130,7 @@ impl InconsistencyTracker {
             let (before, since) =
                 known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
             let is_old = since.0 + self.confirmation_delay(&flaw) <= self.started_at;
-            let mut stage = next_suspect_stage(before, is_old, may_repair);
+            let mut stage = next_inconsistency_state(before, is_old, may_repair);
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == SuspectStage::Suspected && is_old {
                 self.found += 1;
@@ -140,7 +141,7 @@ impl InconsistencyTracker {
                 }
             }
             if stage == SuspectStage::Repaired {
-                let repaired = apply_remedy(registry, &flaw.remedy).await;
+                let repaired = repair_registry_inconsistency(registry, &flaw.remedy).await;
                 stage = repaired.unwrap_or_else(|error| {
                     tracing::warn!(subject, %error, "a repair failed and will be retried");
                     SuspectStage::Suspected
@@ -189,17 +190,20 @@ impl InconsistencyTracker {
     }
 }
 
-async fn apply_remedy(registry: &Registry, remedy: &Remedy) -> Result<SuspectStage, Error> {
+async fn repair_registry_inconsistency(
+    registry: &Registry,
+    remedy: &Remedy,
+) -> Result<SuspectStage, Error> {
     match remedy {
         Remedy::Command(command) => registry.upkeep(command.clone()).await?,
         Remedy::DropNote(key) => registry.put_note(key, None).await?,
-        Remedy::NameStores(id) => correct_store_names(registry, *id).await?,
+        Remedy::NameStores(id) => fix_location_store_names(registry, *id).await?,
         Remedy::OtherTables | Remedy::ByHand(_) => return Ok(SuspectStage::Confirmed),
     }
     Ok(SuspectStage::Repaired)
 }
 
-async fn correct_store_names(registry: &Registry, id: ImageId) -> Result<(), Error> {
+async fn fix_location_store_names(registry: &Registry, id: ImageId) -> Result<(), Error> {
     let Some(image) = registry.image_local(id)? else {
         return Ok(());
     };
@@ -231,10 +235,10 @@ pub(super) fn describe_flaw(flaw: &Flaw) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::{SuspectStage::*, next_suspect_stage};
+    use super::{SuspectStage::*, next_inconsistency_state};
 
     #[test]
-    fn repair_requires_second_audit() {
+    fn inconsistency_is_repaired_only_after_second_audit() {
         // (previous stage, old enough, may repair), and the expected stage.
         for (facts, stage) in [
             ((Suspected, false, true), Suspected),
@@ -245,7 +249,7 @@ mod tests {
             ((Confirmed, true, false), Confirmed),
         ] {
             assert_eq!(
-                next_suspect_stage(facts.0, facts.1, facts.2),
+                next_inconsistency_state(facts.0, facts.1, facts.2),
                 stage,
                 "{facts:?}"
             );

@@ -38,7 +38,7 @@ impl Outages {
     }
 
     /// Returns why a copy does not count, or `None` if it does.
-    pub(super) fn copy_problem(
+    pub(super) fn why_copy_is_unusable(
         &self,
         stores: &Stores,
         roster: &Roster,
@@ -72,7 +72,7 @@ impl Outages {
         if !matches!(image.status, Status::Active | Status::Deactivated) {
             return None;
         }
-        let cause_of = |copy: Location| self.copy_problem(stores, roster, &copy);
+        let cause_of = |copy: Location| self.why_copy_is_unusable(stores, roster, &copy);
         let causes: Vec<String> = image.copies().map(cause_of).collect::<Option<_>>()?;
         (!causes.is_empty()).then(|| causes.join(", and "))
     }
@@ -122,7 +122,9 @@ impl CopyCounter {
     pub fn count(&self, image: &Image) -> CopyCount {
         let lost = image.is_lost() && !image.is_deleted();
         let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
-        let readable = image.copies().filter(|copy| self.problem(copy).is_none());
+        let readable = image
+            .copies()
+            .filter(|copy| self.unusable_copy_reason(copy).is_none());
         let stores = &self.storage.stores;
         CopyCount {
             recorded: image.copies().count(),
@@ -133,14 +135,14 @@ impl CopyCounter {
     }
 
     /// Returns why a copy does not count, or `None` if it does.
-    pub fn problem(&self, copy: &Location) -> Option<String> {
+    pub fn unusable_copy_reason(&self, copy: &Location) -> Option<String> {
         self.outages
-            .copy_problem(&self.storage.stores, &self.roster, copy)
+            .why_copy_is_unusable(&self.storage.stores, &self.roster, copy)
     }
 }
 
 /// Returns true if the replicator may run, and has examined every image since the last outage began or ended.
-fn are_counts_current(services: &Services) -> bool {
+fn are_replica_counts_current(services: &Services) -> bool {
     let registry = &services.registry;
     let settings = notes::settings(registry, Replicator::NAME);
     let configured = &services.config.workers.replicator.window;
@@ -153,9 +155,9 @@ fn are_counts_current(services: &Services) -> bool {
 
 /// Returns the replicator's numbers of images that lack copies.
 #[doc(hidden)]
-pub fn copy_totals(services: &Services) -> CopyCounts {
+pub fn count_images_lacking_copies(services: &Services) -> CopyCounts {
     CopyCounts {
-        current: Some(are_counts_current(services)),
+        current: Some(are_replica_counts_current(services)),
         ..CopyCounts::from_metrics(&services.metrics)
     }
 }

@@ -47,7 +47,8 @@ pub(super) fn decide_replication_jobs<'a>(
     facts: &[ReplicationFacts<'a>],
     may_unspool: bool,
 ) -> Vec<(&'a str, ReplicationJob)> {
-    let decided = |facts: &ReplicationFacts<'a>| Some((facts.store, decide_store_job(facts)?));
+    let decided =
+        |facts: &ReplicationFacts<'a>| Some((facts.store, choose_replication_job(facts)?));
     let mut jobs = Vec::from_iter(facts.iter().filter_map(decided));
     if jobs.is_empty()
         && may_unspool
@@ -59,16 +60,16 @@ pub(super) fn decide_replication_jobs<'a>(
 }
 
 /// Returns the job for one store, or `None` if there is nothing to do yet.
-fn decide_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn choose_replication_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     if facts.roster.is_per_node_store(facts.store) {
-        decide_per_node_store_job(facts)
+        plan_per_node_store_replication(facts)
     } else {
-        decide_shared_store_job(facts)
+        plan_shared_store_replication(facts)
     }
 }
 
 /// Returns the replication job, if any, for a store in which all nodes see the same objects.
-fn decide_shared_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn plan_shared_store_replication(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     if copies.is_empty() {
         let is_mine = !facts.requirements.is_empty() && roster.owns(facts.image);
@@ -93,7 +94,7 @@ fn decide_shared_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 }
 
 /// Returns the replication job, if any, for a store in which each node has its own directories.
-fn decide_per_node_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
+fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
     let needs_holder =
         !facts.requirements.is_empty() || roster.members.iter().any(|one| one.is_draining);
@@ -102,12 +103,12 @@ fn decide_per_node_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob>
     if let Some(copy) = copies.iter().find(|copy| copy.holder().is_none()) {
         let claim =
             (needs_holder && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
-        return claim.or_else(|| decide_shared_store_job(facts));
+        return claim.or_else(|| plan_shared_store_replication(facts));
     }
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let healthy_copy_on = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
     let me = roster.me.as_deref()?;
-    let HolderChoice { holders, missing } = desired_holders(facts);
+    let HolderChoice { holders, missing } = choose_replica_nodes(facts);
     let mine = held_by(me);
     if holders.contains(&me) {
         if healthy_copy_on(&me).is_none() {
@@ -152,7 +153,7 @@ fn decide_per_node_store_job(facts: &ReplicationFacts) -> Option<ReplicationJob>
 
 /// Returns the nodes that should hold the image. Without a placement rule, it stays on its current holders, except
 /// those that are draining or gone, and further nodes are added up to `cluster.copies`.
-pub(super) fn desired_holders<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'a> {
+pub(super) fn choose_replica_nodes<'a>(facts: &'a ReplicationFacts) -> HolderChoice<'a> {
     let roster = facts.roster;
     let stays = |node: &&str| roster.member(node).is_some_and(|one| !one.is_draining);
     let holders = facts.copies.iter().filter_map(Location::holder);
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn spooled_image_is_rebuilt_locally() {
+    fn node_with_spooled_image_repairs_defective_copy() {
         for (nodes, copies, wanted, expected) in [
             ("a b", "a*", None, "a mends a, b makes"),
             ("a b<", "a* b", None, "a mends a"),
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn spool_is_cleared_after_other_jobs() {
+    fn spooled_image_stays_while_replication_work_remains() {
         let done = describe_all_nodes("a b", "a", Some(2), NodeContents::SpooledLong);
         assert_eq!(done, "a unspools, b makes");
     }

@@ -72,7 +72,7 @@ impl ReplicaDeficits {
 
     /// Forgets the images that were last examined before the completed pass number `pass`. That pass covered all
     /// existing images, so these have been deleted. Returns true for the first call with that pass.
-    pub(super) fn forget_before(&mut self, pass: u64) -> bool {
+    pub(super) fn forget_images_unseen_since_pass(&mut self, pass: u64) -> bool {
         let is_new = std::mem::replace(&mut self.forgotten_before, pass) != pass;
         if is_new {
             for images in [
@@ -88,7 +88,7 @@ impl ReplicaDeficits {
         is_new
     }
 
-    pub(super) fn images_with_one_copy(&self) -> usize {
+    pub(super) fn count_single_copy_images(&self) -> usize {
         self.single.len()
     }
 

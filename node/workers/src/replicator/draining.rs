@@ -6,7 +6,7 @@ use std::sync::Arc;
 use glimpse_cluster::wire::DrainBacklog;
 use glimpse_data::{
     copies::{requirements::choose_holders, roster::read_heartbeat},
-    peers::sole_data::has_file,
+    peers::sole_data::node_has_image_file,
     services::Services,
 };
 use glimpse_registry::{Error, image::Location};
@@ -20,11 +20,14 @@ const PAGE: usize = 1000;
 
 /// Counts what the node named `node` still stores on its local disks.
 pub async fn remaining_data(services: &Arc<Services>, node: &str) -> Result<DrainBacklog, String> {
-    let backlog = count_drain_backlog(&StorageContext::from_services(services), node).await;
+    let backlog = count_data_left_to_drain(&StorageContext::from_services(services), node).await;
     backlog.map_err(|error| error.to_string())
 }
 
-async fn count_drain_backlog(storage: &StorageContext, node: &str) -> Result<DrainBacklog, Error> {
+async fn count_data_left_to_drain(
+    storage: &StorageContext,
+    node: &str,
+) -> Result<DrainBacklog, Error> {
     let view = storage.registry.read().await?;
     let roster = storage.roster(&view)?;
     // A copy written while its node was standalone names no holder. Until one is recorded, it may be on `node`.
@@ -47,7 +50,7 @@ async fn count_drain_backlog(storage: &StorageContext, node: &str) -> Result<Dra
             // Such an image was given up, unless `node` has the removed node's directory.
             let have_holders_left = image.copies().all(|copy| roster.has_holder_left(&copy));
             if have_holders_left && can_ask {
-                match has_file(&storage.stores, node, image).await {
+                match node_has_image_file(&storage.stores, node, image).await {
                     Ok(true) => {}
                     Ok(false) => continue,
                     Err(error) => {

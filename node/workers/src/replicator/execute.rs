@@ -106,11 +106,13 @@ impl JobExecution {
             {
                 self.build_manifest().await
             }
-            ReplicationJob::MakeCopy(defective) => self.make_copy(defective.as_ref()).await,
+            ReplicationJob::MakeCopy(defective) => {
+                self.create_or_repair_copy(defective.as_ref()).await
+            }
             ReplicationJob::Drop { own, kept } => {
                 for copy in kept {
                     if !is_planted("other copies are trusted unread") {
-                        self.verify_other_copy(copy, &own).await?;
+                        self.verify_remaining_copy(copy, &own).await?;
                     }
                 }
                 self.update_locations(Some(&own), None, Some(own.clone()))
@@ -126,11 +128,11 @@ impl JobExecution {
         urls.retain(|url| *url != copy.url);
         urls.insert(0, copy.url.clone());
         for url in urls {
-            let found = self.pin_to_holder(self.store.location(url));
+            let found = self.restrict_location_to_its_node(self.store.location(url));
             if self.is_copy_healthy(&found, Arc::clone(own)).await? != Some(true) {
                 continue;
             }
-            if found.url != copy.url && self.is_store_alias().await? {
+            if found.url != copy.url && self.probe_for_aliased_store().await? {
                 return Err(ReplicationError::KeyOccupied);
             }
             self.record_own_copy(Some(copy), &found.url).await?;
@@ -150,16 +152,16 @@ impl JobExecution {
         }
     }
 
-    async fn make_copy(mut self, defective: Option<&Location>) -> JobResult {
+    async fn create_or_repair_copy(mut self, defective: Option<&Location>) -> JobResult {
         if let Some(copy) = defective {
-            let pinned = self.pin_to_holder(copy.clone());
+            let pinned = self.restrict_location_to_its_node(copy.clone());
             let store = self.store.driver_for(&pinned);
             match self.is_copy_healthy(&pinned, store).await? {
                 Some(true) => {
                     let healthy = Some(copy.clone());
                     return self.update_locations(defective, healthy, None).await;
                 }
-                Some(false) => return self.discard_defective(pinned).await,
+                Some(false) => return self.queue_defective_copy_for_deletion(pinned).await,
                 None => {}
             }
         }
@@ -172,19 +174,21 @@ impl JobExecution {
         let expects_object =
             defective.is_some() || self.roster.is_per_node_store(name) && self.image.is_in(name);
         for url in own.urls(&key)? {
-            let found = self.pin_to_holder(self.store.location(url));
+            let found = self.restrict_location_to_its_node(self.store.location(url));
             let Some(is_intact) = self.is_copy_healthy(&found, Arc::clone(own)).await? else {
                 continue;
             };
             let is_foreign = own.stat(&found.url).await?.foreign;
-            if is_foreign && !(is_intact && expects_object) || self.is_store_alias().await? {
+            if is_foreign && !(is_intact && expects_object)
+                || self.probe_for_aliased_store().await?
+            {
                 return Err(ReplicationError::KeyOccupied);
             }
             return if is_intact {
                 self.record_own_copy(defective, &found.url).await
             } else {
                 self.unrecorded_object = Some(found.clone().with_defect(Some("corrupt")));
-                self.discard_defective(found).await
+                self.queue_defective_copy_for_deletion(found).await
             };
         }
         let attempts = match own.attempts(Some(&key)).await {
@@ -196,7 +200,7 @@ impl JobExecution {
         // their manifest, or an RBD image without its snapshot, look like unfinished uploads but may be all that is
         // left of the image.
         if !attempts.is_empty() && defective.is_some() {
-            self.ensure_safe_copy().await?;
+            self.spool_unless_healthy_copy_exists().await?;
         }
         for attempt in &attempts {
             own.discard(attempt).await?;
@@ -208,14 +212,14 @@ impl JobExecution {
             // Do not count the read-back against the rate limit; the bytes were counted when they were written.
             self.meter
                 .exempt_from_rate_limit(self.image.size.unwrap_or(0));
-            self.verify_copy(&made, Arc::clone(own)).await?;
+            self.require_healthy_copy(&made, Arc::clone(own)).await?;
         }
         self.record_own_copy(defective, &made.url).await
     }
 
     /// Restricts a location to the node that holds the copy, if each node has its own directories for the store, so
     /// that no other node's copy is read instead.
-    pub(super) fn pin_to_holder(&self, copy: Location) -> Location {
+    pub(super) fn restrict_location_to_its_node(&self, copy: Location) -> Location {
         if self.roster.is_per_node_store(&copy.store) && copy.holder().is_some() {
             copy.exact()
         } else {
@@ -225,11 +229,11 @@ impl JobExecution {
 
     /// Queues a defective object for the reaper, so that a healthy copy can take its key. The object may hold the only
     /// good version of some chunks, so this first ensures that a healthy copy or the spool has the whole image.
-    async fn discard_defective(&self, defective: Location) -> JobResult {
+    async fn queue_defective_copy_for_deletion(&self, defective: Location) -> JobResult {
         if self.store.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
         }
-        self.ensure_safe_copy().await?;
+        self.spool_unless_healthy_copy_exists().await?;
         // Without the mark, the reaper would keep the object unless a recorded copy is whole.
         let defect = defective.defect().unwrap_or("corrupt").to_owned();
         let defective = defective.with_defect(Some(&defect));

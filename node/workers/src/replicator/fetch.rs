@@ -35,14 +35,17 @@ struct ChunkSources<'a> {
 impl JobExecution {
     /// Returns the image's reachable copies, with healthy before defective and then local before remote.
     pub(super) fn reachable_copies(&self) -> Vec<CopySource> {
-        self.reachable_among(self.image.copies().chain(self.unrecorded_object.clone()))
+        self.filter_reachable_copies(self.image.copies().chain(self.unrecorded_object.clone()))
     }
 
-    fn reachable_among(&self, copies: impl IntoIterator<Item = Location>) -> Vec<CopySource> {
+    fn filter_reachable_copies(
+        &self,
+        copies: impl IntoIterator<Item = Location>,
+    ) -> Vec<CopySource> {
         let roster = &self.roster;
         let mut sources = Vec::new();
         for copy in copies {
-            let copy = self.pin_to_holder(copy);
+            let copy = self.restrict_location_to_its_node(copy);
             let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
             if let Some(named) = self.storage.stores.get(&copy.store)
                 && !is_away
@@ -67,7 +70,7 @@ impl JobExecution {
     }
 
     /// Verifies that every chunk of the image can be read from a stored copy or a cache, without using the spool.
-    pub(super) async fn verify_sources(&self) -> Result<(), ReplicationError> {
+    pub(super) async fn verify_all_chunks_are_readable(&self) -> Result<(), ReplicationError> {
         let sources = self.sources_without_spool().await?;
         for index in 0..sources.manifest.chunk_count() {
             sources.read_verified_chunk(index).await?;
@@ -92,7 +95,7 @@ impl JobExecution {
         let removed = registry
             .read_local()
             .copies_pending_deletion(self.image.id)?;
-        sources.copies.extend(self.reachable_among(removed));
+        sources.copies.extend(self.filter_reachable_copies(removed));
         let key = self.image.id.to_string();
         let size = sources.manifest.length();
         let mut writer = store.put(&key, Some(size)).await?;
@@ -112,7 +115,7 @@ impl ChunkSources<'_> {
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
             let slice =
-                cpu_throttle::read_size_per_step(self.execution.storage.config.replicator.slice);
+                cpu_throttle::throttled_read_size(self.execution.storage.config.replicator.slice);
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads of this batch of chunks before ending the step, because the job may be suspended for a
             // long time between steps.

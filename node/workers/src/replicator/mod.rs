@@ -48,7 +48,7 @@ use crate::{
 };
 
 #[doc(hidden)]
-pub use self::copy_count::{CopyCount, CopyCounter, copy_totals};
+pub use self::copy_count::{CopyCount, CopyCounter, count_images_lacking_copies};
 pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
 
 /// The ID of an image and the name of a store in which its copies may need work.
@@ -122,7 +122,7 @@ impl Replicator {
     }
 
     /// Returns the replication jobs that `facts` call for.
-    fn jobs_for(
+    fn jobs_needed_for_image(
         &self,
         image: &Image,
         facts: &[ReplicationFacts],
@@ -134,7 +134,7 @@ impl Replicator {
     }
 
     /// Examines the next images and queues those that need work. Returns the number of records read.
-    async fn scan_images(&mut self) -> Result<u64, StepError> {
+    async fn queue_images_needing_replication(&mut self) -> Result<u64, StepError> {
         self.picker.save_checkpoint().await?;
         if self.next_poll <= Instant::now() {
             self.next_poll = Instant::now() + self.storage.config.replicator.poll;
@@ -146,9 +146,9 @@ impl Replicator {
             .iter()
             .for_each(|image| self.queue_jobs_for_image(image));
         if let (pass, true) = self.picker.latest_pass()
-            && self.deficits.forget_before(pass)
+            && self.deficits.forget_images_unseen_since_pass(pass)
         {
-            let count = self.deficits.images_with_one_copy();
+            let count = self.deficits.count_single_copy_images();
             single_copies::warn_about_single_copies(&self.storage.placement, &self.roster, count);
         }
         self.deficits.update_metrics(&self.storage);
@@ -167,12 +167,12 @@ impl Replicator {
             self.enqueue(item);
         }
         // A spool failure must not delay the images that do not need the spool.
-        if let Err(error) = self.scan_spool().await {
+        if let Err(error) = self.clean_up_spooled_images().await {
             tracing::warn!(%error, "cannot scan the spool");
         }
     }
 
-    async fn scan_spool(&mut self) -> Result<(), ReplicationError> {
+    async fn clean_up_spooled_images(&mut self) -> Result<(), ReplicationError> {
         let storage = Arc::clone(&self.storage);
         let pass = if is_planted("the spool is listed only once") {
             Some(0)
@@ -213,7 +213,7 @@ impl Replicator {
             &facts,
             self.picker.latest_pass().0,
         );
-        for (item, job) in self.jobs_for(image, &facts) {
+        for (item, job) in self.jobs_needed_for_image(image, &facts) {
             self.found += u64::from(self.enqueue(item) && job != ReplicationJob::Unspool);
         }
     }
@@ -231,24 +231,27 @@ impl Replicator {
     /// Decides again what an image needs in a store, based on the image's current record, and starts the job.
     async fn start_job(&mut self, item: WorkItem, since: Timestamp) -> Result<(), Error> {
         let view = self.storage.registry.read().await?;
-        self.rescan_if_changed(&view)?;
+        self.request_rescan_on_cluster_change(&view)?;
         let image = view.image(item.0)?;
         let job = image.as_ref().and_then(|image| {
             let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
-            let mut jobs = self.jobs_for(image, &facts).into_iter();
+            let mut jobs = self.jobs_needed_for_image(image, &facts).into_iter();
             jobs.find(|(of, _)| *of == item)
         });
         let named = self.storage.stores.get(&item.1).cloned();
         let (Some(image), Some((_, job)), Some(named)) = (image, job, named) else {
-            self.clear_item(&item);
+            self.forget_work_item(&item);
             return Ok(());
         };
         if let Some(planned) = &mut self.dry_run_findings {
             if planned.len() < Report::MOST_FINDINGS {
-                let subject = Finding::copy_subject(item.0, &item.1);
-                planned.insert(item.clone(), survey::dry_run_finding(subject, &job));
+                let subject = Finding::format_image_in_store(item.0, &item.1);
+                planned.insert(
+                    item.clone(),
+                    survey::describe_planned_replication_job(subject, &job),
+                );
             }
-            self.clear_item(&item);
+            self.forget_work_item(&item);
             return Ok(());
         }
         // Wait while a deletion is queued where this job would write, or the reaper would delete the new copy.
@@ -324,7 +327,7 @@ impl Replicator {
         let registry = &self.storage.registry;
         let lease = self.leases.entry(name.clone());
         let lease = lease.or_insert_with(|| self.storage.singleton_lease(name));
-        match lease.acquire(registry).await {
+        match lease.acquire_or_renew(registry).await {
             Ok(true) => lease.run_with_renewal(registry, step).await,
             Ok(false) | Err(_) => None,
         }
@@ -339,13 +342,13 @@ impl Replicator {
                 if self.storage.is_spooled(image) {
                     self.storage.mark_spooled(image);
                 }
-                self.clear_item(&item);
+                self.forget_work_item(&item);
             }
-            Ok(ReplicationOutcome::Unchanged) => self.clear_item(&item),
+            Ok(ReplicationOutcome::Unchanged) => self.forget_work_item(&item),
             Ok(ReplicationOutcome::Recheck) => self.defer_item(item, since),
             Err(failure) => {
                 tracing::warn!(image.id = %image, store, %failure, "cannot repair the copies of an image now");
-                let subject = Finding::copy_subject(image, store);
+                let subject = Finding::format_image_in_store(image, store);
                 self.last_failure = Some(format!("{subject}: {failure}"));
                 if let ReplicationError::Store(StoreError::Full | StoreError::KeptFree) = failure {
                     let mut full = self.storage.worker_state.full_stores.lock();
@@ -358,7 +361,7 @@ impl Replicator {
     }
 
     /// Removes an image and store that need no further work from the retry table and the list of unrecorded copies.
-    fn clear_item(&mut self, item: &WorkItem) {
+    fn forget_work_item(&mut self, item: &WorkItem) {
         self.retries.forget(item);
         let unrecorded = &self.storage.worker_state.unrecorded_copies;
         unrecorded.lock().remove(item);
@@ -370,13 +373,13 @@ impl Replicator {
         if self.waiting.len() < self.storage.config.max_failing {
             self.waiting.insert(item, since);
         } else {
-            self.clear_item(&item)
+            self.forget_work_item(&item)
         }
     }
 
     /// Starts a new pass over all images if the cluster's members or their reachability have changed, or a dry
     /// run has started or ended.
-    fn rescan_if_changed(&mut self, view: &View) -> Result<(), Error> {
+    fn request_rescan_on_cluster_change(&mut self, view: &View) -> Result<(), Error> {
         let roster = self.storage.roster(view)?;
         let is_dry = notes::settings(&self.storage.registry, Self::NAME).dry_run;
         if is_dry != self.dry_run_findings.is_some() {
@@ -388,11 +391,11 @@ impl Replicator {
         let kept_change = view.note(KEPT_COPIES_CHANGED)?;
         if kept_change != self.kept_change {
             self.kept_change = kept_change;
-            self.picker.schedule.run_now();
+            self.picker.schedule.request_pass();
         }
         let (pass, _) = self.picker.latest_pass();
         if self.deficits.update_outages(&self.storage, pass) {
-            self.picker.schedule.run_now();
+            self.picker.schedule.request_pass();
         }
         if roster != self.roster {
             self.roster = roster;
@@ -412,7 +415,7 @@ impl Worker for Replicator {
         if !self.storage.registry.has_upkeep()? {
             return Ok(Progress::Idle);
         }
-        self.rescan_if_changed(&self.storage.registry.read_local())?;
+        self.request_rescan_on_cluster_change(&self.storage.registry.read_local())?;
         if let Some(running) = self.running.take() {
             let bytes = self.advance_job(running).await;
             return Ok(Progress::Did(Work { bytes, items: 0 }));
@@ -422,7 +425,7 @@ impl Worker for Replicator {
             begun.inspect_err(|_| self.defer_item(item, since))?;
             return Ok(Progress::Did(Work { bytes: 0, items: 1 }));
         }
-        Ok(match self.scan_images().await? {
+        Ok(match self.queue_images_needing_replication().await? {
             0 if self.queue.is_empty() => Progress::Idle,
             _ => Progress::Busy,
         })
@@ -433,7 +436,7 @@ impl Worker for Replicator {
     }
 
     fn hurry(&mut self) {
-        self.picker.schedule.run_now();
+        self.picker.schedule.request_pass();
         self.retries.retry_all_now();
         self.dry_run_findings.iter_mut().for_each(BTreeMap::clear);
     }
@@ -464,7 +467,7 @@ impl Worker for Replicator {
         };
         self.retries
             .report_quarantined(&mut report, |(image, store)| {
-                Finding::copy_subject(image, store)
+                Finding::format_image_in_store(image, store)
             });
         report
     }

@@ -46,10 +46,10 @@ impl ImagePicker {
     pub(super) fn new(storage: Arc<StorageContext>, worker: &str) -> Self {
         let registry = &storage.registry;
         let interval = storage.config.replicator.checkpoint_interval;
-        let checkpoint = Checkpoint::per_node(registry, worker, interval);
+        let checkpoint = Checkpoint::load_for_this_node(registry, worker, interval);
         Self {
             seen_until: registry.time(),
-            schedule: PassSchedule::immediate(storage.config.replicator.interval),
+            schedule: PassSchedule::periodic_starting_now(storage.config.replicator.interval),
             storage,
             state: checkpoint.saved(),
             checkpoint,
@@ -88,7 +88,7 @@ impl ImagePicker {
 
     /// Saves the position of the pass over all images to the registry, if the checkpoint interval has passed.
     pub(super) async fn save_checkpoint(&mut self) -> Result<(), Error> {
-        if self.checkpoint.is_due() {
+        if self.checkpoint.is_save_due() {
             self.checkpoint.save(&self.state).await?;
         }
         Ok(())

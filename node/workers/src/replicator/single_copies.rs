@@ -25,7 +25,7 @@ pub(super) fn has_one_copy(roster: &Roster, image: &Image) -> bool {
 }
 
 /// Describes the problem, unless no image has it or the operator has chosen the number of copies.
-pub(super) fn single_copy_finding(
+pub(super) fn describe_single_copy_risk(
     policy: &CopyPolicy,
     roster: &Roster,
     count: usize,
@@ -42,7 +42,7 @@ pub(super) fn single_copy_finding(
 
 /// Logs the warning for `count` images with one copy.
 pub(super) fn warn_about_single_copies(policy: &CopyPolicy, roster: &Roster, count: usize) {
-    if let Some(Finding { wrong, .. }) = single_copy_finding(policy, roster, count) {
+    if let Some(Finding { wrong, .. }) = describe_single_copy_risk(policy, roster, count) {
         tracing::warn!(images = count, "{wrong}: {REMEDY}");
     }
 }
@@ -52,6 +52,6 @@ pub fn single_copy_warning(services: &Services) -> Option<Problem> {
     let count = usize::try_from(services.metrics.images_with_one_copy.get()).ok()?;
     let roster = Roster::read(&services.registry.read_local(), None, &[].into()).ok()?;
     let policy = CopyPolicy::from_config(&services.config);
-    let Finding { wrong, .. } = single_copy_finding(&policy, &roster, count)?;
+    let Finding { wrong, .. } = describe_single_copy_risk(&policy, &roster, count)?;
     Some(Problem::new(KEY, format!("{wrong}: {REMEDY}")))
 }

@@ -78,7 +78,7 @@ impl StorageContext {
 
 impl JobExecution {
     /// Ensures that the whole image exists outside its defective copies, either in a healthy copy or in the spool.
-    pub(super) async fn ensure_safe_copy(&self) -> Result<(), ReplicationError> {
+    pub(super) async fn spool_unless_healthy_copy_exists(&self) -> Result<(), ReplicationError> {
         if is_planted("a defective copy goes before its chunks are saved")
             || self.verify_any_copy().await.is_ok()
         {
@@ -103,7 +103,7 @@ impl JobExecution {
                     // The spooled file is damaged, but may be the last to hold some chunks. Remove it only after
                     // checking that every chunk is available elsewhere.
                     Some(false) => {
-                        self.verify_sources().await?;
+                        self.verify_all_chunks_are_readable().await?;
                         objects::remove(spool.as_ref(), &copy.url).await?;
                     }
                     None => {}
@@ -118,7 +118,8 @@ impl JobExecution {
         if let Err(ReplicationError::NoSource(_) | ReplicationError::Manifest(_)) = fetched {
             storage.worker_state.spooled.lock().remove(&id);
         }
-        self.verify_copy(&spool_location(fetched?), spool).await
+        self.require_healthy_copy(&spool_location(fetched?), spool)
+            .await
     }
 
     /// Removes the image from the spool after verifying a copy. It is not enough that no copy is marked as defective,

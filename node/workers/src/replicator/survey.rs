@@ -15,7 +15,7 @@ use glimpse_registry::image::{Image, Location};
 use super::{
     copy_count::Outages,
     decide::{self, ReplicationFacts, ReplicationJob},
-    single_copies::{has_one_copy, single_copy_finding},
+    single_copies::{describe_single_copy_risk, has_one_copy},
 };
 use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
@@ -69,7 +69,7 @@ pub(super) fn gather_replication_facts<'a>(
 }
 
 /// Returns the finding that a dry run reports instead of running a job.
-pub(super) fn dry_run_finding(subject: String, job: &ReplicationJob) -> Finding {
+pub(super) fn describe_planned_replication_job(subject: String, job: &ReplicationJob) -> Finding {
     let (wrong, remedy) = match job {
         ReplicationJob::MakeCopy(None) => ("a copy is missing", "this node would create it"),
         ReplicationJob::MakeCopy(Some(_)) => ("a copy is defective", "this node would rebuild it"),
@@ -104,7 +104,7 @@ pub(super) fn describe_missing_copies(
     let is_unreachable = |node: &str| is_per_node && outages.nodes.iter().any(|name| name == node);
     let healthy = copies
         .iter()
-        .filter(|copy| outages.copy_problem(stores, roster, copy).is_none());
+        .filter(|copy| outages.why_copy_is_unusable(stores, roster, copy).is_none());
     let count = |want: &PlacementRequirement| {
         let counts =
             |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));
@@ -124,7 +124,7 @@ pub(super) fn describe_missing_copies(
         "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"
     } else if !is_per_node && healthy > 0 {
         "more than one copy requires a cluster in which each node has its own directory"
-    } else if is_per_node && decide::desired_holders(facts).missing > 0 {
+    } else if is_per_node && decide::choose_replica_nodes(facts).missing > 0 {
         "add nodes, or bring them back"
     } else {
         "the replicator creates the missing copies from any reachable copy or cache"
@@ -142,7 +142,7 @@ pub(super) fn describe_missing_copies(
 
 /// Returns a finding for each store in which some nodes share a directory and others do not. Such a store counts as
 /// shared, so each image has one copy, even if that copy is on the disk of a single node.
-fn partly_shared_stores(roster: &Roster) -> Vec<Finding> {
+fn report_partly_shared_stores(roster: &Roster) -> Vec<Finding> {
     let members = &roster.members;
     let stores = BTreeSet::from_iter(members.iter().flat_map(|member| member.disks.keys()));
     let is_partly_shared = |store: &&String| {
@@ -174,7 +174,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let outages = Outages::current(&storage);
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
-    let mut lost = partly_shared_stores(&roster);
+    let mut lost = report_partly_shared_stores(&roster);
     let mut short = Vec::new();
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
@@ -221,7 +221,11 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             for facts in gather_replication_facts(&storage, &roster, &image) {
                 let found = describe_missing_copies(&storage.stores, &facts, &outages);
                 short.extend(found.map(|(wrong, remedy)| {
-                    Finding::new(Finding::copy_subject(image.id, facts.store), wrong, remedy)
+                    Finding::new(
+                        Finding::format_image_in_store(image.id, facts.store),
+                        wrong,
+                        remedy,
+                    )
                 }));
             }
         }
@@ -230,7 +234,11 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
-    lost.extend(single_copy_finding(&storage.placement, &roster, single));
+    lost.extend(describe_single_copy_risk(
+        &storage.placement,
+        &roster,
+        single,
+    ));
     lost.append(&mut short);
     Ok(lost)
 }
@@ -252,7 +260,7 @@ mod tests {
                 members: disks.chars().map(member).collect(),
                 ..Roster::default()
             };
-            assert_eq!(partly_shared_stores(&roster).len(), count, "{disks}");
+            assert_eq!(report_partly_shared_stores(&roster).len(), count, "{disks}");
         }
     }
 }

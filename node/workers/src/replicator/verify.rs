@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_data::{
-    copies::proof::{Loss, prove_whole_copy},
+    copies::proof::{Loss, verify_intact_copy_remains},
     stores::objects,
     worker_state::SuspectCopy,
 };
@@ -18,7 +18,7 @@ impl JobExecution {
     /// the image's key is then the other store's copy, not a second one.
     ///
     /// The test writes a temporary probe object to this store and looks for it in the others.
-    pub(super) async fn is_store_alias(&self) -> Result<bool, StoreError> {
+    pub(super) async fn probe_for_aliased_store(&self) -> Result<bool, StoreError> {
         let own = self.store.own();
         let others = self.image.locations.iter();
         let others = others.filter(|at| at.store != self.store.name);
@@ -54,14 +54,14 @@ impl JobExecution {
         let mut outcome = Err(ReplicationError::NoCopy);
         for (copy, store) in self.reachable_copies() {
             if outcome.is_err() && copy.defect().is_none() {
-                outcome = self.verify_copy(&copy, store).await;
+                outcome = self.require_healthy_copy(&copy, store).await;
             }
         }
         outcome
     }
 
     /// Reads `kept` to prove that it is whole, before the image gives up `lost`.
-    pub(super) async fn verify_other_copy(
+    pub(super) async fn verify_remaining_copy(
         &self,
         kept: Location,
         lost: &Location,
@@ -71,7 +71,10 @@ impl JobExecution {
             self.report_defect(&copy, &outcome);
             outcome.into_result()
         };
-        Ok(prove_whole_copy(&self.storage.stores, vec![kept], Loss::Copy(lost), read).await?)
+        Ok(
+            verify_intact_copy_remains(&self.storage.stores, vec![kept], Loss::Copy(lost), read)
+                .await?,
+        )
     }
 
     /// Asks the store auditor to look at a copy that has turned out to be defective.
@@ -121,7 +124,7 @@ impl JobExecution {
         }
     }
 
-    pub(super) async fn verify_copy(
+    pub(super) async fn require_healthy_copy(
         &self,
         copy: &Location,
         store: Arc<dyn Store>,

@@ -103,7 +103,7 @@ pub(super) async fn run_reaper(registry: Registry, shared: Arc<Shared>) {
     loop {
         // Run slowly, so that work accumulates and what was read is stale by the time it is used.
         tokio::time::sleep(Duration::from_millis(300)).await;
-        if !matches!(duty.acquire(&registry).await, Ok(true)) {
+        if !matches!(duty.acquire_or_renew(&registry).await, Ok(true)) {
             continue;
         }
         shared.reaper_checker.record_acquire(registry.node());

@@ -33,7 +33,10 @@ pub(super) enum SyncAction {
 /// An image that was copied to the site is kept in sync even when no rule requires it any more. Otherwise the copy
 /// would stay public when the image is made private. The copy is not deleted either, because the site would never
 /// accept its ID again.
-pub(super) fn due_sync_action(local: LocalState, entry: Option<&Entry>) -> Option<SyncAction> {
+pub(super) fn decide_site_sync_action(
+    local: LocalState,
+    entry: Option<&Entry>,
+) -> Option<SyncAction> {
     match (local, entry) {
         (LocalState::Unsettled, _) | (LocalState::Gone, None) => None,
         (LocalState::Gone, Some(_)) => Some(SyncAction::Delete),
@@ -48,7 +51,7 @@ pub(super) fn due_sync_action(local: LocalState, entry: Option<&Entry>) -> Optio
 }
 
 /// Returns true if the site's image is the one that this cluster put there.
-pub(super) fn is_our_copy(entry: &Entry, remote: &Record) -> bool {
+pub(super) fn was_replicated_from_here(entry: &Entry, remote: &Record) -> bool {
     let checksum = entry.checksum.as_deref();
     let has_that_data = entry.size == remote.size() && checksum == remote.text("checksum");
     entry.is_ours && (remote.status() == "queued" || remote.has_data() && has_that_data)
@@ -72,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_deletion_requires_ledger_entry() {
+    fn sync_action_follows_local_state_and_replication_history() {
         let settled = |is_wanted| LocalState::Settled {
             is_wanted,
             state: 7,
@@ -101,7 +104,7 @@ mod tests {
             (settled(false), entry(false, Some(6)), None),
         ] {
             assert_eq!(
-                due_sync_action(here, entry.as_ref()),
+                decide_site_sync_action(here, entry.as_ref()),
                 expected,
                 "{here:?} {entry:?}"
             );
@@ -125,7 +128,11 @@ mod tests {
             let there = json!({"id": id, "status": status, "size": size, "checksum": checksum});
             let entry = entry(is_ours, None).unwrap();
             let there = Record::new(there).unwrap();
-            assert_eq!(is_our_copy(&entry, &there), expected, "{there:?}");
+            assert_eq!(
+                was_replicated_from_here(&entry, &there),
+                expected,
+                "{there:?}"
+            );
         }
     }
 }

@@ -15,10 +15,10 @@ use serde_json::json;
 use tokio::sync::Mutex;
 
 use super::{
-    decide::{LocalState, SyncAction, due_sync_action, is_our_copy},
+    decide::{LocalState, SyncAction, decide_site_sync_action, was_replicated_from_here},
     ledger::{Entry, SiteLedger},
     local::{LocalSource, build_image_record},
-    survey::local_image_state,
+    survey::compute_local_sync_state,
 };
 
 /// Options that make the copier try only once, because the worker does its own retries and backoff.
@@ -63,12 +63,15 @@ impl ImageSync<'_> {
         let entry = SiteLedger(&self.site.name).entry(&view, id)?;
         let now = self.services.registry.clock();
         let (local, members) = match &image {
-            Some(image) => local_image_state(self.services, self.site, &view, image, now)?,
+            Some(image) => compute_local_sync_state(self.services, self.site, &view, image, now)?,
             None => (LocalState::Gone, None),
         };
         drop(view);
-        match (due_sync_action(local, entry.as_ref()), local, image) {
-            (Some(SyncAction::Delete), ..) => self.delete(id, entry.unwrap_or_default()).await,
+        match (decide_site_sync_action(local, entry.as_ref()), local, image) {
+            (Some(SyncAction::Delete), ..) => {
+                self.delete_at_remote_site(id, entry.unwrap_or_default())
+                    .await
+            }
             (Some(_), LocalState::Settled { state, .. }, Some(image)) => {
                 self.copy_or_update(&image, members, state, entry.unwrap_or_default())
                     .await
@@ -110,7 +113,8 @@ impl ImageSync<'_> {
         let mut has_changed = false;
         if entry.is_ours {
             // Write the ledger entry before copying, or a crash could leave an untracked image at the site.
-            self.write_ledger(id, Some(entry.clone())).await?;
+            self.save_replication_record(id, Some(entry.clone()))
+                .await?;
             let source = LocalSource::new(self.services, image);
             let line = self
                 .copier
@@ -133,11 +137,11 @@ impl ImageSync<'_> {
             ));
         }
         entry.agreed = Some(state);
-        self.write_ledger(id, Some(entry)).await?;
+        self.save_replication_record(id, Some(entry)).await?;
         Ok(has_changed)
     }
 
-    async fn delete(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
+    async fn delete_at_remote_site(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
         let site = &self.site.name;
         let target = &self.copier.target;
         let mut remote = target.show(id).await?.filter(|_| entry.is_ours);
@@ -152,7 +156,7 @@ impl ImageSync<'_> {
                 let conflict = CopyConflict::InTransition(remote.status().to_owned());
                 return Err(site_error(conflict));
             }
-            Some(remote) if !is_our_copy(&entry, &remote) => {
+            Some(remote) if !was_replicated_from_here(&entry, &remote) => {
                 tracing::warn!(image.id = %id, site, "kept a deleted image at a site because its data differs there");
                 false
             }
@@ -169,11 +173,15 @@ impl ImageSync<'_> {
                 true
             }
         };
-        self.write_ledger(id, None).await?;
+        self.save_replication_record(id, None).await?;
         Ok(is_deleted)
     }
 
-    async fn write_ledger(&self, id: ImageId, entry: Option<Entry>) -> Result<(), SyncError> {
+    async fn save_replication_record(
+        &self,
+        id: ImageId,
+        entry: Option<Entry>,
+    ) -> Result<(), SyncError> {
         let _guard = self.ledger_lock.lock().await;
         let ledger = SiteLedger(&self.site.name);
         Ok(ledger.set(&self.services.registry, id, entry).await?)

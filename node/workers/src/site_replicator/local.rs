@@ -69,7 +69,7 @@ pub(super) fn build_image_record(image: &Image, members: Option<Vec<Member>>) ->
     }
 }
 
-fn unreadable(cause: impl std::fmt::Display) -> TransferError {
+fn local_read_error(cause: impl std::fmt::Display) -> TransferError {
     TransferError::Cut(format!(
         "the image data cannot be read on this node: {cause}"
     ))
@@ -86,12 +86,12 @@ impl<'a> LocalSource<'a> {
 
     async fn open_reader(&self) -> Result<ImageReader, TransferError> {
         let reader = ImageReader::open(self.services, self.image, Reader::BACKGROUND).await;
-        reader.map_err(unreadable)
+        reader.map_err(local_read_error)
     }
 
     fn take_download_slot(&self) -> Result<Slot, TransferError> {
         let slot = self.services.download_slots.take(None);
-        slot.map_err(|_| unreadable("too many downloads are running"))
+        slot.map_err(|_| local_read_error("too many downloads are running"))
     }
 
     async fn delta_base_status(&self, id: ImageId, wait: Duration) -> BaseStatus {
@@ -126,8 +126,8 @@ impl Source for LocalSource<'_> {
         let reader = self.open_reader().await?;
         let slot = self.take_download_slot()?;
         let body = reader.body(start..end.unwrap_or(u64::MAX), Arc::default(), slot);
-        let body = body.await.map_err(unreadable)?;
-        Ok(body.into_data_stream().map_err(unreadable).boxed())
+        let body = body.await.map_err(local_read_error)?;
+        Ok(body.into_data_stream().map_err(local_read_error).boxed())
     }
 
     async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {

@@ -92,8 +92,10 @@ impl SiteReplicator {
             queue: VecDeque::new(),
             out_of_sync: BTreeSet::new(),
             unchecked: BTreeSet::new(),
-            surveys: PassSchedule::immediate(config.workers.site_replicator.interval),
-            rechecks: PassSchedule::immediate(config.workers.site_replicator.recheck_interval),
+            surveys: PassSchedule::periodic_starting_now(config.workers.site_replicator.interval),
+            rechecks: PassSchedule::periodic_starting_now(
+                config.workers.site_replicator.recheck_interval,
+            ),
             is_in_pass: false,
             retries: RetryTable::new(&config.workers),
             report: Report::default(),
@@ -226,10 +228,10 @@ impl Worker for SiteReplicator {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.lease.acquire(&self.services.registry).await? {
+        if !self.lease.acquire_or_renew(&self.services.registry).await? {
             (self.queue, self.out_of_sync, self.copier, self.is_in_pass) = Default::default();
             self.retries.retain(|_| false);
-            self.surveys.run_now();
+            self.surveys.request_pass();
             self.update_backlog_age();
             return Ok(Progress::Idle);
         }
@@ -258,8 +260,8 @@ impl Worker for SiteReplicator {
     }
 
     fn hurry(&mut self) {
-        self.surveys.run_now();
-        self.rechecks.run_now();
+        self.surveys.request_pass();
+        self.rechecks.request_pass();
         self.retries.retry_all_now();
     }
 

@@ -11,7 +11,7 @@ use glimpse_registry::{
 };
 
 use super::{
-    decide::{LocalState, SyncAction, due_sync_action},
+    decide::{LocalState, SyncAction, decide_site_sync_action},
     ledger::SiteLedger,
 };
 use crate::Finding;
@@ -40,14 +40,14 @@ pub(super) async fn find_pending_sync_actions(
         let now = services.registry.clock();
         for page in view.pages(PAGE) {
             for image in page? {
-                let (local, _) = local_image_state(&services, &site, &view, &image, now)?;
+                let (local, _) = compute_local_sync_state(&services, &site, &view, &image, now)?;
                 let id = image.id;
-                let due = due_sync_action(local, entries.remove(&id).as_ref());
+                let due = decide_site_sync_action(local, entries.remove(&id).as_ref());
                 all.extend(due.map(|action| PendingAction { action, id }));
             }
         }
         for (id, entry) in entries {
-            let due = due_sync_action(LocalState::Gone, Some(&entry));
+            let due = decide_site_sync_action(LocalState::Gone, Some(&entry));
             all.extend(due.map(|action| PendingAction { action, id }));
         }
         all.sort_by_key(|pending| pending.action);
@@ -58,7 +58,7 @@ pub(super) async fn find_pending_sync_actions(
 }
 
 /// Returns an image's local state, and the members to replicate with it.
-pub(super) fn local_image_state(
+pub(super) fn compute_local_sync_state(
     services: &Services,
     site: &SiteConfig,
     view: &View,

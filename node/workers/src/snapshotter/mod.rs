@@ -52,7 +52,7 @@ impl Snapshotter {
             return None;
         }
         let checkpoint: Checkpoint<Option<Timestamp>> =
-            Checkpoint::per_node(&services.registry, NAME, Duration::ZERO);
+            Checkpoint::load_for_this_node(&services.registry, NAME, Duration::ZERO);
         Some(Self {
             series: Series::new(Arc::clone(&services), checkpoint.saved()),
             lease: SingletonLease::from_config(&services.config, NAME),
@@ -64,8 +64,8 @@ impl Snapshotter {
         })
     }
 
-    fn needs_lease(&self) -> bool {
-        self.failure.is_some() || self.series.is_due()
+    fn is_snapshot_or_retry_due(&self) -> bool {
+        self.failure.is_some() || self.series.is_snapshot_due()
     }
 
     /// Updates the destination if that is due and the lease is free. Returns the size of a new snapshot.
@@ -74,12 +74,12 @@ impl Snapshotter {
         let config = &*services.config;
         let registry = &services.registry;
         if !self.has_listed {
-            within_timeout(config, self.series.find_newest_intact()).await?;
+            with_snapshot_timeout(config, self.series.find_newest_intact_snapshot()).await?;
             self.has_listed = true;
         }
         let mut size = None;
-        if self.needs_lease() && self.lease.acquire(registry).await? {
-            let update = within_timeout(config, self.series.rotate_snapshots());
+        if self.is_snapshot_or_retry_due() && self.lease.acquire_or_renew(registry).await? {
+            let update = with_snapshot_timeout(config, self.series.rotate_snapshots());
             let updated = self.lease.run_with_renewal(registry, update).await;
             self.lease.release(registry).await;
             match updated {
@@ -96,7 +96,7 @@ impl Snapshotter {
 }
 
 /// Runs `work` for at most `workers.snapshotter.timeout`. An error message begins with the destination.
-async fn within_timeout<T>(
+async fn with_snapshot_timeout<T>(
     config: &Config,
     work: impl Future<Output = Result<T, SnapshotError>>,
 ) -> Result<T, StepError> {
@@ -127,14 +127,16 @@ impl Worker for Snapshotter {
     async fn wait(&mut self) {
         let now = self.services.registry.clock();
         let pause = match self.series.next_snapshot_time(now) {
-            Some(due) if !self.needs_lease() => due.since(now).min(CLOCK_POLL_INTERVAL),
+            Some(due) if !self.is_snapshot_or_retry_due() => {
+                due.since(now).min(CLOCK_POLL_INTERVAL)
+            }
             Some(_) | None => LEASE_POLL_INTERVAL,
         };
         sleep(pause).await;
     }
 
     fn hurry(&mut self) {
-        self.series.schedule.run_now();
+        self.series.schedule.request_pass();
     }
 
     fn report(&self) -> Report {

@@ -71,30 +71,30 @@ impl Series {
 
     /// Returns when the next snapshot is due, or `None` if there is no snapshot yet.
     pub(super) fn next_snapshot_time(&self, now: Timestamp) -> Option<Timestamp> {
-        self.schedule.due_after(self.newest, now)
+        self.schedule.next_due_time_after(self.newest, now)
     }
 
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn is_snapshot_due(&self) -> bool {
         let now = self.services.registry.clock();
-        self.newest.is_none() || self.schedule.is_due_after(self.newest, now)
+        self.newest.is_none() || self.schedule.is_due_since_last_pass(self.newest, now)
     }
 
     /// Finds the newest intact snapshot. Changes nothing in the destination.
-    pub(super) async fn find_newest_intact(&mut self) -> Result<(), SnapshotError> {
-        self.list_snapshots().await.map(drop)
+    pub(super) async fn find_newest_intact_snapshot(&mut self) -> Result<(), SnapshotError> {
+        self.list_snapshots_and_verify_newest().await.map(drop)
     }
 
     /// Writes a snapshot unless the destination has a recent one, and deletes the expired snapshots. Returns the size
     /// of the new snapshot, if there is one. The caller must hold the lease.
     pub(super) async fn rotate_snapshots(&mut self) -> Result<Option<u64>, SnapshotError> {
-        let mut listing = self.list_snapshots().await?;
+        let mut listing = self.list_snapshots_and_verify_newest().await?;
         let mut size = None;
-        if self.is_due() {
+        if self.is_snapshot_due() {
             let stored = self.write_snapshot(&listing).await?;
             tracing::info!(snapshot = %stored.name, bytes = stored.size, "saved a snapshot");
             size = Some(stored.size);
             listing.snapshots.push(stored.clone());
-            self.set_verified(Some(stored));
+            self.set_newest_verified_snapshot(Some(stored));
             self.schedule.record_pass(self.services.registry.clock());
         }
         let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
@@ -113,13 +113,13 @@ impl Series {
         Ok(size)
     }
 
-    fn set_verified(&mut self, stored: Option<StoredSnapshot>) {
+    fn set_newest_verified_snapshot(&mut self, stored: Option<StoredSnapshot>) {
         self.newest = stored.as_ref().map(|stored| stored.name.taken_at);
         self.verified = stored;
     }
 
     /// Opens and lists the destination, and verifies snapshots from the newest backwards until one is intact.
-    async fn list_snapshots(&mut self) -> Result<Listing, SnapshotError> {
+    async fn list_snapshots_and_verify_newest(&mut self) -> Result<Listing, SnapshotError> {
         let services = Arc::clone(&self.services);
         let mut listing = spawn_blocking(move || open_snapshot_destination(&services)).await??;
         let mut snapshots = listing.destination.list().await?;
@@ -145,7 +145,7 @@ impl Series {
                 Err(error) => return Err(error.into()),
             }
         }
-        self.set_verified(intact);
+        self.set_newest_verified_snapshot(intact);
         listing.snapshots = snapshots;
         Ok(listing)
     }

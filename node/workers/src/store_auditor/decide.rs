@@ -17,7 +17,7 @@ pub(super) enum Certainty {
 
 /// Returns the defect and certainty to record for a copy in which the defect `now` was just found. `is_apart` says
 /// whether the defect in `before` was first seen at least `workers.store_auditor.recheck_delay` ago.
-pub(super) fn assess_defect(
+pub(super) fn decide_defect_certainty(
     before: Option<(Defect, Certainty)>,
     now: Defect,
     is_apart: bool,
@@ -48,7 +48,11 @@ mod tests {
             (Some((Corrupt, Confirmed)),    Unreadable, true,  (Corrupt, Confirmed)),
         ];
         for (before, now, is_apart, expected) in cases {
-            assert_eq!(assess_defect(before, now, is_apart), expected, "{before:?}");
+            assert_eq!(
+                decide_defect_certainty(before, now, is_apart),
+                expected,
+                "{before:?}"
+            );
         }
     }
 }

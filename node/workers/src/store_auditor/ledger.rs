@@ -121,7 +121,7 @@ impl AuditLedger {
         let is_apart = before
             .as_ref()
             .is_some_and(|one| one.first_checked.elapsed() >= config.second_look);
-        let (defect, certainty) = decide::assess_defect(known, *defect, is_apart);
+        let (defect, certainty) = decide::decide_defect_certainty(known, *defect, is_apart);
         match certainty {
             _ if known == Some((defect, certainty)) => {}
             Certainty::Suspected => {
@@ -189,7 +189,11 @@ impl AuditLedger {
                 (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
             };
             let wrong = format!("{}, {certainty}", one.defect.as_str());
-            Finding::new(Finding::copy_subject(one.image, &one.store), wrong, remedy)
+            Finding::new(
+                Finding::format_image_in_store(one.image, &one.store),
+                wrong,
+                remedy,
+            )
         };
         Report {
             passes: self.passes,

@@ -70,10 +70,13 @@ impl<const READS: bool> Auditor<READS> {
     /// Creates this node's auditor, which resumes from its last checkpoint.
     pub fn new(storage: Arc<StorageContext>) -> Self {
         let config = storage.config.store_auditor.clone();
-        let checkpoint =
-            Checkpoint::per_node(&storage.registry, Self::NAME, config.checkpoint_interval);
+        let checkpoint = Checkpoint::load_for_this_node(
+            &storage.registry,
+            Self::NAME,
+            config.checkpoint_interval,
+        );
         let auditor = Self {
-            schedule: PassSchedule::delayed(if READS {
+            schedule: PassSchedule::periodic_after_interval(if READS {
                 config.interval
             } else {
                 config.scan_interval
@@ -93,7 +96,7 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Returns true if this node replaced another of the same name and the size-only auditor has not finished a pass
     /// yet. That pass is needed to find out which of the old node's copies are missing on this one.
-    fn needs_replacement_scan(&self, view: &View) -> Result<bool, Error> {
+    fn needs_scan_after_node_replacement(&self, view: &View) -> Result<bool, Error> {
         Ok(!READS
             && self.ledger.passes == 0
             && replacement::replaces_removed_node(&self.storage, view)?)
@@ -101,7 +104,7 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Returns the time from which the wait for the next audit pass is counted: the start of the last pass, or else the
     /// creation of the oldest image. `None` means that no pass is scheduled.
-    fn interval_start(&self, view: &View) -> Result<Option<Timestamp>, Error> {
+    fn last_pass_or_oldest_image_time(&self, view: &View) -> Result<Option<Timestamp>, Error> {
         Ok(match &self.ledger.last_pass {
             Some(last) => Some(last.began),
             None => view.images_from(0, 1)?.first().map(|one| one.created_at),
@@ -174,25 +177,29 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Selects the next copies to check, alternating between rechecks of known defects and the pass over all images.
-    fn select_copies(&mut self) -> Result<(), Error> {
+    fn select_next_copies_to_verify(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         let now = self.storage.registry.clock();
-        let is_due = self.schedule.is_due_after(self.interval_start(&view)?, now);
-        if self.ledger.pass.is_none() && (is_due || self.needs_replacement_scan(&view)?) {
+        let is_due = self
+            .schedule
+            .is_due_since_last_pass(self.last_pass_or_oldest_image_time(&view)?, now);
+        if self.ledger.pass.is_none()
+            && (is_due || self.needs_scan_after_node_replacement(&view)?)
+        {
             self.schedule.start_pass();
             self.ledger.pass = Some(AuditPass {
                 began: now,
                 ..AuditPass::default()
             });
         }
-        let suspect = self.next_recheck(&view)?;
+        let suspect = self.next_defect_to_recheck(&view)?;
         let has_reports = READS && !self.storage.worker_state.suspect_copies.lock().is_empty();
         if suspect.is_none() && !has_reports || !self.is_regular_pass {
             self.advance_pass(&view, now)?;
         }
         let priority_check = match suspect {
             _ if !self.verifiers.is_empty() => None,
-            None if has_reports => self.next_reported_copy(&view)?,
+            None if has_reports => self.next_suspect_copy_verifier(&view)?,
             suspect => suspect,
         };
         self.is_regular_pass = priority_check.is_none();
@@ -201,7 +208,7 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Returns a verifier for the first copy whose known defect is due for a recheck.
-    fn next_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
+    fn next_defect_to_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_checked.elapsed() >= self.config.second_look
                 && self.healthy_store(&finding.store).is_some()
@@ -218,7 +225,7 @@ impl<const READS: bool> Auditor<READS> {
 
     /// Takes the next copy that was reported as suspect after a failed read and has no known defect, and returns a
     /// verifier for it.
-    fn next_reported_copy(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
+    fn next_suspect_copy_verifier(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         let roster = self.storage.roster(view)?;
         let next = || self.storage.worker_state.suspect_copies.lock().pop_first();
         while let Some(suspect) = next() {
@@ -340,7 +347,7 @@ impl<const READS: bool> Auditor<READS> {
         let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
         let counts = *outcome == VerifyOutcome::Healthy || latest.is_some();
         let is_replacement_scan =
-            latest.is_some() && self.needs_replacement_scan(&registry.read_local())?;
+            latest.is_some() && self.needs_scan_after_node_replacement(&registry.read_local())?;
         let is_marked = match &latest {
             Some(image) if is_replacement_scan && self.can_mark_defects(image)? => {
                 replacement::mark_lost_copy(&self.storage, check, image).await?
@@ -350,7 +357,9 @@ impl<const READS: bool> Auditor<READS> {
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
         let is_unchecked = self.ledger.find_defect(id, &check.copy).is_none()
-            && check.failed_at_peer(&self.storage, outcome).await;
+            && check
+                .failed_due_to_unreachable_peer(&self.storage, outcome)
+                .await;
         if counts && !is_marked && !is_unchecked {
             self.ledger
                 .record_check(check, outcome, registry.clock(), &self.config);
@@ -405,7 +414,7 @@ impl<const READS: bool> Auditor<READS> {
     }
 
     /// Drops the findings for copies that no longer exist, and saves the ledger if it has changed.
-    async fn save_ledger(&mut self) -> Result<(), Error> {
+    async fn prune_and_save_audit_state(&mut self) -> Result<(), Error> {
         let view = self.storage.registry.read_local();
         self.ledger
             .findings
@@ -455,7 +464,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
         let before = self.ledger.pass.clone();
         self.update_down_stores();
         if self.verifiers.is_empty() {
-            self.select_copies()?;
+            self.select_next_copies_to_verify()?;
         }
         let progress = match self.verifiers.pop() {
             Some(verifier) => {
@@ -465,8 +474,8 @@ impl<const READS: bool> Worker for Auditor<READS> {
             None if self.ledger.pass != before => Progress::Busy,
             None => Progress::Idle,
         };
-        if progress == Progress::Idle || self.checkpoint.is_due() {
-            self.save_ledger().await?;
+        if progress == Progress::Idle || self.checkpoint.is_save_due() {
+            self.prune_and_save_audit_state().await?;
         }
         self.update_metrics();
         Ok(progress)
@@ -484,7 +493,7 @@ impl<const READS: bool> Worker for Auditor<READS> {
 
     /// Starts a new pass over all images as soon as the current one, if any, has ended.
     fn hurry(&mut self) {
-        self.schedule.run_now();
+        self.schedule.request_pass();
     }
 
     fn pace(&self) -> RateLimit {
@@ -495,16 +504,16 @@ impl<const READS: bool> Worker for Auditor<READS> {
                 window: self.config.window.clone(),
             }
         } else {
-            RateLimit::items(self.config.scans_per_second)
+            RateLimit::from_items_per_second(self.config.scans_per_second)
         }
     }
 
     fn report(&self) -> Report {
-        let start = self.interval_start(&self.storage.registry.read_local());
+        let start = self.last_pass_or_oldest_image_time(&self.storage.registry.read_local());
         let start = start.ok().flatten().filter(|_| self.ledger.pass.is_none());
         let next_pass = self
             .schedule
-            .due_after(start, self.storage.registry.clock());
+            .next_due_time_after(start, self.storage.registry.clock());
         self.ledger.report(next_pass)
     }
 }
@@ -531,13 +540,15 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
                     && let outcome = verifier.check_size().await
-                    && !verifier.failed_at_peer(&scanner.storage, &outcome).await
+                    && !verifier
+                        .failed_due_to_unreachable_peer(&scanner.storage, &outcome)
+                        .await
                     && let VerifyOutcome::Defect(defect, cause) = outcome
                 {
                     let holder = verifier.copy.holder();
                     let node = holder.map_or(String::new(), |name| format!(" (on node {name})"));
                     findings.push(Finding::new(
-                        Finding::copy_subject(image.id, &verifier.copy.store),
+                        Finding::format_image_in_store(image.id, &verifier.copy.store),
                         format!("{}: {cause}{node}", defect.as_str()),
                         "once store-scanner has found it and rechecked it after workers.store_auditor.recheck_delay, \
                          the replicator rebuilds the copy if it finds the data",

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_backfill_waits_for_minimum_age() {
+    fn hash_backfill_needs_minimum_age_unlike_location_repair() {
         let heal = Some(RecordUpdate::RepairLocations);
         let describe = Some(RecordUpdate::Backfill);
         for (row, expected) in [

@@ -71,10 +71,13 @@ impl Updater {
     /// Creates this node's updater, which resumes from the shared checkpoint.
     pub fn from_services(services: Arc<Services>) -> Self {
         let config = services.config.workers.updater.clone();
-        let checkpoint =
-            Checkpoint::cluster_wide(&services.registry, Self::NAME, config.checkpoint_interval);
+        let checkpoint = Checkpoint::load_cluster_wide(
+            &services.registry,
+            Self::NAME,
+            config.checkpoint_interval,
+        );
         Self {
-            schedule: PassSchedule::delayed(config.interval),
+            schedule: PassSchedule::periodic_after_interval(config.interval),
             config,
             lease: SingletonLease::from_config(&services.config, Self::NAME),
             state: checkpoint.saved(),
@@ -106,7 +109,7 @@ impl Updater {
 
     /// Returns the time from which the wait for the next pass is counted: the end of the last pass, or else the
     /// creation of the oldest image.
-    fn interval_start(&self) -> Result<Option<Timestamp>, Error> {
+    fn last_pass_or_oldest_image_time(&self) -> Result<Option<Timestamp>, Error> {
         if self.state.last_pass.is_some() {
             return Ok(self.state.last_pass);
         }
@@ -116,7 +119,7 @@ impl Updater {
 
     /// Returns the next image that needs an update: from the current pass over all images or, between passes, one that
     /// is due for a retry. The pass stays at an image until that image is done.
-    fn next_image(&mut self) -> Result<Option<(Arc<Image>, RecordUpdate)>, Error> {
+    fn next_image_needing_update(&mut self) -> Result<Option<(Arc<Image>, RecordUpdate)>, Error> {
         let view = self.services.registry.read_local();
         let Some((began, row)) = self.state.pass else {
             let Some(id) = self.retries.due().next().copied() else {
@@ -126,7 +129,7 @@ impl Updater {
             let picked =
                 image.and_then(|image| self.needed_update(&image).map(|needed| (image, needed)));
             if picked.is_none() {
-                self.clear_pending(id);
+                self.forget_pending_update(id);
             }
             return Ok(picked);
         };
@@ -142,7 +145,7 @@ impl Updater {
         for image in images {
             let refused = self.waiting.get(&image.id).and_then(|it| it.failed_version);
             match self.needed_update(&image) {
-                None => self.clear_pending(image.id),
+                None => self.forget_pending_update(image.id),
                 Some(_) if refused == Some(image.version) || !self.retries.is_due(&image.id) => {}
                 Some(update) => {
                     self.state.pass = Some((began, image.row));
@@ -154,7 +157,7 @@ impl Updater {
         Ok(None)
     }
 
-    fn clear_pending(&mut self, id: ImageId) {
+    fn forget_pending_update(&mut self, id: ImageId) {
         self.waiting.remove(&id);
         self.retries.forget(&id);
     }
@@ -162,16 +165,16 @@ impl Updater {
     /// Does the next piece of work: corrects an image's locations, or hashes the next part of its data.
     async fn update_next_image(&mut self) -> Result<Work, Error> {
         let services = Arc::clone(&self.services);
-        let slice = cpu_throttle::read_size_per_step(self.config.slice);
+        let slice = cpu_throttle::throttled_read_size(self.config.slice);
         let reading = self.backfill.take();
         let (image, update) = match &reading {
             Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),
-            None => match self.next_image()? {
+            None => match self.next_image_needing_update()? {
                 Some(picked) => picked,
                 None => return Ok(Work::default()),
             },
         };
-        self.record_pending(image.id, update);
+        self.record_pending_update(image.id, update);
         let mut work = Work { bytes: 0, items: 1 };
         if notes::settings(&services.registry, Self::NAME).dry_run {
             self.retries.forget(&image.id);
@@ -202,7 +205,7 @@ impl Updater {
             Some(Ok(Some(reading))) => self.backfill = Some(reading),
             Some(Ok(None)) => {
                 self.repaired += 1;
-                self.clear_pending(image.id);
+                self.forget_pending_update(image.id);
                 self.advance_cursor(&image);
             }
             Some(Err(error)) => self.record_failure(&image, &error),
@@ -210,7 +213,7 @@ impl Updater {
         Ok(work)
     }
 
-    fn record_pending(&mut self, id: ImageId, update: RecordUpdate) {
+    fn record_pending_update(&mut self, id: ImageId, update: RecordUpdate) {
         if self.waiting.contains_key(&id) {
             return;
         }
@@ -265,15 +268,17 @@ impl Worker for Updater {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let services = Arc::clone(&self.services);
         let (registry, now) = (&services.registry, services.registry.clock());
-        if let Some(stored) = self.checkpoint.reload() {
+        if let Some(stored) = self.checkpoint.reload_if_changed() {
             // Another node or process has advanced the checkpoint, so discard the local state.
             (self.state, self.backfill) = (stored, None);
             self.schedule.restart_interval();
             self.waiting.clear();
             self.retries.retain(|_| false);
         }
-        let begins =
-            self.state.pass.is_none() && self.schedule.is_due_after(self.interval_start()?, now);
+        let begins = self.state.pass.is_none()
+            && self
+                .schedule
+                .is_due_since_last_pass(self.last_pass_or_oldest_image_time()?, now);
         let continues = self.state.pass.is_some() || self.backfill.is_some();
         if !begins && !continues && self.retries.due().next().is_none() {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
@@ -284,7 +289,7 @@ impl Worker for Updater {
             }
             return Ok(Progress::Idle);
         }
-        if !self.lease.acquire(registry).await? {
+        if !self.lease.acquire_or_renew(registry).await? {
             self.backfill = None;
             return Ok(Progress::Idle);
         }
@@ -293,7 +298,7 @@ impl Worker for Updater {
             self.state.pass = Some((now, 0));
         }
         let work = self.update_next_image().await?;
-        if self.state.pass.is_none() || self.checkpoint.is_due() {
+        if self.state.pass.is_none() || self.checkpoint.is_save_due() {
             self.checkpoint.save(&self.state).await?;
         }
         Ok(Progress::Did(work))
@@ -304,7 +309,7 @@ impl Worker for Updater {
     }
 
     fn hurry(&mut self) {
-        self.schedule.run_now();
+        self.schedule.request_pass();
         self.retries.retry_all_now();
         for waiting in self.waiting.values_mut() {
             waiting.failed_version = None;
@@ -324,10 +329,10 @@ impl Worker for Updater {
         let pass = self.state.pass;
         let since = waiting.clone().map(|it| it.since);
         let findings = waiting.map(|it| it.finding.clone());
-        let start = self.interval_start().ok().flatten();
+        let start = self.last_pass_or_oldest_image_time().ok().flatten();
         let next_pass = self
             .schedule
-            .due_after(start, self.services.registry.clock());
+            .next_due_time_after(start, self.services.registry.clock());
         Report {
             passes: self.state.passes,
             last_pass: self.state.last_pass,

@@ -27,7 +27,7 @@ pub(crate) async fn has_glance_cache_tables(db: &mut Connection) -> Result<bool>
     Ok(CACHE_TABLES.iter().all(|name| tables.contains(*name)))
 }
 
-pub(crate) async fn load_cache_rows(db: &mut Connection) -> Result<CacheNotes> {
+pub(crate) async fn load_glance_cache_rows(db: &mut Connection) -> Result<CacheNotes> {
     if !has_glance_cache_tables(db).await? {
         return Ok(CacheNotes::new());
     }
@@ -36,7 +36,8 @@ pub(crate) async fn load_cache_rows(db: &mut Connection) -> Result<CacheNotes> {
     let mut notes = CacheNotes::new();
     for mut row in db.query(sql, &[]).await? {
         let key = format!("{} {}", row.text_or_empty(), row.text_or_empty());
-        let mut time = || times::format_time(row.time().unwrap_or_default(), Dialect::MySql);
+        let mut time =
+            || times::format_sql_timestamp(row.time().unwrap_or_default(), Dialect::MySql);
         let entry: CacheRow = (time(), time(), row.number(), row.number(), row.text());
         notes.insert(key, serde_json::json!(entry).to_string());
     }
@@ -45,7 +46,10 @@ pub(crate) async fn load_cache_rows(db: &mut Connection) -> Result<CacheNotes> {
 
 /// Restores the cache rows from `notes` if the database has none. Existing rows were written by Glance and are at least
 /// as recent.
-pub(crate) async fn restore_cache_rows(db: &mut Connection, notes: &CacheNotes) -> Result<()> {
+pub(crate) async fn restore_glance_cache_rows(
+    db: &mut Connection,
+    notes: &CacheNotes,
+) -> Result<()> {
     let any_row = "SELECT 1 FROM cached_images LIMIT 1";
     if !has_glance_cache_tables(db).await? || db.has_row(any_row, &[]).await? {
         return Ok(());

@@ -25,7 +25,7 @@ use crate::{
 const TIMES: &str = "CAST(d.created_at AS CHAR), CAST(d.updated_at AS CHAR)";
 
 /// Returns the table for a kind of definition, and the columns that hold the definition's body.
-const fn definition_table(kind: Kind) -> (&'static str, &'static [&'static str]) {
+const fn metadef_table_and_columns(kind: Kind) -> (&'static str, &'static [&'static str]) {
     match kind {
         Kind::ResourceType => (
             "metadef_namespace_resource_types",
@@ -41,7 +41,7 @@ const fn definition_table(kind: Kind) -> (&'static str, &'static [&'static str])
 }
 
 /// Splits a definition's JSON body into the values of its table's body columns.
-fn body_to_columns(kind: Kind, body: &str) -> Vec<Option<String>> {
+fn metadef_json_to_columns(kind: Kind, body: &str) -> Vec<Option<String>> {
     let body = parse_json_object(body).unwrap_or_default();
     let text = |name: &str| body.get(name).and_then(Value::as_str).map(str::to_owned);
     let json = |value: Value| Some(escape_non_ascii(&value.to_string()));
@@ -62,9 +62,9 @@ fn body_to_columns(kind: Kind, body: &str) -> Vec<Option<String>> {
 }
 
 /// Builds a definition's JSON body from its body columns. Returns `None` if a column contains malformed JSON.
-fn columns_to_body(kind: Kind, columns: &[Option<String>]) -> Option<String> {
+fn metadef_columns_to_json(kind: Kind, columns: &[Option<String>]) -> Option<String> {
     let mut body = Map::new();
-    for (name, value) in definition_table(kind).1.iter().zip(columns) {
+    for (name, value) in metadef_table_and_columns(kind).1.iter().zip(columns) {
         let Some(value) = value else { continue };
         let (name, value) = match (kind, *name) {
             (Kind::Property, _) => {
@@ -90,7 +90,7 @@ pub(super) struct MetadefRows {
     inconsistencies: Inconsistencies,
 }
 
-fn read_timestamps(row: &mut Row) -> (Timestamp, Timestamp) {
+fn read_created_and_updated_times(row: &mut Row) -> (Timestamp, Timestamp) {
     let created_at = row.time().unwrap_or_default();
     (created_at, row.time().unwrap_or(Timestamp::NEVER))
 }
@@ -102,7 +102,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
     );
     for mut row in db.query(&sql, &[]).await? {
         let id = row.number();
-        let (created_at, updated_at) = read_timestamps(&mut row);
+        let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let namespace = Namespace {
             id: NamespaceId(rand::random()),
             version: 0,
@@ -123,7 +123,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
     }
     let sql = format!("SELECT {TIMES}, name FROM metadef_resource_types d");
     for mut row in db.query(&sql, &[]).await? {
-        let (created_at, updated_at) = read_timestamps(&mut row);
+        let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         rows.types.push(ResourceType {
             name: row.text_or_empty(),
             created_at,
@@ -131,13 +131,17 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
         });
     }
     for kind in Kind::ALL {
-        load_definitions(db, kind, &mut rows).await?;
+        load_metadef_definition_rows(db, kind, &mut rows).await?;
     }
     Ok(rows)
 }
 
-async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRows) -> Result<()> {
-    let (table, names) = definition_table(kind);
+async fn load_metadef_definition_rows(
+    db: &mut Connection,
+    kind: Kind,
+    rows: &mut MetadefRows,
+) -> Result<()> {
+    let (table, names) = metadef_table_and_columns(kind);
     let join = if kind == Kind::ResourceType {
         " JOIN metadef_resource_types t ON t.id = resource_type_id"
     } else {
@@ -147,10 +151,10 @@ async fn load_definitions(db: &mut Connection, kind: Kind, rows: &mut MetadefRow
     let sql = format!("SELECT {} FROM {table} d{join}", wanted.join(", "));
     for mut row in db.query(&sql, &[]).await? {
         let (namespace_id, position): (i64, u32) = (row.number(), row.number());
-        let (created_at, updated_at) = read_timestamps(&mut row);
+        let (created_at, updated_at) = read_created_and_updated_times(&mut row);
         let name = row.text_or_empty();
         let values: Vec<_> = names.iter().map(|_| row.text()).collect();
-        let body = columns_to_body(kind, &values).unwrap_or_else(|| {
+        let body = metadef_columns_to_json(kind, &values).unwrap_or_else(|| {
             (rows.inconsistencies).push(format!(
                 "{table}, id {position}, has a json_schema that is not a JSON object"
             ));
@@ -239,7 +243,9 @@ fn build_namespace_record(
             (row.version, row.position) = (known.version, known.position);
             row.created_at = restore_subsecond_precision(row.created_at, Some(known.created_at));
             row.updated_at = restore_subsecond_precision(row.updated_at, Some(known.updated_at));
-            if body_to_columns(*kind, &row.body) == body_to_columns(*kind, &known.body) {
+            if metadef_json_to_columns(*kind, &row.body)
+                == metadef_json_to_columns(*kind, &known.body)
+            {
                 row.body.clone_from(&known.body);
             }
         }
@@ -259,8 +265,8 @@ pub(super) async fn write_metadef_change(
 ) -> Result<()> {
     if let Some(Record::ResourceType(it)) = after.or(before) {
         let row = cells![
-            db.time_cell(it.created_at),
-            updated_at_cell(db, it.updated_at),
+            db.timestamp_to_sql_value(it.created_at),
+            updated_at_sql_value(db, it.updated_at),
             &*it.name
         ];
         let (sql, values) = match (before, after) {
@@ -281,7 +287,7 @@ pub(super) async fn write_metadef_change(
     }
     let [before, after] = [before, after].map(|record| record.and_then(Record::namespace));
     if let Some((namespace, _)) = after {
-        store_namespace(db, before.map(|(known, _)| known), namespace).await?;
+        write_namespace_row(db, before.map(|(known, _)| known), namespace).await?;
     }
     let Some((namespace, _)) = after.or(before) else {
         return Ok(());
@@ -292,9 +298,9 @@ pub(super) async fn write_metadef_change(
     let row = db.query_row(sql, &name).await?;
     let id: i64 = row.ok_or_else(removed)?.number();
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
-    store_definitions(db, id, old, new).await?;
+    write_metadef_definition_rows(db, id, old, new).await?;
     if after.is_none() {
-        for (table, _) in Kind::ALL.map(definition_table) {
+        for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
             let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
             db.execute(&sql, &cells![id]).await?;
         }
@@ -304,11 +310,11 @@ pub(super) async fn write_metadef_change(
 }
 
 /// Returns the value for an `updated_at` column, or `None` if the item was never updated.
-fn updated_at_cell(db: &Connection, at: Timestamp) -> Option<Cell> {
-    (at != Timestamp::NEVER).then(|| db.time_cell(at))
+fn updated_at_sql_value(db: &Connection, at: Timestamp) -> Option<Cell> {
+    (at != Timestamp::NEVER).then(|| db.timestamp_to_sql_value(at))
 }
 
-async fn store_namespace(
+async fn write_namespace_row(
     db: &mut Connection,
     before: Option<&Namespace>,
     after: &Namespace,
@@ -321,10 +327,10 @@ async fn store_namespace(
         attributes.visibility(),
         attributes.protected,
         attributes.owner.clone().unwrap_or_default(),
-        updated_at_cell(db, after.updated_at),
+        updated_at_sql_value(db, after.updated_at),
     ];
     let Some(before) = before else {
-        values.push(db.time_cell(after.created_at));
+        values.push(db.timestamp_to_sql_value(after.created_at));
         let head = "INSERT INTO metadef_namespaces \
                     (namespace, display_name, description, visibility, protected, owner, updated_at, created_at)";
         return db.insert(head, [values], "").await;
@@ -335,7 +341,7 @@ async fn store_namespace(
     db.execute(sql, &values).await.map(drop)
 }
 
-async fn store_definitions(
+async fn write_metadef_definition_rows(
     db: &mut Connection,
     namespace: i64,
     before: &[(Kind, Definition)],
@@ -358,7 +364,7 @@ async fn store_definitions(
             .any(|entry| entry.0 == *kind && entry.1.name == it.name)
     };
     for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
-        let (table, _) = definition_table(*kind);
+        let (table, _) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
@@ -369,14 +375,14 @@ async fn store_definitions(
         .collect();
     changed.sort_by_key(|(_, it)| (it.created_at, it.position));
     for entry @ (kind, it) in changed {
-        let (table, names) = definition_table(*kind);
+        let (table, names) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let names = [names, &["created_at", "updated_at"]].concat();
-        let body = body_to_columns(*kind, &it.body);
+        let body = metadef_json_to_columns(*kind, &it.body);
         let mut values: Vec<Cell> = body.into_iter().map(Cell::from).collect();
         values.extend(cells![
-            db.time_cell(it.created_at),
-            updated_at_cell(db, it.updated_at),
+            db.timestamp_to_sql_value(it.created_at),
+            updated_at_sql_value(db, it.updated_at),
             namespace,
             &*it.name
         ]);

@@ -61,7 +61,7 @@ impl LoadedRows {
         subjects: Subjects,
         locked: bool,
     ) -> Result<Self> {
-        let lock = if locked { db.for_update() } else { "" };
+        let lock = if locked { db.row_lock_sql_suffix() } else { "" };
         let (images, may_have_orphans) = images::load_image_rows(db, &subjects, lock).await?;
         Ok(Self {
             images,
@@ -125,9 +125,9 @@ impl LoadedRows {
             for (key, mut record) in
                 metadefs::build_metadef_records(rows, adopter.draft, &mut flaws)?
             {
-                adopter.shrink_to_limit(&key, &mut record, &mut flaws);
+                adopter.strip_oversized_record(&key, &mut record, &mut flaws);
                 let before = adopter.draft.record(&key)?;
-                adopter.put_record(key, before, record)?;
+                adopter.put_record_if_changed(key, before, record)?;
             }
             adopter.record_inconsistencies("the metadef tables".to_owned(), flaws)?;
         }
@@ -157,24 +157,24 @@ impl LoadedRows {
     ) -> Result<()> {
         let mut writer = images::Writer::new(db, config, now);
         for change in changes {
-            let stored = self.store_change(&mut writer, change, now).await;
-            stored.map_err(|error| error.with_subject(&change.key))?;
+            let stored = self.write_change_to_tables(&mut writer, change, now).await;
+            stored.map_err(|error| error.prefix_value_error_message(&change.key))?;
         }
         let flushed = writer.insert_buffered_rows().await;
         flushed.map_err(|error| match changes.first() {
-            Some(first) => error.with_subject(&first.key),
+            Some(first) => error.prefix_value_error_message(&first.key),
             None => error,
         })
     }
 
-    async fn store_change(
+    async fn write_change_to_tables(
         &self,
         writer: &mut images::Writer<'_>,
         change: &RecordChange,
         now: Timestamp,
     ) -> Result<()> {
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
-        let size = after.map_or(0, encoded_size);
+        let size = after.map_or(0, encoded_record_size);
         if size > self.max_record_bytes {
             let cause = format!("{size} bytes are more than half of max_allowed_packet");
             return Err(Error::Unstorable(cause));
@@ -197,7 +197,7 @@ impl LoadedRows {
     }
 }
 
-fn encoded_size(record: &Record) -> usize {
+fn encoded_record_size(record: &Record) -> usize {
     record.encode().map_or(0, |bytes| bytes.len())
 }
 
@@ -223,8 +223,8 @@ impl Adopter<'_> {
             Some(key) => {
                 let before = self.draft.record(&key)?;
                 let mut record = record(before.as_ref(), &mut flaws);
-                self.shrink_to_limit(&key, &mut record, &mut flaws);
-                self.put_record(key, before, record)?;
+                self.strip_oversized_record(&key, &mut record, &mut flaws);
+                self.put_record_if_changed(key, before, record)?;
             }
             None if has_row => flaws.push(
                 "its id is not a lowercase or uppercase UUID, so it is not served".to_owned(),
@@ -235,9 +235,14 @@ impl Adopter<'_> {
     }
 
     /// Strips properties, tags or definitions from a record that is too large to store.
-    fn shrink_to_limit(&self, key: &Key, record: &mut Option<Record>, flaws: &mut Inconsistencies) {
+    fn strip_oversized_record(
+        &self,
+        key: &Key,
+        record: &mut Option<Record>,
+        flaws: &mut Inconsistencies,
+    ) {
         if let Some(large) = record
-            && encoded_size(large) > self.max_record_bytes
+            && encoded_record_size(large) > self.max_record_bytes
         {
             flaws.push(format!(
                 "{key} is larger than half of max_allowed_packet, and is served without its properties, tags or definitions"
@@ -254,7 +259,7 @@ impl Adopter<'_> {
     }
 
     /// Replaces the draft's current record, `before`, unless it equals `record`.
-    fn put_record(
+    fn put_record_if_changed(
         &mut self,
         key: Key,
         before: Option<Record>,
@@ -284,6 +289,6 @@ impl Adopter<'_> {
                 "the database has an invalid row; run `glimpse registry check` and correct the row"
             );
         }
-        self.put_record(key, before, note)
+        self.put_record_if_changed(key, before, note)
     }
 }

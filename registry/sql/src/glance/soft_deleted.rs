@@ -217,7 +217,7 @@ impl SoftDeleteTable {
         );
         for mut row in db.query(&sql, &values).await? {
             if let Some(key) = self.parent_key(&row.text_or_empty()) {
-                let found = (row.flag(), self.read_values(row, db.cipher()));
+                let found = (row.flag(), self.decode_row_values(row, db.cipher()));
                 all.entry(key).or_default().push(found);
             }
         }
@@ -229,12 +229,12 @@ impl SoftDeleteTable {
         cipher.filter(|_| (self.name, column) == (LOCATIONS, "value"))
     }
 
-    fn read_values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
+    fn decode_row_values(&self, mut row: Row, cipher: Option<&Cipher>) -> Values {
         let value = |column: &&str| {
             let text = row.text()?;
             if is_time_column(column) {
                 let time = times::parse_time_column(&text).unwrap_or_default();
-                return Some(times::format_time(time, Dialect::MySql));
+                return Some(times::format_sql_timestamp(time, Dialect::MySql));
             }
             let cipher = self.column_cipher(column, cipher);
             let decrypted = cipher.and_then(|it| it.decrypt_url(&text));
@@ -245,7 +245,7 @@ impl SoftDeleteTable {
 
     /// Returns true if the database's rows (`others`) show that `saved` has since been restored or deleted
     /// again.
-    fn is_superseded(&self, saved: &Values, others: &BTreeMap<Values, usize>) -> bool {
+    fn is_saved_row_outdated(&self, saved: &Values, others: &BTreeMap<Values, usize>) -> bool {
         let Some(identity) = self.identity_columns.and_then(|count| saved.get(..count)) else {
             return false;
         };
@@ -258,14 +258,14 @@ impl SoftDeleteTable {
 
 impl MissingRow<'_> {
     /// Returns the row's values for an SQL statement, followed by its parent's ID.
-    fn to_cells(&self, db: &Connection) -> Vec<Cell> {
+    fn to_sql_values(&self, db: &Connection) -> Vec<Cell> {
         let cell = |(column, value): (&&str, &Option<String>)| {
             let Some(text) = value else { return Cell::Null };
             let cipher = self.table.column_cipher(column, db.cipher());
             match cipher.filter(|_| is_url(text)) {
                 Some(cipher) => cipher.encrypt_url(text).into(),
                 None if is_time_column(column) => {
-                    db.time_cell(times::parse_time_column(text).unwrap_or_default())
+                    db.timestamp_to_sql_value(times::parse_time_column(text).unwrap_or_default())
                 }
                 None => text.as_str().into(),
             }
@@ -299,7 +299,7 @@ pub(crate) async fn load_soft_deleted_rows(
 
 /// Returns the `saved` soft-deleted rows that the database lacks, table by table. Skips an image that has no row
 /// at all, because the comparison of the records already reports it.
-pub(crate) async fn find_missing_rows<'r>(
+pub(crate) async fn find_missing_soft_deleted_rows<'r>(
     db: &mut Connection,
     saved: &'r [(Key, SoftDeletedRows)],
 ) -> Result<Vec<MissingRow<'r>>> {
@@ -324,7 +324,7 @@ pub(crate) async fn find_missing_rows<'r>(
                     Some(count) => *count -= 1,
                 }
             }
-            absent.retain(|saved| !table.is_superseded(saved, &others));
+            absent.retain(|saved| !table.is_saved_row_outdated(saved, &others));
             missing.extend(absent.into_iter().map(|values| MissingRow {
                 owner,
                 table,
@@ -336,13 +336,13 @@ pub(crate) async fn find_missing_rows<'r>(
 }
 
 /// Writes the missing rows, parent tables first. Stops at the first error.
-pub(crate) async fn write_missing_rows(
+pub(crate) async fn write_missing_soft_deleted_rows(
     db: &mut Connection,
     missing: &[MissingRow<'_>],
 ) -> Result<()> {
     for table in TABLES {
         let own = missing.iter().filter(|it| it.table.name == table.name);
-        let rows = Vec::from_iter(own.map(|it| it.to_cells(db)));
+        let rows = Vec::from_iter(own.map(|it| it.to_sql_values(db)));
         if table.name == IMAGES {
             // Storing the image's record has already created a minimal row to reserve the ID, so update that row.
             let set = table.columns.join(" = ?, ");
@@ -365,7 +365,7 @@ mod tests {
 
     /// Existing registries and backups store the values in this order.
     #[test]
-    fn saved_column_order_is_stable() {
+    fn saved_soft_deleted_column_order_is_stable() {
         let end = "updated_at deleted_at deleted";
         let expected = [
             format!(

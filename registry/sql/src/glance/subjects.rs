@@ -33,7 +33,8 @@ impl Subjects {
     /// Returns the images, tasks and metadata definitions whose changes these inbox entries report. With `joins_inbox`,
     /// the entries must be consecutive, and visible to the transaction that loads the rows.
     pub(crate) fn from_inbox(entries: &[InboxEntry], joins_inbox: bool) -> Self {
-        let mut subjects = Self::from_names(entries.iter().map(|it| (&*it.kind, &*it.subject)));
+        let mut subjects =
+            Self::from_kind_id_pairs(entries.iter().map(|it| (&*it.kind, &*it.subject)));
         if joins_inbox && let [first, .., last] = entries {
             subjects.lookup = ImageLookup::InboxJoin(first.id, last.id);
         }
@@ -41,7 +42,7 @@ impl Subjects {
     }
 
     /// Builds the set to load from pairs of kind (image, task or metadata definitions) and ID, skipping duplicates.
-    fn from_names<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
+    fn from_kind_id_pairs<'n>(names: impl IntoIterator<Item = (&'n str, &'n str)>) -> Self {
         let mut subjects = Self::default();
         let mut seen = HashSet::new();
         for (kind, id) in names.into_iter().filter(|name| seen.insert(*name)) {
@@ -56,7 +57,7 @@ impl Subjects {
 
     /// Builds the set to load from IDs that are all of one kind, such as images.
     pub(crate) fn from_ids(kind: &str, ids: &[String]) -> Self {
-        Self::from_names(ids.iter().map(|id| (kind, id.as_str())))
+        Self::from_kind_id_pairs(ids.iter().map(|id| (kind, id.as_str())))
     }
 
     /// Builds the set to load from one page of consecutive IDs, as produced by [`crate::id_scan::ScanOrder::ById`].

@@ -103,7 +103,10 @@ pub(super) fn task_record_from_row(
         id: row.id.parse().ok()?,
         sequence: known.map_or(0, |known| known.sequence),
         image: task_image_id(row).unwrap_or(NO_IMAGE),
-        made: own.map_or_else(|| new_task_from_row(row, flaws), |own| own.made.clone()),
+        made: own.map_or_else(
+            || task_parameters_from_row(row, flaws),
+            |own| own.made.clone(),
+        ),
         status,
         message: row.message.clone(),
         created_at: restore_subsecond_precision(created_at, known.map(|known| known.created_at)),
@@ -123,7 +126,7 @@ fn task_image_id(row: &TaskRow) -> Option<ImageId> {
     result.get("image_id")?.as_str()?.parse().ok()
 }
 
-fn new_task_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
+fn task_parameters_from_row(row: &TaskRow, flaws: &mut Inconsistencies) -> NewTask {
     let kinds = [
         TaskKind::ApiImageImport,
         TaskKind::Import,
@@ -159,15 +162,19 @@ pub(super) async fn write_task_rows(
     let Some(task) = after else {
         if let Some(row) = row {
             let sql = "UPDATE tasks SET deleted = 1, deleted_at = ?, updated_at = ? WHERE id = ?";
-            let values = cells![db.time_cell(now), db.time_cell(now), row.id.as_str()];
+            let values = cells![
+                db.timestamp_to_sql_value(now),
+                db.timestamp_to_sql_value(now),
+                row.id.as_str()
+            ];
             db.execute(sql, &values).await?;
         }
         return Ok(());
     };
     let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
     let status = task.status.as_str();
-    let updated_at = db.time_cell(task.updated_at);
-    let expires_at = task.expires_at.map(|at| db.time_cell(at));
+    let updated_at = db.timestamp_to_sql_value(task.updated_at);
+    let expires_at = task.expires_at.map(|at| db.timestamp_to_sql_value(at));
     let state = cells![status, updated_at, expires_at, &*id];
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
     let narrow = |it: char| match it.len_utf8() {
@@ -192,7 +199,7 @@ pub(super) async fn write_task_rows(
     let rest = cells![
         made.kind.as_str(),
         made.owner.clone().unwrap_or_default(),
-        db.time_cell(task.created_at),
+        db.timestamp_to_sql_value(task.created_at),
         false,
         image.map(|image| image.to_string()),
         made.request.clone(),

@@ -102,7 +102,7 @@ fn unknown_command_faults_without_changes() {
 }
 
 #[test]
-fn log_entry_is_never_applied_twice() {
+fn reapplying_log_entry_fails() {
     let mut node = Node::new();
     let one = entry(1, 1, 1, delete(1));
     node.store.apply(std::slice::from_ref(&one)).unwrap();
@@ -175,7 +175,7 @@ fn view_ignores_later_writes() {
 }
 
 #[test]
-fn view_survives_table_rewrite() {
+fn old_view_keeps_its_data_after_checkpoint() {
     let mut node = Node::new();
     let old = node.create(1, attributes());
     node.store.checkpoint().unwrap();

@@ -125,7 +125,7 @@ fn only_lease_holder_completes_pending_deletes() {
 }
 
 #[test]
-fn copy_changes_preserve_deletion_time() {
+fn moving_copies_of_deleted_image_keeps_deletion_time() {
     let mut node = Node::new();
     let image = create_active_image(&mut node, &["file:///images/1"]);
     let set_kept = |image: &Image| {

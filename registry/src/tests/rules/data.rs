@@ -102,7 +102,7 @@ fn each_location_counts_against_quota() {
 }
 
 #[test]
-fn set_data_checks_preconditions() {
+fn setting_image_data_requires_formats_and_current_version() {
     let mut node = Node::new();
     let mut bare = attributes();
     bare.disk_format = None;

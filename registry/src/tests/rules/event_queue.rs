@@ -64,7 +64,7 @@ fn record_reports(node: &mut Node, count: usize, lost: u64) {
 }
 
 #[test]
-fn nothing_is_stored_while_recording_is_off() {
+fn no_event_is_stored_while_recording_is_off() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 4);
     record_reports(&mut node, 1, 1);
@@ -246,7 +246,7 @@ fn disabled_event_types_are_not_recorded() {
 }
 
 #[test]
-fn long_backlog_is_removed_incrementally() {
+fn long_event_backlog_is_removed_incrementally() {
     let mut node = node_recording_events(settings(&["a"]));
     record_reports(&mut node, 3000, 0);
     configure(&mut node, EventSettings::default());

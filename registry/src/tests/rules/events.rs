@@ -188,7 +188,7 @@ fn node_with_running_import(must_succeed: bool) -> Node {
 }
 
 #[test]
-fn strict_import_activates_after_last_store() {
+fn all_stores_import_emits_activate_after_last_store() {
     let mut node = node_with_running_import(true);
     node.report_stored(1, "a", 4);
     node.report_stored(1, "b", 4);
@@ -215,7 +215,7 @@ fn strict_import_activates_after_last_store() {
 }
 
 #[test]
-fn tolerant_import_activates_after_first_store() {
+fn best_effort_import_emits_activate_after_first_store() {
     let mut node = node_with_running_import(false);
     node.report_stored(1, "a", 4);
     let store = "b".to_owned();
@@ -229,7 +229,7 @@ fn tolerant_import_activates_after_first_store() {
 }
 
 #[test]
-fn failed_import_requeues_image() {
+fn failed_import_emits_update_and_task_failure_events() {
     let mut node = node_with_running_import(true);
     node.end_task(1, false);
     let (types, payloads) = take_events(&mut node);

@@ -84,7 +84,7 @@ fn any_command_can_require_image_version() {
 }
 
 #[test]
-fn formats_change_only_without_data() {
+fn image_formats_are_frozen_once_upload_begins() {
     let mut node = Node::new();
     node.create(1, attributes());
     let vmdk = |a: &mut Attributes| a.disk_format = Some("vmdk".to_owned());

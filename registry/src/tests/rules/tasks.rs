@@ -225,7 +225,7 @@ fn aborted_staging_requeues_image() {
 }
 
 #[test]
-fn strict_import_activates_image_at_end() {
+fn all_stores_import_activates_image_at_task_end() {
     let mut node = Node::new();
     node.stage(1, 40);
     let begun = task(node.import(1, 1, Source::Staged, &["a", "b"]));
@@ -317,7 +317,7 @@ fn failed_import_requeues_image_with_reason() {
 }
 
 #[test]
-fn direct_import_reserves_quota_once_sized() {
+fn web_import_reserves_quota_once_size_is_known() {
     let mut node = Node::new();
     node.create(1, attributes());
     let web = Source::Web {
@@ -343,7 +343,7 @@ fn direct_import_reserves_quota_once_sized() {
 }
 
 #[test]
-fn image_copy_counts_as_transfer() {
+fn image_copy_counts_towards_owner_transfer_usage() {
     let mut node = Node::new();
     node.create_active(1, attributes(), 50);
     let has = |node: &Node| {
@@ -360,7 +360,7 @@ fn image_copy_counts_as_transfer() {
 }
 
 #[test]
-fn tolerant_import_activates_image_at_first_store() {
+fn best_effort_import_activates_image_at_first_store() {
     let mut node = Node::new();
     node.stage(1, 40);
     task(node.import_with_options(1, 1, Source::Staged, &["a", "b"], false, None));
@@ -658,7 +658,7 @@ fn open_task_count_is_limited() {
 }
 
 #[test]
-fn rejected_location_counts_against_quota_until_replaced() {
+fn failed_location_import_releases_quota_but_keeps_location() {
     let mut node = Node::new();
     node.create(1, attributes());
     let add = |node: &mut Node, task_id: u8| {

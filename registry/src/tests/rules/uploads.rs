@@ -123,7 +123,7 @@ fn lease_extension_leaves_image_unchanged() {
 }
 
 #[test]
-fn lease_renews_despite_exceeded_quota() {
+fn upload_lease_renews_despite_exceeded_quota() {
     let mut node = Node::new();
     node.create(1, attributes());
     node.begin(1, 1, 100);
@@ -238,7 +238,7 @@ fn counts(node: &Node, owner: &str) -> (u64, u64) {
 }
 
 #[test]
-fn owner_count_limits_are_enforced() {
+fn image_and_upload_counts_are_limited_per_owner() {
     let mut node = Node::new();
     let bounds = |images, transfers| Bounds {
         images,

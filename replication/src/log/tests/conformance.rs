@@ -126,7 +126,7 @@ impl Pair {
     fn install(&mut self, random: &mut Random) {
         let index = self.commit + 1 + random.below(20);
         let snapshot = snapshot(index, self.term);
-        self.log.begin_install(&snapshot).unwrap();
+        self.log.record_snapshot_install_start(&snapshot).unwrap();
         self.reference
             .wl()
             .apply_snapshot(snapshot.clone())
@@ -236,7 +236,8 @@ fn interrupted_snapshot_install_is_recovered() {
     let disk = SimDisk::default();
     let mut log = open_at(&disk, 1).unwrap();
     append(&mut log, (2..5).map(|index| entry(index, 1, 10)));
-    log.begin_install(&snapshot(100, 7)).unwrap();
+    log.record_snapshot_install_start(&snapshot(100, 7))
+        .unwrap();
     // Power fails before the state machine is restored.
     drop(log);
     assert_eq!(open_at(&disk, 1).unwrap().last_index().unwrap(), 4);

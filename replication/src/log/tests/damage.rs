@@ -31,7 +31,7 @@ fn log_files_without_marker() -> Image {
 }
 
 fn segments(mut image: Image) -> Image {
-    image.retain(|name, _| format::segment_number(name).is_some());
+    image.retain(|name, _| format::parse_segment_file_name(name).is_some());
     image
 }
 
@@ -216,7 +216,7 @@ fn segment_from_another_log_is_detected() {
     let content = image.get_mut(&segment).unwrap();
     let header = format::Header::decode(content).unwrap();
     let mut frame = content[..format::HEADER_BYTES + header.length as usize].to_vec();
-    format::finish_frame(&mut frame, header.log + 1, header.sequence);
+    format::write_frame_header_and_padding(&mut frame, header.log + 1, header.sequence);
     content[..frame.len()].copy_from_slice(&frame);
     assert!(is_reported_damaged(&image));
 }
@@ -244,7 +244,7 @@ fn empty_last_segment_is_removed() {
 }
 
 #[test]
-fn interrupted_log_creation_restarts() {
+fn partly_created_log_is_recreated_on_open() {
     let image = log_files_without_marker();
     let mut first = image[&file_name_at(&image, 0)].clone();
     let second_frame = frame_offsets(&first)[1];
@@ -295,14 +295,14 @@ fn applied_index_outside_log_is_refused() {
 }
 
 #[test]
-fn command_bytes_cannot_forge_frame() {
+fn frame_embedded_in_log_payload_is_ignored() {
     let disk = SimDisk::default();
     let mut log = open(&disk).unwrap();
     // Embed a valid frame of another log, with a high sequence number, at a sector boundary.
     let mut fake = Vec::new();
-    format::begin_frame(&mut fake);
+    format::reserve_frame_header(&mut fake);
     fake.extend_from_slice(b"fake");
-    format::finish_frame(&mut fake, 99, 1000);
+    format::write_frame_header_and_padding(&mut fake, 99, 1000);
     let mut hostile = entry(2, 1, 0);
     let data: Vec<u8> = (0..512)
         .flat_map(|pad| {
@@ -394,9 +394,9 @@ fn data_far_past_log_end_is_detected() {
 /// Wraps an arbitrary payload in a valid frame.
 fn wrap_in_frame(payload: &[u8], sequence: u64) -> Vec<u8> {
     let mut buffer = Vec::new();
-    format::begin_frame(&mut buffer);
+    format::reserve_frame_header(&mut buffer);
     buffer.extend_from_slice(payload);
-    format::finish_frame(&mut buffer, 1, sequence);
+    format::write_frame_header_and_padding(&mut buffer, 1, sequence);
     buffer
 }
 

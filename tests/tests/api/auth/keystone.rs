@@ -204,7 +204,7 @@ async fn malformed_keystone_response_returns_503() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_grants_only_its_own_rights() {
+async fn token_expiry_scope_and_roles_decide_access() {
     let mock = MockKeystone::start().await;
     let node = mock.setup().start().await;
     mock.respond_with("404 Not Found", "{}");

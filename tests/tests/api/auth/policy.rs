@@ -64,7 +64,7 @@ async fn only_valid_policy_changes_are_reloaded() {
 }
 
 #[tokio::test]
-async fn deprecated_defaults_require_no_role() {
+async fn deprecated_policy_defaults_require_no_role() {
     for (enforced, status) in [(true, 403), (false, 200)] {
         let node = Setup::trusted()
             .set("auth.enforce_new_defaults", enforced)
@@ -135,7 +135,7 @@ async fn deprecated_defaults_still_enforce_ownership() {
 }
 
 #[tokio::test]
-async fn rules_can_match_any_image_field() {
+async fn policy_rules_match_image_name_and_properties() {
     let node = start_with_policy(
         "delete_image: \"role:member and 'yes':%(disposable)s\"\n\
          download_image: \"not 'secret':%(name)s\"\n",

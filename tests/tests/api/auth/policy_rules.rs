@@ -459,7 +459,7 @@ const UNCHECKED_RULES: [&str; 11] = [
 ];
 
 #[tokio::test]
-async fn rule_table_covers_every_policy_rule() {
+async fn every_policy_rule_has_a_test_case() {
     let dir = tempfile::tempdir().unwrap();
     let output = glimpse(dir.path(), &["policy", "list", "-o", "json"], &[]).await;
     let rules: Vec<Value> = serde_json::from_str(&output.stdout).unwrap();

@@ -53,7 +53,7 @@ async fn public_image_is_visible_to_everyone() {
 }
 
 #[tokio::test]
-async fn community_image_is_listed_on_request() {
+async fn others_list_community_image_only_with_visibility_filter() {
     let (_node, owner, other, _admin) = start_with_clients().await;
     let id = owner
         .create_active(json!({"visibility": "community"}), "x")

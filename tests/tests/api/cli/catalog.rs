@@ -55,7 +55,7 @@ fn assert_scs_0102(images: &[Value]) {
 }
 
 #[tokio::test]
-async fn rotated_records_meet_scs_0102() {
+async fn catalog_images_meet_scs_metadata_standard() {
     let fixture = CatalogFixture::start("").await;
     fixture.publish(1).await;
     fixture.publish(2).await;
@@ -69,7 +69,7 @@ async fn rotated_records_meet_scs_0102() {
 }
 
 #[tokio::test]
-async fn dry_run_predicts_the_run_and_changes_nothing() {
+async fn catalog_dry_run_predicts_sync_without_changes() {
     let fixture = CatalogFixture::start("keep = 2").await;
     fixture.publish(1).await;
     fixture.publish(2).await;
@@ -85,7 +85,7 @@ async fn dry_run_predicts_the_run_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn wrong_data_is_never_published() {
+async fn catalog_never_publishes_data_with_wrong_checksum() {
     let fixture = CatalogFixture::start("").await;
     for (version, ignores_checksum, digest) in [
         (1, false, sha256_hex(&disk(1))),
@@ -105,7 +105,7 @@ async fn wrong_data_is_never_published() {
 }
 
 #[tokio::test]
-async fn decompressed_image_needs_a_verifying_server() {
+async fn compressed_catalog_image_needs_server_side_checksum_verification() {
     let fixture = CatalogFixture::start("").await;
     let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
     encoder.write_all(&disk(1)).unwrap();
@@ -120,7 +120,7 @@ async fn decompressed_image_needs_a_verifying_server() {
 }
 
 #[tokio::test]
-async fn checksums_are_read_again_after_a_mismatch() {
+async fn catalog_sync_refetches_checksums_after_mismatch() {
     let fixture = CatalogFixture::start("").await;
     fixture.release(2);
     fixture.serve("/SUMS", checksums(1));
@@ -130,7 +130,7 @@ async fn checksums_are_read_again_after_a_mismatch() {
 }
 
 #[tokio::test]
-async fn files_saved_on_windows_work() {
+async fn catalog_accepts_files_with_bom_and_crlf() {
     let fixture = CatalogFixture::start("").await;
     let saved = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
     fixture.write("catalog.toml", &saved(&fixture.catalog("")));
@@ -143,7 +143,7 @@ async fn files_saved_on_windows_work() {
 }
 
 #[tokio::test]
-async fn interrupted_rotation_is_repaired_without_the_mirror() {
+async fn catalog_finishes_interrupted_image_replacement_despite_mirror_failure() {
     let fixture = CatalogFixture::start("").await;
     fixture.publish(1).await;
     fixture.release(2);
@@ -158,7 +158,7 @@ async fn interrupted_rotation_is_repaired_without_the_mirror() {
 }
 
 #[tokio::test]
-async fn name_finds_one_image_after_every_step_of_a_rotation() {
+async fn name_resolves_to_one_image_throughout_catalog_update() {
     let fixture = CatalogFixture::start("").await;
     fixture.publish(1).await;
     let sync = ["sync", "catalog.toml"];
@@ -182,7 +182,7 @@ async fn name_finds_one_image_after_every_step_of_a_rotation() {
 }
 
 #[tokio::test]
-async fn version_that_an_operator_hid_stays_hidden() {
+async fn catalog_sync_leaves_manually_hidden_image_hidden() {
     let fixture = CatalogFixture::start("").await;
     let image = fixture.publish(1).await;
     let client = fixture.node.client();
@@ -195,7 +195,7 @@ async fn version_that_an_operator_hid_stays_hidden() {
 }
 
 #[tokio::test]
-async fn rolled_back_build_stays_skipped() {
+async fn catalog_never_reimports_rolled_back_build() {
     let fixture = CatalogFixture::start("").await;
     fixture.run(&["rollback", NAME], 1, "has no image").await;
     fixture.publish(1).await;
@@ -214,7 +214,7 @@ async fn rolled_back_build_stays_skipped() {
 }
 
 #[tokio::test]
-async fn prune_needs_an_answer_from_every_region() {
+async fn catalog_prunes_only_images_unused_in_every_region() {
     let fixture = CatalogFixture::start("keep = 1").await;
     let old = fixture.publish(1).await;
     fixture.publish(2).await;
@@ -259,7 +259,7 @@ async fn prune_needs_an_answer_from_every_region() {
 }
 
 #[tokio::test]
-async fn other_images_are_left_alone() {
+async fn catalog_sync_leaves_unmanaged_images_unchanged() {
     let fixture = CatalogFixture::start("").await;
     let client = fixture.node.client();
     let copy = json!({
@@ -302,7 +302,7 @@ async fn invalid_catalog_is_a_usage_error() {
 }
 
 #[tokio::test]
-async fn init_prints_the_chosen_examples() {
+async fn catalog_init_prints_chosen_examples() {
     let fixture = CatalogFixture::start("").await;
     let output = fixture
         .run(&["init", "ubuntu-24.04", "debian-13"], 0, NAME)
@@ -313,7 +313,7 @@ async fn init_prints_the_chosen_examples() {
 }
 
 #[tokio::test]
-async fn builds_of_one_day_get_different_names() {
+async fn same_day_catalog_builds_get_distinct_image_names() {
     let fixture = CatalogFixture::start("").await;
     for version in 1..=3 {
         fixture.publish(version).await;

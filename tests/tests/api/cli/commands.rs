@@ -28,7 +28,7 @@ fn problem_keys(problems: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn check_names_every_invalid_key() {
+async fn config_check_names_every_invalid_key() {
     for (text, wanted) in [
         (
             "[limits]\nimage_size_capp = 1",
@@ -75,7 +75,7 @@ fn warning_keys(report: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn check_warns_about_likely_mistakes() {
+async fn config_check_warns_about_likely_mistakes() {
     let node = Node::start().await;
     let text = format!(
         "[api]\nlisten = \"{}\"\n[node]\ndata_dir = \"absent/data\"\n\
@@ -191,7 +191,7 @@ async fn unwritable_stdout_causes_no_panic() {
 }
 
 #[tokio::test]
-async fn check_names_invalid_variables_or_files() {
+async fn config_check_names_invalid_variables_or_files() {
     let (code, report) = run_check("", &[("GLIMPSE_LIMITS__NO_SUCH_KEY", "1")]).await;
     assert_eq!(code, Some(2));
     assert!(
@@ -234,7 +234,7 @@ async fn check_prints_effective_configuration_with_warnings() {
 }
 
 #[tokio::test]
-async fn check_shows_no_secret() {
+async fn config_check_never_prints_secrets() {
     let secret = "hunter2-and-then-some";
     let text = format!("[auth.keystone]\npassword = \"{secret}\"\n");
     for (more, code) in [("", 0), ("no_such_key = 1", 2), ("[", 2)] {
@@ -319,7 +319,7 @@ async fn completions_are_written_for_every_shell() {
 }
 
 #[tokio::test]
-async fn manual_pages_need_existing_directory() {
+async fn man_command_writes_pages_only_into_existing_directory() {
     let folder = tempfile::tempdir().unwrap();
     let output = glimpse(folder.path(), &["man", "."], &[]).await;
     assert_eq!(output.code, Some(0), "{}", output.stderr);
@@ -387,7 +387,7 @@ async fn serve_rejects_same_configuration_as_check() {
 }
 
 #[tokio::test]
-async fn check_warns_about_unusable_values() {
+async fn config_check_warns_about_unusable_values() {
     let settings = [
         ("api.public_endpoint", "'https://images.example.org/v2/'"),
         ("api.healthcheck_enable_files", "['absent']"),

@@ -131,7 +131,7 @@ async fn doctor_reports_failing_store_or_worker() {
 }
 
 #[tokio::test]
-async fn doctor_warns_about_unknown_results() {
+async fn doctor_warns_when_background_checks_lack_results() {
     let node = Node::start().await;
     for worker in ["store-auditor", "updater"] {
         node.command_ok(&["worker", "pause", worker]).await;

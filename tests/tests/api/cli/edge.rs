@@ -157,7 +157,7 @@ async fn failed_edge_up_writes_no_configuration() {
 }
 
 #[tokio::test]
-async fn edge_up_uses_cloud_without_saving_credentials() {
+async fn edge_up_reads_clouds_yaml_without_saving_credentials() {
     let upstream = Node::start().await;
     let host = Host::new();
     let auth = json!({"endpoint": url(&upstream), "token": "a secret"});
@@ -237,7 +237,7 @@ async fn edges_sharing_one_ca_form_site() {
 }
 
 #[tokio::test]
-async fn external_ca_requires_matching_key() {
+async fn edge_setup_rejects_ca_with_mismatched_key() {
     let upstream = Node::start().await;
     let host = Host::new();
     let mut params = CertificateParams::default();
@@ -272,7 +272,7 @@ async fn external_ca_requires_matching_key() {
 }
 
 #[tokio::test]
-async fn status_reports_hit_rate_with_link_state() {
+async fn edge_status_reports_hit_ratio_and_upstream_outage() {
     let mut upstream = Node::start().await;
     let edge = start_edge(&upstream).await;
     let id = upstream
@@ -429,7 +429,7 @@ async fn prefetch_follow_fetches_new_matching_images() {
 }
 
 #[tokio::test]
-async fn learned_boot_set_pins_on_another_edge() {
+async fn another_edge_can_pin_learned_boot_chunks() {
     let upstream = Node::start().await;
     let (learner, cold) = tokio::join!(start_edge(&upstream), start_edge(&upstream));
     let client = upstream.client();
@@ -480,7 +480,7 @@ async fn learned_boot_set_pins_on_another_edge() {
 }
 
 #[tokio::test]
-async fn prefetch_is_scheduled_with_rate_limit() {
+async fn prefetch_obeys_start_time_and_rate_limit() {
     let upstream = Node::start().await;
     let edge = start_edge(&upstream).await;
     let id = upstream

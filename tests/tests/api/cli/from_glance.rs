@@ -148,7 +148,7 @@ async fn unreadable_glance_config_exits_with_2() {
 }
 
 #[tokio::test]
-async fn remote_stores_are_converted() {
+async fn glance_rbd_s3_and_swift_stores_are_converted() {
     let folder = tempfile::tempdir().unwrap();
     let api = "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = a:rbd, b:s3, c:swift, d:swift\n\
         [glance_store]\ndefault_backend = b\n[a]\nrbd_store_ceph_conf = /nonexistent\n\
@@ -396,7 +396,7 @@ async fn conversion_ignores_paste_filters_outside_pipeline() {
 }
 
 #[tokio::test]
-async fn unknown_pipeline_defaults_to_requiring_tokens() {
+async fn unknown_paste_pipeline_converts_to_keystone_auth() {
     for (filters, named) in [
         ("own anyone", "[filter:own]"),
         ("absent anyone", "\"absent\""),
@@ -410,7 +410,7 @@ async fn unknown_pipeline_defaults_to_requiring_tokens() {
 }
 
 #[tokio::test]
-async fn password_survives_escaping_of_output() {
+async fn converted_password_survives_terminal_escaping() {
     let folder = tempfile::tempdir().unwrap();
     let password = "a\\\"\u{202e}b";
     let text = format!(
@@ -426,7 +426,7 @@ async fn password_survives_escaping_of_output() {
 }
 
 #[tokio::test]
-async fn files_beside_drop_in_directory_are_detected() {
+async fn conversion_finds_policy_and_schema_beside_config_directory() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{SMALL}[DEFAULT]\nshow_image_direct_url = true\n");
     let files = [

@@ -324,7 +324,7 @@ async fn list_applies_filters_across_pages() {
 }
 
 #[tokio::test]
-async fn unique_names_resolve_to_ids() {
+async fn image_commands_accept_only_unambiguous_names() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
     let one = client.create_queued(json!({"name": "twin"})).await;

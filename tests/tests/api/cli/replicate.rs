@@ -44,7 +44,7 @@ async fn replication_converges_despite_kills() {
 }
 
 #[tokio::test]
-async fn only_missing_chunks_are_transferred() {
+async fn replication_transfers_only_missing_chunks() {
     let (a, b) = start_two_nodes().await;
     let base = random_bytes(3 * MIB, 0);
     let data = |seed| [&base[..], &vec![0; MIB], &random_bytes(1000, seed)].concat();
@@ -303,7 +303,7 @@ async fn dump_loads_over_unreliable_link() {
 }
 
 #[tokio::test]
-async fn upload_adapts_to_target_part_limits() {
+async fn replication_adapts_to_target_upload_size_limits() {
     let bounded = Setup::new()
         .set("limits.resumable_max_append", "1MiB")
         .set("import.staging_size", "2MiB");
@@ -369,7 +369,7 @@ async fn replication_survives_interrupted_source_or_corrupt_base() {
 }
 
 #[tokio::test]
-async fn killed_dump_resumes() {
+async fn killed_image_dump_resumes_on_rerun() {
     let (a, b) = start_two_nodes().await;
     let dump = a.folder().join("dump");
     let from = url(&a);
@@ -470,7 +470,7 @@ async fn replicated_image_omits_key_deletion_policy() {
 }
 
 #[tokio::test]
-async fn each_site_uses_its_own_ca() {
+async fn replication_uses_ca_certificate_configured_per_cloud() {
     let a = Node::start().await;
     let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(a.folder());

@@ -67,7 +67,7 @@ fn count_entries(directory: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn list_shows_store_availability_by_weight() {
+async fn store_list_shows_availability_in_weight_order() {
     let folder = folder_with("path = 'images'");
     let list = parse_stdout(&run_store_command(&folder, &["list", "-o", "json"], 0).await);
     assert_eq!(
@@ -134,7 +134,7 @@ async fn check_continues_after_unreachable_store() {
 }
 
 #[tokio::test]
-async fn check_never_writes_missing_or_foreign_directories() {
+async fn store_check_never_writes_missing_or_foreign_directories() {
     let other = Node::start().await;
     let folder = folder_with(&format!(
         "directories = [{{ path = 'images' }}, {{ path = 'absent' }}, {{ path = {:?} }}]",
@@ -178,7 +178,7 @@ async fn stat_resolves_location_to_store_object() {
 }
 
 #[tokio::test]
-async fn stat_errors_omit_credentials() {
+async fn store_stat_errors_omit_credentials() {
     let folder = folder_with("path = 'images'");
     let missing = format!("file://{}/images/x", folder.path().display());
     for (url, expected_text) in [

@@ -93,7 +93,7 @@ async fn upload_is_recoverable_after_log_tail_damage() {
 }
 
 #[tokio::test]
-async fn saved_torn_write_suspends_data_expiry() {
+async fn reaper_keeps_expired_data_while_torn_log_file_exists() {
     let mut node = replicated_setup()
         .set("workers.reaper.keep_deleted", "1h")
         .start()
@@ -167,7 +167,7 @@ async fn upload(node: &Node, id: &str) {
 }
 
 #[tokio::test]
-async fn data_unknown_to_older_registry_is_recoverable() {
+async fn image_data_is_recoverable_after_registry_rollback() {
     let stage =
         async |node: &Node, id: &str| drop(node.client().stage(id, "only copy").await.expect(204));
     let uploaded = with_older_registry(replicated_setup(), upload).await;
@@ -188,7 +188,7 @@ async fn data_unknown_to_older_registry_is_recoverable() {
 }
 
 #[tokio::test]
-async fn ingest_never_overwrites_unrecorded_object() {
+async fn upload_or_import_quarantines_existing_unrecorded_object() {
     for ingest_path in ["upload", "resumable upload", "import", "failed import"] {
         let setup = Setup::new()
             .set("registry.type", "replicated")
@@ -230,7 +230,7 @@ async fn ingest_never_overwrites_unrecorded_object() {
 }
 
 #[tokio::test]
-async fn doctor_lists_object_of_lost_image() {
+async fn doctor_lists_object_whose_image_record_is_lost() {
     let create =
         async |node: &Node, _: &str| drop(node.client().create_active(json!({}), "data").await);
     let (node, _) = with_older_registry(replicated_setup(), create).await;

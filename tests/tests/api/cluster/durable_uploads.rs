@@ -215,7 +215,7 @@ async fn min_copies_3_requires_three_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn min_copies_1_requires_no_peer() {
+async fn upload_succeeds_without_peer_when_min_copies_is_1() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let mut nodes = start_two(|_| fast().set("cluster.min_copies", 1)).await;
     nodes[1].kill();
@@ -229,7 +229,7 @@ async fn min_copies_1_requires_no_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_copies_3_third_copy_follows_upload() {
+async fn upload_eventually_gets_three_configured_copies() {
     let fast = || with_fast_workers(with_long_election_timeout(Setup::new()));
     let nodes = start_each(3, || fast().set("cluster.copies", 3)).await;
     let client = nodes[0].client();

@@ -290,7 +290,7 @@ async fn node_without_quorum_fails_healthcheck() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copy_on_dead_node_is_not_corrupt() {
+async fn copy_on_dead_node_is_not_reported_corrupt() {
     let mut nodes = start_with_local_disks(3, 1).await;
     let asked = wait_for_leader(&nodes).await;
     let dead = (asked + 1) % 3;

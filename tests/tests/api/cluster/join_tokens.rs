@@ -170,7 +170,7 @@ async fn certificates_renew_without_founding_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_from_any_member_replaces_founder() {
+async fn founding_node_is_replaceable_with_another_members_token() {
     let shared = tempdir().unwrap();
     let ([mut first, second, third], _) =
         start_three_nodes(|name| setup_with_name(shared.path(), name)).await;
@@ -341,7 +341,7 @@ async fn connection_without_certificate_can_only_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn non_loopback_address_requires_ca() {
+async fn non_loopback_cluster_address_requires_ca() {
     // These nodes are only configured, so nothing connects to the advertised name.
     let beyond_loopback = || {
         named_setup(Setup::new(), "one")
@@ -377,7 +377,7 @@ async fn non_loopback_address_requires_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn erased_member_founds_no_new_cluster() {
+async fn wiped_member_exits_with_advice_to_rejoin() {
     let (mut nodes, _) = start_three_nodes(|name| {
         named_setup(
             crate::cluster::with_long_election_timeout(Setup::new()),

@@ -38,7 +38,7 @@ async fn last_intact_copy_cannot_be_deleted() {
 }
 
 #[tokio::test]
-async fn reaper_restores_copy_if_other_is_corrupt() {
+async fn copy_deletion_is_undone_if_remaining_copy_is_corrupt() {
     let setup = Setup::new().set("workers.reaper.interval", "50ms");
     let node = setup.add_file_store("other").start().await;
     let id = create_in_all_stores(&node).await;
@@ -182,7 +182,7 @@ async fn images_in_removed_store_can_be_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_image_blocks_only_its_holders_drain() {
+async fn drain_waits_only_if_node_has_lost_images_file() {
     let mut nodes = start_each(3, || {
         crate::cluster::node_local_stores::with_one_copy(Setup::new())
     })
@@ -213,7 +213,7 @@ async fn lost_image_blocks_only_its_holders_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn file_from_former_member_blocks_node_removal() {
+async fn unrecorded_last_copy_blocks_node_removal() {
     let nodes = start_each(3, || {
         crate::cluster::node_local_stores::with_one_copy(Setup::new())
     })

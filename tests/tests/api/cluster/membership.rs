@@ -375,7 +375,7 @@ async fn removed_or_erased_node_rejects_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sole_bootstrap_node_founds_no_second_cluster() {
+async fn wiped_sole_bootstrap_node_refuses_to_start() {
     let shared = tempfile::tempdir().unwrap();
     let mut first = setup(shared.path()).member(&[free_port()], 0).start().await;
     let address = member_address(&first, "node-0").await;
@@ -395,7 +395,7 @@ async fn sole_bootstrap_node_founds_no_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn isolated_erased_member_founds_no_cluster() {
+async fn wiped_member_with_bootstrap_list_waits_for_quorum() {
     let shared = tempfile::tempdir().unwrap();
     let (first, one) = named_setup(setup(shared.path()), "one");
     let mut first = first.start().await;

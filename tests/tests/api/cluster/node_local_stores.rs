@@ -158,7 +158,7 @@ async fn node_with_sole_copies_cannot_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replacement_reports_images_that_would_be_lost() {
+async fn node_replacement_reports_images_it_loses() {
     let mut nodes = start().await;
     let id = nodes[2].client().create_active(json!({}), "data").await;
     nodes[2].kill();
@@ -194,7 +194,7 @@ async fn standalone_data_stays_attributed_to_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_of_replaced_node_do_not_count() {
+async fn node_removal_check_ignores_copies_on_replaced_node() {
     let mut nodes = start().await;
     let id = nodes[0].client().create_active(json!({}), "data").await;
     copy_to_second(&nodes[2], &id).await;

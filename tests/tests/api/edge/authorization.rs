@@ -11,7 +11,7 @@ use super::{
 };
 
 #[tokio::test]
-async fn cached_image_follows_upstream_denial() {
+async fn edge_denies_cached_image_when_upstream_denies() {
     for upstream in [
         UpstreamNode::start().await,
         UpstreamNode::without_chunk_api().await,
@@ -209,7 +209,7 @@ async fn reused_id_never_serves_old_data() {
 }
 
 #[tokio::test]
-async fn unauthorized_write_keeps_cached_authorizations() {
+async fn write_to_other_image_keeps_cached_authorizations() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let edge = upstream.edge_setup().start().await;
     let (id, _) = upstream.upload_image(1000, 7).await;

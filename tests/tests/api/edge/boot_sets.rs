@@ -73,7 +73,7 @@ async fn boot_recording_ignores_probes_and_full_downloads() {
 }
 
 #[tokio::test]
-async fn pinned_boot_set_persists() {
+async fn pinned_boot_chunks_survive_restart_and_cache_pressure() {
     let upstream = UpstreamNode::start().await;
     let mut edge = upstream
         .edge_setup()
@@ -157,7 +157,7 @@ async fn boot_set_is_fetched_in_read_order() {
 }
 
 #[tokio::test]
-async fn running_guest_reads_are_not_boots() {
+async fn boot_recording_starts_only_at_first_byte() {
     let upstream = UpstreamNode::without_chunk_api().await;
     let edge = upstream
         .edge_setup()

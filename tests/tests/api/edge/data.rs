@@ -156,7 +156,7 @@ async fn image_larger_than_cache_is_served() {
 }
 
 #[tokio::test]
-async fn chained_edge_reads_from_offline_parent() {
+async fn child_edge_downloads_while_parent_edge_lacks_upstream() {
     let upstream = UpstreamNode::start().await;
     let region = upstream.edge_setup().start().await;
     let host = edge_setup(&url(&region)).start().await;
@@ -223,7 +223,7 @@ async fn prefetch_respects_link_rate() {
 }
 
 #[tokio::test]
-async fn prefetch_window_does_not_delay_clients() {
+async fn closed_prefetch_window_does_not_delay_downloads() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
         .edge_setup()

@@ -76,7 +76,7 @@ async fn property_selects_delta_base() {
 }
 
 #[tokio::test]
-async fn compressed_image_is_sent_in_whole_chunks() {
+async fn compressed_image_is_transferred_without_deltas() {
     // The data must be compressible: Deflate copies random data unchanged, so the two images would share blocks.
     let disk = Vec::from_iter(random_bytes(12 * MIB, 1).iter().map(|byte| byte & 0x0f));
     let [base, data] = [&disk[..], &rebuilt_image(&disk, 2)[..]].map(|plain| {
@@ -136,7 +136,7 @@ async fn unavailable_deltas_fall_back_to_whole_chunks() {
 }
 
 #[tokio::test]
-async fn unusable_delta_bases_are_declined_identically() {
+async fn unrelated_forbidden_or_missing_delta_base_is_declined() {
     let upstream = UpstreamNode::start().await;
     let client = owner_client(&upstream.node);
     let stranger = upstream.node.client_of(&Persona::member("stranger"));

@@ -52,7 +52,7 @@ async fn assert_held_chunk(node: &Node, id: &str, token: &str, data: &Bytes, ind
 }
 
 #[tokio::test]
-async fn hold_serves_withdrawn_image() {
+async fn hold_token_reads_deactivated_private_or_deleted_image() {
     let mut node = eager_reaper().start().await;
     let admin = node.client_of(&Persona::admin());
     let host = node.client_of(&Persona::member("host"));
@@ -82,7 +82,7 @@ async fn hold_serves_withdrawn_image() {
 }
 
 #[tokio::test]
-async fn hold_serves_restorable_deleted_image() {
+async fn hold_token_reads_soft_deleted_image() {
     let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
     let node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
@@ -132,7 +132,7 @@ async fn holding_nonpublic_image_requires_service_role() {
 }
 
 #[tokio::test]
-async fn each_project_has_one_hold_on_image() {
+async fn image_hold_token_is_stable_per_project() {
     let node = Setup::trusted().start().await;
     let (id, _) = create_public(&node.client_of(&Persona::admin()), 1).await;
     let first = acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await;
@@ -147,7 +147,7 @@ async fn each_project_has_one_hold_on_image() {
 }
 
 #[tokio::test]
-async fn operator_can_end_listed_holds() {
+async fn operator_can_list_and_release_image_holds() {
     let node = eager_reaper().start().await;
     let admin = node.client_of(&Persona::admin());
     let (id, _) = create_public(&admin, 1).await;

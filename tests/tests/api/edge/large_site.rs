@@ -80,7 +80,7 @@ async fn site_behind_links(upstream: &UpstreamNode) -> (Vec<Node>, Vec<FaultProx
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edge_without_neighbours_rediscovers_site() {
+async fn isolated_edge_rediscovers_surviving_peers() {
     let upstream = UpstreamNode::start().await;
     let (others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.start().await;
@@ -112,7 +112,7 @@ async fn edge_without_neighbours_rediscovers_site() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn silent_peer_is_detected_beyond_neighbours() {
+async fn download_completes_when_unmonitored_peer_hangs() {
     let upstream = UpstreamNode::start().await;
     let (_others, links, setup) = site_behind_links(&upstream).await;
     let edge = setup.set("edge.health_timeout", "3s").start().await;

@@ -214,7 +214,7 @@ async fn busy_project_cannot_monopolize_link() {
 }
 
 #[tokio::test]
-async fn download_without_ranges_queues_as_bulk_transfer() {
+async fn download_from_rangeless_upstream_waits_for_link_permit() {
     let data = random_bytes(2 * MIB, 3);
     let upstream = StallingUpstream::start(&data, |head| head.contains("priority: u=5")).await;
     let edge = edge_with_long_timeouts(&upstream.mock.url).start().await;

@@ -137,7 +137,7 @@ async fn disabling_chunk_api_removes_edge_routes() {
 }
 
 #[tokio::test]
-async fn stored_boots_are_limited_per_project() {
+async fn node_keeps_three_boot_recordings_per_project() {
     let setup = Setup::trusted().set("auth.allow_anonymous", true);
     let mut node = setup.start().await;
     let admin = node.client_of(&Persona::admin());
@@ -203,7 +203,7 @@ async fn access_changes_emit_per_image_events() {
 }
 
 #[tokio::test]
-async fn event_stream_requires_image_ticket() {
+async fn invalid_event_ticket_reports_image_as_changed() {
     let (node, twin) = tokio::join!(Node::start(), Node::start());
     let client = node.client();
     let absent = Uuid::new_v4().to_string();
@@ -228,7 +228,7 @@ async fn event_stream_requires_image_ticket() {
 }
 
 #[tokio::test]
-async fn bounded_event_streams_do_not_block_shutdown() {
+async fn event_streams_are_limited_and_end_at_shutdown() {
     let mut node = Setup::new()
         .set("api.events.max_streams", 1)
         .set("api.events.patience", "30s")

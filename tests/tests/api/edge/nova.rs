@@ -234,7 +234,7 @@ async fn disk_on_a_seeded_image_counts_as_use() {
 }
 
 #[tokio::test]
-async fn withdrawn_image_stays_while_in_use() {
+async fn deleted_image_stays_in_nova_cache_while_used() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let nova = Instances::new();
     let edge = nova.edge_setup(&url, SEED_ALL).start().await;
@@ -449,7 +449,7 @@ async fn seeding_waits_for_nova_lock() {
 }
 
 #[tokio::test]
-async fn seeded_file_survives_nova_cache_cleanup() {
+async fn edge_touches_and_restores_nova_cache_entry() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
@@ -471,7 +471,7 @@ async fn seeded_file_survives_nova_cache_cleanup() {
 }
 
 #[tokio::test]
-async fn seeding_preserves_format_that_disks_expect() {
+async fn seeding_skips_image_while_disk_expects_other_format() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();
@@ -529,7 +529,7 @@ async fn kill_during_seeding_leaves_no_partial_file() {
 }
 
 #[tokio::test]
-async fn lazy_links_require_running_mount() {
+async fn lazy_image_is_skipped_without_fuse_mount() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
     let nova = Instances::new();

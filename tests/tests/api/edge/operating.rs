@@ -16,7 +16,7 @@ async fn command_json(edge: &Node, command: &str, code: i32) -> Value {
 }
 
 #[tokio::test]
-async fn reload_applies_only_live_keys() {
+async fn edge_reload_applies_only_reloadable_settings() {
     let upstream = UpstreamNode::start().await;
     let mut edge = upstream.edge_setup().start().await;
     edge.configure("edge.link.rate", "8MiB");
@@ -135,7 +135,7 @@ async fn audit_drops_corrupt_chunk_that_no_client_reads() {
 }
 
 #[tokio::test]
-async fn rate_of_zero_disables_audit() {
+async fn zero_audit_rate_disables_cache_audit() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
         .edge_setup()

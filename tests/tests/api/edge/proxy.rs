@@ -175,7 +175,7 @@ async fn smuggled_requests_never_reach_upstream() {
 }
 
 #[tokio::test]
-async fn forwarded_body_has_single_framing() {
+async fn proxy_never_sends_both_content_length_and_chunked() {
     let (mock, mut connections) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url).start().await;
     let sized = "content-length: 3\r\n";

@@ -101,7 +101,7 @@ async fn edge_certificates_renew_offline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn issued_certificates_are_listed_once() {
+async fn repeated_edge_up_records_issued_certificate_once() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let setup = Setup::new();
@@ -194,7 +194,7 @@ async fn certificate_revocation_persists_across_site() {
 
 /// Only the first edge knows the others, and they are more than its four neighbours.
 #[tokio::test(flavor = "multi_thread")]
-async fn revocation_spreads_from_unmonitored_edge() {
+async fn certificate_revocation_spreads_from_edge_unknown_to_peers() {
     let upstream = Node::start().await;
     let ca = tempdir().unwrap();
     let mut edges = start_site(&upstream, ca.path(), &["1h"; 6]).await;

@@ -252,7 +252,7 @@ async fn strict_edge_never_proxies_image_data() {
 }
 
 #[tokio::test]
-async fn range_support_is_probed_again() {
+async fn edge_resumes_range_requests_after_one_upstream_refusal() {
     let data = random_bytes(9 * MIB, 10);
     let record = image_record(&data);
     let sent = data.clone();

@@ -72,7 +72,7 @@ async fn running_download_outlives_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn chained_download_outlives_its_token() {
+async fn download_through_two_edges_survives_token_expiry() {
     let upstream = KeystoneUpstream::start(true).await;
     let region = small_edge(&upstream.node).start().await;
     let host = small_edge(&region).start().await;
@@ -83,7 +83,7 @@ async fn chained_download_outlives_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn token_expiry_aborts_download_from_plain_upstream() {
+async fn token_expiry_aborts_download_without_chunk_api() {
     let upstream = KeystoneUpstream::start(false).await;
     let edge = small_edge(&upstream.node).start().await;
     let mut download = start_download(&client_with_new_token(&edge), &upstream.id).await;

@@ -56,7 +56,7 @@ async fn listing_image_tasks_requires_visible_image() {
 }
 
 #[tokio::test]
-async fn empty_task_list_requires_admin() {
+async fn task_api_requires_admin() {
     let (_node, owner, _other, admin) = start_clients().await;
     let one = "/v2/tasks/11111111-2222-3333-4444-555555555555";
     let list = admin.get("/v2/tasks").await.expect(200).json();
@@ -108,7 +108,7 @@ async fn disabled_cache_api_still_checks_policy() {
 }
 
 #[tokio::test]
-async fn locations_cannot_be_added_without_suitable_store() {
+async fn location_api_rejects_unauthorized_and_invalid_requests() {
     let (node, owner, _other, admin) = start_clients().await;
     let service = node.client_of(&Persona::new(
         "operators",

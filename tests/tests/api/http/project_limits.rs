@@ -284,7 +284,7 @@ async fn quota_leaves_store_space_for_other_projects() {
 }
 
 #[tokio::test]
-async fn one_project_cannot_exhaust_name_lookups() {
+async fn one_project_cannot_exhaust_url_check_slots() {
     let origin = Origin::start().await;
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent_url = format!("http://{}/image", silent.local_addr().unwrap());

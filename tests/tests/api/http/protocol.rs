@@ -55,7 +55,7 @@ async fn wrong_method_returns_405_with_allow_header() {
 }
 
 #[tokio::test]
-async fn unusual_methods_get_expected_status() {
+async fn options_succeeds_and_unknown_http_methods_are_rejected() {
     let node = Node::start().await;
     let response = node
         .client()
@@ -188,7 +188,7 @@ async fn unexpected_request_body_is_rejected() {
 
 /// As in Glance's route table, the list route accepts a body and ignores it.
 #[tokio::test]
-async fn harmless_request_body_is_ignored() {
+async fn list_and_usage_requests_ignore_request_body() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -496,7 +496,7 @@ async fn disable_file_fails_healthcheck() {
 }
 
 #[tokio::test]
-async fn forwarded_headers_require_trusted_proxy() {
+async fn forwarded_headers_affect_links_only_when_enabled() {
     let forwarded = |node: &Node| {
         node.client()
             .with_header("x-forwarded-proto", "https")

@@ -48,7 +48,7 @@ async fn versions_path_lists_versions_with_200() {
 }
 
 #[tokio::test]
-async fn version_documents_need_no_identity() {
+async fn version_discovery_needs_no_authentication() {
     let node = Setup::trusted().start().await;
     node.client().get("/").await.expect(300);
     node.client().get("/versions").await.expect(200);

@@ -46,7 +46,7 @@ async fn empty_create_request_uses_defaults() {
 }
 
 #[tokio::test]
-async fn create_response_has_discovery_headers() {
+async fn create_response_headers_name_location_stores_and_methods() {
     let node = Setup::new().add_file_store("second").start().await;
     let response = node.client().create(json!({})).await.expect(201);
     let location = format!(
@@ -118,7 +118,7 @@ async fn properties_are_validated_against_schema() {
 }
 
 #[tokio::test]
-async fn create_stores_client_fields() {
+async fn image_creation_saves_all_submitted_fields() {
     let node = Node::start().await;
     let body = json!({
         "id": "9a1b2c3d-0000-4000-8000-00000000abcd",
@@ -267,7 +267,7 @@ async fn duplicate_tags_are_merged() {
 }
 
 #[tokio::test]
-async fn create_enforces_metadata_quotas() {
+async fn image_creation_enforces_property_and_tag_quotas() {
     let node = Setup::new()
         .set("limits.image_property_quota", 2)
         .set("limits.image_tag_quota", 2)

@@ -23,7 +23,7 @@ async fn deleted_image_disappears_immediately() {
 }
 
 #[tokio::test]
-async fn reaper_removes_bytes_from_store() {
+async fn deleted_image_data_is_removed_from_store() {
     let node = Node::start().await;
     let client = node.client();
     let kept = client.create_active(json!({}), random_bytes(5000, 1)).await;

@@ -52,7 +52,7 @@ async fn empty_list_has_no_next_link() {
 }
 
 #[tokio::test]
-async fn list_entries_match_show() {
+async fn listed_image_equals_individually_fetched_image() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -152,7 +152,7 @@ async fn page_links_preserve_query() {
 }
 
 #[tokio::test]
-async fn marker_must_be_visible_image() {
+async fn pagination_marker_must_be_visible_image() {
     let node = Setup::trusted().start().await;
     let alpha = node.client_of(&Persona::member("alpha"));
     let beta = node.client_of(&Persona::member("beta"));
@@ -173,7 +173,7 @@ async fn marker_must_be_visible_image() {
 }
 
 #[tokio::test]
-async fn deleted_marker_requires_prior_visibility() {
+async fn deleted_image_as_page_marker_requires_prior_visibility() {
     for keep in ["0s", "1h"] {
         let setup = Setup::trusted().set("workers.reaper.keep_deleted", keep);
         let node = setup.start().await;
@@ -281,7 +281,7 @@ async fn paging_continues_after_another_node_deleted_marker() {
 }
 
 #[tokio::test]
-async fn filtered_out_marker_keeps_its_position() {
+async fn paging_continues_after_marker_excluded_by_filter() {
     let node = Node::start().await;
     let client = node.client();
     let first = client
@@ -301,7 +301,7 @@ async fn filtered_out_marker_keeps_its_position() {
 }
 
 #[tokio::test]
-async fn every_key_sorts_in_both_directions() {
+async fn image_list_sorts_by_every_key_both_ways() {
     let node = Node::start().await;
     let client = node.client();
     for (name, size) in [(Some("b"), 3), (Some("a"), 1), (None, 2)] {
@@ -385,7 +385,7 @@ async fn invalid_sort_returns_400() {
 }
 
 #[tokio::test]
-async fn fields_filter_by_equality() {
+async fn image_list_filters_by_exact_field_value() {
     let node = Node::start().await;
     let client = node.client();
     let id = client
@@ -471,7 +471,7 @@ async fn filter_operators_support_quoted_text() {
 }
 
 #[tokio::test]
-async fn name_may_contain_colons() {
+async fn name_filter_matches_names_with_colons() {
     let node = Node::start().await;
     let client = node.client();
     for name in [
@@ -799,7 +799,7 @@ async fn list_ends_where_policy_hides_whole_page() {
 }
 
 #[tokio::test]
-async fn filter_count_is_limited() {
+async fn image_list_rejects_too_many_filters() {
     let node = Node::start().await;
     let client = node.client();
     let id = client

@@ -202,7 +202,7 @@ async fn location_sets_hashes_only_on_queued_images() {
 }
 
 #[tokio::test]
-async fn location_quota_is_enforced() {
+async fn adding_locations_enforces_count_and_storage_quotas() {
     let node = setup().set("limits.image_location_quota", 2).start().await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -478,7 +478,7 @@ async fn location_hashing_resumes_after_kill() {
 }
 
 #[tokio::test]
-async fn location_scheme_determines_required_role() {
+async fn adding_and_listing_locations_require_suitable_roles() {
     let node = setup().set("auth.mode", "trusted-headers").start().await;
     let origin = Origin::start().await;
     origin.put("image", "data");

@@ -34,7 +34,7 @@ async fn start_clients_with(setup: Setup) -> MemberClients {
 }
 
 #[tokio::test]
-async fn new_member_is_pending() {
+async fn new_image_member_has_pending_status() {
     let clients = start_clients().await;
     let id = clients
         .owner
@@ -77,7 +77,7 @@ async fn malformed_or_duplicate_member_is_rejected() {
 }
 
 #[tokio::test]
-async fn only_member_sets_membership_status() {
+async fn only_member_or_admin_sets_membership_status() {
     let clients = start_clients().await;
     let id = clients
         .owner

@@ -277,7 +277,7 @@ async fn base_attributes_cannot_be_removed() {
 }
 
 #[tokio::test]
-async fn optional_attributes_accept_null() {
+async fn patch_can_set_image_name_to_null() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({"name": "x"})).await;
@@ -410,7 +410,7 @@ async fn owner_or_visibility_changes_follow_policy() {
 }
 
 #[tokio::test]
-async fn patch_advances_only_updated_at() {
+async fn patch_keeps_created_at_and_never_lowers_updated_at() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
@@ -421,7 +421,7 @@ async fn patch_advances_only_updated_at() {
 }
 
 #[tokio::test]
-async fn location_patch_requires_matching_store() {
+async fn duplicate_unsupported_or_last_location_patches_are_rejected() {
     let node = Setup::new()
         .set("api.show_multiple_locations", true)
         .start()

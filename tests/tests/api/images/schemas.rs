@@ -113,7 +113,7 @@ async fn schema_lists_configured_formats() {
 }
 
 #[tokio::test]
-async fn collections_have_schemas_of_their_own() {
+async fn image_list_and_member_schemas_are_served() {
     let node = Node::start().await;
     let images = schema(&node, "images").await;
     has_properties(&images, &["first", "next", "schema", "images"]);
@@ -238,7 +238,7 @@ async fn every_schema_name_is_served() {
 }
 
 #[tokio::test]
-async fn import_methods_of_configuration_are_offered() {
+async fn import_info_lists_configured_methods() {
     let info = async |node: &Node| {
         node.client()
             .get("/v2/info/import")

@@ -6,7 +6,7 @@ use glimpse_tests::{Node, Persona, Setup, md5_hex, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 #[tokio::test]
-async fn active_image_shows_data_fields() {
+async fn active_image_shows_size_hashes_and_stores() {
     let node = Node::start().await;
     let data = random_bytes(100_000, 1);
     let id = node.client().create_active(json!({}), data.clone()).await;

@@ -112,7 +112,7 @@ async fn import_task_appears_in_every_task_view() {
 }
 
 #[tokio::test]
-async fn cancelled_task_is_rolled_back() {
+async fn cancelled_import_task_is_rolled_back() {
     // Run one import at a time, so that the last task stays queued.
     let node = Setup::trusted()
         .add_file_store("b")
@@ -330,7 +330,7 @@ async fn task_input_is_hidden_from_other_projects() {
 }
 
 #[tokio::test]
-async fn import_store_list_is_bounded() {
+async fn import_rejects_overlong_store_list() {
     let node = Setup::new().start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

@@ -57,7 +57,7 @@ async fn every_namespace_change_updates_etag() {
 }
 
 #[tokio::test]
-async fn stale_etag_returns_412() {
+async fn metadef_write_with_stale_etag_returns_412() {
     let clients = start_clients().await;
     let admin = &clients.admin;
     create(admin, full_namespace("n")).await.expect(201);

@@ -314,7 +314,7 @@ async fn tags_support_crud_operations() {
 }
 
 #[tokio::test]
-async fn list_of_tags_replaces_all_or_is_appended() {
+async fn posted_metadef_tags_replace_existing_unless_appending() {
     let clients = with_namespace().await;
     let tags = |names: &[&str]| -> Value {
         let tags: Value = names.iter().map(|name| json!({"name": name})).collect();

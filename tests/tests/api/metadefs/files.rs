@@ -120,7 +120,7 @@ async fn loading_metadef_directory_is_idempotent() {
 }
 
 #[tokio::test]
-async fn merge_adds_missing_definitions() {
+async fn metadef_load_with_merge_adds_missing_definitions() {
     let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known = json!({
@@ -168,7 +168,7 @@ async fn merge_adds_missing_definitions() {
 }
 
 #[tokio::test]
-async fn failed_overwrite_keeps_namespace() {
+async fn failed_metadef_overwrite_keeps_existing_namespace() {
     let cli = start_cli().await;
     let name = "OS::Test::Quota";
     let known =

@@ -73,7 +73,7 @@ async fn namespaces_paginate_by_name_marker() {
 }
 
 #[tokio::test]
-async fn page_size_follows_configured_limits() {
+async fn namespace_page_size_follows_configured_limits() {
     let setup = glimpse_tests::Setup::trusted()
         .set("limits.api_limit_max", 2)
         .set("limits.limit_param_default", 1);
@@ -99,7 +99,7 @@ async fn page_size_follows_configured_limits() {
 }
 
 #[tokio::test]
-async fn namespace_filters_select_matches() {
+async fn namespaces_filter_by_visibility_and_resource_type() {
     let clients = start_clients().await;
     for (name, visibility, types) in [
         ("a", "public", vec!["X"]),
@@ -133,7 +133,7 @@ async fn namespace_filters_select_matches() {
 }
 
 #[tokio::test]
-async fn every_sort_key_orders_in_both_directions() {
+async fn namespaces_sort_by_every_key_in_both_directions() {
     let clients = start_clients().await;
     for (name, display, protected) in [("a", Some("z"), true), ("b", None, false)] {
         let mut body = json!({"namespace": name, "protected": protected, "description": name,
@@ -167,7 +167,7 @@ async fn every_sort_key_orders_in_both_directions() {
 }
 
 #[tokio::test]
-async fn invalid_list_queries_are_rejected() {
+async fn invalid_metadef_list_queries_are_rejected() {
     let clients = start_clients().await;
     create(
         &clients.admin,
@@ -226,7 +226,7 @@ async fn invalid_list_queries_are_rejected() {
 }
 
 #[tokio::test]
-async fn tag_list_supports_sorted_pagination() {
+async fn metadef_tag_list_supports_sorted_pagination() {
     let clients = start_clients().await;
     let tags = json!([{"name": "b"}, {"name": "c"}, {"name": "a"}]);
     create(&clients.admin, json!({"namespace": "n", "tags": tags}))

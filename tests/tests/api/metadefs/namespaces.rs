@@ -161,7 +161,7 @@ async fn shown_namespace_is_valid_create_input() {
 }
 
 #[tokio::test]
-async fn invalid_definition_fails_whole_namespace() {
+async fn duplicate_definition_fails_whole_namespace_creation() {
     let clients = start_clients().await;
     let twice = json!([{"name": "x"}, {"name": "x"}]);
     for part in ["objects", "tags", "resource_type_associations"] {
@@ -254,7 +254,7 @@ async fn invalid_namespace_fields_are_rejected() {
 }
 
 #[tokio::test]
-async fn unicode_names_resolve_in_paths() {
+async fn unicode_namespace_names_resolve_in_url_paths() {
     let clients = start_clients().await;
     let created = create(&clients.admin, json!({"namespace": "sp ace é"}))
         .await

@@ -142,7 +142,7 @@ async fn console_tenant_data_always_requires_token() {
 }
 
 #[tokio::test]
-async fn old_data_directory_gets_token_for_console() {
+async fn console_requires_token_even_with_old_data_directory() {
     let mut node = Node::start().await;
     node.stop().await;
     crate::auth::admin_token::make_data_dir_old(&node);
@@ -383,7 +383,7 @@ async fn console_reports_unreadable_copies_on_dead_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn image_view_shows_state_per_node() {
+async fn image_view_shows_chunk_cache_state_per_node() {
     let mut nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
     let data = [&random_bytes(2 * MIB, 1)[..], &vec![0; 2 * MIB][..]].concat();
     let id = nodes[0].client().create_active(json!({}), data).await;
@@ -447,7 +447,7 @@ async fn traffic_history_is_recorded_in_background() {
 }
 
 #[tokio::test]
-async fn tasks_stay_listed_after_completion() {
+async fn console_lists_open_and_finished_tasks() {
     let node = Node::start().await;
     let (client, admin) = (node.client(), node.admin());
     let id = client.create_queued(json!({"name": "staged"})).await;

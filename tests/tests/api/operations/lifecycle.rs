@@ -64,7 +64,7 @@ async fn invalid_config_value_error_names_its_key() {
 }
 
 #[tokio::test]
-async fn environment_overrides_file() {
+async fn environment_variable_overrides_config_file() {
     let node = Setup::new()
         .env("GLIMPSE_LIMITS__LIMIT_PARAM_DEFAULT", "2")
         .start()
@@ -376,7 +376,7 @@ async fn exported_metrics_match_documentation() {
 }
 
 #[tokio::test]
-async fn metrics_reflect_activity() {
+async fn request_counter_metric_increases_with_downloads() {
     let node = Node::start().await;
     let id = node
         .client()
@@ -604,7 +604,7 @@ async fn startup_logs_configuration_summary() {
 }
 
 #[tokio::test]
-async fn foreign_data_directory_is_rejected() {
+async fn data_directory_with_unrelated_files_prevents_startup() {
     let setup = Setup::new();
     let data = setup.folder().join("data");
     std::fs::create_dir_all(&data).unwrap();

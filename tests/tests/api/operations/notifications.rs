@@ -171,7 +171,7 @@ async fn wait_for_publisher(nodes: &[Node]) -> usize {
 }
 
 #[tokio::test]
-async fn hung_receiver_blocks_nothing_else() {
+async fn hung_webhook_blocks_neither_other_webhooks_nor_shutdown() {
     let hung = Receiver::start(Reply::Nothing).await;
     let healthy = Receiver::start(ACCEPT).await;
     let webhooks = vec![hung.webhook("hung"), healthy.webhook("healthy")];
@@ -190,7 +190,7 @@ async fn hung_receiver_blocks_nothing_else() {
 }
 
 #[tokio::test]
-async fn misbehaving_webhook_responses_are_handled() {
+async fn webhook_delivery_survives_timeout_redirect_and_endless_body() {
     let receiver = Receiver::start(Reply::Nothing).await;
     let mut node = setup(&receiver)
         .set("notifications.timeout", "200ms")
@@ -358,7 +358,7 @@ async fn cluster_records_events_while_any_node_notifies() {
 }
 
 #[tokio::test]
-async fn unwanted_events_are_not_stored() {
+async fn events_without_subscriber_stay_out_of_backlog() {
     let receiver = Receiver::start(REFUSE).await;
     let mut webhook = receiver.webhook("billing");
     webhook.insert("events".into(), vec!["image.create"].into());

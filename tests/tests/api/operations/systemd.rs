@@ -62,7 +62,7 @@ async fn edge_reports_ready_while_its_upstream_is_down() {
 }
 
 #[tokio::test]
-async fn node_without_quorum_reports_waiting_status() {
+async fn node_without_quorum_tells_systemd_it_is_waiting() {
     let ports = [free_port(), free_port()];
     let (systemd, setup) = Systemd::supervise(Setup::new().member(&ports, 0));
     let mut first = setup.prepare();

@@ -171,7 +171,7 @@ async fn store_requests_carry_trace_headers_outside_signature() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_origin_receives_no_trace_context() {
+async fn user_supplied_url_receives_no_trace_headers() {
     let collector = Collector::start().await;
     let server = Server::object_store().await;
     let setup = Setup::new()
@@ -357,7 +357,7 @@ async fn malformed_trace_context_is_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hung_collector_delays_nothing() {
+async fn hung_trace_collector_blocks_neither_requests_nor_shutdown() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut node = Setup::new()
         .set(

@@ -171,7 +171,7 @@ async fn images_are_filtered_and_sorted_by_last_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_node_makes_use_and_free_space_unknown() {
+async fn dead_node_makes_unused_images_and_free_space_unknown() {
     let setup = || cluster::with_long_election_timeout(Setup::new()).set("cluster.copies", 3);
     let mut nodes = cluster::start_each(3, setup).await;
     let kept = cluster::wait_for_leader(&nodes).await;
@@ -213,7 +213,7 @@ async fn dead_node_makes_use_and_free_space_unknown() {
 }
 
 #[tokio::test]
-async fn edge_reports_cached_downloads_but_no_prefetch() {
+async fn edge_cache_hit_updates_last_use_unlike_prefetch() {
     let node = Setup::trusted().start().await;
     let setup = edge::edge_setup(&edge::url(&node));
     let edge = setup.set("cache.stats_save_interval", "50ms").start().await;
@@ -235,7 +235,7 @@ async fn edge_reports_cached_downloads_but_no_prefetch() {
 }
 
 #[tokio::test]
-async fn stopping_edge_reports_its_uses() {
+async fn edge_reports_image_last_use_upstream_at_shutdown() {
     let node = Node::start().await;
     let setup = edge::edge_setup(&edge::url(&node));
     let mut edge = setup.set("cache.stats_save_interval", "1h").start().await;

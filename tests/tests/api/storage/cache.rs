@@ -90,7 +90,7 @@ async fn downloaded_image_is_listed_with_cache_statistics() {
 }
 
 #[tokio::test]
-async fn queued_image_is_prefetched_or_reports_failure() {
+async fn queued_active_image_is_prefetched_into_cache() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 3, 2).await;
@@ -679,7 +679,7 @@ async fn row_12_hits_persist_without_registry_writes() {
 }
 
 #[tokio::test]
-async fn hits_persist_while_prefetcher_is_paused() {
+async fn cache_hit_counts_are_saved_despite_paused_prefetcher() {
     let mut node = Setup::new()
         .set("cache.accounts_interval", "50ms")
         .start()
@@ -743,7 +743,7 @@ async fn row_14_cache_serves_during_store_outage() {
 }
 
 #[tokio::test]
-async fn row_15_checksum_is_listed() {
+async fn row_15_cache_listing_shows_image_checksum() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 1, 73).await;
@@ -1072,7 +1072,7 @@ async fn explain_reports_chunk_sources_of_download() {
 }
 
 #[tokio::test]
-async fn explain_reports_rejected_or_unknown_requests() {
+async fn cache_explain_fails_for_untracked_request_ids() {
     let node = Setup::new()
         .set("cache.explained_downloads", 1)
         .start()

@@ -235,7 +235,7 @@ async fn origin_without_ranges_is_not_reread_repeatedly() {
 }
 
 #[tokio::test]
-async fn first_read_uses_parallel_ranges() {
+async fn first_http_store_read_uses_parallel_ranges() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();
@@ -432,7 +432,7 @@ async fn range_requests_take_priority_over_full_downloads() {
 }
 
 #[tokio::test]
-async fn removing_location_aborts_its_running_read() {
+async fn replacing_stalled_location_serves_new_data() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;
     let client = node.client();

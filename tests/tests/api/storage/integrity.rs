@@ -126,7 +126,7 @@ async fn corrupt_cache_chunk_is_refetched() {
 }
 
 #[tokio::test]
-async fn corrupt_store_data_is_never_served() {
+async fn cached_image_is_served_despite_corrupt_store_file() {
     let mut node = Node::start().await;
     let (client, id, data) = upload_image(&node).await;
     node.stop().await;

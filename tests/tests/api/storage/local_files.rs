@@ -100,7 +100,7 @@ async fn store_on_another_file_system_uses_the_cache() {
 }
 
 #[tokio::test]
-async fn expired_verifications_are_repeated_in_place() {
+async fn local_file_is_reverified_after_audit_interval() {
     let node = setup().set("cache.audit_interval", "0s").start().await;
     let (id, data) = upload(&node, SIZE).await;
     for checks in [0.0, 5.0, 10.0] {
@@ -111,7 +111,7 @@ async fn expired_verifications_are_repeated_in_place() {
 }
 
 #[tokio::test]
-async fn damage_before_or_after_first_read_is_reported() {
+async fn damaged_local_file_fails_only_affected_reads() {
     for (damage, metric) in [
         (flip_byte as fn(&File), "cache_corrupt_sources_total"),
         (truncate as fn(&File), "cache_failed_sources_total"),
@@ -225,7 +225,7 @@ async fn replaced_and_deleted_files_are_closed() {
 }
 
 #[tokio::test]
-async fn open_files_are_limited() {
+async fn store_files_kept_open_are_limited() {
     let node = setup().start().await;
     let client = node.client();
     let data = random_bytes(2000, 2);

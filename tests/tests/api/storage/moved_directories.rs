@@ -55,7 +55,7 @@ async fn assert_all_served(client: &Client, images: &[(String, Bytes)]) {
 }
 
 #[tokio::test]
-async fn moved_data_directory_keeps_data_in_it() {
+async fn images_survive_moving_the_data_directory() {
     // Use the default store path, which is inside the data directory.
     let mut node = with_fast_orphan_scan()
         .set_store_key("path", "")

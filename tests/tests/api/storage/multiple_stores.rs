@@ -179,7 +179,7 @@ async fn copies_are_removable_except_last() {
 }
 
 #[tokio::test]
-async fn store_without_image_has_no_copy_to_remove() {
+async fn deleting_image_from_store_without_it_returns_404() {
     let setup = with_web().add_file_store("second");
     let node = setup.start().await;
     let origin = Origin::start().await;

@@ -135,11 +135,11 @@ async fn assert_prefetch_is_promoted(from: usize, bytes: usize) {
 }
 
 #[tokio::test]
-async fn client_read_promotes_its_own_prefetch() {
+async fn sequential_read_raises_priority_of_queued_prefetch() {
     assert_prefetch_is_promoted(3 * MIB, MIB).await;
 }
 
 #[tokio::test]
-async fn client_read_promotes_another_clients_prefetch() {
+async fn random_read_raises_priority_of_queued_prefetch() {
     assert_prefetch_is_promoted(3 * MIB + 5000, 10).await;
 }

@@ -264,7 +264,7 @@ async fn resumed_delta_upload_verifies_declared_hashes() {
 }
 
 #[tokio::test]
-async fn partial_bad_chunk_never_becomes_image() {
+async fn resumed_delta_upload_rejects_corrupt_partial_chunk() {
     let mut node = Setup::new().start().await;
     let client = node.client();
     let name = chunk_digest(&client, &client.create_active(json!({}), "abc").await).await;

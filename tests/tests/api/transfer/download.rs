@@ -47,7 +47,7 @@ async fn image_without_data_returns_204() {
 }
 
 #[tokio::test]
-async fn single_ranges_are_exact() {
+async fn range_requests_return_exact_bytes_and_headers() {
     let node = Node::start().await;
     let (client, id, data) = upload_image(&node, 100).await;
     for (range, from, to) in [
@@ -124,7 +124,7 @@ async fn several_ranges_return_400() {
 }
 
 #[tokio::test]
-async fn store_may_be_preferred_if_it_exists() {
+async fn download_prefer_parameter_accepts_only_configured_stores() {
     let node = Setup::trusted().add_file_store("second").start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let id = client.create_active(json!({}), "bytes").await;
@@ -378,7 +378,7 @@ async fn downloads_keep_disk_cache_within_limit() {
 }
 
 #[tokio::test]
-async fn reader_that_leaves_does_not_disturb_others() {
+async fn download_succeeds_after_abandoned_downloads() {
     let node = Node::start().await;
     let (client, id, data) = upload_image(&node, 8 * MIB).await;
     for _ in 0..20 {

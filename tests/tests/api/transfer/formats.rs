@@ -225,7 +225,7 @@ async fn unsafe_images_are_rejected_even_as_raw() {
 }
 
 #[tokio::test]
-async fn partition_tables_are_checked() {
+async fn raw_upload_with_invalid_partition_table_is_rejected() {
     let node = Node::start().await;
     let client = node.client();
     assert_eq!(upload_as(&client, "raw", samples::gpt(0, 1)).await.1, 204);
@@ -289,7 +289,7 @@ async fn waiving_format_match_keeps_safety_checks() {
 }
 
 #[tokio::test]
-async fn huge_header_regions_use_bounded_memory() {
+async fn inspecting_huge_declared_tables_uses_bounded_memory() {
     let node = Node::start().await;
     let client = node.client();
     let before = node.anonymous_memory();

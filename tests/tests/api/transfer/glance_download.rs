@@ -367,7 +367,7 @@ async fn cluster_imports_on_node_holding_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killing_token_holder_fails_import() {
+async fn import_fails_when_node_holding_token_dies() {
     let keystone = MockKeystone::start().await;
     let setup = || node_with_one_slot(&keystone).set("limits.upload_lease", "10s");
     let mut nodes = start_each(3, setup).await;

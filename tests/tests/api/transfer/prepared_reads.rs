@@ -138,7 +138,7 @@ async fn gzip_or_cache_bypass_prevents_prepared_reads() {
 }
 
 #[tokio::test]
-async fn large_record_is_not_prepared() {
+async fn large_image_record_gets_no_prepared_read() {
     let node = Node::start().await;
     let (id, _) = warm_image(&node, &Persona::admin(), json!({"a": "x".repeat(9000)})).await;
     let mut record = Reader::for_show(&node, &id, "").await;
@@ -226,7 +226,7 @@ async fn prepared_range_emits_usual_telemetry() {
 }
 
 #[tokio::test]
-async fn evicted_chunk_request_is_counted_once() {
+async fn prepared_read_fallback_counts_request_once() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;

@@ -134,7 +134,7 @@ async fn single_request_can_complete_upload() {
 }
 
 #[tokio::test]
-async fn upload_limits_are_advertised() {
+async fn resumable_upload_limits_are_advertised_and_enforced() {
     let node = Setup::new()
         .set("limits.image_size_cap", "8MiB")
         .set("limits.resumable_min_append", "1KiB")
@@ -265,7 +265,7 @@ async fn interim_response_announces_upload_url() {
 }
 
 #[tokio::test]
-async fn offset_query_aborts_stalled_request() {
+async fn upload_offset_query_aborts_stalled_append() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

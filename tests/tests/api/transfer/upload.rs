@@ -129,7 +129,7 @@ async fn content_type_must_be_octet_stream() {
 }
 
 #[tokio::test]
-async fn upload_requires_formats() {
+async fn upload_requires_disk_and_container_formats() {
     let node = Node::start().await;
     let client = node.client();
     for body in [
@@ -203,7 +203,7 @@ async fn declared_size_must_match_data() {
 }
 
 #[tokio::test]
-async fn requested_store_must_exist() {
+async fn upload_target_store_must_exist() {
     let node = Setup::new().add_file_store("second").start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

@@ -32,7 +32,7 @@ async fn wait_until_nothing_stored(node: &Node) {
 }
 
 #[tokio::test]
-async fn download_must_match_expected_checksum() {
+async fn web_download_must_match_expected_checksum() {
     let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let data = random_bytes(MIB + 3, 1);
@@ -226,7 +226,7 @@ async fn trickling_source_times_out() {
 }
 
 #[tokio::test]
-async fn web_download_gets_upload_checks() {
+async fn web_download_enforces_format_and_quota_checks() {
     let node = allowing_loopback()
         .set("limits.user_storage_quota", "1MiB")
         .start()

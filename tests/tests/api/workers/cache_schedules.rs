@@ -25,7 +25,7 @@ async fn pin(node: &Node, id: &str) {
 }
 
 #[tokio::test]
-async fn pinned_sets_preserve_manual_pins() {
+async fn automatic_cache_unpinning_keeps_manual_pins() {
     let mut node = Setup::new()
         .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
         .set("workers.prefetcher.schedule", EACH_SECOND)

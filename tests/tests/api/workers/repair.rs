@@ -197,7 +197,7 @@ async fn restorable_deleted_image_is_repaired() {
 }
 
 #[tokio::test]
-async fn late_delete_of_repaired_copy_loses_nothing() {
+async fn repaired_copy_lost_again_is_restored_from_spool() {
     let setup = with_fast_workers(Setup::new()).set("workers.replicator.keep_spooled", "1h");
     let mut node = setup.start().await;
     let data = random_bytes(MIB + 1, 6);
@@ -374,7 +374,7 @@ async fn placement_rules_copy_matching_images() {
 }
 
 #[tokio::test]
-async fn slow_source_blocks_no_other_image() {
+async fn slow_source_does_not_block_replicating_other_images() {
     let setup = with_placement(
         with_fast_workers(Setup::new().add_file_store("second")),
         json!([{"store": "second"}]),
@@ -577,7 +577,7 @@ async fn rate_limited_reaper_reports_failed_deletions() {
 }
 
 #[tokio::test]
-async fn copies_are_repaired_despite_store_outages() {
+async fn replication_continues_after_store_is_unconfigured() {
     let mut node = two_stores().start().await;
     let data = random_bytes(1000, 9);
     let (id, [file, _]) = image_in_two_stores(&node, &data).await;

@@ -69,7 +69,7 @@ async fn worker_sends_block_deltas_unless_they_are_disabled() {
 }
 
 #[tokio::test]
-async fn mismatched_base_falls_back_to_whole_chunks() {
+async fn delta_replication_sends_whole_chunks_if_base_differs() {
     let remote = Node::start().await;
     let node = to_site(Setup::new(), &url(&remote), "").start().await;
     let here = node.client();

@@ -113,7 +113,7 @@ async fn site_delete_removes_only_replicated_images() {
 }
 
 #[tokio::test]
-async fn interrupted_site_upload_blocks_no_delete() {
+async fn deletion_replicates_despite_interrupted_upload_to_site() {
     const MIB: usize = 1 << 20;
     let remote = Node::start().await;
     let proxy = FaultProxy::start(remote.address(), Fault::Cut, 2 * MIB as u64, usize::MAX).await;

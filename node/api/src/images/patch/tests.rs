@@ -32,7 +32,8 @@ fn run_patch(media: MediaType, status: Status, document: Value) -> Result<Attrib
     let changes = parse_patch(media, document, &formats()).map_err(code)?;
     let mut attributes = attributes();
     for change in &changes {
-        apply_change(change, &mut attributes, status, &formats()).map_err(code)?;
+        apply_attribute_patch_operation(change, &mut attributes, status, &formats())
+            .map_err(code)?;
     }
     Ok(attributes)
 }
@@ -75,7 +76,7 @@ fn empty_patch_changes_nothing() {
 }
 
 #[test]
-fn add_upserts_in_v21() {
+fn v21_patch_add_creates_or_overwrites() {
     assert_eq!(
         single_operation("add", "/name", json!("new"))
             .unwrap()
@@ -94,7 +95,7 @@ fn add_upserts_in_v21() {
 }
 
 #[test]
-fn add_only_creates_in_v20() {
+fn v20_patch_add_rejects_existing_attribute() {
     let add = |path: &str| run_v20_patch(json!([{"add": path, "value": "2"}]));
     assert!(add("/fresh").unwrap().properties.contains_key("fresh"));
     assert_eq!(add("/there"), Err(409));
@@ -113,7 +114,7 @@ fn replace_requires_existing_attribute() {
 }
 
 #[test]
-fn remove_takes_custom_properties_only() {
+fn patch_removes_only_custom_properties() {
     let after = run_v21_patch(json!([{"op": "remove", "path": "/there"}])).unwrap();
     assert!(!after.properties.contains_key("there"));
     let after = run_v20_patch(json!([{"remove": "/there"}])).unwrap();
@@ -129,7 +130,7 @@ fn remove_takes_custom_properties_only() {
 }
 
 #[test]
-fn operations_apply_in_order() {
+fn patch_operations_apply_in_order() {
     let after = run_v21_patch(json!([
         {"op": "add", "path": "/x", "value": "1"},
         {"op": "replace", "path": "/x", "value": "2"},
@@ -141,7 +142,7 @@ fn operations_apply_in_order() {
 }
 
 #[test]
-fn reserved_names_get_403() {
+fn patching_reserved_attributes_gets_403() {
     for name in [
         "created_at",
         "updated_at",
@@ -213,7 +214,7 @@ fn pointer_escapes_are_decoded_once() {
 }
 
 #[test]
-fn malformed_operations_are_400() {
+fn malformed_patch_operations_get_400() {
     for document in [
         json!({}),
         json!([1]),
@@ -244,7 +245,7 @@ fn malformed_operations_are_400() {
 }
 
 #[test]
-fn values_are_validated_against_schema() {
+fn patch_values_are_validated_against_schema() {
     for (path, value) in [
         ("/name", json!(1)),
         ("/visibility", json!("secret")),
@@ -328,7 +329,7 @@ fn location_operations_are_parsed() {
 }
 
 #[test]
-fn operations_are_validated_before_applying() {
+fn whole_patch_is_validated_before_applying() {
     let document = json!([
         {"op": "replace", "path": "/absent", "value": "409 if applied"},
         {"op": "add", "path": "/status", "value": "403 if only parsed"},

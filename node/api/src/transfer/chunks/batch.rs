@@ -34,7 +34,7 @@ use glimpse_protocol::{
 use glimpse_registry::image::Image;
 use http::{header, request::Parts};
 
-use super::{continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable};
+use super::{continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image};
 use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
@@ -46,7 +46,7 @@ pub(crate) async fn serve_chunk_batch(
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let Some(image) = find_downloadable(app, context, id).await? else {
+    let Some(image) = find_downloadable_image(app, context, id).await? else {
         return Ok(responses::no_content());
     };
     let query = request.uri.query().unwrap_or_default();
@@ -63,11 +63,11 @@ pub(crate) async fn serve_chunk_batch(
         }
         return Ok(deltas_accepted_response());
     }
-    send_chunks(app, edges, context, &image, request, offer).await
+    stream_requested_chunks(app, edges, context, &image, request, offer).await
 }
 
 /// Responds with the chunks that `request` lists. The caller must have authorized the request.
-pub(super) async fn send_chunks(
+pub(super) async fn stream_requested_chunks(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     context: &Context,
@@ -84,8 +84,8 @@ pub(super) async fn send_chunks(
             "'at' must list 1 to {max} chunk indexes below {count}"
         ))
     })?;
-    if image_use::is_use(&request.method, &request.headers) {
-        last_use::record(app, image.id);
+    if image_use::counts_as_image_use(&request.method, &request.headers) {
+        last_use::record_image_use(app, image.id);
     }
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
@@ -122,7 +122,7 @@ pub(super) async fn send_chunks(
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
     let body = Body::from_stream(frames.try_flatten());
-    let mut response = responses::with_content_type("application/octet-stream", body);
+    let mut response = responses::typed_body_response("application/octet-stream", body);
     response
         .headers_mut()
         .extend(renewed.map(|token| (CONTINUATION, token)));
@@ -139,7 +139,10 @@ async fn delta_base_status(
     wait: Duration,
 ) -> BaseStatus {
     let id = offer.image.to_string();
-    let base = find_downloadable(app, context, &id).await.ok().flatten();
+    let base = find_downloadable_image(app, context, &id)
+        .await
+        .ok()
+        .flatten();
     match base {
         Some(base) => app.plane.base_status(image, &base, wait).await,
         None => BaseStatus::Unused,

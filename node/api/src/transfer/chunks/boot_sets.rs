@@ -14,7 +14,7 @@ use http::Request;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{edges::EdgeApiState, find_downloadable};
+use super::{edges::EdgeApiState, find_downloadable_image};
 use crate::{ApiResult, concurrency, request::body, responses, state::ApiState};
 
 #[derive(Deserialize)]
@@ -23,24 +23,24 @@ struct BootReport {
 }
 
 pub(crate) async fn show_boot_set(app: &Arc<ApiState>, context: &Context, id: &str) -> ApiResult {
-    let Some(image) = find_downloadable(app, context, id).await? else {
+    let Some(image) = find_downloadable_image(app, context, id).await? else {
         return Ok(boot_set_response(&StoredBoots::default(), 0));
     };
     let boots = StoredBoots::load(&app.registry.read_local(), image.id)?;
-    Ok(boot_set_response(&boots, chunk_count(&image)))
+    Ok(boot_set_response(&boots, image_chunk_count(&image)))
 }
 
-pub(crate) async fn record_boot_report(
+pub(crate) async fn record_chunks_read_during_boot(
     app: &Arc<ApiState>,
     edges: &EdgeApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let (report, _reserved) = body::read_json(request, app).await?;
-    let image = find_downloadable(app, context, id).await?;
+    let (report, _reserved) = body::read_json_body(request, app).await?;
+    let image = find_downloadable_image(app, context, id).await?;
     let image = image.ok_or_else(|| ApiError::conflict("the image has no data"))?;
-    let count = chunk_count(&image);
+    let count = image_chunk_count(&image);
     let invalid = || {
         ApiError::bad_request(format!(
             "'chunks' must list 1 to {MAX_BOOT_CHUNKS} chunk indexes below {count}"
@@ -56,14 +56,14 @@ pub(crate) async fn record_boot_report(
     if !boots.add(context.project_id.as_deref(), chunks, count) {
         return Err(invalid());
     }
-    last_use::record(app, image.id);
+    last_use::record_image_use(app, image.id);
     if boots != before {
         boots.save(&app.registry, image.id).await?;
     }
     Ok(boot_set_response(&boots, count))
 }
 
-fn chunk_count(image: &Image) -> u32 {
+fn image_chunk_count(image: &Image) -> u32 {
     let count = image.size.unwrap_or(0).div_ceil(CHUNK_SIZE.into());
     u32::try_from(count).unwrap_or(u32::MAX)
 }

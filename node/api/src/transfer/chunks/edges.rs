@@ -43,11 +43,13 @@ impl EdgeApiState {
             stopping: CancellationToken::new(),
             streams: Arc::new(Semaphore::new(max_streams)),
             anonymous_streams: Arc::new(Semaphore::new(max_streams.div_ceil(2))),
-            project_streams: ProjectSemaphores::new(if config.auth.has_project_shares() {
-                max_streams.div_ceil(4)
-            } else {
-                max_streams
-            }),
+            project_streams: ProjectSemaphores::new(
+                if config.auth.enables_per_project_resource_limits() {
+                    max_streams.div_ceil(4)
+                } else {
+                    max_streams
+                },
+            ),
             anonymous_check_lock: Mutex::default(),
             continuation_keys_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),
@@ -60,14 +62,17 @@ impl EdgeApiState {
     }
 
     /// Takes one of the project's stream permits, if it has one left.
-    pub(super) fn project_permit(&self, project: &str) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_acquire_project_stream_permit(
+        &self,
+        project: &str,
+    ) -> Option<OwnedSemaphorePermit> {
         self.project_streams
             .for_project(Some(project))
             .try_acquire_owned()
             .ok()
     }
 
-    pub(super) fn shared_snapshot(&self) -> Arc<SharedSnapshot> {
+    pub(super) fn shared_ticket_snapshot(&self) -> Arc<SharedSnapshot> {
         let mut shared = self.snapshot.lock();
         let snapshot = shared.upgrade().unwrap_or_default();
         *shared = Arc::downgrade(&snapshot);

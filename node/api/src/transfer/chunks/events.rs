@@ -66,9 +66,9 @@ impl TicketSnapshot {
     }
 
     /// Returns whether `ticket` is the image's current ticket. A registry read error counts as not current.
-    fn is_current(&mut self, id: ImageId, ticket: Hash) -> bool {
+    fn check_ticket_is_current(&mut self, id: ImageId, ticket: Hash) -> bool {
         let known = self.tickets.get(&id).copied();
-        let current = known.or_else(|| self.issuer.ticket(id).ok()?);
+        let current = known.or_else(|| self.issuer.compute_image_ticket(id).ok()?);
         self.tickets.extend(current.map(|current| (id, current)));
         // `Hash` compares in constant time.
         current == Some(ticket)
@@ -84,28 +84,32 @@ pub(crate) async fn events(
     let project_permit =
         subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers())
             .into_iter()
-            .find_map(|project| edges.project_permit(project));
+            .find_map(|project| edges.try_acquire_project_stream_permit(project));
     let anonymous_permit = project_permit
         .is_none()
-        .then(|| take_permit(&edges.anonymous_streams, "anonymous event streams"))
+        .then(|| try_acquire_or_503(&edges.anonymous_streams, "anonymous event streams"))
         .transpose()?;
-    let permit = take_permit(&edges.streams, "event streams")?;
-    let tickets = parse_tickets(app, request.into_body()).await?;
+    let permit = try_acquire_or_503(&edges.streams, "event streams")?;
+    let tickets = read_subscription_tickets(app, request.into_body()).await?;
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
         app: Arc::clone(app),
         edges: Arc::clone(edges),
-        snapshot: edges.shared_snapshot(),
+        snapshot: edges.shared_ticket_snapshot(),
         tickets,
         seen: None,
         anonymous_permit,
         _project_permit: project_permit,
         _permit: permit,
     };
-    let first = watch.remove_outdated_tickets(Instant::now()).await?;
+    let first = watch
+        .remove_outdated_tickets_with_timeout(Instant::now())
+        .await?;
     let rest = stream::unfold(watch, |mut watch| async move {
         let stopping = watch.edges.stopping.clone();
-        let lines = stopping.run_until_cancelled(watch.next_lines()).await??;
+        let lines = stopping
+            .run_until_cancelled(watch.wait_for_invalidations_or_heartbeat())
+            .await??;
         Some((lines, watch))
     });
     let lines = stream::iter([first]).chain(rest).map(|lines| {
@@ -115,20 +119,23 @@ pub(crate) async fn events(
             lines
         })
     });
-    let response = responses::with_content_type("text/plain", Body::from_stream(lines));
+    let response = responses::typed_body_response("text/plain", Body::from_stream(lines));
     // Stop an nginx in front of this node from buffering the lines.
     let buffering = HeaderName::from_static("x-accel-buffering");
     let off = HeaderValue::from_static("no");
     Ok(responses::with_header(response, buffering, off))
 }
 
-fn take_permit(permits: &Arc<Semaphore>, what: &'static str) -> ApiResult<OwnedSemaphorePermit> {
+fn try_acquire_or_503(
+    permits: &Arc<Semaphore>,
+    what: &'static str,
+) -> ApiResult<OwnedSemaphorePermit> {
     let permit = Arc::clone(permits).try_acquire_owned();
     permit.map_err(|_| with_connection_close(ApiError::busy(what)))
 }
 
 /// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
-async fn parse_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<(ImageId, Hash)>> {
+async fn read_subscription_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<(ImageId, Hash)>> {
     let malformed = || {
         ApiError::bad_request(format!(
             "The body must be {{\"tickets\": {{ID: TICKET}}}}, with at most {MAX_TICKETS} images."
@@ -167,12 +174,15 @@ struct EventStream {
 
 impl EventStream {
     /// Waits for the next invalidation lines. Returns an empty string for a heartbeat, or `None` to end the stream.
-    async fn next_lines(&mut self) -> Option<String> {
+    async fn wait_for_invalidations_or_heartbeat(&mut self) -> Option<String> {
         let silent_since = Instant::now();
         while !self.tickets.is_empty() {
             let since = Instant::now();
             sleep(self.edges.config.interval).await;
-            let lines = self.remove_outdated_tickets(since).await.ok()?;
+            let lines = self
+                .remove_outdated_tickets_with_timeout(since)
+                .await
+                .ok()?;
             if !lines.is_empty() || silent_since.elapsed() >= HEARTBEAT {
                 return Some(lines);
             }
@@ -182,19 +192,19 @@ impl EventStream {
 
     /// Checks this stream's tickets against a registry snapshot taken after `since`. Removes the outdated ones, and
     /// returns one line with the image ID for each of them.
-    async fn remove_outdated_tickets(&mut self, since: Instant) -> ApiResult<String> {
+    async fn remove_outdated_tickets_with_timeout(&mut self, since: Instant) -> ApiResult<String> {
         let limit = self.edges.config.patience;
         let late = |_| {
             ApiError::unavailable(
                 "This node timed out while checking the registry for changes. Retry later.",
             )
         };
-        timeout(limit, self.check_tickets(since))
+        timeout(limit, self.drain_outdated_tickets(since))
             .await
             .map_err(late)?
     }
 
-    async fn check_tickets(&mut self, since: Instant) -> ApiResult<String> {
+    async fn drain_outdated_tickets(&mut self, since: Instant) -> ApiResult<String> {
         let edges = Arc::clone(&self.edges);
         let _turn = if self.anonymous_permit.is_some() {
             Some(edges.anonymous_check_lock.lock().await)
@@ -213,7 +223,9 @@ impl EventStream {
         }
         let mut tickets = std::mem::take(&mut self.tickets);
         let sorted = concurrency::run_blocking(move || {
-            let old = tickets.extract_if(.., |(id, ticket)| !snapshot.is_current(*id, *ticket));
+            let old = tickets.extract_if(.., |(id, ticket)| {
+                !snapshot.check_ticket_is_current(*id, *ticket)
+            });
             let lines: String = old.map(|(id, _)| format!("{id}\n")).collect();
             *last = Some(snapshot);
             (tickets, lines)

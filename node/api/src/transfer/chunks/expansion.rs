@@ -29,7 +29,7 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use super::find_downloadable;
+use super::find_downloadable_image;
 use crate::{ApiResult, state::ApiState};
 
 struct Expansion {
@@ -75,7 +75,7 @@ pub(crate) fn expand_delta(
     };
     let (sender, receiver) = oneshot::channel();
     let pieces = stream::try_unfold((expansion, sender), |(mut this, sender)| async move {
-        match this.next_piece().await {
+        match this.next_expanded_bytes().await {
             Ok(piece) => Ok(piece.map(|piece| (piece, (this, sender)))),
             Err(error) => {
                 let cause = std::io::Error::other(error.message.clone());
@@ -91,9 +91,9 @@ pub(crate) fn expand_delta(
 }
 
 impl Expansion {
-    async fn next_piece(&mut self) -> ApiResult<Option<Bytes>> {
+    async fn next_expanded_bytes(&mut self) -> ApiResult<Option<Bytes>> {
         if let Some(entry) = self.inline.take() {
-            return self.read_inline(entry).await.map(Some);
+            return self.read_and_verify_inline_data(entry).await.map(Some);
         }
         if self.remaining.is_empty() {
             return match self.read_delta_bytes(1).await? {
@@ -101,7 +101,7 @@ impl Expansion {
                 Some(_) => Err(malformed_delta_error("has data after the last chunk")),
             };
         }
-        let entry = self.read_entry().await?;
+        let entry = self.read_delta_entry().await?;
         let chunk = u64::from(CHUNK_SIZE);
         let max_len = self.remaining.end - self.remaining.start;
         let left = match entry {
@@ -132,9 +132,9 @@ impl Expansion {
                     .await?
             }
             DeltaEntry::Frame(name, base) => {
-                let frame = self.read_frame(index, left as u32).await?;
+                let frame = self.read_encoded_chunk_frame(index, left as u32).await?;
                 let chunk = self
-                    .expand_frame(frame, name, base, index, left as u32)
+                    .decode_and_verify_frame(frame, name, base, index, left as u32)
                     .await;
                 chunk.inspect_err(|_| {
                     self.app.metrics.delta_fallbacks.inc();
@@ -142,34 +142,45 @@ impl Expansion {
             }
             DeltaEntry::Inline(name) => {
                 let verifier = Some((name, ChunkHasher::default()));
-                self.read_inline(InlineEntry { verifier, left }).await?
+                self.read_and_verify_inline_data(InlineEntry { verifier, left })
+                    .await?
             }
             DeltaEntry::Raw(_) => {
                 let verifier = None;
-                self.read_inline(InlineEntry { verifier, left }).await?
+                self.read_and_verify_inline_data(InlineEntry { verifier, left })
+                    .await?
             }
         };
         Ok(Some(piece))
     }
 
-    async fn read_entry(&mut self) -> ApiResult<DeltaEntry> {
+    async fn read_delta_entry(&mut self) -> ApiResult<DeltaEntry> {
         let unknown = || malformed_delta_error("has an entry of an unknown type");
-        let first = *self.read_required(1).await?.first().ok_or_else(unknown)?;
+        let first = *self
+            .read_some_or_fail(1)
+            .await?
+            .first()
+            .ok_or_else(unknown)?;
         let length = DeltaEntry::remaining_len(first).ok_or_else(unknown)?;
-        let rest = self.fill_to_length(Vec::new(), length).await?;
+        let rest = self.read_until_buffer_length(Vec::new(), length).await?;
         DeltaEntry::decode(first, &rest).ok_or_else(unknown)
     }
 
     /// Reads the frame of the chunk at `index`, which has `len` bytes.
-    async fn read_frame(&mut self, index: u32, len: u32) -> ApiResult<Bytes> {
-        let header = self.fill_to_length(Vec::new(), batch::HEADER_BYTES).await?;
+    async fn read_encoded_chunk_frame(&mut self, index: u32, len: u32) -> ApiResult<Bytes> {
+        let header = self
+            .read_until_buffer_length(Vec::new(), batch::HEADER_BYTES)
+            .await?;
         let frame_len = batch::frame_len(&header, index, len)
             .map_err(|_| malformed_delta_error("has an invalid frame"))?;
-        Ok(self.fill_to_length(header, frame_len).await?.into())
+        Ok(self
+            .read_until_buffer_length(header, frame_len)
+            .await?
+            .into())
     }
 
     /// Decodes and verifies a frame. A block delta in it is completed from the chunks of the image `base`.
-    async fn expand_frame(
+    async fn decode_and_verify_frame(
         &mut self,
         frame: Bytes,
         name: ChunkName,
@@ -211,9 +222,9 @@ impl Expansion {
         Ok(chunk)
     }
 
-    async fn read_inline(&mut self, mut entry: InlineEntry) -> ApiResult<Bytes> {
+    async fn read_and_verify_inline_data(&mut self, mut entry: InlineEntry) -> ApiResult<Bytes> {
         let max_len = usize::try_from(entry.left).unwrap_or(usize::MAX);
-        let piece = self.read_required(max_len).await?;
+        let piece = self.read_some_or_fail(max_len).await?;
         entry.left -= piece.len() as u64;
         if let Some((_, hasher)) = &mut entry.verifier {
             hasher.update(&piece);
@@ -253,20 +264,24 @@ impl Expansion {
         }
         let slot = download_slot(&self.app, &self.context)?;
         let chunk = reader.chunk(index, slot).await;
-        chunk.map_err(|error| unreadable_source_error(image, error))
+        chunk.map_err(|error| unreadable_source_image_error(image, error))
     }
 
     /// Appends bytes of the delta to `bytes` until it has `len`.
-    async fn fill_to_length(&mut self, mut bytes: Vec<u8>, len: usize) -> ApiResult<Vec<u8>> {
+    async fn read_until_buffer_length(
+        &mut self,
+        mut bytes: Vec<u8>,
+        len: usize,
+    ) -> ApiResult<Vec<u8>> {
         while bytes.len() < len {
-            let piece = self.read_required(len - bytes.len()).await?;
+            let piece = self.read_some_or_fail(len - bytes.len()).await?;
             bytes.extend_from_slice(&piece);
         }
         Ok(bytes)
     }
 
     /// Reads between 1 and `max_len` bytes of the delta. Fails at the end of the body.
-    async fn read_required(&mut self, max_len: usize) -> ApiResult<Bytes> {
+    async fn read_some_or_fail(&mut self, max_len: usize) -> ApiResult<Bytes> {
         let piece = self.read_delta_bytes(max_len).await?;
         piece.ok_or_else(|| malformed_delta_error("ends before the last chunk is complete"))
     }
@@ -291,7 +306,7 @@ async fn open_delta_source_image(
     headers: &HeaderMap,
     id: ImageId,
 ) -> ApiResult<Option<ImageReader>> {
-    let image = match find_downloadable(app, context, &id.to_string()).await {
+    let image = match find_downloadable_image(app, context, &id.to_string()).await {
         Ok(Some(image)) => image,
         Err(error) if error.status.is_server_error() => return Err(error),
         Ok(None) | Err(_) => return Ok(None),
@@ -312,11 +327,11 @@ async fn open_delta_source_image(
     let reader = ImageReader::open(app, &image, client).await;
     reader
         .map(Some)
-        .map_err(|error| unreadable_source_error(id, error))
+        .map_err(|error| unreadable_source_image_error(id, error))
 }
 
 /// Builds a 503 that names the unreadable source image, so that the client can retry without it.
-fn unreadable_source_error(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
+fn unreadable_source_image_error(image: ImageId, cause: impl std::fmt::Display) -> ApiError {
     ApiError::unavailable(format!("image {image} cannot be read now: {cause}"))
 }
 

@@ -14,7 +14,7 @@ use glimpse_registry::image::{Image, Visibility};
 use http::request::Parts;
 use serde_json::json;
 
-use super::{batch, edges::EdgeApiState, find_downloadable};
+use super::{batch, edges::EdgeApiState, find_downloadable_image};
 use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
 
 /// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
@@ -26,12 +26,12 @@ pub(crate) async fn grant_image_hold(
     id: &str,
 ) -> ApiResult {
     let (registry, ttl) = (&app.registry, app.config.api.hold_ttl);
-    let image = find_downloadable(app, context, id).await?;
+    let image = find_downloadable_image(app, context, id).await?;
     let found = image.and_then(|image| Some((image.manifest?, image)));
     let (manifest, image) =
         found.ok_or_else(|| ApiError::conflict("the image has no data or no manifest yet"))?;
     if image.attributes.visibility != Visibility::Public
-        && !authorize::policy_allows(&app.policy, "service_api", context, &image)
+        && !authorize::image_policy_allows(&app.policy, "service_api", context, &image)
     {
         return Err(ApiError::forbidden(
             "Only services may hold an image that is not public.",
@@ -44,11 +44,13 @@ pub(crate) async fn grant_image_hold(
     let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project() == project.as_deref();
     let hold = match existing.into_iter().find(is_usable) {
         Some(hold) => hold,
-        None => Hold::create_for(project.clone(), registry, image.id, manifest, ttl).await?,
+        None => {
+            Hold::create_for_project(project.clone(), registry, image.id, manifest, ttl).await?
+        }
     };
     drop(guard);
     // If the image was deleted before the hold was stored, the reaper may have removed its data.
-    find_downloadable(app, context, id).await?;
+    find_downloadable_image(app, context, id).await?;
     let grant = HoldGrant {
         expires_in: hold.until.since(registry.clock()).as_secs(),
         token: hold.token,
@@ -58,23 +60,23 @@ pub(crate) async fn grant_image_hold(
 
 /// Serves chunks like `GET .../chunks`. The token from `POST .../hold` replaces authentication and the policy check.
 /// The read counts against the project that took the hold.
-pub(crate) async fn serve_held_chunks(
+pub(crate) async fn serve_chunks_by_hold_token(
     app: &Arc<ApiState>,
     edges: &Arc<EdgeApiState>,
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let held = find_held_image(app, id, request).await?;
+    let held = find_image_by_hold_token(app, id, request).await?;
     let (hold, image) =
         held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
     let context = Context {
         project_id: hold.project().map(str::to_owned),
         ..Context::default()
     };
-    batch::send_chunks(app, edges, &context, &image, request, None).await
+    batch::stream_requested_chunks(app, edges, &context, &image, request, None).await
 }
 
-async fn find_held_image(
+async fn find_image_by_hold_token(
     app: &ApiState,
     id: &str,
     request: &Parts,

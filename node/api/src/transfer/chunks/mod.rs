@@ -31,7 +31,7 @@ use crate::{
     ApiResult, authorize,
     responses::{self, with_connection_close},
     state::ApiState,
-    transfer::image_data::{self, UploadTarget, reject_unread_body},
+    transfer::image_data::{self, UploadTarget, drain_body_and_reject},
 };
 
 pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::expand_delta};
@@ -47,7 +47,7 @@ pub(crate) async fn serve_image_manifest(
     query: &str,
 ) -> ApiResult {
     let waits = !query.split('&').any(|pair| pair == "wait=false");
-    let image = find_downloadable(app, context, id).await?;
+    let image = find_downloadable_image(app, context, id).await?;
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
         return Ok(deltas_accepted_response());
     };
@@ -79,15 +79,16 @@ pub(crate) async fn receive_delta_upload(
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
     let expects_continue = headers.contains_key(header::EXPECT);
-    let size = image_data::parse_byte_count(&headers, SIZE_HEADER).and_then(|size| match size {
-        None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is required"))),
-        size => Ok(size),
-    });
+    let size =
+        image_data::parse_byte_count_header(&headers, SIZE_HEADER).and_then(|size| match size {
+            None => Err(ApiError::bad_request(format!("{SIZE_HEADER} is required"))),
+            size => Ok(size),
+        });
     let accepted =
         image_data::check_upload_before_body(app, context, id, &headers, size, UploadTarget::Store);
     let accepted = match accepted.await {
         Ok(accepted) => accepted,
-        Err(error) => return reject_unread_body(app, context, error, body, expects_continue),
+        Err(error) => return drain_body_and_reject(app, context, error, body, expects_continue),
     };
     let size = accepted.declared.unwrap_or_default();
     let (data, mut refusal) = expand_delta(app, context, headers, body, 0..size);
@@ -97,12 +98,12 @@ pub(crate) async fn receive_delta_upload(
 }
 
 /// Looks up an image and checks that the caller may download it. Returns `None` if it has no data.
-async fn find_downloadable(
+async fn find_downloadable_image(
     app: &Arc<ApiState>,
     context: &Context,
     id: &str,
 ) -> ApiResult<Option<Arc<Image>>> {
-    let image = authorize::find_current_image(app, context, id).await?;
+    let image = authorize::find_current_visible_image(app, context, id).await?;
     image_data::check_download_access(app, context, &image, &[])?;
     let image = location_repair::repair_and_save(app, image).await;
     Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))

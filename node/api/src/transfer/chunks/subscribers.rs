@@ -10,7 +10,7 @@ use glimpse_protocol::tickets::{MAX_SUBSCRIBER_KEYS, SUBSCRIBER};
 use glimpse_registry::View;
 use http::{HeaderMap, HeaderValue};
 
-use super::tickets::{signing_key, unix_seconds};
+use super::tickets::{derive_cluster_signing_key, unix_seconds};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
@@ -45,7 +45,7 @@ fn verify_subscriber_key<'a>(view: &View, key: &'a str) -> Option<&'a str> {
 }
 
 fn sign_subscriber_key(view: &View, project: &str, day: u64) -> Option<Hash> {
-    let key = signing_key(view, "glimpse 2026 event subscriber v1")?;
+    let key = derive_cluster_signing_key(view, "glimpse 2026 event subscriber v1")?;
     let mut signature = Hasher::new_keyed(&key);
     signature.update(&day.to_le_bytes());
     Some(signature.update(project.as_bytes()).finalize())

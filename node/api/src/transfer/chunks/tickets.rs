@@ -9,7 +9,9 @@ use std::time::UNIX_EPOCH;
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
-use glimpse_protocol::tickets::{HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_value};
+use glimpse_protocol::tickets::{
+    HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value,
+};
 use glimpse_registry::{Registry, Result, View, image::ImageId};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -30,11 +32,11 @@ pub(crate) fn property_protection_header(
 ) -> Option<(HeaderName, HeaderValue)> {
     headers.get(HEADER)?;
     let hides = app.policy.rules().hides_properties();
-    Some((HIDES_PROPERTIES, boolean_value(hides)))
+    Some((HIDES_PROPERTIES, boolean_header_value(hides)))
 }
 
 /// Creates the cluster's secret key for computing tickets, unless it exists. Downloads carry no ticket without it.
-pub(crate) async fn ensure_ticket_key(registry: &Registry, edges: &EdgeApiState) {
+pub(crate) async fn ensure_ticket_signing_key(registry: &Registry, edges: &EdgeApiState) {
     if registry.has_note(KEY_NOTE).unwrap_or(true) {
         return;
     }
@@ -57,7 +59,7 @@ pub(crate) async fn ensure_ticket_key(registry: &Registry, edges: &EdgeApiState)
 
 /// Derives a key for `purpose` from the cluster's secret key. Returns `None` if that key does not exist yet or
 /// cannot be read.
-pub(super) fn signing_key(view: &View, purpose: &'static str) -> Option<[u8; 32]> {
+pub(super) fn derive_cluster_signing_key(view: &View, purpose: &'static str) -> Option<[u8; 32]> {
     let secret = view.note(KEY_NOTE).ok()??;
     Some(blake3::derive_key(purpose, secret.as_bytes()))
 }
@@ -93,7 +95,7 @@ impl TicketIssuer {
     }
 
     /// Computes an image's ticket, or returns `None` if the image or the key does not exist.
-    pub(super) fn ticket(&self, id: ImageId) -> Result<Option<Hash>> {
+    pub(super) fn compute_image_ticket(&self, id: ImageId) -> Result<Option<Hash>> {
         let Some((key, image)) = self.key.zip(self.view.image(id)?) else {
             return Ok(None);
         };
@@ -111,16 +113,16 @@ impl TicketIssuer {
 
     /// Returns the headers that an edge gets with an authorized download: the image's ticket, the caller's project
     /// and a subscriber key.
-    pub(crate) fn headers(
+    pub(crate) fn build_edge_response_headers(
         self,
         app: &ApiState,
         context: &Context,
         id: ImageId,
     ) -> Result<HeaderMap> {
-        let ticket = self.ticket(id)?;
+        let ticket = self.compute_image_ticket(id)?;
         let ticket = ticket.and_then(|ticket| HeaderValue::from_str(&ticket.to_hex()).ok());
         // Without authentication all callers are in one project, to which no limit per project applies.
-        let has_projects = app.config.auth.has_project_shares();
+        let has_projects = app.config.auth.enables_per_project_resource_limits();
         let project = context.project_id.as_deref().unwrap_or_default();
         let subscriber = subscribers::issue_subscriber_key(&self.view, project);
         let project = HeaderValue::from_str(project);

@@ -96,7 +96,7 @@ fn default_rules_match_glance() {
 }
 
 #[test]
-fn project_rules_deny_other_scopes() {
+fn project_scoped_rules_deny_non_project_tokens() {
     let policy = Policy::defaults();
     let context = Context {
         foreign_scope: true,
@@ -150,7 +150,7 @@ fn render_rule_reference() -> String {
 }
 
 #[test]
-fn rule_reference_is_current() {
+fn policy_rule_documentation_is_up_to_date() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../docs/reference/policy.md"

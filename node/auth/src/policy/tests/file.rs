@@ -32,14 +32,14 @@ fn policy_file_overrides_defaults() {
 }
 
 #[test]
-fn references_use_overridden_rule() {
+fn policy_rule_references_follow_overrides() {
     let policy = policy("context_is_admin: role:boss\n").unwrap();
     assert!(allows(&policy, "copy_image", &["boss"]));
     assert!(!allows(&policy, "copy_image", &["admin"]));
 }
 
 #[test]
-fn json_with_legacy_lists_is_parsed() {
+fn json_policy_with_list_form_rules_is_parsed() {
     let policy = policy(
         "{\n\t\"a\": [[\"role:x\", \"role:y\"], [\"role:z\"], []],\n\
          \t\"b\": [], \"c\": [[]], \"d\": [\"role:x\", \"role:y\"],\n\
@@ -70,7 +70,7 @@ fn yaml_block_syntax_is_parsed() {
 }
 
 #[test]
-fn empty_file_keeps_defaults() {
+fn empty_policy_file_keeps_default_rules() {
     for text in [
         "",
         "\n",
@@ -87,7 +87,7 @@ fn empty_file_keeps_defaults() {
 }
 
 #[test]
-fn errors_name_rule_location() {
+fn policy_errors_name_file_and_line() {
     for (text, expected) in [
         (
             "a: '@'\nb: role:x role:y\n",
@@ -164,7 +164,7 @@ fn unused_rule_causes_warning() {
 }
 
 #[test]
-fn chains_of_references_are_bounded() {
+fn overlong_policy_reference_chains_are_rejected() {
     let chain = |n: usize| -> String {
         (0..n)
             .map(|i| format!("r{i}: rule:r{}\n", i + 1))
@@ -180,7 +180,7 @@ fn chains_of_references_are_bounded() {
 }
 
 #[test]
-fn unusable_files_are_named_in_errors() {
+fn missing_binary_or_oversized_policy_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     let load = || Policy::load(file_sources(&path));
@@ -241,7 +241,7 @@ fn policy_directories_override_in_name_order() {
 }
 
 #[test]
-fn reload_applies_only_valid_changes() {
+fn policy_reload_applies_only_valid_changes() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("policy.yaml");
     std::fs::write(&path, "a: role:x\n").unwrap();
@@ -288,7 +288,7 @@ fn reload_applies_only_valid_changes() {
 }
 
 #[test]
-fn explanation_shows_each_check_outcome() {
+fn policy_explanation_shows_each_check_outcome() {
     let policy = Policy::defaults();
     let target = Target {
         owner: Some("p"),
@@ -344,7 +344,7 @@ fn last_duplicate_rule_wins() {
 }
 
 #[test]
-fn exponential_references_are_rejected() {
+fn exponentially_expanding_policy_rules_are_rejected() {
     let rules = (0..30).map(|n| format!("r{n}: rule:r{0} and rule:r{0}\n", n + 1));
     let text = rules.collect::<String>() + "r30: '@'\n";
     assert!(policy_error(&text).contains("rule `r0` expands to more than 100000 checks"));

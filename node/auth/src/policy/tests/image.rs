@@ -155,7 +155,7 @@ fn image_rules_match_access_matrix() {
 }
 
 #[test]
-fn passing_rule_suffices_for_access() {
+fn image_writes_need_no_get_image_permission() {
     let policy = Policy::defaults();
     let image = image(Some("own"), Visibility::Private);
     let writer = caller("own", &["member"]);
@@ -210,7 +210,7 @@ fn listing_applies_get_image_rule() {
 }
 
 #[test]
-fn creation_authorizes_requested_attributes() {
+fn image_creation_policy_checks_owner_and_visibility() {
     let policy = Policy::defaults();
     // One word per owner: the caller's project, another project, and none. The letters are as in `TABLE`.
     for (persona, expected) in [
@@ -300,7 +300,7 @@ fn members_access_only_own_membership() {
 }
 
 #[test]
-fn imageless_rules_target_caller_project() {
+fn project_level_rules_match_access_matrix() {
     let policy = Policy::defaults();
     for (rule, expected) in [
         ("get_images", "yyyyyyyff"),

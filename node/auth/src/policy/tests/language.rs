@@ -27,7 +27,7 @@ fn truth_table(f: RolePredicate) -> [bool; 8] {
 }
 
 #[test]
-fn operators_follow_precedence() {
+fn policy_operators_follow_precedence() {
     let cases: [(&str, RolePredicate); 13] = [
         ("role:a or role:b and role:c", |a, b, c| a || (b && c)),
         ("role:a and role:b or role:c", |a, b, c| (a && b) || c),
@@ -52,7 +52,7 @@ fn operators_follow_precedence() {
 }
 
 #[test]
-fn constant_rules_have_fixed_outcomes() {
+fn always_and_never_policy_rules_ignore_roles() {
     assert_eq!(parse(""), Ok(Check::Always));
     assert_eq!(parse("@"), Ok(Check::Always));
     assert_eq!(parse("!"), Ok(Check::Never));
@@ -98,7 +98,7 @@ fn malformed_rule_is_rejected() {
 }
 
 #[test]
-fn quoted_match_denies_with_warning() {
+fn misquoted_policy_check_denies_with_warning() {
     let rule = "role:a or 'public':'%(visibility)s'";
     assert_eq!(outcomes(rule), [false; 8]);
     let warnings = policy(&format!("get_image: {rule:?}")).unwrap().warnings();
@@ -107,7 +107,7 @@ fn quoted_match_denies_with_warning() {
 }
 
 #[test]
-fn checks_compare_caller_with_target() {
+fn policy_checks_compare_caller_and_target_attributes() {
     let context = Context {
         service_roles: vec!["service".into()],
         ..caller("p1", &["member", "cloud_p1"])
@@ -163,7 +163,7 @@ fn checks_compare_caller_with_target() {
 }
 
 #[test]
-fn checks_can_read_any_image_attribute() {
+fn policy_checks_can_read_any_image_attribute() {
     let mut image = super::image::image(Some("p1"), glimpse_registry::image::Visibility::Shared);
     image.attributes.name = Some("jammy".into());
     image.attributes.min_ram = 512;

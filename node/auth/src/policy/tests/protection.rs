@@ -97,7 +97,7 @@ fn protections_can_name_policy_rules() {
 }
 
 #[test]
-fn invalid_file_error_names_line() {
+fn invalid_protection_file_error_names_line() {
     for (text, format, expected) in [
         (
             "[a]\ncreate = x\nread = x\nupdate = x\n",
@@ -165,7 +165,7 @@ fn invalid_file_error_names_line() {
 }
 
 #[test]
-fn evenly_indented_keys_are_accepted() {
+fn protection_file_accepts_evenly_indented_keys() {
     let text = "[.*]\n  create = admin,\n    member\n  read = @\n  update = admin\n  delete = !\n";
     let (_dir, policy) = protected_policy(text, RuleFormat::Roles);
     let policy = policy.unwrap();

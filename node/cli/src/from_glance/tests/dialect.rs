@@ -39,7 +39,7 @@ fn password(value: &str) -> (String, Option<Error>) {
     ));
     (
         options.get(group, "password").unwrap(),
-        options.reference_error(group, "password"),
+        options.variable_expansion_error(group, "password"),
     )
 }
 
@@ -56,7 +56,7 @@ fn option_references_are_expanded() {
 }
 
 #[test]
-fn invalid_reference_stays_literal() {
+fn invalid_option_reference_stays_unexpanded() {
     for (value, error) in [
         ("pa$word", Error::Unknown),
         ("$site", Error::Unknown),
@@ -72,11 +72,11 @@ fn invalid_reference_stays_literal() {
 }
 
 #[test]
-fn reference_expansion_is_bounded() {
+fn oversized_glance_options_and_expansions_are_rejected() {
     let large = "x".repeat(10_000);
     let options = parse_options(&format!("log_dir = {large}\nlog_file = $log_dir$log_dir"));
     assert_eq!(
-        options.reference_error(DEFAULT, "log_file"),
+        options.variable_expansion_error(DEFAULT, "log_file"),
         Some(Error::TooLarge)
     );
     for text in [format!("a = {}", large.repeat(7)), "a = 1\n".repeat(5001)] {
@@ -101,7 +101,7 @@ fn repeated_keys_add_up_across_files() {
 }
 
 #[test]
-fn deprecated_name_overrides_only_earlier_files() {
+fn deprecated_option_name_overrides_only_earlier_files() {
     let mut options =
         parse_options("[task]\ntask_time_to_live = 1\n[DEFAULT]\ntask_time_to_live = 2");
     assert_eq!(options.get("task", "task_time_to_live").unwrap(), "1");
@@ -112,7 +112,7 @@ fn deprecated_name_overrides_only_earlier_files() {
 }
 
 #[test]
-fn collections_parse_as_in_glance() {
+fn list_and_dict_options_parse_as_in_glance() {
     assert_eq!(
         types::parse_bracketed_list("['a', \"b,c\",d]").unwrap(),
         ["a", "b,c", "d"]

@@ -154,7 +154,7 @@ fn swift_references_file_overrides_options() {
 }
 
 #[test]
-fn application_credential_overrides_user() {
+fn swift_conversion_prefers_application_credential_to_user() {
     let options = format!(
         "{ACCOUNT}swift_store_application_credential_id = i\nswift_store_application_credential_secret = s"
     );
@@ -167,7 +167,7 @@ fn application_credential_overrides_user() {
 }
 
 #[test]
-fn store_without_valid_location_is_omitted() {
+fn conversion_omits_and_reports_misconfigured_stores() {
     let file = " swift_store_config_file";
     for ((store, messages), option) in [
         (convert_single_store("rbd", "rbd_store_pool = a/b"), ""),

@@ -44,7 +44,7 @@ impl Health {
     }
 
     /// Returns whether any probe has ever succeeded.
-    pub(crate) fn was_reached(&self) -> bool {
+    pub(crate) fn has_any_probe_succeeded(&self) -> bool {
         self.reached.get().is_some()
     }
 

@@ -364,7 +364,7 @@ async fn wrong_declared_size_is_rejected() {
 }
 
 #[tokio::test]
-async fn size_cap_is_exact() {
+async fn upload_size_cap_is_exact() {
     for (cap, fits) in [(1000, true), (999, false), (0, false)] {
         let mut run = PipelineRun::from_frames(ten_frames(100));
         run.cap = cap;
@@ -565,7 +565,7 @@ async fn long_upload_uses_largest_pieces_that_fit_window() {
 }
 
 #[tokio::test]
-async fn stalled_store_lets_whole_window_fill() {
+async fn stalled_store_lets_upload_buffer_exactly_one_window() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.window = DEFAULT_UPLOAD_WINDOW;
     run.store.gate = Arc::new(Semaphore::new(0));

@@ -42,15 +42,15 @@ impl StagingSpace {
 
     /// Limits each project to its share from now on.
     #[doc(hidden)]
-    pub fn share_among_projects(&self, registry: Registry) {
+    pub fn enable_per_project_limits(&self, registry: Registry) {
         self.registry.get_or_init(|| registry);
         for (key, reserved) in &mut *self.reserved.lock() {
-            reserved.owner = self.lookup_owner(key);
+            reserved.owner = self.find_image_owner(key);
         }
     }
 
     /// Returns the owner of the image whose ID begins the last part of `key`.
-    fn lookup_owner(&self, key: &str) -> Option<String> {
+    fn find_image_owner(&self, key: &str) -> Option<String> {
         let id = image_id_from_key(file_name(key).trim_start_matches(WORK_DIR_PREFIX))?;
         let image = self.registry.get()?.image_local(id).ok()??;
         image.attributes.owner.clone()
@@ -58,7 +58,7 @@ impl StagingSpace {
 
     /// Grows or shrinks the reservation of `key` to `bytes`. Returns `false` if there is not enough room.
     pub fn take(&self, key: &str, bytes: u64) -> bool {
-        let owner = self.lookup_owner(key);
+        let owner = self.find_image_owner(key);
         let mut taken = self.reserved.lock();
         // A deleted image has no record, but its file still counts against its owner.
         let owner = owner.or_else(|| taken.get(key)?.owner.clone());
@@ -86,7 +86,7 @@ impl StagingSpace {
 
     /// Records space that `key` already uses, even if that exceeds the limit.
     pub fn count(&self, key: &str, bytes: u64) {
-        let owner = self.lookup_owner(key);
+        let owner = self.find_image_owner(key);
         self.reserved
             .lock()
             .insert(key.to_owned(), Reserved { bytes, owner });

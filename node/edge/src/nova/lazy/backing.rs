@@ -115,9 +115,12 @@ impl BackingFile {
 
     /// Allocates the space for all chunks that may hold data, so that a disk that fills up later cannot stop a guest.
     /// Does nothing on a file system that cannot allocate in advance.
-    pub(super) fn reserve(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
-        for run in self.matching_ranges(|index| !is_known_zero(index)) {
-            match self.allocate(FallocateFlags::KEEP_SIZE, &run) {
+    pub(super) fn preallocate_data_chunks(
+        &self,
+        is_known_zero: impl Fn(u32) -> bool,
+    ) -> io::Result<()> {
+        for run in self.chunk_runs_matching(|index| !is_known_zero(index)) {
+            match self.fallocate_chunks(FallocateFlags::KEEP_SIZE, &run) {
                 Err(Errno::OPNOTSUPP) => break,
                 allocated => allocated?,
             }
@@ -127,7 +130,7 @@ impl BackingFile {
 
     /// Adds all chunks that are known to be zeros to the map.
     pub(super) fn add_zero_chunks(&self, is_known_zero: impl Fn(u32) -> bool) -> io::Result<()> {
-        let runs = self.matching_ranges(|index| !self.has_chunk(index) && is_known_zero(index));
+        let runs = self.chunk_runs_matching(|index| !self.has_chunk(index) && is_known_zero(index));
         runs.into_iter().try_for_each(|run| self.write_zeros(run))
     }
 
@@ -144,7 +147,8 @@ impl BackingFile {
     }
 
     fn write_zeros(&self, run: Range<u32>) -> io::Result<()> {
-        let punched = self.allocate(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, &run);
+        let punched =
+            self.fallocate_chunks(FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, &run);
         for index in run {
             if punched.is_err() {
                 let found = self.read(index)?;
@@ -166,7 +170,7 @@ impl BackingFile {
     }
 
     /// Returns true if the file holds only zeros at a chunk's offset.
-    pub(super) fn has_zeros(&self, index: u32) -> io::Result<bool> {
+    pub(super) fn is_zero_chunk(&self, index: u32) -> io::Result<bool> {
         Ok(self.map.get(index)? == ChunkState::Zero || is_zero(&self.read(index)?))
     }
 
@@ -195,7 +199,7 @@ impl BackingFile {
     }
 
     /// Returns the longest ranges of consecutive chunks that meet a condition.
-    fn matching_ranges(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
+    fn chunk_runs_matching(&self, condition: impl Fn(u32) -> bool) -> Vec<Range<u32>> {
         let mut runs = Vec::<Range<u32>>::new();
         for index in (0..self.map.chunk_count()).filter(|index| condition(*index)) {
             match runs.last_mut() {
@@ -206,7 +210,7 @@ impl BackingFile {
         runs
     }
 
-    fn allocate(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {
+    fn fallocate_chunks(&self, mode: FallocateFlags, run: &Range<u32>) -> Result<(), Errno> {
         let start = chunk_offset(run.start);
         let end = chunk_offset(run.end).min(self.map.size());
         fallocate(&self.file, mode, start, end - start)

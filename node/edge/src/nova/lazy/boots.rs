@@ -39,7 +39,7 @@ pub(super) struct Boot {
 }
 
 impl Boot {
-    pub(super) fn add_wait(&self, time: Duration, bytes: u32) {
+    pub(super) fn record_read_wait(&self, time: Duration, bytes: u32) {
         let mut report = self.report.lock();
         report.waited_seconds += time.as_secs_f64();
         report.waited_bytes += u64::from(bytes);
@@ -54,7 +54,7 @@ pub(super) struct BootHistory(Mutex<VecDeque<Arc<Boot>>>);
 
 impl BootHistory {
     /// Returns the boot to which an open of the image belongs, which may be a new one.
-    pub(super) fn record_open(&self, id: ImageId, metrics: &Arc<Metrics>) -> Arc<Boot> {
+    pub(super) fn find_or_start_boot(&self, id: ImageId, metrics: &Arc<Metrics>) -> Arc<Boot> {
         let image = id.to_string();
         let mut boots = self.0.lock();
         let mut recent = boots

@@ -83,17 +83,17 @@ pub(super) async fn serve_mount_connection(
         // The mount has the image's files, so the next offer may add the image. A refusal would fail guests' reads.
         return Ok(());
     };
-    let boot = boots.record_open(image.name.id, &image.shared.nova.plane.metrics);
+    let boot = boots.find_or_start_boot(image.name.id, &image.shared.nova.plane.metrics);
     let began = Instant::now();
     // An image's first open waits for the first chunk, on which the format is checked.
-    let bytes = if image.is_reserved() {
+    let bytes = if image.has_reserved_disk_space() {
         0
     } else {
         chunk_len(image.size(), 0)
     };
     let opened = tokio::select! {
         opened = image.wait_until_readable() => opened,
-        never = report_progress(&image) => match never {},
+        never = report_fetch_progress_to_mount(&image) => match never {},
         // During an outage, abandoned opens would otherwise use up the connections.
         () = wait_until_closed(&stream, &image) => return Ok(()),
     };
@@ -103,16 +103,16 @@ pub(super) async fn serve_mount_connection(
     if let Some(filler) = &filler {
         filler.record_use();
     }
-    boot.add_wait(began.elapsed(), bytes);
+    boot.record_read_wait(began.elapsed(), bytes);
     stream.write_all(&Answer::Opened.encode()).await?;
     answer_chunk_requests(stream, &image, filler, &boot).await
 }
 
 /// Keeps the mount from failing an open while data arrives over a slow link. The mount limits the total time.
-async fn report_progress(image: &LazyImage) -> Infallible {
+async fn report_fetch_progress_to_mount(image: &LazyImage) -> Infallible {
     let nova = &image.shared.nova;
     // The mount gives an image that was used before a longer time by itself.
-    while !image.is_reserved() {
+    while !image.has_reserved_disk_space() {
         let before = nova.plane.metrics.edge_link.get();
         sleep(PROGRESS_INTERVAL).await;
         if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {
@@ -188,14 +188,14 @@ async fn answer_chunk_requests(
                     needed.spawn(image.shared.waits.track(fetch_needed_chunk(filler.clone(), index)));
                 }
                 if let Some(filler) = &filler {
-                    filler.record_read(index);
+                    filler.record_read_for_boot_set(index);
                     read_ahead.prefetch_after(filler, index);
                 }
             }
             Some(answer) = needed.join_next() => {
                 let answer = answer.map_err(io::Error::other)?;
                 let bytes = if let Answer::Ready(index) = answer { chunk_len(size, index) } else { 0 };
-                boot.add_wait(std::mem::replace(&mut waiting_since, Instant::now()).elapsed(), bytes);
+                boot.record_read_wait(std::mem::replace(&mut waiting_since, Instant::now()).elapsed(), bytes);
                 output.write_all(&answer.encode()).await?;
             }
         }
@@ -227,7 +227,7 @@ impl ReadAhead {
     fn prefetch_after(&mut self, filler: &Arc<Filler>, index: u32) {
         self.read.insert(index);
         while self.fetches.try_join_next().is_some() {}
-        for next in chunks_ahead(&self.read, index) {
+        for next in read_ahead_chunk_range(&self.read, index) {
             if next < filler.backing.chunk_count()
                 && !filler.backing.has_chunk(next)
                 && self.fetches.len() < MAX_READ_AHEAD_FETCHES
@@ -244,7 +244,7 @@ impl ReadAhead {
 
 /// Returns the chunks to read ahead after a read of `index`: half as many as were read in a row before it. A short run,
 /// as most are in a boot, thus wastes little of the link.
-fn chunks_ahead(read: &HashSet<u32>, index: u32) -> Range<u32> {
+fn read_ahead_chunk_range(read: &HashSet<u32>, index: u32) -> Range<u32> {
     let before = (index.saturating_sub(2 * MAX_READ_AHEAD_CHUNKS)..index).rev();
     let run = before.take_while(|earlier| read.contains(earlier)).count() as u32;
     let next = index.saturating_add(1);
@@ -259,7 +259,10 @@ mod tests {
     fn read_ahead_grows_with_sequential_reads() {
         let read: HashSet<u32> = (0..40).chain([50, 60, 61]).collect();
         for (index, expected) in [(0, 0), (2, 1), (8, 4), (39, 8), (50, 0), (61, 0)] {
-            assert_eq!(chunks_ahead(&read, index), index + 1..index + 1 + expected);
+            assert_eq!(
+                read_ahead_chunk_range(&read, index),
+                index + 1..index + 1 + expected
+            );
         }
     }
 }

@@ -34,7 +34,7 @@ use super::{
     hold::{self, Hold},
     login::ImageLogin,
     pacing::Pacer,
-    translation::{Translation, is_raw_chunk_zero, translation_disk_bytes},
+    translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
 };
 use crate::{
     account::AccountError,
@@ -121,21 +121,21 @@ impl Filler {
             let loaded = filler.load_translation(file).await;
             match loaded {
                 Ok(translation) => filler.translation = Some(Arc::new(translation)),
-                Err(cause) => return Err(Arc::new(filler).record_failure(cause).await),
+                Err(cause) => return Err(Arc::new(filler).mark_failed_if_bad_data(cause).await),
             }
         }
         Ok(Arc::new(filler))
     }
 
     fn load_translation(&self, file: File) -> BoxFuture<'_, Result<Translation, LazyError>> {
-        let fetch = move |index: u32| self.fetch_source(index, Priority::Boot);
+        let fetch = move |index: u32| self.fetch_source_chunk(index, Priority::Boot);
         Translation::load(file, Arc::clone(&self.image), self.backing.size(), fetch).boxed()
     }
 
     /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
-    fn source_chunks(&self, index: u32) -> BTreeSet<u32> {
+    fn source_chunk_indexes(&self, index: u32) -> BTreeSet<u32> {
         match &self.translation {
-            Some(translation) => translation.disk.source_chunks(index),
+            Some(translation) => translation.disk.source_chunk_indexes(index),
             None => BTreeSet::from([index]),
         }
     }
@@ -143,15 +143,15 @@ impl Filler {
     fn is_known_zero(&self, index: u32) -> bool {
         match &self.translation {
             Some(translation) => is_raw_chunk_zero(&translation.disk, &self.image, index),
-            None => self.image.is_zero(index),
+            None => self.image.is_zero_chunk(index),
         }
     }
 
     /// Returns the disk space that [`Self::reserve_disk_space`] allocates.
-    pub(super) fn needed_bytes(&self) -> u64 {
+    pub(super) fn required_disk_bytes(&self) -> u64 {
         match &self.translation {
-            Some(translation) => translation_disk_bytes(&translation.disk, &self.image),
-            None => self.image.needed_bytes(),
+            Some(translation) => raw_conversion_disk_bytes(&translation.disk, &self.image),
+            None => self.image.nonzero_chunk_bytes(),
         }
     }
 
@@ -160,13 +160,14 @@ impl Filler {
         if let Some(translation) = &self.translation {
             translation.reserve_digest_space()?;
         }
-        self.backing.reserve(|index| self.is_known_zero(index))
+        self.backing
+            .preallocate_data_chunks(|index| self.is_known_zero(index))
     }
 
     /// Returns true if the chunk's digest is known and the file's bytes match it. Blocks on disk I/O.
     fn matches_digest(&self, index: u32) -> io::Result<bool> {
         if self.is_known_zero(index) {
-            return self.backing.has_zeros(index);
+            return self.backing.is_zero_chunk(index);
         }
         if let Some(translation) = &self.translation {
             return translation.matches_digest(&self.backing, index);
@@ -195,18 +196,22 @@ impl Filler {
 
     /// Notes that a guest has opened the image.
     pub(super) fn record_use(&self) {
-        self.reader(Priority::Boot).record_use();
+        self.reader(Priority::Boot).record_image_use();
     }
 
     /// Adds a guest's read of a chunk to the recording from which boot sets are learned.
-    pub(super) fn record_read(&self, index: u32) {
+    pub(super) fn record_read_for_boot_set(&self, index: u32) {
         let reader = self.reader(Priority::Boot);
         self.image.touch();
         // A read of the first byte starts a recording. Only a read of the disk's first chunk must do that.
         if index == 0 {
             reader.record_boot_read(0..1);
         }
-        for start in self.source_chunks(index).into_iter().map(chunk_offset) {
+        for start in self
+            .source_chunk_indexes(index)
+            .into_iter()
+            .map(chunk_offset)
+        {
             if start > 0 {
                 reader.record_boot_read(start..start + 1);
             }
@@ -231,7 +236,9 @@ impl Filler {
         };
         match format::check_first_chunk_format(&self.nova.plane.config, disk_format, &chunk) {
             Ok(()) => Ok(chunk),
-            Err(reason) => Err(self.record_failure(LazyError::BadData(reason.0)).await),
+            Err(reason) => Err(self
+                .mark_failed_if_bad_data(LazyError::BadData(reason.0))
+                .await),
         }
     }
 
@@ -252,7 +259,7 @@ impl Filler {
         index: u32,
         priority: Priority,
     ) -> Result<(), LazyError> {
-        if self.backing.has_chunk(index) || self.recover_chunk(index).await {
+        if self.backing.has_chunk(index) || self.reuse_chunk_already_on_disk(index).await {
             return Ok(());
         }
         let chunk = self.fetch(index, priority).await?;
@@ -262,7 +269,7 @@ impl Filler {
     }
 
     /// Adds a chunk to the map if an earlier run has left it in the file. Returns true if it has.
-    async fn recover_chunk(self: &Arc<Self>, index: u32) -> bool {
+    async fn reuse_chunk_already_on_disk(self: &Arc<Self>, index: u32) -> bool {
         let recover = move |filler: &Self| {
             let is_intact = filler.matches_digest(index)?;
             if is_intact {
@@ -280,23 +287,27 @@ impl Filler {
     /// Returns the bytes for a chunk of the backing file.
     async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
         let fetched = match &self.translation {
-            Some(translation) => self.translate(translation, index, priority).boxed().await,
-            None => self.fetch_source(index, priority).await,
+            Some(translation) => {
+                self.convert_qcow2_chunk_to_raw(translation, index, priority)
+                    .boxed()
+                    .await
+            }
+            None => self.fetch_source_chunk(index, priority).await,
         };
         match fetched {
             Ok(chunk) => Ok(chunk),
-            Err(cause) => Err(self.record_failure(cause).await),
+            Err(cause) => Err(self.mark_failed_if_bad_data(cause).await),
         }
     }
 
     /// Makes a raw chunk from its source chunks, and saves its digest.
-    async fn translate(
+    async fn convert_qcow2_chunk_to_raw(
         &self,
         translation: &Arc<Translation>,
         index: u32,
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
-        let fetch = |source: u32| self.fetch_source(source, priority);
+        let fetch = |source: u32| self.fetch_source_chunk(source, priority);
         let stored = translation.disk.fetch_clusters(index, &fetch).await?;
         let translate = move |translation: &Translation| match translation
             .disk
@@ -305,17 +316,19 @@ impl Filler {
             Ok(chunk) => translation.save_digest(index, &chunk).map(|()| Ok(chunk)),
             Err(cause) => Ok(Err(LazyError::from(cause))),
         };
-        retry_on_disk(self.name.id, Arc::clone(translation), translate).await
+        retry_disk_io_until_success(self.name.id, Arc::clone(translation), translate).await
     }
 
-    async fn fetch_source(&self, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
+    async fn fetch_source_chunk(&self, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
         let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
         let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        self.fetch_with_login_or_hold(index, priority).boxed().await
+        self.fetch_with_hold_token_fallback(index, priority)
+            .boxed()
+            .await
     }
 
     /// Returns the place that the fetches of a source chunk with a hold's token share.
-    fn shared_hold_fetch(&self, index: u32) -> SharedChunk {
+    fn shared_cell_for_held_chunk(&self, index: u32) -> SharedChunk {
         let mut chunks = self.held_chunks.lock();
         if let Some((_, chunk)) = chunks.iter().find(|(held, _)| *held == index) {
             return Arc::clone(chunk);
@@ -328,7 +341,7 @@ impl Filler {
         chunk
     }
 
-    async fn fetch_with_login_or_hold(
+    async fn fetch_with_hold_token_fallback(
         &self,
         index: u32,
         priority: Priority,
@@ -344,7 +357,7 @@ impl Filler {
         let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
         let token = token.unwrap_or_default();
         let attempt = |caller| hold::fetch_held_chunk(reader(caller), &token, index);
-        let shared = self.shared_hold_fetch(index);
+        let shared = self.shared_cell_for_held_chunk(index);
         let fetch = self.login.retry_transient_failures(attempt);
         let fetched = shared.get_or_try_init(|| fetch).await.cloned();
         self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
@@ -354,10 +367,14 @@ impl Filler {
     async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
         if self.login.take_needs_continuation() {
             let reader = reader.clone();
-            tokio::spawn(async move { drop(reader.request_continuation().await) });
+            tokio::spawn(async move { drop(reader.request_continuation_token().await) });
         }
         reader.wait_until_servable().await?;
-        match Box::pin(reader.chunk(index, self.nova.plane.config.edge.link.patience)).await {
+        match Box::pin(
+            reader.read_chunk_with_retries(index, self.nova.plane.config.edge.link.patience),
+        )
+        .await
+        {
             // These failures are final only if the image has other data now, which a new authorization shows.
             Err(
                 EdgeError::InvalidResponse(_)
@@ -372,7 +389,7 @@ impl Filler {
     }
 
     /// Returns `cause`. If that is bad data, first stops all reads of the chunks in the file.
-    async fn record_failure(self: &Arc<Self>, cause: LazyError) -> LazyError {
+    async fn mark_failed_if_bad_data(self: &Arc<Self>, cause: LazyError) -> LazyError {
         if matches!(cause, LazyError::BadData(_)) {
             self.retry_disk_io(|filler| filler.backing.mark_failed())
                 .await;
@@ -385,13 +402,13 @@ impl Filler {
         self: &Arc<Self>,
         work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
     ) -> T {
-        retry_on_disk(self.name.id, Arc::clone(self), work).await
+        retry_disk_io_until_success(self.name.id, Arc::clone(self), work).await
     }
 }
 
 /// Runs disk I/O for the image `id` on a blocking thread until it succeeds. A guest can wait for a full disk to get
 /// space again, but cannot recover from a failed read.
-pub(super) async fn retry_on_disk<S: Send + Sync + 'static, T: Send + 'static>(
+pub(super) async fn retry_disk_io_until_success<S: Send + Sync + 'static, T: Send + 'static>(
     id: ImageId,
     state: Arc<S>,
     work: impl Fn(&S) -> io::Result<T> + Send + Sync + 'static,

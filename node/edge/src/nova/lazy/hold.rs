@@ -54,7 +54,7 @@ impl Hold {
 pub(super) async fn request_image_hold(nova: &Nova, id: ImageId) -> Result<Hold, AccountError> {
     let path = &format!("/v2/images/{id}/glimpse/v1/hold");
     let send = nova.with_login(|caller: Arc<Caller>| async move {
-        let make = || caller.request(Method::POST, path);
+        let make = || caller.build_authenticated_request(Method::POST, path);
         nova.plane.upstream.get(make, MAX_GRANT_BYTES).await
     });
     let body = timeout(nova.plane.config.edge.health_timeout, send).await;
@@ -75,14 +75,16 @@ pub(super) async fn fetch_held_chunk(
     let (image, upstream) = (&reader.image, &reader.plane.upstream);
     let path = format!("/v2/images/{}/glimpse/v1/hold/chunks?at={index}", image.id);
     let make = || {
-        let mut request = reader.caller.request(Method::GET, &path);
+        let mut request = reader
+            .caller
+            .build_authenticated_request(Method::GET, &path);
         if let Ok(mut token) = HeaderValue::try_from(token) {
             token.set_sensitive(true);
             request.headers_mut().insert(HEADER, token);
         }
         request
     };
-    let permit = reader.acquire_link(reader.priority).await;
+    let permit = reader.acquire_upstream_permit(reader.priority).await;
     let frame = upstream.get(make, MAX_FRAME_BYTES).await?;
     drop(permit);
     let (len, digest) = (image.chunk_len(index), image.chunk_digest(index));

@@ -25,7 +25,7 @@ use self::files::{SavedState, Stage};
 use super::{
     OfferError,
     error::LazyError,
-    filler::{Filler, retry_on_disk},
+    filler::{Filler, retry_disk_io_until_success},
     hold,
     pacing::Pacer,
     waits::Waits,
@@ -117,7 +117,7 @@ impl LazyImage {
     }
 
     /// Returns true if the image has been used, and so has its disk space.
-    pub(super) fn is_reserved(&self) -> bool {
+    pub(super) fn has_reserved_disk_space(&self) -> bool {
         self.stage() != Stage::Offered
     }
 
@@ -125,7 +125,7 @@ impl LazyImage {
     pub(super) fn is_withdrawn(&self) -> bool {
         let is_useless = match self.phase() {
             // After a denial, a file that guests have used may still hold all that they need.
-            Phase::Refused(LazyError::Denied(_)) => !self.is_reserved(),
+            Phase::Refused(LazyError::Denied(_)) => !self.has_reserved_disk_space(),
             Phase::Refused(_) => true,
             Phase::Idle | Phase::Starting | Phase::Filling(_) | Phase::Complete => false,
         };
@@ -142,7 +142,7 @@ impl LazyImage {
 
     /// Undoes a withdrawal, unless the edge cannot complete the image.
     pub(super) fn cancel_withdrawal(&self) -> Result<(), OfferError> {
-        if let Some(reason) = self.refusal() {
+        if let Some(reason) = self.refusal_reason() {
             return Err(reason);
         }
         self.is_offered.store(true, Ordering::Relaxed);
@@ -150,7 +150,7 @@ impl LazyImage {
     }
 
     /// Returns why the edge cannot complete the image, if it cannot.
-    pub(super) fn refusal(&self) -> Option<OfferError> {
+    pub(super) fn refusal_reason(&self) -> Option<OfferError> {
         match self.phase() {
             Phase::Refused(LazyError::NoSpace) => Some(OfferError::NoSpace),
             Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
@@ -180,13 +180,13 @@ impl LazyImage {
             state,
             size,
             present_bytes: size.saturating_sub(missing_bytes),
-            reason: self.refusal().map(|cause| cause.to_string()),
+            reason: self.refusal_reason().map(|cause| cause.to_string()),
         }
     }
 
     /// Goes on with an image that an earlier run did not complete.
     pub(super) fn resume(self: &Arc<Self>) {
-        if self.is_reserved() {
+        if self.has_reserved_disk_space() {
             self.start_fill_task();
         }
     }
@@ -195,7 +195,10 @@ impl LazyImage {
     pub(super) async fn wait_until_readable(
         self: &Arc<Self>,
     ) -> Result<Option<Arc<Filler>>, LazyError> {
-        if self.is_withdrawn() && matches!(self.phase(), Phase::Idle) && !self.is_reserved() {
+        if self.is_withdrawn()
+            && matches!(self.phase(), Phase::Idle)
+            && !self.has_reserved_disk_space()
+        {
             return Err(LazyError::Withdrawn);
         }
         self.start_fill_task();
@@ -215,7 +218,7 @@ impl LazyImage {
 
     /// Starts the image's task, unless it is running or has nothing left to try.
     fn start_fill_task(self: &Arc<Self>) {
-        let is_reserved = self.is_reserved();
+        let is_reserved = self.has_reserved_disk_space();
         let starts = self.phase.send_if_modified(|phase| {
             let starts = matches!(phase, Phase::Idle)
                 || (is_reserved && matches!(phase, Phase::Refused(LazyError::Denied(_))));
@@ -241,7 +244,7 @@ impl LazyImage {
     async fn fill_to_completion(self: &Arc<Self>) -> Result<(), LazyError> {
         let Shared { nova, pacer, .. } = &*self.shared;
         let (backing, translation_file) = self.retry_disk_io(Self::open_files).await?;
-        let is_resumed = self.is_reserved();
+        let is_resumed = self.has_reserved_disk_space();
         let saved = self.saved.lock().clone();
         let source = ImageName {
             id: self.name.id,
@@ -339,7 +342,7 @@ impl LazyImage {
         self: &Arc<Self>,
         work: impl Fn(&Self) -> io::Result<T> + Send + Sync + 'static,
     ) -> T {
-        retry_on_disk(self.name.id, Arc::clone(self), work).await
+        retry_disk_io_until_success(self.name.id, Arc::clone(self), work).await
     }
 
     fn mark_refused(&self, cause: LazyError) {

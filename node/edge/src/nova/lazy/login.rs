@@ -45,7 +45,7 @@ impl ImageLogin {
     /// Takes the token of the account's latest login. If the login fails, starts without a token, which is enough for
     /// the chunks in the cache.
     pub(super) async fn new(nova: &Arc<Nova>, id: ImageId) -> Self {
-        let caller = match nova.account.session(LOCALHOST, None).await {
+        let caller = match nova.account.get_or_renew_session(LOCALHOST, None).await {
             Ok(session) => session.caller,
             Err(_) => nova.plane.identify_caller(&HeaderMap::new(), LOCALHOST),
         };
@@ -122,10 +122,12 @@ impl ImageLogin {
             return Ok(false);
         }
         let account = &self.nova.account;
-        let mut session = account.session(LOCALHOST, None).await?;
+        let mut session = account.get_or_renew_session(LOCALHOST, None).await?;
         let needs_login = session.caller.key == refused.key;
         if needs_login {
-            session = account.session(LOCALHOST, Some(&session)).await?;
+            session = account
+                .get_or_renew_session(LOCALHOST, Some(&session))
+                .await?;
         }
         *issued_at = needs_login.then(Instant::now);
         *self.caller.lock() = session.caller;

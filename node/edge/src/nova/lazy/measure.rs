@@ -35,7 +35,8 @@ pub(super) async fn measure_image_sizes(
     offer: &Offer,
 ) -> Result<Measurement, OfferError> {
     let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
-    if nova.plane.config.edge.unverified == Unverified::Hold && reader.image.verified_by().is_none()
+    if nova.plane.config.edge.unverified == Unverified::Hold
+        && reader.image.verification_and_etag().is_none()
     {
         let reason = "with edge.unverified = \"hold\", an image without a manifest cannot be lazy";
         return Err(OfferError::Unsuitable(reason.to_owned()));
@@ -44,7 +45,7 @@ pub(super) async fn measure_image_sizes(
         return measure_raw_disk(&reader).await;
     }
     let image = reader.image;
-    let needed = blocking(move || Ok(image.needed_bytes())).await?;
+    let needed = blocking(move || Ok(image.nonzero_chunk_bytes())).await?;
     Ok(Measurement {
         size: offer.size,
         needed,
@@ -62,7 +63,7 @@ async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
     let translate = move || {
         let measurement = Measurement {
             size: disk.size(),
-            needed: translation::translation_disk_bytes(&disk, &image) + disk.table_chunk_bytes,
+            needed: translation::raw_conversion_disk_bytes(&disk, &image) + disk.table_chunk_bytes,
         };
         Ok((disk.assemble_raw_chunk(0, &stored), measurement))
     };
@@ -80,6 +81,6 @@ async fn fetch_source_chunk(reader: &Reader, index: u32) -> Result<Bytes, OfferE
         let reason = "a qcow2 image cannot be lazy if the upstream does not support ranges";
         return Err(OfferError::Unsuitable(reason.to_owned()));
     }
-    let fetched = Box::pin(reader.chunk(index, Duration::ZERO)).await;
+    let fetched = Box::pin(reader.read_chunk_with_retries(index, Duration::ZERO)).await;
     fetched.map_err(OfferError::from)
 }

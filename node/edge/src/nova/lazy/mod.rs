@@ -121,7 +121,7 @@ impl LazyImages {
             stopping: CancellationToken::new(),
         });
         let images = list_file_names(&nova.layout.images()).filter_map(|file_name| {
-            LazyImage::remove_if_orphaned(&shared, &file_name);
+            LazyImage::remove_orphaned_translation_file(&shared, &file_name);
             LazyImage::load(&shared, &file_name)
         });
         Arc::new(Self {
@@ -160,26 +160,32 @@ impl LazyImages {
 
     /// Makes sure that the image has a backing file, if the edge could complete it. Call it at every poll, because the
     /// answer changes with the free space. Only the first call asks the upstream.
-    pub(super) async fn offer(self: &Arc<Self>, offer: &Offer) -> Result<(), OfferError> {
-        let name = offer.backing_name();
+    pub(super) async fn ensure_backing_file(
+        self: &Arc<Self>,
+        offer: &Offer,
+    ) -> Result<(), OfferError> {
+        let name = offer.backing_file_name();
         let known = self.get(name);
-        if let Some(reason) = known.as_ref().and_then(|image| image.refusal()) {
+        if let Some(reason) = known.as_ref().and_then(|image| image.refusal_reason()) {
             return Err(reason);
         }
-        let Measurement { size, needed } = match known.filter(|image| image.is_reserved()) {
-            Some(image) => Measurement {
-                size: image.size(),
-                needed: 0,
-            },
-            None => self.get_or_measure_sizes(offer).await?,
-        };
+        let Measurement { size, needed } =
+            match known.filter(|image| image.has_reserved_disk_space()) {
+                Some(image) => Measurement {
+                    size: image.size(),
+                    needed: 0,
+                },
+                None => self.get_or_measure_sizes(offer).await?,
+            };
         let lazy = Arc::clone(self);
         let offer = offer.clone();
         let create = move || -> io::Result<Result<(), OfferError>> {
             let _changing = lazy.changing.lock();
             let known = lazy.get(name);
             // The first open may have reserved the space in the meantime.
-            if !known.as_ref().is_some_and(|image| image.is_reserved())
+            if !known
+                .as_ref()
+                .is_some_and(|image| image.has_reserved_disk_space())
                 && !has_space_for(&lazy.shared.nova, needed)?
             {
                 return Ok(Err(OfferError::NoSpace));
@@ -197,7 +203,7 @@ impl LazyImages {
     /// Returns the sizes of an image, and measures it if they are not known.
     async fn get_or_measure_sizes(&self, offer: &Offer) -> Result<Measurement, OfferError> {
         let nova = &self.shared.nova;
-        let name = offer.backing_name();
+        let name = offer.backing_file_name();
         let known = self.measurements.lock().get(&name).copied();
         if let Some(measurement) = known {
             return Ok(measurement);
@@ -219,7 +225,7 @@ impl LazyImages {
     }
 
     /// Returns the images that are not withdrawn.
-    pub(super) fn names(&self) -> Vec<ImageName> {
+    pub(super) fn offered_image_names(&self) -> Vec<ImageName> {
         let offered = self.all().into_iter().filter(|image| !image.is_withdrawn());
         offered.map(|image| image.name).collect()
     }
@@ -250,18 +256,18 @@ impl LazyImages {
     async fn clean_up_loop(self: &Arc<Self>) {
         loop {
             let lazy = Arc::clone(self);
-            drop(tokio::task::spawn_blocking(move || lazy.clean_up()).await);
+            drop(tokio::task::spawn_blocking(move || lazy.finalize_or_remove_images()).await);
             let gauge = &self.shared.nova.plane.metrics.nova_longest_read_wait;
             gauge.set(self.shared.waits.longest().as_secs().cast_signed());
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }
 
-    fn clean_up(&self) {
+    fn finalize_or_remove_images(&self) {
         let max_images = self.shared.nova.plane.config.edge.max_images;
         for image in self.all() {
             let _changing = self.changing.lock();
-            if image.clean_up() {
+            if image.finalize_or_remove_files() {
                 self.measurements.lock().remove(&image.name);
                 let mut images = self.images.lock();
                 if !image.has_bad_data() || images.len() > max_images {

@@ -46,7 +46,7 @@ impl Pacer {
     }
 
     /// Returns how many chunks of one image may now be fetched concurrently in the background.
-    pub(super) fn background_limit(&self) -> usize {
+    pub(super) fn background_concurrency_limit(&self) -> usize {
         let activity = self.0.lock();
         let pause = match activity.running {
             0 => RESUME_AFTER,
@@ -78,15 +78,15 @@ mod tests {
         let pacer = Pacer::new();
         let urgent = pacer.begin_urgent_fetch();
         advance(Duration::from_secs(10)).await;
-        assert_eq!(pacer.background_limit(), 0);
+        assert_eq!(pacer.background_concurrency_limit(), 0);
         drop(urgent);
         for expected in [0, 1, 1, 2, 2, 4] {
-            assert_eq!(pacer.background_limit(), expected);
+            assert_eq!(pacer.background_concurrency_limit(), expected);
             advance(Duration::from_secs(1)).await;
         }
         let _stuck = pacer.begin_urgent_fetch();
-        assert_eq!(pacer.background_limit(), 0);
+        assert_eq!(pacer.background_concurrency_limit(), 0);
         advance(MAX_URGENT_WAIT).await;
-        assert_eq!(pacer.background_limit(), 1);
+        assert_eq!(pacer.background_concurrency_limit(), 1);
     }
 }

@@ -103,7 +103,7 @@ impl Translation {
             ];
             hasher.update(entry.map(u64::to_le_bytes).as_flattened());
         }
-        for source in self.disk.source_chunks(index) {
+        for source in self.disk.source_chunk_indexes(index) {
             hasher.update(
                 &self
                     .image
@@ -152,12 +152,12 @@ impl ChunkCopy {
 pub(super) fn is_raw_chunk_zero(disk: &Disk, image: &Image, index: u32) -> bool {
     disk.data_clusters_in_chunk(index).iter().all(|cluster| {
         !cluster.is_compressed
-            && overlapping_chunks(&cluster.source).all(|source| image.is_zero(source))
+            && overlapping_chunks(&cluster.source).all(|source| image.is_zero_chunk(source))
     })
 }
 
 /// Returns the disk space that the raw chunks and their digests need.
-pub(super) fn translation_disk_bytes(disk: &Disk, image: &Image) -> u64 {
+pub(super) fn raw_conversion_disk_bytes(disk: &Disk, image: &Image) -> u64 {
     let data = (0..disk.chunk_count()).filter(|index| !is_raw_chunk_zero(disk, image, *index));
     let lengths = data.map(|index| u64::from(chunk_len(disk.size(), index)));
     lengths.sum::<u64>() + digest_area_bytes(disk.size())

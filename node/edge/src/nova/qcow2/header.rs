@@ -107,7 +107,7 @@ impl Header {
             2 => (field::SNAPSHOTS_OFFSET.end, Compression::Deflate),
             _ => parse_v3_header_fields(cluster)?,
         };
-        check_extensions(cluster, length)?;
+        check_qcow2_header_extensions(cluster, length)?;
         let mut header = Self {
             file_size,
             version,
@@ -117,21 +117,21 @@ impl Header {
             l1_table: 0..0,
         };
         header.l1_table = header.locate_l1_table(cluster)?;
-        header.check_other_tables(cluster)?;
+        header.check_refcount_and_snapshot_tables(cluster)?;
         Ok(header)
     }
 
     fn locate_l1_table(&self, cluster: &[u8]) -> Result<Range<u64>, Qcow2Error> {
         let offset = read_header_field(cluster, field::L1_TABLE_OFFSET)?;
         let length = read_header_field(cluster, field::L1_SIZE)? * ENTRY_BYTES;
-        let needed = self.cluster_count().div_ceil(self.l2_entries()) * ENTRY_BYTES;
+        let needed = self.cluster_count().div_ceil(self.entries_per_l2_table()) * ENTRY_BYTES;
         let is_valid = (needed..=MAX_L1_TABLE_BYTES).contains(&length)
             && self.aligned_range(offset, length).is_some();
         require(is_valid, Invalid("L1 table"))?;
         Ok(offset..offset + needed)
     }
 
-    fn check_other_tables(&self, cluster: &[u8]) -> Result<(), Qcow2Error> {
+    fn check_refcount_and_snapshot_tables(&self, cluster: &[u8]) -> Result<(), Qcow2Error> {
         let offset = read_header_field(cluster, field::REFCOUNT_TABLE_OFFSET)?;
         let length =
             read_header_field(cluster, field::REFCOUNT_TABLE_CLUSTERS)? * self.cluster_size();
@@ -152,7 +152,7 @@ impl Header {
     }
 
     /// Returns the number of entries in an L2 table.
-    pub(super) fn l2_entries(&self) -> u64 {
+    pub(super) fn entries_per_l2_table(&self) -> u64 {
         self.cluster_size() / ENTRY_BYTES
     }
 
@@ -189,7 +189,7 @@ fn parse_v3_header_fields(cluster: &[u8]) -> Result<(usize, Compression), Qcow2E
 }
 
 /// Checks the header extensions, which start at offset `at` of the first cluster.
-fn check_extensions(cluster: &[u8], mut at: usize) -> Result<(), Qcow2Error> {
+fn check_qcow2_header_extensions(cluster: &[u8], mut at: usize) -> Result<(), Qcow2Error> {
     loop {
         let kind = read_header_field(cluster, at..at + 4)?;
         let length = read_header_field(cluster, at + 4..at + 8)? as usize;

@@ -92,8 +92,8 @@ impl Disk {
     }
 
     fn add_l2_table(&mut self, index: u64, table: &[u8]) -> Result<(), Qcow2Error> {
-        let table = Vec::from_iter(entries(table));
-        for (number, entry) in (index * self.header.l2_entries()..).zip(&table) {
+        let table = Vec::from_iter(decode_table_entries(table));
+        for (number, entry) in (index * self.header.entries_per_l2_table()..).zip(&table) {
             self.decode_l2_entry(number, *entry)?;
         }
         self.tables.insert(index, table);
@@ -154,8 +154,9 @@ impl Disk {
         let header = &self.header;
         let first = chunk_offset(index) >> header.cluster_bits;
         // A table maps a multiple of 2 MiB, so no chunk needs two.
-        let table = self.tables.get(&(first / header.l2_entries()));
-        let entries = table.and_then(|table| table.get((first % header.l2_entries()) as usize..));
+        let table = self.tables.get(&(first / header.entries_per_l2_table()));
+        let entries =
+            table.and_then(|table| table.get((first % header.entries_per_l2_table()) as usize..));
         (first..first + u64::from(CHUNK_SIZE >> header.cluster_bits))
             .zip(entries.unwrap_or_default())
             .filter_map(|(number, entry)| self.decode_l2_entry(number, *entry).ok().flatten())
@@ -163,7 +164,7 @@ impl Disk {
     }
 
     /// Returns the indexes of the source chunks that a raw chunk needs.
-    pub(super) fn source_chunks(&self, index: u32) -> BTreeSet<u32> {
+    pub(super) fn source_chunk_indexes(&self, index: u32) -> BTreeSet<u32> {
         let clusters = self.data_clusters_in_chunk(index).into_iter();
         clusters
             .flat_map(|cluster| overlapping_chunks(&cluster.source))
@@ -211,7 +212,7 @@ impl Disk {
     }
 }
 
-fn entries(table: &[u8]) -> impl Iterator<Item = u64> {
+fn decode_table_entries(table: &[u8]) -> impl Iterator<Item = u64> {
     let (entries, _) = table.as_chunks::<8>();
     entries.iter().copied().map(u64::from_be_bytes)
 }
@@ -222,7 +223,7 @@ fn locate_l2_tables(
     l1_table: &[u8],
 ) -> Result<(Vec<u64>, Vec<Range<u64>>), Qcow2Error> {
     let mut tables = Vec::new();
-    for (index, entry) in (0_u64..).zip(entries(l1_table)) {
+    for (index, entry) in (0_u64..).zip(decode_table_entries(l1_table)) {
         let offset = entry & !COPIED_FLAG;
         if offset == 0 {
             continue;
@@ -238,8 +239,8 @@ fn locate_l2_tables(
             return Err(Qcow2Error::Unsupported("more than 256 L2 tables"));
         }
         let count = header
-            .l2_entries()
-            .min(header.cluster_count() - index * header.l2_entries());
+            .entries_per_l2_table()
+            .min(header.cluster_count() - index * header.entries_per_l2_table());
         tables.push((index, offset..offset + count * ENTRY_BYTES));
     }
     Ok(tables.into_iter().unzip())

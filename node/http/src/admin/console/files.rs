@@ -49,12 +49,12 @@ pub(super) fn console_asset_router<S: Clone + Send + Sync + 'static>() -> Router
         .iter()
         .fold(Router::new(), |router, &(name, content)| {
             let path = format!("/console/{}", name.trim_end_matches("index.html"));
-            let headers = [(CONTENT_TYPE, media_type(name))];
+            let headers = [(CONTENT_TYPE, media_type_for_file_name(name))];
             router.route(&path, get(move || ready((headers.clone(), content))))
         })
 }
 
-fn media_type(name: &str) -> &'static str {
+fn media_type_for_file_name(name: &str) -> &'static str {
     match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",

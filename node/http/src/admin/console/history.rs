@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_size_is_bounded() {
+    fn traffic_history_keeps_bounded_number_of_samples() {
         let history = History::default();
         for sent in 0..=6000 {
             history.add_sample(Totals {

@@ -54,7 +54,7 @@ struct BufferedStream {
 
 impl Offers {
     /// Adds a prepared read. It replaces the one for the same path, or else the oldest one if there are too many.
-    pub(in crate::serve) fn add_offer(&mut self, offer: Offer) {
+    pub(in crate::serve) fn add_prepared_read(&mut self, offer: Offer) {
         self.0
             .retain(|kept| !kept.request.has_same_target(&offer.request));
         self.0.truncate(MAX_READS - 1);
@@ -82,7 +82,7 @@ impl Offers {
             timer: Box::pin(sleep(settings.header_timeout)),
         };
         io.fill_buffer().await?;
-        while let Some(index) = self.find_matching_offer(&io) {
+        while let Some(index) = self.find_matching_prepared_read(&io) {
             let offer = &mut self.0[index];
             let connection = PreparedConnection {
                 io: &mut io,
@@ -97,14 +97,15 @@ impl Offers {
             }
         }
         if io.has_responded {
-            io.stream.client().handover().record_success();
+            io.stream.client().handover().reset_backoff();
         }
-        io.stream.put_back(&io.buffer[io.unread.clone()]);
+        io.stream
+            .push_back_unread_bytes(&io.buffer[io.unread.clone()]);
         Ok(io.stream)
     }
 
     /// Returns the index of the prepared read for the next request that has been received.
-    fn find_matching_offer(&self, io: &BufferedStream) -> Option<usize> {
+    fn find_matching_prepared_read(&self, io: &BufferedStream) -> Option<usize> {
         if io.draining.load(Ordering::Acquire) {
             return None;
         }

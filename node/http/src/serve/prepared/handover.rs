@@ -120,7 +120,7 @@ impl Handover {
     }
 
     /// Records that the stream is flushed. Returns true if hyper must stop here.
-    pub(in crate::serve) fn stops_at_flush(&self) -> bool {
+    pub(in crate::serve) fn record_flush_and_check_ready(&self) -> bool {
         let stops = self.stage.load(Ordering::Relaxed) >= BUFFERED;
         if stops {
             self.stage.store(FLUSHED, Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl Handover {
     }
 
     /// Returns the offer once hyper has stopped.
-    pub(in crate::serve) fn take_offer(&self) -> Option<Offer> {
+    pub(in crate::serve) fn take_offer_if_flushed(&self) -> Option<Offer> {
         if self.stage.load(Ordering::Relaxed) != FLUSHED {
             return None;
         }
@@ -138,7 +138,7 @@ impl Handover {
     }
 
     /// Records that a prepared read has served a request, so that the next one is prepared without delay.
-    pub(super) fn record_success(&self) {
+    pub(super) fn reset_backoff(&self) {
         self.state.lock().doublings = 0;
     }
 }

@@ -99,8 +99,10 @@ impl RequestTemplate {
             let after = after.strip_prefix(b": ")?;
             let after = match value {
                 RequestValue::Fixed(value) => after.strip_prefix(value.as_slice())?,
-                RequestValue::Range => take_word(after, &mut request.range)?,
-                RequestValue::RequestId => take_word(after, &mut request.request_id)?,
+                RequestValue::Range => take_visible_ascii_prefix(after, &mut request.range)?,
+                RequestValue::RequestId => {
+                    take_visible_ascii_prefix(after, &mut request.request_id)?
+                }
             };
             rest = after.strip_prefix(b"\r\n")?;
         }
@@ -110,7 +112,7 @@ impl RequestTemplate {
 }
 
 /// Stores the visible ASCII characters at the start of `bytes` in `word`, and returns what follows them.
-fn take_word<'a>(bytes: &'a [u8], word: &mut Option<&'a str>) -> Option<&'a [u8]> {
+fn take_visible_ascii_prefix<'a>(bytes: &'a [u8], word: &mut Option<&'a str>) -> Option<&'a [u8]> {
     let (taken, rest) = bytes.split_at(bytes.iter().position(|byte| !byte.is_ascii_graphic())?);
     *word = Some(std::str::from_utf8(taken).ok()?);
     Some(rest)
@@ -186,7 +188,7 @@ impl ResponseTemplate {
             match gap {
                 Gap::ContentLength => {
                     let [first, second] = parts.body;
-                    range::write_number(out, (first.len() + second.len()) as u64);
+                    range::append_decimal(out, (first.len() + second.len()) as u64);
                 }
                 Gap::ContentRange => {
                     if let Some((part, length)) = &parts.content_range {
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn template_matches_only_complete_head() {
+    fn request_template_matches_only_complete_headers() {
         let bytes = [HEAD, "GET"].concat().into_bytes();
         let (request, length) = template().match_request(&bytes).unwrap();
         assert_eq!((request.range, length), (Some("bytes=1-2"), HEAD.len()));

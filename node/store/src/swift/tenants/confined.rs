@@ -52,14 +52,14 @@ impl SwiftStore {
 
     /// Fetches an object's segment layout. A plain object is treated as its own single segment.
     async fn fetch_tenant_layout(&self, object: &Object) -> Result<Layout> {
-        let head = self.head_newest(object).await?;
+        let head = self.head_newest_replica(object).await?;
         let etag = http_client::required_etag(&head)?;
         let Some(manifest) = Manifest::from_response(&head) else {
             let segments = vec![Segment {
                 object: object.clone(),
                 etag: etag.clone(),
                 range: 0..http_client::content_length(&head)
-                    .ok_or_else(http_client::malformed_response)?,
+                    .ok_or_else(http_client::malformed_response_error)?,
             }];
             return Ok(Layout { etag, segments });
         };
@@ -131,7 +131,7 @@ impl SwiftStore {
     /// If the object is missing, still removes the rest and then returns `NotFound`.
     pub(in crate::swift) async fn remove_tenant_object(&self, object: &Object) -> Result<()> {
         self.layouts.remove(&object.url(&self.config));
-        let head = self.head_newest(object).await.optional()?;
+        let head = self.head_newest_replica(object).await.optional()?;
         if let Some(manifest) = head.as_ref().and_then(Manifest::from_response) {
             // Find the segments through the manifest, because the container listing may not show them yet.
             let segments = self.fetch_own_segments(object, &manifest).await?;
@@ -140,18 +140,25 @@ impl SwiftStore {
         self.delete_object(object.clone()).await?;
         let rest = self.list_prefix(object).await?;
         self.remove_segments(rest).await?;
-        self.remove_container(object).await?;
+        self.remove_or_unshare_container(object).await?;
         head.map(drop).ok_or(StoreError::NotFound)
     }
 
     /// Removes an object's container, unless the object exists. If the container holds anything else, keeps it and only
     /// revokes other projects' read access.
-    pub(in crate::swift) async fn remove_container(&self, object: &Object) -> Result<()> {
-        if self.head_newest(object).await.optional()?.is_some() {
+    pub(in crate::swift) async fn remove_or_unshare_container(
+        &self,
+        object: &Object,
+    ) -> Result<()> {
+        if self.head_newest_replica(object).await.optional()?.is_some() {
             return Ok(());
         }
         let container = object.container.as_str();
-        let request = match self.stream_entries(Some(container), "").try_next().await? {
+        let request = match self
+            .stream_listing_by_prefix(Some(container), "")
+            .try_next()
+            .await?
+        {
             Some(_) => {
                 acl::build_acl_request(&self.config, container, &Readers::Projects(Vec::new()))
             }

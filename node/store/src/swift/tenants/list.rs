@@ -10,8 +10,8 @@ use tokio::task::spawn_blocking;
 
 use super::{AccountUrls, TenantStore};
 use crate::{
-    Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _, key::is_valid_key,
-    swift::location::Object,
+    Attempt, Listed, Result, Store as _, StoreError, errors::NotFoundExt as _,
+    key::is_valid_object_key, swift::location::Object,
 };
 
 impl TenantStore {
@@ -38,7 +38,7 @@ impl TenantStore {
     /// Returns the project and key of each container whose key is no longer in use.
     pub(super) async fn unused_containers(&self) -> Result<Vec<(String, String)>> {
         let own = &self.account_urls().await?.service_project;
-        let trusting = self.trusting_projects().await;
+        let trusting = self.projects_with_keystone_trusts().await;
         let mut found = self.unused_containers_in(own).await?;
         let Some(owners) = self.owners.get().map(Arc::clone) else {
             return Ok(found);
@@ -57,13 +57,13 @@ impl TenantStore {
     async fn unused_containers_in(&self, project: &str) -> Result<Vec<(String, String)>> {
         let prefix = format!("{}_", self.base_store.config.container);
         let store = self.store_for_account(project, false).await?;
-        let mut containers = store.stream_entries(None, &prefix);
+        let mut containers = store.stream_listing_by_prefix(None, &prefix);
         let mut found = Vec::new();
         while found.len() < self.base_store.config.max_leftovers
             && let Some(container) = containers.try_next().await?
         {
             let key = container.name.strip_prefix(&prefix).unwrap_or_default();
-            if is_valid_key(key)
+            if is_valid_object_key(key)
                 && (self.owners.get()).map_or(Ok(true), |all| all.is_vacant(key))?
             {
                 found.push((project.to_owned(), key.to_owned()));
@@ -90,7 +90,13 @@ impl TenantStore {
         let attempts = store.list_unfinished_uploads(Some(key)).await?;
         let mut ids = Vec::from_iter(attempts.into_iter().map(|attempt| attempt.id));
         let object = Object::from_key(&store.config, key);
-        if ids.is_empty() && store.head_newest(&object).await.optional()?.is_none() {
+        if ids.is_empty()
+            && store
+                .head_newest_replica(&object)
+                .await
+                .optional()?
+                .is_none()
+        {
             ids.push(String::new());
         }
         let attempt = |id| Attempt::new(key, &format!("{project}/{id}"));

@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
-    key::{self, is_valid_key},
+    key::{self, is_valid_object_key},
     projects::{Owners, Projects, Readers, User},
     remote::Settings,
 };
@@ -64,8 +64,9 @@ impl AccountUrls {
     fn parse<'a>(&self, config: &Config, url: &'a str) -> Option<(&'a str, &'a str)> {
         let path = url.strip_prefix("swift+")?.strip_prefix(&self.prefix)?;
         let (project, key) = (path.split_once('/')?.0, path.rsplit_once('/')?.1);
-        let is_valid =
-            is_project_id(project) && is_valid_key(key) && self.url(config, project, key) == url;
+        let is_valid = is_project_id(project)
+            && is_valid_object_key(key)
+            && self.url(config, project, key) == url;
         is_valid.then_some((project, key))
     }
 }
@@ -86,7 +87,12 @@ impl TenantStore {
         if let Some(urls) = self.account_urls.get() {
             return Ok(urls);
         }
-        let login = self.base_store.account.service_client.login(None).await?;
+        let login = self
+            .base_store
+            .account
+            .service_client
+            .get_or_renew_login(None)
+            .await?;
         let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
             StoreError::unavailable("its account URL does not end with its project ID")
         })?;

@@ -11,7 +11,7 @@ use crate::{
 impl TenantStore {
     /// Returns the projects that have granted a trust. Refreshes the list from Keystone first, and falls back to the
     /// known trusts if that fails.
-    pub(super) async fn trusting_projects(&self) -> Vec<String> {
+    pub(super) async fn projects_with_keystone_trusts(&self) -> Vec<String> {
         if let Err(error) = self.trusts.refresh().await {
             tracing::warn!(%error, "cannot refresh the list of Keystone trusts; using the known trusts");
         }

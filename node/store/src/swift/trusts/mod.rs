@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn reload_keeps_trusts_created_meanwhile() {
+    fn keystone_trust_reload_keeps_concurrently_created_trusts() {
         let own = Client::new(Arc::default(), &Settings::default()).unwrap();
         let trusts = Trusts::new(Arc::new(own));
         let mut record = TrustRecord::default();

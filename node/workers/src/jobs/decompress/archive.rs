@@ -12,9 +12,10 @@ use zip::{ZipReadOptions, read::Config, unstable::read::ZipIterable};
 
 use super::{
     selector::{
-        DiskHandler, DiskSelector, is_large_archive_entry, quote_name, reject_multiple_disks,
+        DiskHandler, DiskSelector, is_large_archive_entry, reject_multiple_disks,
+        truncate_and_quote_name,
     },
-    user_error,
+    user_facing_io_error,
 };
 
 const MAX_ENTRIES: usize = 1000;
@@ -36,10 +37,10 @@ pub(super) fn extract_disk_from_zip(file: &File, handle: DiskHandler<'_>) -> io:
             continue;
         }
         if entry.encrypted() {
-            return Err(user_error("The zip archive is encrypted."));
+            return Err(user_facing_io_error("The zip archive is encrypted."));
         }
         if is_large_archive_entry(entry.size()) {
-            large.push(quote_name(entry.name_raw()));
+            large.push(truncate_and_quote_name(entry.name_raw()));
         }
         entries.push(entry);
     }
@@ -47,7 +48,7 @@ pub(super) fn extract_disk_from_zip(file: &File, handle: DiskHandler<'_>) -> io:
     reject_multiple_disks(&large)?;
     let mut selector = DiskSelector::new(handle);
     for entry in entries {
-        let name = quote_name(entry.name_raw());
+        let name = truncate_and_quote_name(entry.name_raw());
         let size = entry.size();
         let mut reader = BufReader::new(file);
         let mut content = entry.with_reader(&mut reader, ZipReadOptions::new())?;
@@ -75,7 +76,7 @@ pub(super) fn extract_disk_from_tar(
         let kind = entry.header().entry_type();
         let is_file = kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse();
         if is_file {
-            let name = quote_name(&entry.path_bytes());
+            let name = truncate_and_quote_name(&entry.path_bytes());
             match pax_sparse_size(&mut entry)? {
                 Some(size) => {
                     let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;
@@ -94,7 +95,7 @@ pub(super) fn extract_disk_from_tar(
 }
 
 fn too_many_entries_error() -> io::Error {
-    user_error(format!("The archive has more than {MAX_ENTRIES} entries."))
+    user_facing_io_error(format!("The archive has more than {MAX_ENTRIES} entries."))
 }
 
 /// A reader that fails when its budget of bytes is spent.
@@ -107,9 +108,9 @@ impl<R: Read> Read for Budgeted<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(into)?;
         let rest = self.budget.get().checked_sub(count as u64);
-        self.budget.set(
-            rest.ok_or_else(|| user_error("A header of the tar archive is larger than 1 MiB."))?,
-        );
+        self.budget.set(rest.ok_or_else(|| {
+            user_facing_io_error("A header of the tar archive is larger than 1 MiB.")
+        })?);
         Ok(count)
     }
 }
@@ -128,7 +129,7 @@ fn pax_sparse_size<R: Read>(entry: &mut tar::Entry<'_, R>) -> io::Result<Option<
         }
     }
     if is_sparse && size.is_none() {
-        return Err(user_error(
+        return Err(user_facing_io_error(
             "The tar archive uses a sparse format older than 1.0, which is not supported.",
         ));
     }

@@ -9,7 +9,7 @@ use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
-use super::{read_at_most, user_error};
+use super::{read_at_most, user_facing_io_error};
 use crate::jobs::{JobFailure, job_failure};
 
 /// Maximum number of content codings in a response. Each one needs its own thread.
@@ -110,7 +110,7 @@ impl Codec {
 
     /// Returns true if `next` is the start of another compressed member of the stream, even if the data ends within the
     /// member's magic number.
-    fn begins_member(self, next: &[u8]) -> bool {
+    fn matches_magic_prefix(self, next: &[u8]) -> bool {
         let magic: &[u8] = match self {
             Self::Gzip => b"\x1f\x8b",
             Self::Xz => b"\xfd7zXZ",
@@ -194,7 +194,7 @@ fn explain_zstd_error(error: io::Error, memory: Memory) -> io::Error {
     if !cause.is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge)) {
         return error;
     }
-    user_error(format!(
+    user_facing_io_error(format!(
         "The zstd window of the data is too large. Compress it with at most --long={}.",
         memory.zstd_window_log()
     ))
@@ -220,7 +220,7 @@ impl<R: Read> Decoder<R> {
         })
     }
 
-    fn next_member(&self, mut input: Input<R>) -> io::Result<Option<Member<R>>> {
+    fn open_next_concatenated_stream(&self, mut input: Input<R>) -> io::Result<Option<Member<R>>> {
         loop {
             let buffered = input.fill_buf()?;
             let zeros = buffered.iter().take_while(|byte| **byte == 0).count();
@@ -230,7 +230,7 @@ impl<R: Read> Decoder<R> {
             input.consume(zeros);
         }
         let mut next = read_at_most(&mut input, LONGEST_MAGIC_BYTES)?;
-        if !self.codec.begins_member(&next) {
+        if !self.codec.matches_magic_prefix(&next) {
             // Read to the end, because an outer layer only verifies its checksum there.
             io::copy(&mut input, &mut io::sink())?;
             return Ok(None);
@@ -252,7 +252,7 @@ impl<R: Read> Read for Decoder<R> {
                 self.member = Some(member);
                 return outcome.map_err(|error| explain_zstd_error(error, self.memory));
             }
-            self.member = self.next_member(member.into_input())?;
+            self.member = self.open_next_concatenated_stream(member.into_input())?;
         }
         Ok(0)
     }

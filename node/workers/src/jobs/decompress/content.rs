@@ -10,7 +10,7 @@ use lzma_rust2::LzmaReader;
 use super::{
     Body,
     codec::{Codec, Decoder, Memory},
-    read_at_most, to_job_failure,
+    io_error_to_job_failure, read_at_most,
 };
 use crate::jobs::{JobFailure, job_failure};
 
@@ -72,13 +72,15 @@ impl Content {
     /// Classifies a file. A compressed kernel or ramdisk is a [`Self::BootFile`].
     pub(crate) async fn classify_file(path: PathBuf) -> Result<Self, JobFailure> {
         let head = blocking(move || read_at_most(&mut File::open(path)?, COMPRESSED_HEAD_BYTES));
-        let head = head.await.map_err(|error| to_job_failure(&error))?;
-        Self::classify_head(head.into()).await
+        let head = head
+            .await
+            .map_err(|error| io_error_to_job_failure(&error))?;
+        Self::classify_first_bytes(head.into()).await
     }
 
-    /// Runs [`Self::classify_with_inner_magic`] on a blocking thread.
-    async fn classify_head(head: Bytes) -> Result<Self, JobFailure> {
-        let content = blocking(move || Ok(Self::classify_with_inner_magic(&head))).await;
+    /// Runs [`Self::classify_peeking_inside_compression`] on a blocking thread.
+    async fn classify_first_bytes(head: Bytes) -> Result<Self, JobFailure> {
+        let content = blocking(move || Ok(Self::classify_peeking_inside_compression(&head))).await;
         content.map_err(|_| job_failure("The format of the data cannot be determined."))
     }
 
@@ -102,7 +104,7 @@ impl Content {
         }
         let head = Bytes::from(head);
         let first = stream::iter((!head.is_empty()).then(|| Ok::<_, JobFailure>(head.clone())));
-        let content = Self::classify_head(head).await?;
+        let content = Self::classify_first_bytes(head).await?;
         Ok((content, first.chain(body).boxed()))
     }
 
@@ -147,7 +149,7 @@ impl Content {
         }
     }
 
-    fn classify_with_inner_magic(head: &[u8]) -> Self {
+    fn classify_peeking_inside_compression(head: &[u8]) -> Self {
         let outer = Self::from_magic(head);
         let inner = if let Self::Compressed(codec) = outer {
             first_decoded_bytes(Decoder::new(codec, Memory::Large, head))

@@ -5,7 +5,7 @@
 
 use std::io::{self, Read};
 
-use super::{Content, read_at_most, user_error};
+use super::{Content, read_at_most, user_facing_io_error};
 
 /// Maximum size of a file that may accompany a disk, such as a README or a signature.
 const MAX_SMALL_BYTES: u64 = 1 << 20;
@@ -103,7 +103,7 @@ impl<'a> DiskSelector<'a> {
         if self.candidates.is_empty() && self.files.len() != 1 {
             let files = format_truncated_name_list(&self.files);
             let message = format!("The archive holds no disk. Its files: {files}.");
-            return Err(user_error(message));
+            return Err(user_facing_io_error(message));
         }
         (self.handle)(&mut self.kept.as_slice())
     }
@@ -114,7 +114,7 @@ pub(super) fn is_large_archive_entry(size: u64) -> bool {
 }
 
 /// Shortens and quotes a file name for a message.
-pub(super) fn quote_name(name: &[u8]) -> String {
+pub(super) fn truncate_and_quote_name(name: &[u8]) -> String {
     let name = String::from_utf8_lossy(name);
     let name: String = name.chars().take(MAX_NAME_CHARS).collect();
     format!("{name:?}")
@@ -125,7 +125,7 @@ pub(super) fn reject_multiple_disks(disks: &[String]) -> io::Result<()> {
     if disks.len() <= 1 {
         return Ok(());
     }
-    Err(user_error(format!(
+    Err(user_facing_io_error(format!(
         "The archive must hold exactly one disk, but several files could be one: {}.",
         format_truncated_name_list(disks)
     )))

@@ -197,7 +197,7 @@ async fn tar_without_magic_number_is_expanded() {
 }
 
 #[tokio::test]
-async fn legacy_compression_may_hold_ramdisk() {
+async fn lzma_and_lz4_are_unsupported_except_for_ramdisks() {
     let lzma = |dictionary: u32, size: u64| {
         let mut data = vec![0x5d];
         data.extend(dictionary.to_le_bytes());

@@ -164,9 +164,9 @@ impl Worker for SimReaper {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let Self(collector, context, shared) = self;
-        collector.end_step();
+        collector.take_removal_progress();
         let own = collector.sweep_orphans(SweepScope::PerNode).await;
-        if collector.lease.acquire(&context.registry).await? {
+        if collector.lease.acquire_or_renew(&context.registry).await? {
             for dead in dead_uploads(&context.registry, shared) {
                 let named = context.stores.get(&dead.store).unwrap();
                 let remove = async {

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_data::{copies::proof::prove_before_removal, peers::sole_data::images_only_on};
+use glimpse_data::{
+    copies::proof::check_location_is_removable, peers::sole_data::find_images_only_on_node,
+};
 use glimpse_registry::{
     command::ImageData,
     image::{Image, ImageId},
@@ -63,7 +65,7 @@ impl Clients {
         let disk = Disk::Local(node.raft_id);
         let before = self.images_only_on_disk(disk)?;
         let storage = &self.storage;
-        let named = images_only_on(&storage.registry, &storage.stores, &node.name).await;
+        let named = find_images_only_on_node(&storage.registry, &storage.stores, &node.name).await;
         let named = named.ok()?;
         for id in before.intersection(&self.images_only_on_disk(disk)?) {
             assert!(
@@ -100,7 +102,7 @@ impl Clients {
         let position = data.locations.iter().position(|at| at.store == SERVER)?;
         let removed = data.locations.remove(position);
         let stores = &self.storage.stores;
-        let proof = prove_before_removal(stores, data.size, &data.locations, &removed).await;
+        let proof = check_location_is_removable(stores, data.size, &data.locations, &removed).await;
         self.sim_storage.lock().operator_commands += 1;
         proof.ok().filter(|()| self.shared.is_open())?;
         let attributes = image.attributes.clone();

@@ -171,7 +171,7 @@ pub(super) async fn load_image_rows(
                 // The rows of an image normally arrive together, so one lookup serves them all.
                 let more = std::iter::from_fn(|| found.next_if(|(next, _)| *next == id));
                 let children = std::iter::once(first).chain(more.map(|(_, row)| row));
-                children_mut(rows).extend(children.map(parse_child_row));
+                children_mut(rows).extend(children.map(parse_image_child_row));
             } else {
                 may_have_orphans = true;
             }
@@ -217,7 +217,7 @@ fn parse_image_row(mut row: Row) -> ImageRows {
     }
 }
 
-fn parse_child_row(mut row: Row) -> ChildRow {
+fn parse_image_child_row(mut row: Row) -> ChildRow {
     ChildRow {
         id: row.number(),
         deleted: row.flag(),
@@ -244,7 +244,7 @@ fn is_staged(image: &Image) -> bool {
 
 /// Returns the metadata to store in a location's `meta_data` column. Internal keys are omitted, because Glance would
 /// show them to its clients.
-fn public_metadata(location: &Location) -> BTreeMap<String, String> {
+fn public_location_metadata(location: &Location) -> BTreeMap<String, String> {
     let mut metadata = location.metadata.clone();
     metadata.retain(|key, _| !is_internal(key));
     if !location.store.is_empty() {

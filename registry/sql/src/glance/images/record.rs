@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
-    PROPERTIES, find_member, is_staged, public_metadata,
+    PROPERTIES, find_member, is_staged, public_location_metadata,
 };
 use crate::{
     glance::columns::{Inconsistencies, parse_json_object},
@@ -58,7 +58,7 @@ pub(in crate::glance) fn image_record_from_rows(
         // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
-            image.locations = build_locations(rows, known, flaws);
+            image.locations = build_locations_from_rows(rows, known, flaws);
         }
         return record;
     }
@@ -73,16 +73,19 @@ pub(in crate::glance) fn image_record_from_rows(
     ImageRecord {
         deleted_at: None,
         upload: record.upload.filter(|_| status.has_upload()),
-        members: build_members(id, rows, members, flaws),
+        members: build_members_from_rows(id, rows, members, flaws),
         out_of_order: before.is_some_and(|before| before.out_of_order),
-        image: Some(build_image(id, status, rows, known, flaws)),
+        image: Some(build_image_from_rows(id, status, rows, known, flaws)),
     }
 }
 
 impl ImageRows {
     /// Returns the property, tag or member rows that are not soft-deleted. After a delayed delete, also returns those
     /// that were soft-deleted together with the image.
-    fn live_children<'r>(&self, children: &'r [ChildRow]) -> impl Iterator<Item = &'r ChildRow> {
+    fn undeleted_child_rows<'r>(
+        &self,
+        children: &'r [ChildRow],
+    ) -> impl Iterator<Item = &'r ChildRow> {
         let since = self.deleted_at.filter(|_| self.deleted);
         let shares_deletion = move |child: &ChildRow| since.is_some() && child.deleted_at >= since;
         children
@@ -99,7 +102,7 @@ impl ImageRows {
     }
 }
 
-fn build_image(
+fn build_image_from_rows(
     id: ImageId,
     status: Status,
     rows: &ImageRows,
@@ -110,13 +113,13 @@ fn build_image(
         flaws.push("its created_at is not a valid timestamp".to_owned());
         Timestamp::default()
     });
-    let mut attributes = build_attributes(rows, flaws);
+    let mut attributes = build_attributes_from_rows(rows, flaws);
     let mut image = Image {
         id,
         row: known.map_or(0, |known| known.row),
         version: known.map_or(0, |known| known.version),
         status,
-        import: extract_import_state(&mut attributes.properties, status, known),
+        import: take_import_state_from_properties(&mut attributes.properties, status, known),
         attributes,
         size: convert_number_column("size", rows.size, flaws),
         virtual_size: convert_number_column("virtual_size", rows.virtual_size, flaws),
@@ -128,7 +131,7 @@ fn build_image(
             rows.updated_at.unwrap_or(created_at),
             known.map(|known| known.updated_at),
         ),
-        locations: build_locations(rows, known, flaws),
+        locations: build_locations_from_rows(rows, known, flaws),
         manifest: None,
         upload: None,
     };
@@ -154,7 +157,7 @@ fn convert_number_column<T: TryFrom<i64>>(
     number
 }
 
-fn build_attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
+fn build_attributes_from_rows(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes {
     let is_long = |name: &str| name.chars().count() > MAX_NAME_CHARS;
     if rows.name.as_deref().is_some_and(is_long) {
         flaws.push(format!(
@@ -162,7 +165,7 @@ fn build_attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes
         ));
     }
     let mut properties = BTreeMap::new();
-    for row in rows.live_children(&rows.properties) {
+    for row in rows.undeleted_child_rows(&rows.properties) {
         let value_bytes = row.value.as_ref().map_or(0, String::len);
         if is_long(&row.name) || value_bytes > MAX_VALUE_BYTES {
             let id = row.id;
@@ -172,7 +175,7 @@ fn build_attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes
         }
         properties.insert(row.name.clone(), row.value.clone());
     }
-    let tags = rows.live_children(&rows.tags);
+    let tags = rows.undeleted_child_rows(&rows.tags);
     Attributes {
         name: rows.name.clone(),
         visibility: Visibility::parse(&rows.visibility).unwrap_or_else(|| {
@@ -195,7 +198,7 @@ fn build_attributes(rows: &ImageRows, flaws: &mut Inconsistencies) -> Attributes
 }
 
 /// Builds the import state, removing the import's lock and progress from `properties`.
-fn extract_import_state(
+fn take_import_state_from_properties(
     properties: &mut BTreeMap<String, Option<String>>,
     status: Status,
     known: Option<&Image>,
@@ -227,14 +230,14 @@ fn extract_import_state(
     (before.is_some() || import != Import::default()).then(|| Box::new(import))
 }
 
-fn build_members(
+fn build_members_from_rows(
     id: ImageId,
     rows: &ImageRows,
     known: &[Member],
     flaws: &mut Inconsistencies,
 ) -> Vec<Member> {
     let mut members = BTreeMap::new();
-    for row in rows.live_children(&rows.members) {
+    for row in rows.undeleted_child_rows(&rows.members) {
         let known = find_member(known, &row.name);
         let created_at = row.created_at.unwrap_or_default();
         let updated_at = row.updated_at.unwrap_or(created_at);
@@ -258,7 +261,7 @@ fn build_members(
 
 /// Returns the image's locations. The placeholder rows that Glance creates during an import have other statuses and are
 /// skipped.
-fn build_locations(
+fn build_locations_from_rows(
     rows: &ImageRows,
     known: Option<&Image>,
     flaws: &mut Inconsistencies,
@@ -271,7 +274,7 @@ fn build_locations(
                 "{LOCATIONS}, id {id}, is not a URL; it may be encrypted with another key"
             ));
         }
-        let mut metadata = row.parse_metadata().unwrap_or_else(|| {
+        let mut metadata = row.parse_location_metadata().unwrap_or_else(|| {
             flaws.push(format!(
                 "{LOCATIONS}, id {id}, has meta_data that is not a JSON object"
             ));
@@ -279,7 +282,7 @@ fn build_locations(
         });
         if let Some(index) = known.iter().position(|known| known.url == row.name) {
             let known = known.remove(index);
-            if public_metadata(known) == metadata {
+            if public_location_metadata(known) == metadata {
                 return known.clone();
             }
             let own = known.metadata.clone().into_iter();
@@ -299,7 +302,7 @@ fn build_locations(
 impl ChildRow {
     /// Parses a location's `meta_data`, or returns `None` if it is malformed. Internal keys are dropped, because
     /// clients of Glance can set any key.
-    pub(super) fn parse_metadata(&self) -> Option<BTreeMap<String, String>> {
+    pub(super) fn parse_location_metadata(&self) -> Option<BTreeMap<String, String>> {
         let members = parse_json_object(self.value.as_deref().unwrap_or("null"))?.into_iter();
         let text = |value: Value| match value.as_str() {
             Some(text) => text.to_owned(),

@@ -11,7 +11,7 @@ use glimpse_registry::{
 
 use super::{
     ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,
-    PROPERTIES, TAGS, find_member, is_staged, public_metadata,
+    PROPERTIES, TAGS, find_member, is_staged, public_location_metadata,
 };
 use crate::{
     Config,
@@ -82,7 +82,7 @@ const CHILD_INSERT_COLUMNS: [(&str, &str); 4] = [
 const UNDELETE_ASSIGNMENTS: &str = "deleted = 0, deleted_at = NULL, updated_at = ?";
 
 /// Returns the image's properties, including those that represent the lock and progress of an import.
-fn stored_properties(image: &Image) -> BTreeMap<&str, Option<String>> {
+fn properties_with_import_state(image: &Image) -> BTreeMap<&str, Option<String>> {
     let own = image.attributes.properties.iter();
     let mut all: BTreeMap<_, _> = own.map(|(name, it)| (name.as_str(), it.clone())).collect();
     if let Some(import) = &image.import {
@@ -104,7 +104,7 @@ impl<'c> Writer<'c> {
         now: Timestamp,
     ) -> Self {
         Self {
-            now: db.time_cell(now),
+            now: db.timestamp_to_sql_value(now),
             db,
             config,
             new: Default::default(),
@@ -126,7 +126,7 @@ impl<'c> Writer<'c> {
         let (is_new, rows) = (rows.is_none(), rows.unwrap_or(&fresh));
         let Some((after, image)) = after.and_then(|it| Some((it, it.image.as_ref()?))) else {
             return match after.and_then(|after| after.deleted_at) {
-                Some(at) if is_new => insert_tombstone(self.db, &rows.id, at).await,
+                Some(at) if is_new => insert_deleted_image_row(self.db, &rows.id, at).await,
                 Some(at) => self.soft_delete_image(rows, Status::Deleted, at).await,
                 None => purge_image_rows(self.db, &rows.id).await,
             };
@@ -136,22 +136,22 @@ impl<'c> Writer<'c> {
             // The image is pending deletion, so write only its locations. Workers still repair and move its copies, but
             // nothing else in its record changes.
             if known.locations != image.locations {
-                self.store_locations(rows, &image.locations).await?;
+                self.write_location_rows(rows, &image.locations).await?;
                 self.insert_buffered_rows().await?;
                 (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
             }
             return Ok(());
         }
-        self.store_image(rows, known.filter(|_| !is_new), image)
+        self.write_image_row(rows, known.filter(|_| !is_new), image)
             .await?;
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let live = known.filter(|known| !known.is_deleted());
         let members = before.filter(|_| live.is_some()).map(|it| &*it.members);
-        self.store_properties(rows, live, image).await?;
-        self.store_tags(rows, live, image).await?;
-        (self.store_members(rows, members.unwrap_or_default(), &after.members)).await?;
+        self.write_property_rows(rows, live, image).await?;
+        self.write_tag_rows(rows, live, image).await?;
+        (self.write_member_rows(rows, members.unwrap_or_default(), &after.members)).await?;
         if live.is_none_or(|live| live.locations != image.locations) {
-            self.store_locations(rows, &image.locations).await?;
+            self.write_location_rows(rows, &image.locations).await?;
         }
         if image.is_deleted() {
             self.insert_buffered_rows().await?;
@@ -186,19 +186,19 @@ impl<'c> Writer<'c> {
         }
     }
 
-    fn current_times(&self) -> [Cell; 2] {
+    fn new_row_timestamps(&self) -> [Cell; 2] {
         [self.now.clone(), self.now.clone()]
     }
 
-    async fn store_image(
+    async fn write_image_row(
         &mut self,
         rows: &ImageRows,
         before: Option<&Image>,
         after: &Image,
     ) -> Result<()> {
-        let updated_at = self.db.time_cell(after.updated_at);
+        let updated_at = self.db.timestamp_to_sql_value(after.updated_at);
         let Some(before) = before else {
-            let times = [self.db.time_cell(after.created_at), updated_at];
+            let times = [self.db.timestamp_to_sql_value(after.created_at), updated_at];
             self.buffer_row("images", rows, times, image_column_values(after));
             return Ok(());
         };
@@ -238,7 +238,7 @@ impl<'c> Writer<'c> {
             "UPDATE {table} SET deleted = 1, updated_at = ?, deleted_at = ?{status} WHERE id = ?"
         );
         for child in children {
-            let values = [&self.current_times()[..], &[child.id.into()]].concat();
+            let values = [&self.new_row_timestamps()[..], &[child.id.into()]].concat();
             self.db.execute(&sql, &values).await?;
         }
         Ok(())
@@ -246,7 +246,7 @@ impl<'c> Writer<'c> {
 
     /// Updates the property rows. An image keeps one row per property name forever, and reuses it after a soft delete.
     /// Only the row of the import lock (`os_glance_import_task`) is deleted permanently.
-    async fn store_properties(
+    async fn write_property_rows(
         &mut self,
         rows: &ImageRows,
         before: Option<&Image>,
@@ -254,8 +254,8 @@ impl<'c> Writer<'c> {
     ) -> Result<()> {
         let was_staged = before.is_some_and(is_staged);
         let is_staged = is_staged(after);
-        let mut before = before.map(stored_properties).unwrap_or_default();
-        let mut after = stored_properties(after);
+        let mut before = before.map(properties_with_import_state).unwrap_or_default();
+        let mut after = properties_with_import_state(after);
         // The staging host property keeps naming the node that staged the data, even if another node writes later.
         let host = Some(self.config.self_url.clone()).filter(|url| was_staged || url.is_some());
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
@@ -293,14 +293,19 @@ impl<'c> Writer<'c> {
                 None => 0,
             };
             if found == 0 {
-                self.buffer_row(PROPERTIES, rows, self.current_times(), cells![*name, value]);
+                self.buffer_row(
+                    PROPERTIES,
+                    rows,
+                    self.new_row_timestamps(),
+                    cells![*name, value],
+                );
             }
         }
         Ok(())
     }
 
     /// Updates the tag rows. A tag that is added again gets a new row.
-    async fn store_tags(
+    async fn write_tag_rows(
         &mut self,
         rows: &ImageRows,
         before: Option<&Image>,
@@ -314,14 +319,14 @@ impl<'c> Writer<'c> {
         self.soft_delete_rows(TAGS, removed).await?;
         for tag in after.difference(before) {
             if live().all(|row| row.name != *tag) {
-                self.buffer_row(TAGS, rows, self.current_times(), cells![tag.as_str()]);
+                self.buffer_row(TAGS, rows, self.new_row_timestamps(), cells![tag.as_str()]);
             }
         }
         Ok(())
     }
 
     /// Updates the member rows. A member that is added again reuses its old row.
-    async fn store_members(
+    async fn write_member_rows(
         &mut self,
         rows: &ImageRows,
         before: &[Member],
@@ -337,7 +342,7 @@ impl<'c> Writer<'c> {
             }
             let (name, status) = (member.member_id.as_str(), member.status.as_str());
             let [created_at, updated_at] =
-                [member.created_at, member.updated_at].map(|it| self.db.time_cell(it));
+                [member.created_at, member.updated_at].map(|it| self.db.timestamp_to_sql_value(it));
             if after.len() > 1 && known.is_none() {
                 self.reject_colliding_member(rows, name).await?;
             }
@@ -365,7 +370,10 @@ impl<'c> Writer<'c> {
     async fn reject_colliding_member(&mut self, rows: &ImageRows, name: &str) -> Result<()> {
         self.insert_buffered_rows().await?;
         let sql = "SELECT `member` FROM image_members WHERE image_id = ? AND `member` = ? AND deleted = 0";
-        let matches = self.db.query_texts(sql, &cells![&*rows.id, name]).await?;
+        let matches = self
+            .db
+            .query_text_column(sql, &cells![&*rows.id, name])
+            .await?;
         match matches.into_iter().next().filter(|other| other != name) {
             Some(other) => Err(Error::Duplicate(format!("members {name:?} and {other:?}"))),
             None => Ok(()),
@@ -374,11 +382,11 @@ impl<'c> Writer<'c> {
 
     /// Updates the location rows to match `after`. Row IDs define the order of locations, so the first location that is
     /// out of order, and every later one, gets a new row.
-    async fn store_locations(&mut self, rows: &ImageRows, after: &[Location]) -> Result<()> {
+    async fn write_location_rows(&mut self, rows: &ImageRows, after: &[Location]) -> Result<()> {
         let mut left = rows.live_locations();
         let mut removed = Vec::new();
         for location in after {
-            let metadata = public_metadata(location);
+            let metadata = public_location_metadata(location);
             let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
             let found = left.find(|row| {
                 removed.extend((row.name != location.url).then_some(*row));
@@ -388,11 +396,12 @@ impl<'c> Writer<'c> {
                 let cipher = self.db.cipher();
                 let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
                 let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
-                self.buffer_row(LOCATIONS, rows, self.current_times(), values);
+                self.buffer_row(LOCATIONS, rows, self.new_row_timestamps(), values);
                 continue;
             };
             // Do not rewrite unchanged metadata, because that would turn non-string values into strings.
-            let json = (row.parse_metadata().unwrap_or_default() != metadata).then_some(json);
+            let json =
+                (row.parse_location_metadata().unwrap_or_default() != metadata).then_some(json);
             if json.is_some() || row.deleted {
                 let sql = format!(
                     "UPDATE {LOCATIONS} SET {UNDELETE_ASSIGNMENTS}, status = 'active', meta_data = COALESCE(?, meta_data) WHERE id = ?"
@@ -414,7 +423,7 @@ impl<'c> Writer<'c> {
         at: Timestamp,
     ) -> Result<()> {
         const SET: &str = "deleted = 1, updated_at = ?, deleted_at = ?";
-        let times = vec![self.db.time_cell(at); 2];
+        let times = vec![self.db.timestamp_to_sql_value(at); 2];
         let id = cells![rows.id.as_str()];
         let with_status = [&times[..], &cells![status.as_str()], &id].concat();
         let image = format!("UPDATE images SET {SET}, status = ? WHERE id = ?");
@@ -434,10 +443,10 @@ impl<'c> Writer<'c> {
 
 /// Inserts a soft-deleted row for an image that was created and deleted within one transaction, so that its ID stays
 /// reserved.
-async fn insert_tombstone(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
+async fn insert_deleted_image_row(db: &mut Connection, id: &str, at: Timestamp) -> Result<()> {
     let sql = "INSERT INTO images (id, created_at, updated_at, deleted_at, status, deleted, min_disk, min_ram) \
                VALUES (?, ?, ?, ?, 'deleted', 1, 0, 0)";
-    let values = [cells![id], vec![db.time_cell(at); 3]].concat();
+    let values = [cells![id], vec![db.timestamp_to_sql_value(at); 3]].concat();
     db.execute(sql, &values).await.map(drop)
 }
 

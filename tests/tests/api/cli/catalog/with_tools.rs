@@ -53,7 +53,7 @@ impl Signer {
 
 #[tokio::test]
 #[ignore = "needs gpg and gpgv"]
-async fn twelve_versions_survive_kills_and_bad_releases() {
+async fn catalog_sync_survives_kills_and_bad_releases() {
     const WRONG_CHECKSUM: [u64; 2] = [4, 9];
     const BAD_SIGNATURE: u64 = 7;
     const IN_USE: u64 = 2;
@@ -125,7 +125,7 @@ async fn twelve_versions_survive_kills_and_bad_releases() {
 
 #[tokio::test]
 #[ignore = "needs gpg and gpgv"]
-async fn only_recent_text_signed_by_a_trusted_key_counts() {
+async fn catalog_rejects_unsigned_untrusted_or_outdated_checksums() {
     let fixture = CatalogFixture::start("keyring = 'keyring.gpg'").await;
     let signer = Signer::new(&fixture);
     let signed = |key: &str, version: u64| {

@@ -31,7 +31,7 @@ fn small_pages() -> Setup {
 }
 
 #[tokio::test]
-async fn set_and_unset_change_all_or_nothing() {
+async fn image_set_and_unset_commands_are_atomic() {
     let cli = ImageCli::new().await;
     cli.node
         .client()
@@ -226,7 +226,7 @@ async fn image_moves_between_stores() {
 }
 
 #[tokio::test]
-async fn move_keeps_source_without_whole_copy() {
+async fn move_keeps_source_when_destination_copy_is_missing() {
     let cli = ImageCli::from_setup(Setup::new().add_file_store("b")).await;
     cli.node
         .client()
@@ -243,7 +243,7 @@ async fn move_keeps_source_without_whole_copy() {
 }
 
 #[tokio::test]
-async fn search_for_mislabeled_images_is_no_use() {
+async fn mislabeled_image_search_does_not_update_last_use() {
     let cli = ImageCli::new().await;
     let id = cli
         .node
@@ -258,7 +258,7 @@ async fn search_for_mislabeled_images_is_no_use() {
 }
 
 #[tokio::test]
-async fn filtered_import_names_the_setting() {
+async fn blocked_import_url_error_names_filter_setting() {
     let cli = ImageCli::new().await;
     let record = json!({"name": "one", "disk_format": "raw", "container_format": "bare"});
     cli.node.client().create_queued(record).await;
@@ -281,7 +281,7 @@ async fn list_of_unused_images_covers_all_pages() {
 }
 
 #[tokio::test]
-async fn managing_an_image_is_no_use_but_downloading_is() {
+async fn only_download_command_updates_image_last_use() {
     let setup = Setup::new()
         .add_file_store("b")
         .set("api.show_image_direct_url", true);

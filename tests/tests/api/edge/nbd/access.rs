@@ -116,7 +116,7 @@ pub(crate) async fn start_mock_keystone() -> (String, Arc<AtomicUsize>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listener_renews_token_during_connection() {
+async fn nbd_listener_renews_expired_token_during_connection() {
     let (keystone, valid_from) = start_mock_keystone().await;
     let data = sparse_image_data();
     let origin = Setup::new()
@@ -282,7 +282,7 @@ async fn read_waits_for_authorization_during_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strict_edge_serves_only_verified_blocks() {
+async fn strict_edge_fetches_whole_image_before_nbd_read() {
     let origin = Setup::new().set("api.chunks", false).start().await;
     let id = origin
         .client()

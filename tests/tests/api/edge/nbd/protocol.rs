@@ -5,7 +5,7 @@ use glimpse_tests::{Fault, FaultProxy, Random, eventually};
 use super::{MIB, client::*, connect, edge_setup, sparse_image_data, start_upstream, url};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn structured_reads_agree_with_block_status() {
+async fn nbd_reads_and_block_status_report_same_holes() {
     let (origin, id) = start_upstream().await;
     let data = sparse_image_data();
     let edge = edge_setup(&url(&origin), &[]).start().await;
@@ -217,7 +217,7 @@ async fn invalid_nbd_requests_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_clients_lose_their_connection_slots() {
+async fn stalled_nbd_clients_are_disconnected() {
     let (origin, id) = start_upstream().await;
     let edge = edge_setup(&url(&origin), &[])
         .set("edge.nbd_limits.connections", 2)

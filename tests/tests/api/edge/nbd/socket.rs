@@ -29,7 +29,7 @@ async fn can_download(path: &Path, id: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn edge_manages_its_api_socket_file() {
+async fn edge_creates_reclaims_and_removes_its_unix_socket() {
     let (origin, id) = start_upstream().await;
     let setup = edge_setup(&url(&origin), &[]).set("edge.socket_mode", "0606");
     let path = setup.folder().join("api");

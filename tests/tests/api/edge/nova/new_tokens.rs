@@ -70,7 +70,7 @@ async fn offline_grace_starts_at_link_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn login_renews_authorizations_without_change_events() {
+async fn edge_keeps_nova_cached_images_authorized_by_polling() {
     let keystone = MockKeystone::start().await;
     let (upstream, client, _) = start_upstream(Setup::new().set("api.chunks", false)).await;
     let kept = client.create_active(public_attributes(), "data").await;
@@ -100,7 +100,7 @@ async fn login_renews_authorizations_without_change_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn offline_image_record_is_complete_or_denied() {
+async fn offline_image_record_equals_online_one_or_fails() {
     let keystone = MockKeystone::start().await;
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("protections.conf");

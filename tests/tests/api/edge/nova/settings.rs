@@ -101,7 +101,7 @@ async fn incompatible_nova_settings_disable_lazy_mode() {
 }
 
 #[tokio::test]
-async fn kernel_or_ramdisk_images_are_seeded() {
+async fn kernels_and_ramdisks_are_fully_downloaded_never_lazy() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let kernel = client.create_active(public_attributes(), "kernel").await;
     let ramdisk = client.create_active(public_attributes(), "ramdisk").await;

@@ -45,7 +45,7 @@ async fn event_ids_stay_unique_after_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backlog_survives_registry_migration() {
+async fn notification_backlog_survives_registry_migration() {
     let receiver = Receiver::start(REFUSE).await;
     let database = Database::sqlite().migrated();
     let old = setup(&receiver).with_database(&database).start().await;

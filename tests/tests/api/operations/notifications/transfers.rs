@@ -143,7 +143,7 @@ async fn events_omit_url_credentials() {
 }
 
 #[tokio::test]
-async fn each_repeated_range_emits_event() {
+async fn each_repeated_range_request_emits_download_event() {
     const RANGES: usize = 10;
     let receiver = Receiver::start(ACCEPT).await;
     let node = setup(&receiver).start().await;

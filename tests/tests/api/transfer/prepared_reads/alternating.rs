@@ -55,7 +55,7 @@ async fn connection_keeps_four_prepared_reads() {
 }
 
 #[tokio::test]
-async fn change_invalidates_older_prepared_read() {
+async fn deactivation_invalidates_only_that_images_prepared_read() {
     let node = Setup::trusted().start().await;
     let owner = Persona::member("p");
     let images = warm_images(&node, &owner, 2).await;

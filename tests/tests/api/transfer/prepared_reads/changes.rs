@@ -89,7 +89,7 @@ async fn image_change_invalidates_prepared_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn change_through_another_node_affects_next_request() {
+async fn change_on_another_node_invalidates_prepared_read() {
     let shared = tempfile::tempdir().unwrap();
     let setup = || cluster::setup(shared.path()).set("auth.mode", "trusted-headers");
     let nodes = cluster::start_each(3, setup).await;
@@ -98,7 +98,7 @@ async fn change_through_another_node_affects_next_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn observed_change_invalidates_prepared_read() {
+async fn prepared_read_never_lags_behind_normal_read() {
     let node = Node::start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;

@@ -145,7 +145,7 @@ async fn only_idle_connections_time_out() {
 }
 
 #[tokio::test]
-async fn prepared_idle_timeout_is_counted_normally() {
+async fn idle_prepared_connection_timeout_counts_as_failure() {
     const FAILED: &str = "http_failed_connections_total";
     let setup = Setup::new().set("limits.header_timeout", "2s");
     let node = setup.start().await;

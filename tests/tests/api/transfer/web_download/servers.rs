@@ -105,7 +105,7 @@ async fn content_encoding_is_decoded_unless_declared_compressed() {
 }
 
 #[tokio::test]
-async fn compression_ratio_counts_received_bytes() {
+async fn decompression_ratio_limit_ignores_announced_length() {
     // The attempts to resume outlast the decoding.
     let node = allowing_loopback()
         .set("import.decompression.max_ratio", 100)
@@ -125,7 +125,7 @@ async fn compression_ratio_counts_received_bytes() {
 }
 
 #[tokio::test]
-async fn data_that_stays_compressed_fails_with_its_reason() {
+async fn undecodable_web_download_fails_with_reason() {
     let node = allowing_loopback().start().await;
     let client = node.client_of(&Persona::member("alpha"));
     let packed = gzip(&random_bytes(100_000, 1));

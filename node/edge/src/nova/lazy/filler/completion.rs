@@ -45,7 +45,7 @@ impl Filler {
                 filled => filled?,
             }
             *self.denial.lock() = None;
-            if self.verify().await? && self.sync().await {
+            if self.verify().await? && self.sync_backing_file().await {
                 return Ok(());
             }
             sleep(DISK_RETRY_INTERVAL).await;
@@ -54,14 +54,14 @@ impl Filler {
 
     async fn fill_boot_set(self: &Arc<Self>) -> Result<(), LazyError> {
         let reader = self.reader(Priority::Interactive);
-        let indexes = stream::iter(reader.boot_set().await).map(Ok);
+        let indexes = stream::iter(reader.fetch_boot_set_indexes().await).map(Ok);
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
         indexes
             .try_for_each_concurrent(max_parallel, |source| async move {
                 match self.translation {
                     // `fill_rest` begins by translating what is in the cache.
                     Some(_) => self
-                        .fetch_source(source, Priority::Interactive)
+                        .fetch_source_chunk(source, Priority::Interactive)
                         .await
                         .map(drop),
                     None => self.fill_chunk(source, Priority::Interactive).await,
@@ -74,7 +74,7 @@ impl Filler {
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing_chunks() {
-            if !self.recover_chunk(index).await && self.has_cached_sources(index) {
+            if !self.reuse_chunk_already_on_disk(index).await && self.has_cached_sources(index) {
                 self.fill_chunk(index, Priority::Prefetch).await?;
             }
         }
@@ -82,15 +82,15 @@ impl Filler {
             sleep_until(due).await;
         }
         if self.translation.is_some()
-            && self.image.verified_by().is_none()
+            && self.image.verification_and_etag().is_none()
             && let Err(cause) = self.fill_and_hash_source().await
         {
-            return Err(self.record_failure(cause).await);
+            return Err(self.mark_failed_if_bad_data(cause).await);
         }
         let mut rest = self.backing.missing_chunks().into_iter();
         let mut running = FuturesUnordered::new();
         while rest.len() + running.len() > 0 {
-            let limit = self.background_limit();
+            let limit = self.background_concurrency_limit();
             for index in rest.by_ref().take(limit.saturating_sub(running.len())) {
                 running.push(self.fill_chunk(index, Priority::Prefetch));
             }
@@ -103,14 +103,14 @@ impl Filler {
     }
 
     fn has_cached_sources(&self, index: u32) -> bool {
-        self.source_chunks(index)
+        self.source_chunk_indexes(index)
             .into_iter()
             .all(|source| self.is_cached(source))
     }
 
-    fn background_limit(&self) -> usize {
+    fn background_concurrency_limit(&self) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
-        self.pacer.background_limit().min(max_parallel)
+        self.pacer.background_concurrency_limit().min(max_parallel)
     }
 
     /// Checks a qcow2 image without a manifest against its hash, which the raw disk cannot reproduce. Each raw chunk is
@@ -122,12 +122,12 @@ impl Filler {
             return Ok(());
         };
         let mut waiting = self
-            .retry_disk_io(|filler| Ok(filler.missing_by_last_source()))
+            .retry_disk_io(|filler| Ok(filler.group_missing_by_last_source()))
             .await;
         let mut rest = 0..self.image.chunk_count();
         let mut running = FuturesOrdered::new();
         while rest.len() + running.len() > 0 {
-            let limit = self.background_limit();
+            let limit = self.background_concurrency_limit();
             for source in rest.by_ref().take(limit.saturating_sub(running.len())) {
                 let indexes = waiting.remove(&source).unwrap_or_default();
                 running.push_back(self.fetch_source_and_fill(source, indexes));
@@ -147,10 +147,10 @@ impl Filler {
     }
 
     /// Groups the missing chunks by the last source chunk that each needs.
-    fn missing_by_last_source(&self) -> HashMap<u32, Vec<u32>> {
+    fn group_missing_by_last_source(&self) -> HashMap<u32, Vec<u32>> {
         let mut groups = HashMap::<u32, Vec<u32>>::new();
         for index in self.backing.missing_chunks() {
-            let last = self.source_chunks(index).pop_last().unwrap_or(0);
+            let last = self.source_chunk_indexes(index).pop_last().unwrap_or(0);
             groups.entry(last).or_default().push(index);
         }
         groups
@@ -161,7 +161,7 @@ impl Filler {
         source: u32,
         indexes: Vec<u32>,
     ) -> Result<Bytes, LazyError> {
-        let chunk = self.fetch_source(source, Priority::Prefetch).await?;
+        let chunk = self.fetch_source_chunk(source, Priority::Prefetch).await?;
         for index in indexes {
             self.fill_chunk(index, Priority::Prefetch).await?;
         }
@@ -171,13 +171,13 @@ impl Filler {
     /// Checks the complete file against the chunks' digests, or against the image's hash if the digests are not
     /// verified. Returns false if the file must be filled and checked again.
     async fn verify(self: &Arc<Self>) -> Result<bool, LazyError> {
-        if self.image.verified_by().is_none() {
+        if self.image.verification_and_etag().is_none() {
             if self.translation.is_some() {
                 return Ok(false);
             }
             return match self.verify_hash().await {
                 Err(cause @ EdgeError::Mismatch(_)) => Err(self
-                    .record_failure(LazyError::BadData(cause.to_string()))
+                    .mark_failed_if_bad_data(LazyError::BadData(cause.to_string()))
                     .await),
                 verified => Ok(verified.is_ok()),
             };
@@ -212,7 +212,7 @@ impl Filler {
         verifier.finish(&reader).await
     }
 
-    async fn sync(self: &Arc<Self>) -> bool {
+    async fn sync_backing_file(self: &Arc<Self>) -> bool {
         let filler = Arc::clone(self);
         let synced = blocking(move || filler.backing.sync()).await;
         if let Err(cause) = &synced {

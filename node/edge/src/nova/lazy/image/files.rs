@@ -16,7 +16,7 @@ use crate::{
     nova::{
         base::{Entry, not_found_as_none},
         catalog::Offer,
-        inventory::{TRANSLATION, has_space_for, translation_path},
+        inventory::{TRANSLATION, has_space_for, qcow2_translation_file_path},
         lazy::{
             backing::{self, BackingFile},
             error::LazyError,
@@ -68,7 +68,7 @@ impl LazyImage {
             stage: Stage::Offered,
             hold: None,
         };
-        let image = Self::new(shared, offer.backing_name(), saved);
+        let image = Self::new(shared, offer.backing_file_name(), saved);
         image.write_state(Stage::Offered)?;
         image.prepare_files()?;
         Ok(image)
@@ -79,14 +79,17 @@ impl LazyImage {
         let name = file_name.strip_suffix(STATE_SUFFIX)?.parse().ok()?;
         let saved = state_file::read_checksummed_json(&shared.nova.layout.images(), file_name)?;
         let image = Self::new(shared, name, saved);
-        if let Err(cause) = image.repair() {
+        if let Err(cause) = image.recover_files_after_restart() {
             tracing::warn!(image.id = %image.name.id, %cause, "cannot open the files of a lazy image");
         }
         Some(image)
     }
 
     /// Removes `file_name` if it is a translation file without a backing file. Release a56125f0 leaves those behind.
-    pub(in crate::nova::lazy) fn remove_if_orphaned(shared: &Shared, file_name: &str) {
+    pub(in crate::nova::lazy) fn remove_orphaned_translation_file(
+        shared: &Shared,
+        file_name: &str,
+    ) {
         let folder = shared.nova.layout.images();
         if let Some((backing_file, TRANSLATION)) = file_name.rsplit_once('.')
             && !folder.join(backing_file).exists()
@@ -100,13 +103,15 @@ impl LazyImage {
         let nova = &self.shared.nova;
         let size = self.size();
         // The state goes back first, or the next run would take the new, empty file for a complete one.
-        if self.is_reserved() && !backing::backing_file_exists(&nova.layout, self.name, size)? {
+        if self.has_reserved_disk_space()
+            && !backing::backing_file_exists(&nova.layout, self.name, size)?
+        {
             self.write_state(Stage::Offered)?;
         }
         backing::prepare_backing_and_map(&nova.layout, self.name, size)
     }
 
-    fn repair(&self) -> io::Result<()> {
+    fn recover_files_after_restart(&self) -> io::Result<()> {
         let map = self.prepare_files()?;
         if map.state()? == MapState::Failed {
             self.mark_refused(LazyError::BadData(
@@ -163,7 +168,7 @@ impl LazyImage {
     /// Frees the space of the translation file, although the connections of running guests still have it open.
     pub(super) fn remove_translation_file(&self) -> io::Result<()> {
         let nova = &self.shared.nova;
-        let path = translation_path(nova, self.name);
+        let path = qcow2_translation_file_path(nova, self.name);
         let is_removed = self.is_removed.lock();
         if !*is_removed
             && let Some(file) = not_found_as_none(nova.layout.open(&path, OFlags::WRONLY))?
@@ -186,7 +191,7 @@ impl LazyImage {
         if self.saved.lock().source_tag.is_none() {
             return Ok(Ok((backing, None)));
         }
-        let path = translation_path(nova, self.name);
+        let path = qcow2_translation_file_path(nova, self.name);
         let translation = nova.layout.open(&path, OFlags::RDWR | OFlags::CREATE)?;
         Ok(Ok((backing, Some(translation))))
     }
@@ -195,7 +200,7 @@ impl LazyImage {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         let _reserving = self.shared.reserving.lock();
         let needed = filler
-            .needed_bytes()
+            .required_disk_bytes()
             .saturating_sub(filler.backing.disk_usage()?);
         if !has_space_for(&self.shared.nova, needed)? {
             return Ok(Err(LazyError::NoSpace));
@@ -212,8 +217,8 @@ impl LazyImage {
 
     /// Replaces the link if the image is complete. If it is withdrawn, removes the link, and the files unless they are
     /// open. Returns true if the files are gone.
-    pub(in crate::nova::lazy) fn clean_up(&self) -> bool {
-        self.try_clean_up().unwrap_or_else(|cause| {
+    pub(in crate::nova::lazy) fn finalize_or_remove_files(&self) -> bool {
+        self.try_finalize_or_remove_files().unwrap_or_else(|cause| {
             let is_locked_by_nova = cause.kind() == io::ErrorKind::WouldBlock;
             if !is_locked_by_nova && !self.has_logged_cleanup_failure.swap(true, Ordering::Relaxed) {
                 tracing::warn!(image.id = %self.name.id, %cause, "cannot replace or remove a lazy image; retrying");
@@ -222,13 +227,13 @@ impl LazyImage {
         })
     }
 
-    fn try_clean_up(&self) -> io::Result<bool> {
+    fn try_finalize_or_remove_files(&self) -> io::Result<bool> {
         let nova = &self.shared.nova;
         let name = self.name;
         let link = Entry::Link(name);
         if !self.is_withdrawn() {
             if matches!(self.phase(), Phase::Complete) && nova.base.entry(name.id)? == link {
-                nova.base.replace_link(name)?;
+                nova.base.replace_symlink_with_backing_file(name)?;
             }
             return Ok(false);
         }
@@ -255,7 +260,7 @@ impl LazyImage {
         for path in [
             nova.layout.backing_file(name),
             nova.layout.chunk_map(name),
-            translation_path(nova, name),
+            qcow2_translation_file_path(nova, name),
             state,
         ] {
             not_found_as_none(fs::remove_file(path))?;

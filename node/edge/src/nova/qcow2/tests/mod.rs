@@ -34,7 +34,7 @@ async fn read_chunk(disk: &Disk, file: &[u8], index: u32) -> Result<Bytes, Qcow2
 }
 
 #[tokio::test]
-async fn every_kind_of_cluster_is_translated() {
+async fn every_qcow2_cluster_type_converts_to_raw() {
     for compression in [Deflate, Zstd] {
         let mut expected = vec![0_u8; 4 * MIB + 512];
         let mut builder = Builder::new(3, compression, CLUSTER, expected.len());
@@ -49,7 +49,7 @@ async fn every_kind_of_cluster_is_translated() {
 
         let disk = load(&builder.file).await.unwrap();
         let sources =
-            (0..disk.chunk_count()).map(|index| Vec::from_iter(disk.source_chunks(index)));
+            (0..disk.chunk_count()).map(|index| Vec::from_iter(disk.source_chunk_indexes(index)));
         assert_eq!(
             Vec::from_iter(sources),
             [vec![0_u32], vec![0, 1], vec![], vec![], vec![1]]
@@ -62,7 +62,7 @@ async fn every_kind_of_cluster_is_translated() {
 }
 
 #[tokio::test]
-async fn unsuitable_headers_are_refused() {
+async fn invalid_or_unsupported_qcow2_headers_are_refused() {
     for (field, value, reason) in [
         (field::VERSION, 4, "version"),
         (field::BACKING_FILE_OFFSET, 512, "backing file"),
