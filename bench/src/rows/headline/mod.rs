@@ -45,15 +45,12 @@ const GROUPS: [Group; 8] = [
 const MIB: f64 = (1u64 << 20) as f64;
 const GIB: f64 = (1u64 << 30) as f64;
 
-/// The only profile whose results are published.
-const PAGE_PROFILE: &str = "dist";
-
 #[derive(clap::Args)]
 #[command(mut_arg("rounds", |rounds| rounds.default_value("3")))]
 pub(crate) struct HeadlineOptions {
     #[command(flatten)]
     suite: Options,
-    /// The cargo profile that the binary was built with. The page is written only for `dist`.
+    /// The cargo profile that the binary was built with. Without it, the page is not written.
     #[arg(long, value_name = "NAME")]
     profile: Option<String>,
     /// Measure only the rows that have no saved result for this binary.
@@ -85,12 +82,12 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
         }
     }
     run.reset_directories()?;
-    if run.options.quick || arguments.profile.as_deref() != Some(PAGE_PROFILE) {
-        println!("the page is written only with --profile {PAGE_PROFILE} and without --quick");
-    } else {
+    if let Some(profile) = arguments.profile.filter(|_| !run.options.quick) {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        page::write(&root, &run.results, &ids)?;
+        page::write(&root, &run.results, &profile, &ids)?;
         println!("wrote docs/performance.md, its plot and the figures of README.md");
+    } else {
+        println!("the page is written only with --profile and without --quick");
     }
     Ok(!run.has_failed.get())
 }

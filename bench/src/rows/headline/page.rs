@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Figure, PAGE_PROFILE, plot, results::Results};
+use super::{Figure, plot, results::Results};
 
 const PAGE: &str = "docs/performance.md";
 const README: &str = "README.md";
@@ -15,11 +15,11 @@ const BOOTS: &str = "boots";
 const README_ROWS: [&str; 4] = [BOOTS, "upload", "cold-rbd", "ranges"];
 
 /// Rewrites the pages of the repository at `root` with the boots and with those of the rows `ids` that are saved.
-pub(super) fn write(root: &Path, results: &Results, ids: &[&str]) -> Result<()> {
+pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str]) -> Result<()> {
     let rows = load_rows(results, ids)?;
     ensure!(!rows.is_empty(), "no row is saved for this binary");
     let build = format!(
-        "Builds: only {}, with profile `{PAGE_PROFILE}`, on {}.\n",
+        "Builds: only {}, with profile `{profile}`, on {}.\n",
         results.version, results.processor
     );
     let plotted = format!(
@@ -129,7 +129,7 @@ mod tests {
                 .with_goal(Goal::AtMost(3.0)),
         ];
         results.save("upload", &figures).unwrap();
-        write(root.path(), &results, &["upload"]).unwrap();
+        write(root.path(), &results, "dist", &["upload"]).unwrap();
         let page = read(&root, PAGE);
         for expected in [
             "(commit 0123abcd), with profile `dist`, on 2 cores of X.",
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(plot.matches(">upload<").count(), 5);
         assert!(plot.contains(">0.25<"), "a longer time is a shorter bar");
 
-        write(root.path(), &results, &["upload"]).unwrap();
+        write(root.path(), &results, "dist", &["upload"]).unwrap();
         assert_eq!(read(&root, PAGE), page);
     }
 
@@ -160,7 +160,7 @@ mod tests {
         for (processor, has_boots) in [("2 cores of X", true), ("2 cores of Y", false)] {
             results.processor = processor.to_owned();
             results.save("usage", &[figure("s", 1.0, 1.0)]).unwrap();
-            write(root.path(), &results, &["usage"]).unwrap();
+            write(root.path(), &results, "dist", &["usage"]).unwrap();
             for page in [PAGE, README] {
                 assert_eq!(
                     read(&root, page).contains("| Boot | 1.00 s | Glance: 4.00 s |"),
@@ -185,10 +185,10 @@ mod tests {
     fn missing_results_or_markers_leave_the_page_unchanged() {
         let (root, results) = copy_pages();
         let before = read(&root, PAGE);
-        assert!(write(root.path(), &results, &["usage"]).is_err());
+        assert!(write(root.path(), &results, "dist", &["usage"]).is_err());
         results.save("usage", &[figure("s", 1.0, 1.0)]).unwrap();
         fs::write(root.path().join(README), "<!-- begin figures -->").unwrap();
-        let error = write(root.path(), &results, &["usage"]).unwrap_err();
+        let error = write(root.path(), &results, "dist", &["usage"]).unwrap_err();
         assert_eq!(
             format!("{error:#}"),
             "README.md: <!-- end figures --> is missing"
