@@ -349,7 +349,7 @@ async fn non_loopback_cluster_address_requires_ca() {
             .set("cluster.advertise", "one.invalid:9393")
             .prepare()
     };
-    let (new, restored) = (beyond_loopback(), beyond_loopback());
+    let new = beyond_loopback();
     let refused = new.command(&["check"]).await;
     assert_eq!(refused.code, Some(2));
     assert!(
@@ -368,12 +368,13 @@ async fn non_loopback_cluster_address_requires_ca() {
     let old = named_setup(Setup::new(), "one").0.start().await;
     assert_succeeds(old.command(&["cluster", "snapshot", "save", "saved"]).await);
     let file = old.folder().join("saved");
-    assert_succeeds(
-        restored
-            .command(&["cluster", "snapshot", "restore", file.to_str().unwrap()])
-            .await,
-    );
-    assert_eq!(issue_tokens(&restored, "token").await.len(), 1);
+    for line in ["cluster snapshot restore", "registry restore", "restore"] {
+        let restored = beyond_loopback();
+        let mut arguments: Vec<&str> = line.split(' ').collect();
+        arguments.push(file.to_str().unwrap());
+        assert_succeeds(restored.command(&arguments).await);
+        assert_eq!(issue_tokens(&restored, "token").await.len(), 1, "{line}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
