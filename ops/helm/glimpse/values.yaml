@@ -36,6 +36,7 @@ nodes:
   service:
     type: ClusterIP
     port: 9292
+  # Before you set a memory limit, see docs/reference/sizing.md. The buffers of 64 uploads alone can take 1 GiB.
   resources:
     requests:
       cpu: 500m
