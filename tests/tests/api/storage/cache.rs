@@ -465,7 +465,7 @@ async fn legacy_cache_routes_can_be_enabled() {
 }
 
 #[tokio::test]
-async fn row_1_range_requests_use_cache() {
+async fn range_requests_use_cache() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 60).await;
@@ -484,7 +484,7 @@ async fn row_1_range_requests_use_cache() {
 }
 
 #[tokio::test]
-async fn row_2_concurrent_misses_read_store_once() {
+async fn concurrent_misses_read_store_once() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 8, 61).await;
@@ -504,7 +504,7 @@ async fn row_2_concurrent_misses_read_store_once() {
 }
 
 #[tokio::test]
-async fn row_3_aborted_download_stays_cached() {
+async fn aborted_download_stays_cached() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 40, 62).await;
@@ -519,7 +519,7 @@ async fn row_3_aborted_download_stays_cached() {
 }
 
 #[tokio::test]
-async fn row_4_corrupted_cached_image_is_never_served() {
+async fn corrupted_cached_image_is_never_served() {
     let mut node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 63).await;
@@ -533,7 +533,7 @@ async fn row_4_corrupted_cached_image_is_never_served() {
 }
 
 #[tokio::test]
-async fn row_5_truncated_cache_is_never_served_short() {
+async fn truncated_cache_is_never_served_short() {
     let mut node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 64).await;
@@ -551,7 +551,7 @@ async fn row_5_truncated_cache_is_never_served_short() {
 }
 
 #[tokio::test]
-async fn row_6_only_verified_data_is_cached() {
+async fn only_verified_data_is_cached() {
     let node = Setup::new().set("cache.prefetch_attempts", 1).start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 65).await;
@@ -564,7 +564,7 @@ async fn row_6_only_verified_data_is_cached() {
 }
 
 #[tokio::test]
-async fn row_7_fetch_tries_every_location_in_turn() {
+async fn fetch_tries_every_location_in_turn() {
     let node = Setup::new()
         .add_file_store("b")
         .add_file_store("c")
@@ -589,7 +589,7 @@ async fn row_7_fetch_tries_every_location_in_turn() {
 }
 
 #[tokio::test]
-async fn row_8_deleted_image_is_never_served() {
+async fn deleted_image_is_never_served() {
     let node = Node::start().await;
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 66).await;
@@ -604,7 +604,7 @@ async fn row_8_deleted_image_is_never_served() {
 }
 
 #[tokio::test]
-async fn row_9_cache_size_is_hard_limit() {
+async fn cache_size_is_hard_limit() {
     let node = Setup::new()
         .set("cache.size", "4MiB")
         .set("cache.memory", 0)
@@ -624,7 +624,7 @@ async fn row_9_cache_size_is_hard_limit() {
 }
 
 #[tokio::test]
-async fn row_10_cache_maintenance_always_terminates() {
+async fn cache_maintenance_always_terminates() {
     let node = Node::start().await;
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 68).await;
@@ -642,7 +642,7 @@ async fn row_10_cache_maintenance_always_terminates() {
 }
 
 #[tokio::test]
-async fn row_11_cache_hit_validates_prefer_parameter() {
+async fn cache_hit_validates_prefer_parameter() {
     let node = Node::start().await;
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 69).await;
@@ -654,7 +654,7 @@ async fn row_11_cache_hit_validates_prefer_parameter() {
 }
 
 #[tokio::test]
-async fn row_12_hits_persist_without_registry_writes() {
+async fn hits_persist_without_registry_writes() {
     let mut node = Node::start().await;
     let client = node.client();
     let (id, _) = upload_image(&client, 1, 70).await;
@@ -708,7 +708,7 @@ async fn cache_hit_counts_are_saved_despite_paused_prefetcher() {
 }
 
 #[tokio::test]
-async fn row_13_equal_chunks_are_deduplicated() {
+async fn equal_chunks_are_deduplicated() {
     let node = Node::start().await;
     let client = node.client();
     let (one, data) = upload_image(&client, 3, 71).await;
@@ -732,7 +732,7 @@ async fn row_13_equal_chunks_are_deduplicated() {
 
 /// This covers a single node, which has no external database to lose, but whose store may be unavailable.
 #[tokio::test]
-async fn row_14_cache_serves_during_store_outage() {
+async fn cache_serves_during_store_outage() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 2, 72).await;
@@ -743,7 +743,7 @@ async fn row_14_cache_serves_during_store_outage() {
 }
 
 #[tokio::test]
-async fn row_15_cache_listing_shows_image_checksum() {
+async fn cache_listing_shows_image_checksum() {
     let node = Node::start().await;
     let client = node.client();
     let (id, data) = upload_image(&client, 1, 73).await;
@@ -754,7 +754,7 @@ async fn row_15_cache_listing_shows_image_checksum() {
 
 /// A single process both serves and prefetches, so there is no separate worker that could miss its wake-up.
 #[tokio::test]
-async fn row_16_queued_images_are_fetched_immediately() {
+async fn queued_images_are_fetched_immediately() {
     let node = Node::start().await;
     let client = node.client();
     for seed in 80..85 {
