@@ -1,6 +1,6 @@
 //! Computes MD5 and the configured hash of the same data, in one pass or on two threads.
 //!
-//! For SHA-512, a timing of a few milliseconds chooses between the two. It runs once per process, on the hash thread
+//! For SHA-512, a timing of up to about 0.1 s chooses between the two. It runs once per process, on the hash thread
 //! that first needs the result, so it delays neither the startup nor the async runtime.
 
 use bytes::Bytes;
@@ -64,7 +64,22 @@ pub(super) fn hash_in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Optio
 #[cfg(target_arch = "x86_64")]
 static PREFERS_ONE_PASS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let timings = glimpse_digest::Timings::measure();
+    let mut timings = glimpse_digest::Timings::measure();
+    // Work on the core's other hardware thread can halve the rate of one pass for a moment, but hardly slows MD5. The
+    // choice lasts as long as the process, so repeat a timing that speaks against one pass.
+    for _ in 0..5 {
+        let Some(best) = timings
+            .as_mut()
+            .filter(|best| !best.prefers_one_pass(cores))
+        else {
+            break;
+        };
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        let again = glimpse_digest::Timings::measure().unwrap_or(*best);
+        best.one_pass = best.one_pass.min(again.one_pass);
+        best.md5 = best.md5.min(again.md5);
+        best.sha512 = best.sha512.min(again.sha512);
+    }
     let is_one_pass = timings.is_some_and(|timings| timings.prefers_one_pass(cores));
     let rate = |time: std::time::Duration| {
         (glimpse_digest::SAMPLE_BYTES as f64 / time.as_secs_f64() / 1e6) as u64
