@@ -57,6 +57,7 @@ fn serialized_defaults_match_last_release() {
     // These defaults were raised on purpose.
     expected["limits"]["upload_drain_size"] = "1TiB".into();
     expected["limits"]["upload_drain_timeout"] = "1h".into();
+    expected["limits"]["upload_window"] = "16MiB".into();
     let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {
         assert!(defaults.contains(&line), "{line} is not the default");

@@ -1,5 +1,4 @@
-//! Tests for the cache API. Each `row_N` test checks that one known deficiency of Glance's image cache does not apply
-//! here.
+//! Tests for the cache API, and that the known deficiencies of Glance's image cache do not apply here.
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Persona, Setup, eventually, md5_hex, random_bytes};
