@@ -197,7 +197,7 @@ const BUGS: &[&str] = &[
 
 /// Seeds that are known to expose the rarest of the injected bugs.
 const LIKELY_SEEDS: &[u64] = &[
-    154_817, 182_539, 408_741, 1_018_878, 915_371, 764_657, 702_879, 112_057,
+    154_817, 182_539, 408_741, 1_018_878, 135_559, 684_341, 933_288,
 ];
 
 #[test]
