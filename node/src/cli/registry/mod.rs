@@ -201,9 +201,6 @@ pub(super) fn run_registry_subcommand(command: &RegistryCommand) -> CommandResul
         Action::Import(_) | Action::Restore { .. } | Action::Compare { .. }
     ) {
         config.print_packaged_config_hint();
-        if matches!(action, Action::Restore { .. }) {
-            ensure_ca_for_restore(config)?;
-        }
         return load_and_run_registry_action(action, config, options);
     }
     load_and_run_registry_action(action, &config.or_packaged_config(), options)
@@ -222,7 +219,6 @@ pub(super) fn run_backup(file: &Path, options: &RegistryOptions) -> CommandResul
 /// Runs `glimpse restore`.
 pub(super) fn run_restore(file: &Path, options: &RegistryOptions) -> CommandResult {
     let config = options.common.config.or_packaged_config();
-    ensure_ca_for_restore(&config)?;
     load_and_run_registry_action(&Action::Restore { file: file.into() }, &config, options)
 }
 
@@ -231,6 +227,9 @@ fn load_and_run_registry_action(
     file: &ConfigFile,
     options: &RegistryOptions,
 ) -> CommandResult {
+    if matches!(action, Action::Restore { .. }) {
+        ensure_ca_for_restore(file)?;
+    }
     let config = file.load_node()?;
     let mismatch = match (action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
