@@ -57,7 +57,8 @@ struct ChunkState {
     verified_at: AtomicU64,
     /// When its pages were last known to be in memory.
     resident_at: AtomicU64,
-    /// The checksum of the verified bytes or `checksum::DEFERRED`. 0 unless the last verification succeeded.
+    /// The chunk's checksum. It is 0 if the chunk is unverified or failed its last verification, and
+    /// `checksum::DEFERRED` after the first verification, which computes no checksum.
     checksum: AtomicU64,
     verifying: Mutex<()>,
 }
@@ -146,7 +147,7 @@ impl LocalFile {
             .then(|| self.slice(index))
     }
 
-    /// Loads the chunk at `index` into the page cache, and returns it if it matches `name`. Blocks.
+    /// Loads the chunk at `index` into the page cache, and returns it if its digest is `name`. Blocks.
     pub(crate) fn verify(self: &Arc<Self>, index: u32, name: ChunkName) -> Option<Bytes> {
         let chunk = self.chunks.get(index as usize)?;
         chunk.verified_at.store(0, Ordering::SeqCst);

@@ -6,7 +6,8 @@
 //! order reads up to its own chunk and buffers the earlier ones, so no fill waits for one that has not started.
 //!
 //! A gateway reads much of a range before it sends the first byte, which takes longer than the read-ahead window lasts.
-//! A fast download therefore requests each run one run early. All but its first chunk waits in the socket or the store.
+//! A fast download therefore sends the next request while it still reads the current response. Only the first chunk of
+//! the next response is read at once; the rest waits in the socket or the store.
 
 use std::{
     collections::{HashMap, VecDeque},

@@ -18,7 +18,7 @@ use crate::{
     stores::{bytes_to_keep_free, named::NamedStore, same_file_system},
 };
 
-/// How long the disks and the stores' servers may take to tell their free space.
+/// Timeout for querying the free space of the local disks or of a remote store.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Allows one measurement at a time, so that a hung disk blocks only one thread.

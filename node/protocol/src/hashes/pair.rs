@@ -66,7 +66,7 @@ static PREFERS_ONE_PASS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(||
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut timings = glimpse_digest::Timings::measure();
     // Work on the core's other hardware thread can halve the rate of one pass for a moment, but hardly slows MD5. The
-    // choice lasts as long as the process, so repeat a timing that speaks against one pass.
+    // choice lasts as long as the process, so measure again before choosing two threads.
     for _ in 0..5 {
         let Some(best) = timings
             .as_mut()

@@ -35,7 +35,7 @@ type ConnectAttempt = OnceCell<(Result<Arc<Session>>, Instant)>;
 pub(super) struct Client {
     pub(super) config: Config,
     pub(super) settings: Settings,
-    /// Allows one request for the capacity at a time, so that hanging monitors block only one thread.
+    /// Allows one free-space query at a time, so that unresponsive Ceph monitors block only one thread.
     pub(super) measuring: Arc<Semaphore>,
     limiter: BlockingLimiter,
     connected: Mutex<Arc<ConnectAttempt>>,
