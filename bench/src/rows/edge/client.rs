@@ -5,6 +5,7 @@ use std::{
     io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     path::Path,
+    sync::Barrier,
     time::{Duration, Instant},
 };
 
@@ -103,8 +104,15 @@ impl VerifyingClient {
 
     /// Downloads and verifies the whole image, and returns the seconds taken.
     pub(super) fn download(self, image: &EdgeImage) -> Result<f64> {
+        self.download_together(image, &Barrier::new(1))
+    }
+
+    /// Like [`Self::download`], but waits at `started` between the response's headers and its body.
+    pub(super) fn download_together(self, image: &EdgeImage, started: &Barrier) -> Result<f64> {
         let begun = Instant::now();
-        let mut body = self.start_download(&image.path(), image.size)?;
+        let body = self.start_download(&image.path(), image.size);
+        started.wait();
+        let mut body = body?;
         image.for_each_piece(|offset, piece| {
             let read = body.read_exact(piece);
             read.with_context(|| format!("the download broke after {offset} bytes"))?;

@@ -5,7 +5,7 @@
 //! for transferring the image exactly once. No timing has a target here, so these benchmarks also run as a stage of the
 //! test suite.
 
-use std::{fs, io, path::Path, thread::scope};
+use std::{fs, io, path::Path, sync::Barrier, thread::scope};
 
 use anyhow::{Result, ensure};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -130,16 +130,22 @@ fn download_on_all(
     // Keep each host's network namespace alive even if its edge is killed.
     let _hosts = Vec::from_iter(edges.iter().map(|edge| edge.host.clone()));
     let before = site.bytes_received()?;
+    // Only running downloads survive an outage: an offline edge answers a new one with 503. A request can take seconds
+    // on a saturated link, so before a cut, all clients and this thread wait until every download has started.
+    let is_cut = trouble == SiteFault::Cut;
+    let started = Barrier::new(if is_cut { clients.len() + 1 } else { 1 });
     scope(|threads| {
-        let download = |client: VerifyingClient| threads.spawn(|| client.download(image));
+        let download =
+            |client: VerifyingClient| threads.spawn(|| client.download_together(image, &started));
         let mut downloads = Vec::from_iter(clients.into_iter().map(download));
+        started.wait();
         if matches!(trouble, SiteFault::Cut | SiteFault::Kill) {
             wait_until("half of the image", || {
                 let is_over = downloads.iter().all(|download| download.is_finished());
                 Ok(is_over || site.bytes_received()? - before >= image.size / 2)
             })?;
         }
-        if trouble == SiteFault::Cut {
+        if is_cut {
             site.cut_link()?;
             ensure!(
                 site.bytes_received()? - before < image.size,
