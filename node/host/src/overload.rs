@@ -122,10 +122,13 @@ impl OverloadDetector {
         self.clients.store(clients, Ordering::Relaxed);
     }
 
-    /// Clears the overload state when probing stops.
+    /// Clears the measurements when probing stops. The last load would otherwise throttle the workers throughout the
+    /// shutdown, which waits for them.
     fn reset(&self) {
         self.due.store(u64::MAX, Ordering::Relaxed);
         self.overloaded.store(false, Ordering::Relaxed);
+        self.clients.store(0, Ordering::Relaxed);
+        self.busy.store(0, Ordering::Relaxed);
     }
 
     /// Records a probe that runs at `now`, and returns when the next one is due.
@@ -253,6 +256,17 @@ mod tests {
         assert_eq!(overload.load(), 0.75);
         (0..20).for_each(|_| overload.update_concurrent_client_estimate(0));
         assert_eq!(overload.load(), 0.0);
+    }
+
+    #[tokio::test]
+    async fn shutdown_clears_client_load() {
+        let overload = OverloadDetector::default();
+        overload.update_utilization(1.0);
+        let stopping = CancellationToken::new();
+        stopping.cancel();
+        watch(&overload, || (MAX_DELAY, 50), stopping).await;
+        assert_eq!(overload.load(), 0.0);
+        assert_eq!(overload.client_cpu_share(), 0.0);
     }
 
     #[test]
