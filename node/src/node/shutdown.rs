@@ -4,7 +4,7 @@ use std::{fmt::Display, sync::Arc};
 
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_replication::Peer;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Node, error::RunError};
@@ -70,22 +70,23 @@ impl Node {
         }
         let deadline = Instant::now() + max_wait;
         let half = max_wait / 2;
-        let (settled, workers) = tokio::join!(
+        let workers_deadline = deadline - half;
+        let (settled, have_workers_stopped) = tokio::join!(
             self.app.data.wait_for_uploads(half),
-            timeout(half, self.workers.stopped())
+            self.workers.stop_by(workers_deadline)
         );
         if !settled {
             tracing::warn!("some uploads are still being aborted; the reaper will clean them up");
         }
-        if let Err(late) = workers {
-            record("the workers", &late);
-        }
         let registry = self.app.registry.status();
-        // Release the workers' leases only if another node could take them and the registry can be written.
+        // Release the workers' leases only if another node could take them and the registry can be written. An
+        // aborted worker's request may still take effect in a store, so its lease must expire instead.
         let is_writable = registry.leader != 0 && registry.away.is_none();
         if !self.app.config.is_alone()
             && is_writable
-            && let Err(late) = timeout(half, glimpse_workers::release_leases(&self.app)).await
+            && have_workers_stopped
+            && let Err(late) =
+                timeout_at(workers_deadline, glimpse_workers::release_leases(&self.app)).await
         {
             tracing::debug!(%late, "cannot release this node's singleton leases; they will expire");
         }

@@ -365,3 +365,18 @@ async fn shutdown_stops_reaper_mid_queue() {
     }
     assert_eq!((node.store_files().len(), node.queued_deletes()), (2, 2));
 }
+
+#[tokio::test]
+async fn shutdown_aborts_hung_removal_and_keeps_it_queued() {
+    let gate = Arc::new(GatedStore(Barrier::new(2)));
+    let node = TestNode::with_wrapped_store(|store| around(store, Arc::clone(&gate)), |_| {});
+    let id = node.image().await;
+    node.put(id, "data").await.unwrap();
+    node.app.registry.delete_image(id, None).await.unwrap();
+    let shutdown = tokio_util::sync::CancellationToken::new();
+    let workers = glimpse_workers::spawn_all(&node.app, &shutdown);
+    gate.0.wait().await;
+    shutdown.cancel();
+    assert!(!workers.stop_by(tokio::time::Instant::now()).await);
+    assert_eq!((node.store_files().len(), node.queued_deletes()), (1, 1));
+}

@@ -2,7 +2,8 @@
 //!
 //! A worker does a bounded piece of work in each step and reports the outcome. The runner provides what all workers
 //! need: rate limits, retries with backoff, pausing, status and shutdown. A step is cancelled only if its worker allows
-//! that. Decisions that could lose data are made by pure functions (`decide.rs`).
+//! that, or if it outlasts the shutdown's deadline. Decisions that could lose data are made by pure functions
+//! (`decide.rs`).
 //!
 //! `framework` holds the [`Worker`] trait, the runner and the helpers that any worker may use. `copies` holds what the
 //! workers that maintain stored copies share. [`spawn_all`] starts all workers, and [`jobs`] carries out imports.

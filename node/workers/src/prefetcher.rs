@@ -316,6 +316,8 @@ impl PrefetchJob {
 
 impl Worker for Prefetcher {
     const NAME: &'static str = "prefetcher";
+    /// Shutdown may cancel a step, which can read a whole image for its manifest. The image stays in the queue.
+    const CAN_BE_BROKEN_OFF: bool = true;
     /// Images that are already pinned stay pinned during a dry run.
     const CAN_DRY_RUN: bool = true;
 

@@ -5,11 +5,14 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use glimpse_data::{services::Services, stores::health, usage::listing::CopyTest};
 use glimpse_registry::{View, image::Image};
-use tokio::task::JoinSet;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Worker, WorkerControl, cache_auditor, cleaner,
+    Activity, Worker, WorkerControl, cache_auditor, cleaner,
     copies::{heartbeat, storage_context},
     framework::{
         cpu_throttle::CpuThrottle,
@@ -39,6 +42,23 @@ impl WorkersHandle {
                 tracing::error!(%error, "a worker ended unexpectedly");
             }
         }
+    }
+
+    /// Waits like [`Self::stopped`], but aborts the workers that still run at `deadline`, and then returns false. Their
+    /// work is repeated later, as after a crash.
+    #[doc(hidden)]
+    pub async fn stop_by(self, deadline: Instant) -> bool {
+        let mut running = self.controls();
+        if timeout_at(deadline, self.stopped()).await.is_ok() {
+            return true;
+        }
+        running.retain(|worker| worker.status().activity != Activity::Stopped);
+        let workers = Vec::from_iter(running.iter().map(|worker| worker.name)).join(", ");
+        tracing::warn!(
+            workers,
+            "aborted workers that did not stop in time; their work will be repeated"
+        );
+        false
     }
 }
 

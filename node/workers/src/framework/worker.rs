@@ -21,7 +21,7 @@ pub trait Worker: Send + 'static {
     const NAME: &'static str;
     /// Whether an operator may pause the worker.
     const CAN_PAUSE: bool = true;
-    /// Whether shutdown may cancel a running step.
+    /// Whether shutdown cancels a running step at once. Otherwise the step gets half of `limits.drain_timeout`.
     const CAN_BE_BROKEN_OFF: bool = false;
     /// Whether the worker supports dry runs. While `notes::settings(..).dry_run` is set, such a worker changes nothing
     /// and reports what it would do as findings.

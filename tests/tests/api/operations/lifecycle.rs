@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io::Read as _};
 
-use glimpse_tests::{Node, Persona, RawConnection, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes};
 use serde_json::json;
 
 const MIB: usize = 1 << 20;
@@ -210,6 +210,32 @@ async fn drain_timeout_aborts_transfer() {
     node.restart().await;
     client.wait_for_status(&id, "queued").await;
     client.upload(&id, "data").await.expect(204);
+}
+
+#[tokio::test]
+async fn stalled_prefetch_does_not_delay_shutdown() {
+    let origin = Origin::start().await;
+    origin.put("image", random_bytes(MIB, 1));
+    let mut node = Setup::new()
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("outbound.idle_timeout", "10m")
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    let location = json!({"url": origin.faulty_url("stall:1", "image"), "metadata": {}});
+    let change = json!([{"op": "add", "path": "/locations/-", "value": location}]);
+    client.patch(&id, change).await.expect(200);
+    let before = origin.request_targets().len();
+    let path = format!("/v2/cache/{id}");
+    client.call("PUT", &path).send().await.expect(202);
+    eventually("a read from the origin", async || {
+        (origin.request_targets().len() > before).then_some(())
+    })
+    .await;
+    assert!(node.stop().await.success());
+    assert!(!node.log().contains("aborted workers"));
 }
 
 #[tokio::test]
