@@ -26,6 +26,10 @@ const WRITERS: usize = 3;
 /// How many images the writers must finish in each state of the cluster.
 const IMAGES_PER_STEP: usize = 8;
 
+/// The key of the workers' CPU throttle, which is off in the earlier binary. A release keeps throttling its reaper
+/// after SIGTERM and waits for a whole batch of removals, so on a busy machine it times out and exits with an error.
+const CPU_THROTTLE: &str = "workers.break_under_load";
+
 /// The load balancer and the record of what the cluster has acknowledged.
 struct Load {
     /// A request holds its node's read lock. The write lock takes the node out of the load balancer.
@@ -124,7 +128,10 @@ pub(super) async fn upgrade_under_load(has_local_disks: bool, setup: impl Fn() -
     let before = earlier_binary();
     // Load shedding is off, so that a busy machine does not make a node refuse downloads.
     let mut nodes = start_members(3, || {
-        setup().binary(&before).set("limits.max_lateness", "0s")
+        setup()
+            .binary(&before)
+            .set("limits.max_lateness", "0s")
+            .set(CPU_THROTTLE, 0)
     })
     .await;
     if has_local_disks {
@@ -157,9 +164,11 @@ pub(super) async fn upgrade_under_load(has_local_disks: bool, setup: impl Fn() -
     ] {
         let out_of_balancer = load.nodes[number].write().await;
         assert!(nodes[number].stop().await.success());
+        assert!(!nodes[number].log().contains("aborted workers"));
         let step = format!("while node {number} is down");
         load.wait_for_progress(&mut clients, &step).await;
         nodes[number].set_binary(binary);
+        nodes[number].configure(CPU_THROTTLE, if binary.is_some() { 0 } else { 1000 });
         nodes[number].restart().await;
         drop(out_of_balancer);
         let step = format!("after node {number} has started with {binary:?}");
