@@ -97,11 +97,17 @@ pub(crate) async fn retry_on_conflict<T>(
     mut work: impl AsyncFnMut(&mut Connection) -> Result<T>,
 ) -> Result<T> {
     for _ in 0..config.retries {
-        match work(db).await {
+        // An attempt may drop the connection: SQLite fails the rollback of a transaction that never began.
+        let result = match db.connect().await {
+            Ok(()) => work(db).await,
+            Err(error) => Err(error),
+        };
+        match result {
             Err(Error::Conflict(_)) => tokio::time::sleep(config.retry_interval).await,
             done => return done,
         }
     }
+    db.connect().await?;
     work(db).await
 }
 
@@ -252,8 +258,6 @@ async fn create_tables_and_triggers(
     config: &Config,
     all: bool,
 ) -> Result<Migrated> {
-    // An earlier attempt may have dropped the connection: SQLite fails the rollback of a transaction that never began.
-    db.connect().await?;
     let tables = db.schema_object_names("table").await?;
     let dialect = db.dialect();
     let head = ledger::read_last_commit_if_present(db, &tables).await?;

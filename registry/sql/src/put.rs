@@ -148,7 +148,6 @@ impl Session {
     /// Blocks Glance's writes. After this returns, everything that Glance has committed is either in the inbox or
     /// already in the records.
     pub(crate) async fn block_glance_writes(&mut self) -> Result<()> {
-        self.db.connect().await?;
         retry_on_conflict(
             &mut self.db,
             &self.config,
