@@ -82,6 +82,29 @@ fn hashing_uses_two_threads_only_if_faster() {
     }
 }
 
+#[test]
+fn timing_is_repeated_before_choosing_two_threads() {
+    let timings = |one_pass, libraries| Timings {
+        one_pass: Duration::from_micros(one_pass),
+        md5: Duration::from_micros(libraries),
+        sha512: Duration::from_micros(libraries),
+    };
+    for (first, later, expected_retries, is_one_pass) in [
+        (timings(90, 100), timings(200, 100), 0, true),
+        (timings(200, 100), timings(90, 100), 1, true),
+        // A disturbed measurement of the libraries must not make one pass win.
+        (timings(200, 100), timings(200, 300), 5, false),
+    ] {
+        let mut retries = 0;
+        let best = first.retry_unless_one_pass_wins(64, || {
+            retries += 1;
+            Some(later)
+        });
+        assert_eq!(best.unwrap().prefers_one_pass(64), is_one_pass, "{best:?}");
+        assert_eq!(retries, expected_retries, "{best:?}");
+    }
+}
+
 proptest! {
     #[test]
     fn input_splits_do_not_change_hashes(

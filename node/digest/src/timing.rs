@@ -18,6 +18,11 @@ pub const SAMPLE_BYTES: usize = 32 << 10;
 /// Number of samples of each hash. Interruptions and cold caches only add time, so the shortest sample counts.
 const SAMPLES: usize = 12;
 
+/// Maximum number of further measurements before two threads are chosen.
+const MAX_RETRIES: usize = 5;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
 /// The time that each implementation takes for [`SAMPLE_BYTES`].
 #[derive(Debug, Clone, Copy)]
 pub struct Timings {
@@ -50,6 +55,34 @@ impl Timings {
             record_best_time(&mut best.sha512, || black_box(&mut sha512).update(&data));
         }
         Some(best)
+    }
+
+    /// Like [`Self::measure`], but measures again for up to about 0.1 s while two threads seem faster on `cores` cores.
+    /// Work on the core's other hardware thread can halve the rate of one pass for a moment, but hardly slows MD5.
+    #[doc(hidden)]
+    pub fn measure_with_retries(cores: usize) -> Option<Self> {
+        Self::measure()?.retry_unless_one_pass_wins(cores, || {
+            std::thread::sleep(RETRY_INTERVAL);
+            Self::measure()
+        })
+    }
+
+    /// Keeps the shortest time of each implementation, until one pass is preferred or no retries are left.
+    pub(crate) fn retry_unless_one_pass_wins(
+        mut self,
+        cores: usize,
+        mut measure: impl FnMut() -> Option<Self>,
+    ) -> Option<Self> {
+        for _ in 0..MAX_RETRIES {
+            if self.prefers_one_pass(cores) {
+                break;
+            }
+            let again = measure()?;
+            self.one_pass = self.one_pass.min(again.one_pass);
+            self.md5 = self.md5.min(again.md5);
+            self.sha512 = self.sha512.min(again.sha512);
+        }
+        Some(self)
     }
 
     /// Returns false if two threads with the libraries would finish an upload over 10 % sooner on `cores` cores. A

@@ -64,22 +64,7 @@ pub(super) fn hash_in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Optio
 #[cfg(target_arch = "x86_64")]
 static PREFERS_ONE_PASS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut timings = glimpse_digest::Timings::measure();
-    // Work on the core's other hardware thread can halve the rate of one pass for a moment, but hardly slows MD5. The
-    // choice lasts as long as the process, so measure again before choosing two threads.
-    for _ in 0..5 {
-        let Some(best) = timings
-            .as_mut()
-            .filter(|best| !best.prefers_one_pass(cores))
-        else {
-            break;
-        };
-        std::thread::sleep(std::time::Duration::from_millis(20));
-        let again = glimpse_digest::Timings::measure().unwrap_or(*best);
-        best.one_pass = best.one_pass.min(again.one_pass);
-        best.md5 = best.md5.min(again.md5);
-        best.sha512 = best.sha512.min(again.sha512);
-    }
+    let timings = glimpse_digest::Timings::measure_with_retries(cores);
     let is_one_pass = timings.is_some_and(|timings| timings.prefers_one_pass(cores));
     let rate = |time: std::time::Duration| {
         (glimpse_digest::SAMPLE_BYTES as f64 / time.as_secs_f64() / 1e6) as u64
