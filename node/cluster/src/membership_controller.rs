@@ -32,6 +32,9 @@ pub(crate) async fn run_membership_controller(cluster: Arc<Cluster>, registry: R
     let mut leader_log = LeaderLog::new();
     loop {
         cluster.peers.sync_queues_with_members(&cluster);
+        let members = Vec::from_iter(cluster.members.all().iter().map(|member| member.raft_id));
+        cluster.pools.retain_members(&members);
+        cluster.unresponsive.retain_members(&members);
         interval.tick().await;
         leader_log.log_leader_change(&cluster);
         let result = reconcile_membership(&cluster, &registry).await;

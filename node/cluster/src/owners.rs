@@ -59,6 +59,11 @@ enum PeerHealth {
 }
 
 impl UnresponsivePeers {
+    /// Forgets former members.
+    pub(crate) fn retain_members(&self, members: &[u64]) {
+        self.0.lock().retain(|node, _| members.contains(node));
+    }
+
     /// Records whether a peer responded. Returns true if its state changed.
     fn set_responsive(&self, node: u64, responded: bool) -> bool {
         let mut unresponsive = self.0.lock();

@@ -69,6 +69,11 @@ struct ConnectionPool {
 }
 
 impl PeerPools {
+    /// Drops the pools of former members. A pool's connections close once its running requests have ended.
+    pub(crate) fn retain_members(&self, members: &[u64]) {
+        self.0.lock().retain(|(node, _), _| members.contains(node));
+    }
+
     fn get_or_create_pool(
         &self,
         node: u64,
@@ -276,5 +281,23 @@ impl Drop for PooledBody {
         {
             self.pool.idle.lock().push(sender);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pools_of_removed_members_are_dropped() {
+        let pools = PeerPools::default();
+        let open = |node, purpose| Arc::downgrade(&pools.get_or_create_pool(node, purpose, 1));
+        let opened = [
+            open(1, RequestPurpose::Data),
+            open(2, RequestPurpose::Data),
+            open(2, RequestPurpose::Probe),
+        ];
+        pools.retain_members(&[1]);
+        assert_eq!(opened.map(|pool| pool.strong_count()), [1, 0, 0]);
     }
 }
