@@ -158,7 +158,7 @@ def task_step(episode):
         document = episode.one([
             {"type": "import", "input": good}, {"type": "import", "input": {}}, {"type": "x", "input": good},
             {"type": "import", "input": {**good, "import_from": "http://127.0.0.1:9/x"}}, {"type": "import"},
-            {"type": "import", "input": {**good, "import_from": "http://169.254.169.254/"}}, [], {}, {"x": 1},
+            {"type": "import", "input": {**good, "import_from": "http://127.0.0.2:9/"}}, [], {}, {"x": 1},
             {"type": "api_image_import", "input": {}}, {"type": "import", "input": good, "status": "success"}])
         symbol = f"@task{len(known)}@"
         known.append(symbol)
@@ -183,7 +183,7 @@ def import_step(episode):
         method = {"name": "glance-direct"}
     elif what == "download":
         method = {"name": "web-download", "uri": episode.one([
-            "ftp://127.0.0.1/x", "http://2130706433/x", "http://169.254.169.254/x", "http://[::ffff:127.0.0.1]/x", "x", "", None,
+            "ftp://127.0.0.1/x", "http://2130706433/x", "http://127.0.0.2:9/x", "http://[::ffff:127.0.0.1]/x", "x", "", None,
             "file:///etc/passwd", "http://127.0.0.1:9/x"])}
     elif what == "copy":
         method = {"name": "copy-image"}
@@ -208,7 +208,7 @@ def location_step(episode):
         yield from images.ensure(episode, 3)
         yield from data.upload(episode, "alpha", "@image0@")
     image, persona = episode.image(), episode.one(["alpha", "admin", "service", "only_service", episode.persona()])
-    urls = ["http://127.0.0.1:9/x", "file:///etc/passwd", "http://169.254.169.254/x", "swift+config://a/b/c", "x", "",
+    urls = ["http://127.0.0.1:9/x", "file:///etc/passwd", "http://127.0.0.2:9/x", "swift+config://a/b/c", "x", "",
             "filesystem:///x", "ftp://x/y", "s3://a:b@h/b/k"]
     what = episode.one(["list", "list", "add", "add", "patch", "patch", "show", "store"])
     hashes = episode.one([{}, {"validation_data": {"os_hash_algo": "sha512", "os_hash_value": "a" * 128}},

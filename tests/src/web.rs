@@ -44,6 +44,7 @@ impl WebPage {
 pub struct WebServer {
     /// The port that the server listens on.
     pub port: u16,
+    host: &'static str,
     connection_count: Arc<AtomicUsize>,
     task: JoinHandle<()>,
 }
@@ -51,7 +52,16 @@ pub struct WebServer {
 impl WebServer {
     /// Starts a server for the given page.
     pub async fn serve(page: WebPage) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        Self::serve_on("127.0.0.1", page).await
+    }
+
+    /// Starts a server on a loopback address that no test's URI filter allows, so it must never get a connection.
+    pub async fn forbidden() -> Self {
+        Self::serve_on("127.0.0.2", WebPage::new("secret")).await
+    }
+
+    async fn serve_on(host: &'static str, page: WebPage) -> Self {
+        let listener = TcpListener::bind((host, 0)).await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let asked = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&asked);
@@ -65,6 +75,7 @@ impl WebServer {
         });
         Self {
             port,
+            host,
             connection_count: asked,
             task,
         }
@@ -72,7 +83,7 @@ impl WebServer {
 
     /// Returns a URL on this server.
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}/image", self.port)
+        format!("http://{}:{}/image", self.host, self.port)
     }
 
     /// Returns the number of connections accepted so far.

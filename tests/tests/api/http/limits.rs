@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Node, Persona, RawConnection, Setup, Signal, eventually, exchange, random_bytes,
+    Node, Persona, RawConnection, Setup, Signal, WebPage, WebServer, eventually, exchange,
+    random_bytes,
 };
 use serde_json::json;
 
@@ -425,6 +426,8 @@ async fn ossn_0057_image_creation_is_rate_limited() {
     let mut node = Setup::trusted()
         .set("limits.create_rate", 1)
         .set("limits.create_burst", 3)
+        .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
+        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
         .start()
         .await;
     let policy = node.folder().join("policy.yaml");
@@ -445,8 +448,9 @@ async fn ossn_0057_image_creation_is_rate_limited() {
     }
     // An invalid request gets its 400 first and does not count against the rate limit.
     alpha.create(json!({"min_ram": -1})).await.expect(400);
+    let web = WebServer::serve(WebPage::new("data")).await;
     let task = json!({"type": "import", "input": {
-        "import_from": "http://192.0.2.1/image",
+        "import_from": web.url(),
         "import_from_format": "raw",
         "image_properties": {"name": "x"},
     }});

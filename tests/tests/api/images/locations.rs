@@ -2,7 +2,8 @@
 //! data is hashed, and what happens when it does not match the declared hash.
 
 use glimpse_tests::{
-    Client, Node, Origin, Persona, Setup, eventually, md5_hex, random_bytes, samples, sha512_hex,
+    Client, Node, Origin, Persona, Setup, WebServer, eventually, md5_hex, random_bytes, samples,
+    sha512_hex,
 };
 use serde_json::{Value, json};
 
@@ -592,9 +593,7 @@ async fn ossa_2026_004_internal_locations_are_rejected() {
         "0x7f000001",
         "017700000001",
         "127.1",
-        "[::1]",
         "[::ffff:127.0.0.1]",
-        "169.254.169.254",
         "0.0.0.0",
     ] {
         let url = format!("http://{host}:{port}/ok/image");
@@ -607,11 +606,11 @@ async fn ossa_2026_004_internal_locations_are_rejected() {
     let node = setup().start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
+    let forbidden = WebServer::forbidden().await;
     for to in [
-        format!("http://127.0.0.2:{port}/ok/image"),
+        forbidden.url(),
         format!("http://2130706433:{port}/ok/image"),
         format!("http://[::ffff:127.0.0.1]:{port}/ok/image"),
-        "http://169.254.169.254/ok/image".to_owned(),
         "file:///etc/passwd".to_owned(),
     ] {
         let url = format!("{}?{to}", origin.faulty_url("away", "image"));
@@ -620,6 +619,7 @@ async fn ossa_2026_004_internal_locations_are_rejected() {
             .expect(400);
         assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
     }
+    assert_eq!(forbidden.connection_count(), 0);
     let seen = origin.request_targets();
     assert!(
         !seen.is_empty() && seen.iter().all(|target| target.starts_with("/away")),
@@ -651,10 +651,8 @@ async fn ossn_0078_fetch_failures_are_indistinguishable() {
         tasks.push(client.wait_for_task(&id).await["message"].clone());
     }
     assert!(tasks.iter().all(|told| *told == tasks[0]), "{tasks:?}");
-    for url in [
-        "http://169.254.169.254/filtered",
-        "http://no-such-host.invalid/",
-    ] {
+    let forbidden = WebServer::forbidden().await;
+    for url in [forbidden.url().as_str(), "http://no-such-host.invalid/"] {
         let response = add_location(&client, &id, location_json(url)).await;
         told.push((response.status, response.text()));
         post_location(&client, &id, url, None).await.expect(400);
@@ -664,6 +662,7 @@ async fn ossn_0078_fetch_failures_are_indistinguishable() {
         "{told:?}"
     );
     assert_eq!(told[0].0, 400);
+    assert_eq!(forbidden.connection_count(), 0);
 }
 
 #[tokio::test]

@@ -284,10 +284,11 @@ async fn import_task_creates_image_from_allowed_source() {
     .await;
     let list = admin.get("/v2/tasks?type=import").await.expect(200);
     assert_eq!(list.ids("tasks").len(), 1);
+    let forbidden = WebServer::forbidden().await;
     let asked = web.connection_count();
     for bad in [
-        body("http://169.254.169.254/latest", json!({})),
-        body("ftp://127.0.0.1/x", json!({})),
+        body(&forbidden.url(), json!({})),
+        body(&web.url().replace("http:", "ftp:"), json!({})),
         body(&web.url(), json!({"size": 7})),
         body(&web.url(), json!({"disk_format": "floppy"})),
         body(&web.url(), json!([])),
@@ -304,6 +305,7 @@ async fn import_task_creates_image_from_allowed_source() {
         );
     }
     assert_eq!(web.connection_count(), asked);
+    assert_eq!(forbidden.connection_count(), 0);
     assert_eq!(admin.list_all("limit=100").await.len(), 1);
     let owner = node.client_of(&Persona::member("alpha"));
     owner

@@ -115,18 +115,23 @@ async fn interrupted_web_download_resumes() {
 
 #[tokio::test]
 async fn forbidden_url_is_rejected_without_fetch() {
-    let node = Setup::trusted().start().await;
-    let client = node.client_of(&Persona::member("alpha"));
     let web = WebServer::serve(WebPage::new("secret")).await;
+    let other_port = WebServer::serve(WebPage::new("secret")).await;
+    let forbidden = WebServer::forbidden().await;
+    let ports = vec![i64::from(web.port), i64::from(forbidden.port)];
+    let node = allowing_loopback()
+        .set("import.uri_filter.allowed_ports", ports)
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
     let id = client.create_queued(json!({})).await;
     for uri in [
-        web.url(),
-        "ftp://example.org/x".to_owned(),
+        forbidden.url(),
+        other_port.url(),
+        web.url().replace("http:", "ftp:"),
         "file:///etc/passwd".to_owned(),
-        "http://169.254.169.254/latest".to_owned(),
         format!("http://2130706433:{}/", web.port),
-        "http://example.org:22/".to_owned(),
-        "http://[::ffff:127.0.0.1]/".to_owned(),
+        format!("http://[::ffff:127.0.0.1]:{}/", web.port),
         "http://".to_owned(),
         String::new(),
     ] {
@@ -134,15 +139,31 @@ async fn forbidden_url_is_rejected_without_fetch() {
             .import(&id, web_download_request(&uri))
             .await
             .expect(400);
-        assert!(!refused.text().contains("127.0.0.1"), "{}", refused.text());
+        assert!(!refused.text().contains("127.0.0."), "{}", refused.text());
     }
     let without = json!({"method": {"name": "web-download"}});
     client.import(&id, without).await.expect(400);
-    let long = web_download_request(&format!("http://example.org/{}", "x".repeat(4000)));
+    let long = web_download_request(&format!("{}{}", web.url(), "x".repeat(4000)));
     client.import(&id, long).await.expect(400);
-    assert_eq!(web.connection_count(), 0);
+    for server in [web, other_port, forbidden] {
+        assert_eq!(server.connection_count(), 0, "{}", server.url());
+    }
     assert_eq!(client.show(&id).await.field("status"), "queued");
     assert_eq!(client.tasks_of(&id).await, Vec::<Value>::new());
+}
+
+#[tokio::test]
+async fn local_address_is_rejected_by_default() {
+    let forbidden = WebServer::forbidden().await;
+    let node = Setup::new()
+        .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    let request = web_download_request(&forbidden.url());
+    client.import(&id, request).await.expect(400);
+    assert_eq!(forbidden.connection_count(), 0);
 }
 
 #[tokio::test]
@@ -153,7 +174,7 @@ async fn failed_fetch_leaks_no_details() {
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
-    let to_metadata = "http://169.254.169.254/latest".to_owned();
+    let forbidden = WebServer::forbidden().await;
     let big = |length| WebPage {
         sends_length: length,
         ..WebPage::new(random_bytes(2 * MIB + 1, 1))
@@ -171,7 +192,7 @@ async fn failed_fetch_leaks_no_details() {
             ..WebPage::new("")
         }),
         Some(WebPage {
-            redirect: Some(to_metadata),
+            redirect: Some(forbidden.url()),
             ..WebPage::new("")
         }),
         Some(WebPage {
@@ -193,10 +214,7 @@ async fn failed_fetch_leaks_no_details() {
         let task = client.wait_for_task(&id).await;
         assert_eq!(task["status"], "failure");
         let message = task["message"].as_str().unwrap().to_owned();
-        assert!(
-            !message.contains("127.0.0.1") && !message.contains("169"),
-            "{message}"
-        );
+        assert!(!message.contains("127.0.0."), "{message}");
         let image = client.show(&id).await.expect(200).json();
         assert_eq!(
             (&image["status"], &image["size"]),
@@ -208,6 +226,7 @@ async fn failed_fetch_leaks_no_details() {
         wait_until_nothing_stored(&node).await;
     }
     assert_eq!(output[0], output[1]);
+    assert_eq!(forbidden.connection_count(), 0);
 }
 
 #[tokio::test]
