@@ -36,11 +36,12 @@ nodes:
   service:
     type: ClusterIP
     port: 9292
-  # Before you set a memory limit, see docs/reference/sizing.md. The buffers of 64 uploads alone can take 1 GiB.
+  # The request covers the default caches and buffers, of which 64 uploads take 1 GiB. Decompression, conversion and
+  # uploads to S3, Swift or RBD need more. Before you set a memory limit, see docs/reference/sizing.md.
   resources:
     requests:
       cpu: 500m
-      memory: 1Gi
+      memory: 3Gi
   nodeSelector: {}
   tolerations: []
 
