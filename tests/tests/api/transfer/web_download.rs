@@ -143,7 +143,7 @@ async fn forbidden_url_is_rejected_without_fetch() {
     }
     let without = json!({"method": {"name": "web-download"}});
     client.import(&id, without).await.expect(400);
-    let long = web_download_request(&format!("{}{}", web.url(), "x".repeat(4000)));
+    let long = web_download_request(&format!("{}{}", web.url(), "x".repeat(16 << 10)));
     client.import(&id, long).await.expect(400);
     for server in [web, other_port, forbidden] {
         assert_eq!(server.connection_count(), 0, "{}", server.url());
