@@ -19,6 +19,9 @@ use crate::{Options, row::format_number};
 /// The line that a child process prints when it pauses to let the other build run.
 const PAUSE: &str = "-- pause --";
 
+/// The line that a child process prints before its last pause in a benchmark.
+const FINISHED: &str = "-- finished --";
+
 /// The ID of the row that compares a build whose tracing is off with a baseline that has no tracing.
 pub(crate) const TRACING_OFF: &str = "tracing-off";
 
@@ -34,6 +37,13 @@ pub(crate) fn wait_for_turn() {
     let _ = std::io::stdin().read_line(&mut String::new());
 }
 
+/// Pauses this child process until the other build has finished the same benchmark. Without this, a benchmark that
+/// fails early for one build would shift all of that build's later rounds.
+pub(crate) fn wait_for_next_benchmark() {
+    println!("{FINISHED}");
+    wait_for_turn();
+}
+
 /// Runs `suite` for both builds and prints the comparison. Returns true if no row is worse or missing.
 pub(crate) fn compare(suite: &str, options: &Options, baseline: &Path) -> Result<bool> {
     ensure!(
@@ -46,8 +56,13 @@ pub(crate) fn compare(suite: &str, options: &Options, baseline: &Path) -> Result
     let mut old = SuiteRun::start("baseline", &baseline, suite, options)?;
     let mut new = SuiteRun::start("new", &options.glimpse, suite, options)?;
     let mut order = [&mut old, &mut new];
-    // `|` instead of `||`, because both builds must get their turn.
-    while order[0].take_turn()? | order[1].take_turn()? {
+    while let Some(current) = order.iter().filter_map(|run| run.benchmark).min() {
+        for run in order
+            .iter_mut()
+            .filter(|run| run.benchmark == Some(current))
+        {
+            run.take_turn()?;
+        }
         order.reverse();
     }
     let rows = merge(&old.finish()?, &new.finish()?);
@@ -65,6 +80,8 @@ struct SuiteRun {
     child: Child,
     output: Lines<BufReader<ChildStdout>>,
     results: PathBuf,
+    /// The index of the running benchmark, or `None` once the child has ended.
+    benchmark: Option<usize>,
 }
 
 impl SuiteRun {
@@ -89,28 +106,31 @@ impl SuiteRun {
             child,
             output: BufReader::new(output).lines(),
             results: dir.join(options.results_file(suite)),
+            benchmark: Some(0),
         };
         run.relay_output()?;
         Ok(run)
     }
 
-    /// Lets the child run until it pauses. Returns false if it has ended.
-    fn take_turn(&mut self) -> Result<bool> {
+    /// Lets the child run until it pauses or ends.
+    fn take_turn(&mut self) -> Result<()> {
         let input = self.child.stdin.as_mut().context("no standard input")?;
         // The write fails if the child has ended, and `finish` reports how it ended.
         let _ = input.write_all(b"\n");
         self.relay_output()
     }
 
-    /// Prints the child's output until it pauses. Returns false if it has ended.
-    fn relay_output(&mut self) -> Result<bool> {
+    /// Prints the child's output until it pauses or ends.
+    fn relay_output(&mut self) -> Result<()> {
         for line in &mut self.output {
             match line?.as_str() {
-                PAUSE => return Ok(true),
+                PAUSE => return Ok(()),
+                FINISHED => self.benchmark = self.benchmark.map(|index| index + 1),
                 line => println!("{:<8} | {line}", self.name),
             }
         }
-        Ok(false)
+        self.benchmark = None;
+        Ok(())
     }
 
     fn finish(mut self) -> Result<Vec<Measurement>> {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{fresh_data_dir, migration, record_failure};
+use super::{finish_benchmark, fresh_data_dir, migration};
 use crate::{
     Options,
     api::Api,
@@ -38,24 +38,32 @@ pub(crate) fn database(options: &Options) -> Result<Vec<Row>> {
         .iter()
         .any(|row| options.is_row_selected(row))
     {
-        record_failure(
+        finish_benchmark(
+            options,
             &mut failed,
             "show-sql",
             measure_on_mariadb(options, &mut rows),
         );
     }
     if options.is_row_selected("sqlite") {
-        record_failure(&mut failed, "sqlite", measure_on_sqlite(options, &mut rows));
+        finish_benchmark(
+            options,
+            &mut failed,
+            "sqlite",
+            measure_on_sqlite(options, &mut rows),
+        );
     }
     if options.is_row_selected("import-1m") {
-        record_failure(
+        finish_benchmark(
+            options,
             &mut failed,
             "import-1m",
             migration::measure_import(options, &mut rows),
         );
     }
     if options.is_row_selected("cutover") {
-        record_failure(
+        finish_benchmark(
+            options,
             &mut failed,
             "cutover",
             migration::measure_cutover(options, &mut rows),

@@ -123,7 +123,7 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         create::run(options, &ours, reference, &mut rows)?;
         upload::run(options, &ours, reference, &mut rows)?;
     }
-    let mut record = |id, result| record_failure(&mut failed, id, result);
+    let mut record = |id, result| finish_benchmark(options, &mut failed, id, result);
     record("download", serve::run(options, reference, &mut rows));
     record(tls::ROW, tls::run(options, &mut rows));
     record(fresh_image::UPLOAD, fresh_image::run(options, &mut rows));
@@ -157,7 +157,12 @@ fn run_selected(options: &Options, all: &[Benchmark]) -> Result<Vec<Row>> {
     for &(ids, run) in all {
         if let Some(id) = ids.iter().find(|id| options.is_row_selected(id)) {
             let begun = Instant::now();
-            record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
+            finish_benchmark(
+                options,
+                &mut failed,
+                id,
+                run(options).map(|more| rows.extend(more)),
+            );
             println!("{id} took {:.0} s", begun.elapsed().as_secs_f64());
         }
     }
@@ -165,11 +170,20 @@ fn run_selected(options: &Options, all: &[Benchmark]) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Prints and records a benchmark's error, so that the other benchmarks can still run.
-fn record_failure(failed: &mut Vec<&'static str>, id: &'static str, result: Result<()>) {
+/// Prints and records a benchmark's error, so that the other benchmarks can still run. If two builds are compared,
+/// waits until the other one has finished the benchmark too.
+fn finish_benchmark(
+    options: &Options,
+    failed: &mut Vec<&'static str>,
+    id: &'static str,
+    result: Result<()>,
+) {
     if let Err(error) = result {
         eprintln!("{id}: {error:#}");
         failed.push(id);
+    }
+    if options.take_turns {
+        crate::baseline::wait_for_next_benchmark();
     }
 }
 

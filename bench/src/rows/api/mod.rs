@@ -21,7 +21,7 @@ pub(crate) fn api(options: &Options) -> Result<Vec<Row>> {
     ])?;
     let mut rows = Vec::new();
     let mut failed = Vec::new();
-    let mut record = |id, result| super::record_failure(&mut failed, id, result);
+    let mut record = |id, result| super::finish_benchmark(options, &mut failed, id, result);
     record("auth", auth::run(options, &mut rows));
     record("policy", policy::run(options, &mut rows));
     record("import", import::run(options, &mut rows));

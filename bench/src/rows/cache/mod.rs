@@ -51,7 +51,7 @@ pub(crate) fn cache(options: &Options) -> Result<Vec<Row>> {
         }
     }
     let stage = CacheFixture::start(options)?;
-    let mut record = |id, result| super::record_failure(&mut failed, id, result);
+    let mut record = |id, result| super::finish_benchmark(options, &mut failed, id, result);
     record("warm", warm::run(options, &stage, &mut rows));
     record("cold", cold::run(options, &stage, &mut rows));
     process::pin_to_cpu(std::process::id(), None)?;

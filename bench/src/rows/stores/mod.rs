@@ -108,7 +108,12 @@ pub(crate) fn stores(options: &Options) -> Result<Vec<Row>> {
     let mut failed = Vec::new();
     for (id, measure, stores, _) in wanted() {
         let measured = measure(&stage, id, stores[0]);
-        super::record_failure(&mut failed, id, measured.map(|new| rows.extend(new)));
+        super::finish_benchmark(
+            options,
+            &mut failed,
+            id,
+            measured.map(|new| rows.extend(new)),
+        );
     }
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)

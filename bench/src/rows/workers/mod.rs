@@ -40,7 +40,12 @@ pub(crate) fn workers(options: &Options) -> Result<Vec<Row>> {
         .into_iter()
         .filter(|(id, _)| options.is_row_selected(id))
     {
-        super::record_failure(&mut failed, id, run(options).map(|more| rows.extend(more)));
+        super::finish_benchmark(
+            options,
+            &mut failed,
+            id,
+            run(options).map(|more| rows.extend(more)),
+        );
     }
     rows.extend(failed.into_iter().map(Row::from_error));
     Ok(rows)
