@@ -21,21 +21,26 @@ use self::table::MAX_MAPPED_BYTES;
 use super::{locations::ReadLocation, reader::ImageReader};
 use crate::{manifests::LoadedManifest, plane::DataPlane, stores::same_file_system};
 
-/// Returns whether the large images in this node's directories of a store are served in place.
-pub(crate) fn is_served_in_place(plane: &DataPlane, store: &str) -> bool {
-    let stores = plane.data.local_files.stores.get_or_init(|| {
-        let cache = plane.config.node.data_dir.join("cache");
+impl DataPlane {
+    /// Decides which stores' large images are served in place. Call it at startup. Blocks.
+    #[doc(hidden)]
+    pub fn select_stores_served_in_place(&mut self) {
+        let cache = self.config.node.data_dir.join("cache");
         let is_beside_cache = |store: &&StoreConfig| {
-            let named = plane.stores.get(&store.name);
+            let named = self.stores.get(&store.name);
             named.is_some_and(|named| named.keep == Keep::Again && !named.trusted)
                 && store
                     .weighted_directories()
                     .all(|(path, _)| same_file_system(path, &cache))
         };
-        let stores = plane.config.stores.iter().filter(is_beside_cache);
-        stores.map(|store| store.name.clone()).collect()
-    });
-    stores.contains(store)
+        let stores = self.config.stores.iter().filter(is_beside_cache);
+        self.data.local_files.stores = stores.map(|store| store.name.clone()).collect();
+    }
+}
+
+/// Returns whether the large images in this node's directories of a store are served in place.
+pub(crate) fn is_served_in_place(plane: &DataPlane, store: &str) -> bool {
+    plane.data.local_files.stores.contains(store)
 }
 
 impl<D> ImageReader<D> {
