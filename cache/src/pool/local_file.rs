@@ -169,7 +169,7 @@ impl LocalFile {
     }
 
     /// Returns whether a chunk's last verification is still valid. Invalidates it if pages have left memory.
-    pub fn is_chunk_still_verified(&self, index: u32) -> bool {
+    fn is_chunk_still_verified(&self, index: u32) -> bool {
         let Some(chunk) = self.chunks.get(index as usize) else {
             return false;
         };

@@ -218,9 +218,8 @@ impl ChunkBody {
     fn prefetch_past_range(&self, ahead: usize) {
         let left = (ahead + 1).saturating_sub(self.queue.len());
         if let ChunkDigests::Known(known) = &self.reader.digests {
-            let file = self.file.as_ref();
             self.reader
-                .read_ahead(self.sequential_stream(), known, file, self.end, left);
+                .read_ahead(self.sequential_stream(), known, self.end, left);
         }
     }
 

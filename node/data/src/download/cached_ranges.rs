@@ -105,9 +105,7 @@ impl CachedRanges {
         accounting::record_range_request(chunks, stream);
         accounting::record_download_start(plane);
         if let Some((stream, true)) = &found {
-            let file = self.file.as_ref().and_then(Weak::upgrade);
-            let count = stream.window_size();
-            reader.read_ahead(stream, known, file.as_ref(), indexes.end, count);
+            reader.read_ahead(stream, known, indexes.end, stream.window_size());
         }
         accounting::record_bytes_sent(plane, stream, pieces.iter().map(Bytes::len).sum());
         accounting::record_download_end(reader, Some(known.name), chunks, true);

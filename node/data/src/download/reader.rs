@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use glimpse_cache::{ChunkName, ChunkRef, Error, LocalFile, Source as _, Turn, Work, chunk_offset};
+use glimpse_cache::{ChunkName, ChunkRef, Error, Source as _, Turn, Work, chunk_offset};
 use glimpse_registry::image::Image;
 
 use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
@@ -67,13 +67,11 @@ impl<D> ImageReader<D> {
     }
 
     /// Prefetches `count` chunks from index `first` on for a client that reads consecutive ranges. This happens in the
-    /// background, at a lower priority than reads that clients are waiting for. With a `file`, the chunks are verified
-    /// there and not cached.
+    /// background, at a lower priority than reads that clients are waiting for.
     pub(super) fn read_ahead(
         &self,
         stream: &Arc<SequentialStream>,
         loaded: &LoadedManifest,
-        file: Option<&Arc<LocalFile>>,
         first: u32,
         count: usize,
     ) {
@@ -83,7 +81,6 @@ impl<D> ImageReader<D> {
         let begin = first.max(stream.0.lock().prefetched_until);
         for index in begin..end {
             if let ChunkRef::Data(name) = manifest.chunk(index)
-                && !file.is_some_and(|file| file.is_chunk_still_verified(index))
                 && !self.plane.cache.is_cached_or_filling(name)
             {
                 let limiter = self.locations.local_read_limiter();
@@ -93,24 +90,12 @@ impl<D> ImageReader<D> {
                 };
                 let source = Arc::new(self.chunk_source(name, index).into_prefetch());
                 let len = manifest.chunk_len(index);
-                let reader = ImageReader {
-                    plane: Arc::clone(&self.plane),
-                    digests: (),
-                    locations: Arc::clone(&self.locations),
-                };
-                let file = file.cloned();
+                let cache = Arc::clone(&self.plane.cache);
                 let stream = Arc::clone(stream);
                 tokio::spawn(async move {
                     let began = Instant::now();
                     // Errors are ignored; the client that needs the chunk fetches it again.
-                    let is_ready = if let Some(file) = &file {
-                        let verified = reader.verify_chunk_in_local_file(file, name, index);
-                        verified.await.is_some()
-                    } else {
-                        let cache = &reader.plane.cache;
-                        cache.chunk(name, len, source, Turn::Ahead).await.is_ok()
-                    };
-                    if is_ready {
+                    if cache.chunk(name, len, source, Turn::Ahead).await.is_ok() {
                         stream.record_fetch_time(began.elapsed());
                     }
                     drop(permit);

@@ -84,24 +84,6 @@ async fn local_image_is_served_without_writing_to_cache() {
 }
 
 #[tokio::test]
-async fn consecutive_ranges_are_read_ahead_in_place() {
-    let node = setup().start().await;
-    let client = node.client();
-    let (id, data) = upload(&node, 32 * MIB).await;
-    let step = MIB / 4;
-    for start in (0..16 * MIB).step_by(step) {
-        let range = format!("bytes={start}-{}", start + step - 1);
-        let response = client.range(&id, &range).await.expect(206);
-        assert!(response.body == data.slice(start..start + step));
-    }
-    eventually("a later chunk is verified", async || {
-        (node.metric("cache_fill_bytes_total").await > (16 * MIB) as f64).then_some(())
-    })
-    .await;
-    assert_cache_is_empty(&node).await;
-}
-
-#[tokio::test]
 async fn store_on_another_file_system_uses_the_cache() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let path = dir.path().join("images");
