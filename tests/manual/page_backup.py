@@ -27,7 +27,7 @@ QUORUM = "Recover from the loss of quorum"
 
 
 def put_store_back(node: Machine) -> None:
-    node.run(f"install -d -o glimpse -g glimpse -m 0700 {STATE} {STATE}/glimpse-data; cp -a /backup/images {STORE}")
+    node.follow(BACKUP.block("Restore", 0))
 
 
 def back_up_and_restore(lab: Lab) -> None:
@@ -43,12 +43,12 @@ def back_up_and_restore(lab: Lab) -> None:
     for node in nodes:
         lose_disk(node)
         put_store_back(node)
-    first.follow(BACKUP.block("Restore", 0))
+    first.follow(BACKUP.block("Restore", 1))
     start(first)
     for node in others:
-        node.follow(BACKUP.block("Restore", 1), {"TOKEN": make_token(first)})
+        node.follow(BACKUP.block("Restore", 2), {"TOKEN": make_token(first)})
     expect_voters(nodes)
-    wait_until(lambda: first.follow(BACKUP.block("Restore", 2)), "the copies have settled and all checks pass")
+    wait_until(lambda: first.follow(BACKUP.block("Restore", 3)), "the copies have settled and all checks pass")
     for node in nodes:
         expect_served(node, *images)
     expect(status_of(first, f"{LOCAL}/v2/images/{later.id}") == 404, "an image newer than the snapshot is unknown")
@@ -68,7 +68,7 @@ def restore_scheduled_snapshot(lab: Lab) -> None:
     put_store_back(node)
     listed = json.loads(node.run(f"cd {STATE}; glimpse cluster snapshot list -o json --config {CONFIG}"))
     node.follow(BACKUP.block("Fetch a scheduled snapshot"), {"NAME": listed[-1]["name"]})
-    node.follow(BACKUP.block("Restore", 0))
+    node.follow(BACKUP.block("Restore", 1))
     start(node)
     expect_served(node, image)
 
