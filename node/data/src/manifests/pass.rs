@@ -30,7 +30,7 @@ use crate::{
         locations::{Locations, ReadLocation},
         peer_manifests, ranges,
     },
-    peers,
+    holds, peers,
     plane::DataPlane,
     upload,
 };
@@ -325,8 +325,15 @@ impl ManifestPass {
     }
 
     fn is_manifest_needed(&self) -> bool {
-        let current = self.plane.registry.read_local().image(self.image.id);
-        !current.is_ok_and(|current| current.is_none_or(|current| current.status == Status::Queued))
+        let registry = &self.plane.registry;
+        let view = registry.read_local();
+        match view.image(self.image.id) {
+            Ok(Some(current)) => current.status != Status::Queued,
+            Ok(None) => {
+                holds::keeps_deleted_data(&view, self.image.id, registry.clock()).unwrap_or(true)
+            }
+            Err(_) => true,
+        }
     }
 }
 

@@ -13,10 +13,12 @@ use std::{
 use glimpse_protocol::attribute;
 use glimpse_registry::{
     Registry, Result, View,
-    image::{Image, ImageId, ManifestRef, Timestamp},
+    image::{Image, ImageId, Location, ManifestRef, Timestamp},
     status::Status,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::stores::named::Stores;
 
 /// The prefix of the registry keys. The image's ID and the token follow.
 const PREFIX: &str = "holds/";
@@ -89,6 +91,13 @@ impl Hold {
     /// Returns a record from which the held data can be read. For a deleted image it is built from the locations
     /// that wait in the deletion queue. Returns `None` if the data is gone.
     pub fn record(&self, view: &View) -> Result<Option<Arc<Image>>> {
+        self.record_in_stores(view, &Stores::default())
+    }
+
+    /// Returns a record as [`Self::record`] does, but also after a restore, which empties the deletion queue. The
+    /// record then lists every location that an object under the image's ID can have in `stores`.
+    #[doc(hidden)]
+    pub fn record_in_stores(&self, view: &View, stores: &Stores) -> Result<Option<Arc<Image>>> {
         let image = match view.image(self.image)? {
             Some(image) => image,
             None => Arc::new(Image {
@@ -104,7 +113,7 @@ impl Hold {
                 os_hash_value: None,
                 created_at: Timestamp::default(),
                 updated_at: Timestamp::default(),
-                locations: view.copies_pending_deletion(self.image)?,
+                locations: self.deleted_locations(view, stores)?,
                 manifest: Some(self.manifest),
                 upload: None,
                 import: None,
@@ -112,6 +121,19 @@ impl Hold {
         };
         let has_data = image.manifest == Some(self.manifest) && !image.locations.is_empty();
         Ok(has_data.then_some(image))
+    }
+
+    fn deleted_locations(&self, view: &View, stores: &Stores) -> Result<Vec<Location>> {
+        let mut locations = view.copies_pending_deletion(self.image)?;
+        if locations.is_empty() {
+            let key = self.image.to_string();
+            for named in stores.by_name.values() {
+                // A read-only store has no URLs for a key.
+                let urls = named.store.urls(&key).unwrap_or_default();
+                locations.extend(urls.into_iter().map(|url| named.location(url)));
+            }
+        }
+        Ok(locations)
     }
 }
 

@@ -9,11 +9,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
     copies::roster::Roster,
+    holds,
     stores::{named::NamedStore, quarantine::Quarantined},
 };
 use glimpse_registry::{
     Error, View,
-    image::{ImageId, Location},
+    image::{ImageId, Location, Timestamp},
     status::Status,
 };
 use glimpse_replication::planted::is_planted;
@@ -52,6 +53,7 @@ impl StoreItem {
         view: &View,
         roster: &Roster,
         store: &str,
+        now: Timestamp,
     ) -> Result<ObjectClass, Error> {
         let is_object = matches!(self, Self::Object { .. });
         if !is_object && is_planted("parts are discarded whatever their upload") {
@@ -100,6 +102,8 @@ impl StoreItem {
             Some(_) => ObjectClass::Leftover,
             // The object is already in the deletion queue, so do not also treat it as an orphan.
             None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
+            // A restore empties the deletion queue, but keeps the holds.
+            None if holds::keeps_deleted_data(view, id, now)? => ObjectClass::ImageHasData,
             None if view.id_taken(id)? => ObjectClass::Leftover,
             None => ObjectClass::Unknown,
         })
@@ -198,7 +202,8 @@ impl StoreScan {
                 scan.temporary += 1;
                 continue;
             }
-            let class = item.classify(&storage.registry.read_local(), &roster, &named.name)?;
+            let now = storage.registry.clock();
+            let class = item.classify(&storage.registry.read_local(), &roster, &named.name, now)?;
             let since = before.and_then(|before| Some(before.suspects.get(&item)?.since));
             scan.count_item(item, class, since, config);
             tokio::task::coop::consume_budget().await;
@@ -303,7 +308,8 @@ impl StoreScan {
         let mut findings = Vec::new();
         let subject = format!("store {store}");
         let mut remedy = "the reaper removes it after workers.reaper.orphan_grace. If it is complete and its image \
-            exists, the reaper quarantines it or leaves it in place";
+            exists, the reaper quarantines it or leaves it in place. Data from before a restore stays until you \
+            remove it";
         let mut surplus_remedy =
             "after workers.reaper.orphan_grace, the replicator verifies the others and removes it";
         if self.exceeds_orphan_limit(config) {

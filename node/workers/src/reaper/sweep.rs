@@ -154,7 +154,8 @@ impl Collector {
         let key = item.key();
         // The final check uses a linearizable read instead of this node's local state.
         let view = self.storage.registry.read().await?;
-        let class = item.classify(&view, &self.storage.roster(&view)?, name)?;
+        let now = self.storage.registry.clock();
+        let class = item.classify(&view, &self.storage.roster(&view)?, name, now)?;
         let seen = Some(suspect.since.elapsed());
         let action = decide::decide_orphan_removal(&class, seen, self.config.orphan_grace);
         let (Ok(id), OrphanAction::Remove, false) =

@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::{
     cluster::{node_local_stores::with_one_copy, start_each},
     edge::{edge_setup, url},
+    storage::moved_directories::with_fast_orphan_scan,
     workers::repair::with_fast_workers,
 };
 
@@ -79,6 +80,28 @@ async fn hold_token_reads_deactivated_private_or_deleted_image() {
     node.restart().await;
     assert_held_chunk(&node, &id, &token, &data, 2).await;
     assert!(node.store_dir().join(&id).exists());
+}
+
+#[tokio::test]
+async fn hold_on_deleted_image_survives_restore() {
+    let mut old = Node::start().await;
+    let (id, data) = create_public(&old.client(), 1).await;
+    let token = acquire_hold(&old.client(), &id).await;
+    old.client().remove(&id).await.expect(204);
+    let file = old.folder().join("backup");
+    let file = file.to_str().unwrap();
+    old.command_ok(&["backup", file]).await;
+    old.stop().await;
+
+    let mut node = with_fast_orphan_scan().prepare();
+    std::fs::rename(old.store_dir(), node.store_dir()).unwrap();
+    node.command_ok(&["restore", file]).await;
+    node.restart().await;
+    node.command_ok(&["doctor", "orphans"]).await;
+    assert_held_chunk(&node, &id, &token, &data, 2).await;
+
+    node.command_ok(&["hold", "end", &id]).await;
+    held_chunk(&node, &id, &token, 2).await.expect(403);
 }
 
 #[tokio::test]

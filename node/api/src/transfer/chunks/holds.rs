@@ -90,7 +90,9 @@ async fn find_image_by_hold_token(
         .into_iter()
         .find(|hold| hold.has_token(token.as_bytes()))
     {
-        Some(hold) => Ok(hold.record(&view)?.map(|image| (hold, image))),
+        Some(hold) => Ok(hold
+            .record_in_stores(&view, &app.stores)?
+            .map(|image| (hold, image))),
         None => Ok(None),
     }
 }
