@@ -8,6 +8,11 @@ use tokio::time::Instant;
 
 use crate::framework::notes;
 
+/// Returns the registry key of the checkpoint that a worker keeps for one node.
+pub(crate) fn node_checkpoint_key(worker: &str, raft_id: u64) -> String {
+    format!("{worker}/{raft_id}")
+}
+
 /// How far one worker has got, as saved in the registry.
 pub(crate) struct Checkpoint<T> {
     registry: Registry,
@@ -27,7 +32,11 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
         worker: &str,
         interval: Duration,
     ) -> Self {
-        Self::load_cluster_wide(registry, &format!("{worker}/{}", registry.node()), interval)
+        Self::load_cluster_wide(
+            registry,
+            &node_checkpoint_key(worker, registry.node()),
+            interval,
+        )
     }
 
     /// Loads the cluster-wide checkpoint of a worker that runs on one node at a time.

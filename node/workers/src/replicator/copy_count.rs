@@ -17,7 +17,10 @@ use glimpse_registry::{
 use serde::Serialize;
 
 use super::{Replicator, decide::ReplicationFacts, survey};
-use crate::{Worker as _, copies::storage_context::StorageContext, framework::notes};
+use crate::{
+    Worker as _, copies::storage_context::StorageContext, framework::notes,
+    store_auditor::replacement::unscanned_replacements,
+};
 
 /// The names of the nodes and stores that this node cannot reach.
 #[derive(Default, PartialEq, Eq)]
@@ -141,7 +144,8 @@ impl CopyCounter {
     }
 }
 
-/// Returns true if the replicator may run, and has examined every image since the last outage began or ended.
+/// Returns true if the replicator may run, and has examined every image since the last outage began or ended. The
+/// counts are also unknown until each replacement node has checked which copies it has.
 fn are_replica_counts_current(services: &Services) -> bool {
     let registry = &services.registry;
     let settings = notes::settings(registry, Replicator::NAME);
@@ -151,6 +155,7 @@ fn are_replica_counts_current(services: &Services) -> bool {
     state.has_counted_copies.load(Ordering::Acquire)
         && !notes::is_paused(registry, Replicator::NAME)
         && window.is_open(registry.clock())
+        && unscanned_replacements(registry).is_ok_and(|nodes| nodes.is_empty())
 }
 
 /// Returns the replicator's numbers of images that lack copies.

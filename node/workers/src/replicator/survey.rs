@@ -17,7 +17,10 @@ use super::{
     decide::{self, ReplicationFacts, ReplicationJob},
     single_copies::{describe_single_copy_risk, has_one_copy},
 };
-use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
+use crate::{
+    Finding, Report, StepError, copies::storage_context::StorageContext,
+    store_auditor::replacement::unscanned_replacements,
+};
 
 /// The number of records to read before yielding.
 const PAGE: usize = 256;
@@ -186,6 +189,13 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             (false, false) => continue,
         };
         lost.push(Finding::new(format!("node {}", node.name), wrong, remedy));
+    }
+    for node in unscanned_replacements(&services.registry)? {
+        lost.push(Finding::new(
+            format!("node {node}"),
+            "replaces another node, and has not yet checked which of its copies it has",
+            "start the node, and wait for its store-scanner to finish a pass",
+        ));
     }
     for (index, rule) in storage.placement.rules.iter().enumerate() {
         for node in &rule.nodes {

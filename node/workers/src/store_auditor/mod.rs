@@ -10,7 +10,7 @@
 
 mod decide;
 mod ledger;
-mod replacement;
+pub(crate) mod replacement;
 
 use std::{collections::BTreeMap, sync::Arc};
 

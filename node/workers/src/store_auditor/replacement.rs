@@ -4,11 +4,16 @@
 //! copies. Their absence is expected, so the first scan marks them without waiting for a recheck, and the replicator
 //! starts to fetch them.
 
-use glimpse_registry::{Error, View, image::Image};
+use glimpse_registry::{Error, Registry, View, image::Image};
 
-use crate::copies::{
-    copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
-    storage_context::StorageContext,
+use super::{StoreScanner, ledger::AuditLedger};
+use crate::{
+    Worker as _,
+    copies::{
+        copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
+        storage_context::StorageContext,
+    },
+    framework::{checkpoint::node_checkpoint_key, notes},
 };
 
 /// Returns true if this node is in a cluster and `view` does not list it yet. Such a view may lack images, because the
@@ -24,6 +29,27 @@ pub(super) fn replaces_removed_node(storage: &StorageContext, view: &View) -> Re
     let known = view.cluster()?;
     let mut former = known.nodes.iter().filter(|node| node.removed);
     Ok(former.any(|node| Some(&node.name) == storage.node.as_ref()))
+}
+
+/// Returns the names of the members that replaced a node and have not finished their first scan. The records may list
+/// copies that these members do not have.
+pub(crate) fn unscanned_replacements(registry: &Registry) -> Result<Vec<String>, Error> {
+    let known = registry.read_local().cluster()?;
+    let mut names = Vec::new();
+    for node in known.live() {
+        if known
+            .nodes
+            .iter()
+            .any(|old| old.removed && old.name == node.name)
+        {
+            let key = node_checkpoint_key(StoreScanner::NAME, node.raft_id);
+            let ledger: AuditLedger = notes::read_json_from_registry(registry, &key);
+            if ledger.passes == 0 {
+                names.push(node.name.clone());
+            }
+        }
+    }
+    Ok(names)
 }
 
 /// Marks the verifier's copy as missing if `image` places it in this node's own directory, and it is not there. Returns

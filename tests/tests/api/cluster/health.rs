@@ -4,7 +4,10 @@ use futures_util::future::join_all;
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port, glimpse};
 use serde_json::{Value, json};
 
-use crate::cluster::{start, start_each, wait_for_leader, with_long_election_timeout};
+use crate::cluster::{
+    membership::{join, member_address, named_setup},
+    start, start_each, wait_for_leader, with_long_election_timeout,
+};
 
 /// Starts a cluster in which each node has its own store directory.
 async fn start_with_local_disks(count: usize, copies: i64) -> Vec<Node> {
@@ -123,6 +126,33 @@ async fn every_node_reports_dead_voter() {
         wait_for_series(node, "images_short_of_reachable_copies 0").await;
         wait_for_doctor_to_pass(node).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_are_unknown_until_replacement_has_scanned() {
+    let mut nodes = start_with_local_disks(3, 2).await;
+    let asked = wait_for_leader(&nodes).await;
+    let lost = (asked + 1) % 3;
+    let id = nodes[lost].client().create_active(json!({}), "data").await;
+    nodes[lost].kill();
+    let node = &nodes[asked];
+    node.command_ok(&["worker", "pause", "store-scanner"]).await;
+    let member = member_address(node, &format!("node-{asked}")).await;
+    let setup = with_long_election_timeout(Setup::new()).set("cluster.copies", 2);
+    let (setup, _) = named_setup(setup, &format!("node-{lost}"));
+    let replacement = join(setup, &member, &["--replace"]).await;
+
+    wait_for_output(node, &["doctor", "copies"], "has not yet checked").await;
+    wait_for_series(node, "images_short_of_reachable_copies 0").await;
+    wait_for_output(node, &["cluster", "status"], "images: unknown").await;
+
+    replacement
+        .command_ok(&["worker", "resume", "store-scanner"])
+        .await;
+    wait_for_doctor_to_pass(node).await;
+    wait_for_output(node, &["cluster", "status"], "0 lost, 0 short").await;
+    let stores = [node, &nodes[(asked + 2) % 3], &replacement].map(Node::store_dir);
+    assert!(stores.iter().filter(|dir| dir.join(&id).exists()).count() >= 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
