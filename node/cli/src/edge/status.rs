@@ -66,10 +66,12 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         let sent = human_readable_byte_size(&site["sent_bytes"]);
         row("site", format!("{received} received, {sent} sent"));
     }
-    row(
-        "served",
-        human_readable_byte_size(&edge["served_bytes"]).to_string(),
-    );
+    let mut served = human_readable_byte_size(&edge["served_bytes"]).to_string();
+    if edge["nova"].is_object() {
+        // Guests read Nova's files without going through the edge.
+        served += ", not counting reads of Nova's image cache";
+    }
+    row("served", served);
     let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
     let hit_ratio = edge["hit_ratio"].as_f64();
     row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));

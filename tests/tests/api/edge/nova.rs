@@ -258,6 +258,7 @@ async fn deleted_image_stays_in_nova_cache_while_used() {
     wait_for_state(&edge, &ids[0], "withdrawn", "disk").await;
     let shown = edge.command(&["edge", "status"]).await.stdout;
     assert!(shown.contains(&format!("{} withdrawn", ids[0])), "{shown}");
+    assert!(shown.contains("not counting reads of Nova's"), "{shown}");
     assert_eq!(fs::read(nova.entry(&ids[0])).unwrap(), b"data");
     fs::remove_file(disk).unwrap();
     eventually("all files are gone", async || {
