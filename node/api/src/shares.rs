@@ -3,6 +3,7 @@
 
 use axum::body::Body;
 use glimpse_auth::Context;
+use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::Config;
 use glimpse_data::upload::{UploadError, pipeline::TransferError};
 use glimpse_host::disk_space::DiskSpace;
@@ -12,7 +13,6 @@ use glimpse_registry::{
     shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits},
 };
 use glimpse_store::StoreError;
-use glimpse_util::fair_share::ProjectSemaphores;
 use http::{Method, Request};
 use http_body::Body as _;
 use parking_lot::Mutex;

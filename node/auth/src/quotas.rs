@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_config::Config;
 use glimpse_registry::command::Bounds;
-use glimpse_util::single_flight::SingleFlight;
 
 use crate::{
     keystone::{Error, Keystone, Limits},

@@ -29,7 +29,7 @@ pub mod copies;
 mod counters;
 pub mod download;
 pub mod imports;
-pub use glimpse_util::keyed_locks;
+pub use glimpse_concurrency::keyed_locks;
 pub mod log_throttle;
 pub mod manifests;
 pub mod no_pause;

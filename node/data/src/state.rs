@@ -6,9 +6,9 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{ImageId, UploadId};
-use glimpse_util::keyed_locks::KeyedLocks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

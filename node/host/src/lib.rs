@@ -19,6 +19,6 @@ pub mod tls;
 pub mod values;
 
 // Released paths of modules in other crates.
+pub use glimpse_concurrency::{log_throttle, min_rate, priority_semaphore, single_flight};
 pub use glimpse_format::qemu_img;
 pub use glimpse_text::{terminal, yaml};
-pub use glimpse_util::{log_throttle, min_rate, priority_semaphore, single_flight};

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_util::log_throttle::LogThrottle;
+use glimpse_concurrency::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::millis;

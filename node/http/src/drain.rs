@@ -7,7 +7,7 @@ use std::{sync::LazyLock, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_util::fair_share::ProjectSemaphores;
+use glimpse_concurrency::fair_share::ProjectSemaphores;
 use http_body_util::BodyExt as _;
 use tokio::{
     sync::Semaphore,

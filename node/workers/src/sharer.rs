@@ -8,6 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use glimpse_concurrency::retries::backoff;
 use glimpse_config::WorkersConfig;
 use glimpse_data::{services::Services, stores::projects::PAGE};
 use glimpse_registry::{
@@ -19,7 +20,6 @@ use glimpse_store::{
     StoreError,
     projects::{Projects, Readers},
 };
-use glimpse_util::retries::backoff;
 use tokio::time::{Instant, sleep};
 
 use crate::{Progress, Report, StepError, Worker, framework::singleton_lease::SingletonLease};

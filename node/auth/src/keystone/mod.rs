@@ -14,10 +14,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use glimpse_concurrency::single_flight::FlightError;
 use glimpse_config::KeystoneConfig;
 use glimpse_host::timestamp;
 use glimpse_keystone::token::TokenFields;
-use glimpse_util::single_flight::FlightError;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use own_token::OwnToken;
 use tokio::time::timeout;

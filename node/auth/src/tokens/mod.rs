@@ -14,9 +14,9 @@ use std::{
 };
 
 use cache::{CacheKey, TtlCache};
+use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_config::KeystoneConfig;
 use glimpse_host::metrics::Metrics;
-use glimpse_util::single_flight::SingleFlight;
 use http::{HeaderMap, HeaderValue};
 use rules::access_rules_allow;
 

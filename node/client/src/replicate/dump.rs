@@ -274,8 +274,9 @@ impl Dump {
     async fn read_record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
         let path = self.path(id, "json");
         let file = path.clone();
-        let read =
-            glimpse_util::blocking(move || glimpse_text::read_at_most(file, MAX_RECORD_BYTES));
+        let read = glimpse_concurrency::blocking(move || {
+            glimpse_text::read_at_most(file, MAX_RECORD_BYTES)
+        });
         let text = match read.await {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(io_error_with_path(&path))?,

@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use foyer_memory::{CacheBuilder, LruConfig};
+use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_config::CacheConfig;
 use glimpse_protocol::{batch::Encoder, blocks::BlockIndex};
-use glimpse_util::single_flight::SingleFlight;
 use tokio::sync::Semaphore;
 
 /// Maximum number of pairs of images that are being compared or that wait for an index.

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_registry::image::ImageId;
 use glimpse_store::StoreError;
-use glimpse_util::keyed_locks::KeyedLocks;
 use parking_lot::Mutex;
 use tokio::{sync::OwnedMutexGuard, time::timeout};
 

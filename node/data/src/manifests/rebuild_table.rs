@@ -3,9 +3,9 @@
 use std::{collections::HashMap, sync::Arc};
 
 use glimpse_cluster::Peer;
+use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{Image, ImageId};
-use glimpse_util::fair_share::ProjectSemaphores;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 

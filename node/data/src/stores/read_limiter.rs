@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_util::{
+use glimpse_concurrency::{
     fair_share::RoundRobin,
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
 };

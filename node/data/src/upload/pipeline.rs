@@ -8,6 +8,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
+use glimpse_concurrency::min_rate::MinRateMeter;
 use glimpse_config::Config;
 use glimpse_format::{FormatError, Inspection, Inspector};
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
@@ -15,7 +16,6 @@ use glimpse_store::{
     StoreError, Write,
     buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT, HUGE_PAGE_BYTES},
 };
-use glimpse_util::min_rate::MinRateMeter;
 use http_body::Body;
 use http_body_util::BodyExt;
 use tokio::{sync::mpsc, time::Instant};

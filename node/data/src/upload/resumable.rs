@@ -14,6 +14,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use glimpse_auth::signatures::Signature;
+use glimpse_concurrency::min_rate::MinRateMeter;
 use glimpse_http::slots::Slot;
 use glimpse_protocol::expected::ExpectedHashes;
 use glimpse_registry::{
@@ -21,7 +22,6 @@ use glimpse_registry::{
     image::{Image, Timestamp, UploadId},
 };
 use glimpse_store::StoreError;
-use glimpse_util::min_rate::MinRateMeter;
 use http_body::Body as _;
 use tokio::{
     io::AsyncWriteExt,

@@ -12,9 +12,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_http::slots::Slots;
 use glimpse_registry::image::ImageId;
-use glimpse_util::single_flight::SingleFlight;
 
 use crate::{
     caller::{Caller, Project},

@@ -13,9 +13,9 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{ChunkRef, Manifest, ManifestName, chunk_offset};
 use glimpse_client::header_text;
+use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_config::Config;
 use glimpse_registry::image::ImageId;
-use glimpse_util::single_flight::SingleFlight;
 use http::{HeaderMap, HeaderValue, Method};
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Semaphore, time::Instant};

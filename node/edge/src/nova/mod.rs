@@ -43,9 +43,9 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
+use glimpse_concurrency::blocking;
 use glimpse_config::NovaConfig;
 use glimpse_mount::layout::{ImageName, Layout};
-use glimpse_util::blocking;
 use parking_lot::Mutex;
 
 use self::base::BaseDirectory;

@@ -11,10 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_concurrency::retries::Retries;
 use glimpse_config::Unverified;
 use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::ImageName;
-use glimpse_util::retries::Retries;
 
 use super::{
     Nova,

@@ -7,13 +7,13 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use glimpse_config::LinkConfig;
-use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
-use glimpse_util::{
+use glimpse_concurrency::{
     fair_share::RoundRobin,
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
     rate_limit::RateLimiter,
 };
+use glimpse_config::LinkConfig;
+use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
 use http::{HeaderMap, HeaderValue};
 use prometheus_client::metrics::counter::Counter;
 use serde::Serialize;

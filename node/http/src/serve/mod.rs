@@ -35,9 +35,9 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
+use glimpse_concurrency::log_throttle::LogThrottle;
 use glimpse_config::{AdminConfig, Config, Limits, Network};
 use glimpse_host::{metrics::Metrics, tls::Certificate};
-use glimpse_util::log_throttle::LogThrottle;
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_util::log_throttle::LogThrottle;
+use glimpse_concurrency::log_throttle::LogThrottle;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,

@@ -27,7 +27,7 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_util::log_throttle::LogThrottle;
+use glimpse_concurrency::log_throttle::LogThrottle;
 use parking_lot::Mutex;
 
 use self::{

@@ -68,7 +68,7 @@ pub type Problem = (&'static str, &'static str);
 /// Reads a file of credentials without blocking the runtime.
 pub(crate) async fn read_credentials_file(path: &str) -> std::io::Result<String> {
     let path = path.to_owned();
-    glimpse_util::blocking(move || glimpse_text::read(path)).await
+    glimpse_concurrency::blocking(move || glimpse_text::read(path)).await
 }
 
 /// Runs `undo`, which removes the data of a dropped upload, in the background. If it fails, the store later reports the

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
+use glimpse_concurrency::retries::Retries;
 use glimpse_config::WorkersConfig;
-use glimpse_util::retries::Retries;
 use tokio::time::Instant;
 
 use crate::{Finding, Report};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use glimpse_concurrency::{rate_limit::next_rate_limited_instant, retries::backoff};
 use glimpse_config::WorkersConfig;
 use glimpse_registry::image::Timestamp;
-use glimpse_util::{rate_limit::next_rate_limited_instant, retries::backoff};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 

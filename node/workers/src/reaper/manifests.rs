@@ -71,7 +71,7 @@ impl Reaper {
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {
         let store = Arc::clone(&self.services.manifests);
-        glimpse_util::blocking(move || work(&store).map_err(io::Error::other))
+        glimpse_concurrency::blocking(move || work(&store).map_err(io::Error::other))
             .await
             .map_err(|error| StepError::Manifests(error.to_string()))
     }

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
+use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::{Config, EventsConfig};
 use glimpse_protocol::batch::Encoder;
-use glimpse_util::fair_share::ProjectSemaphores;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 

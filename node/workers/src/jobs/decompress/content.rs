@@ -4,7 +4,7 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use glimpse_util::blocking;
+use glimpse_concurrency::blocking;
 use lzma_rust2::LzmaReader;
 
 use super::{
