@@ -169,10 +169,12 @@ async fn changing_the_file_aborts_a_running_download() {
 async fn assert_node_survives_truncation(node: &Node, client: &Client) {
     let data = random_bytes(32 * MIB, 1);
     let id = client.create_active(json!({}), data.clone()).await;
-    assert!(client.download(&id).await.expect(200).body == data);
+    let request = || client.call("GET", &format!("/v2/images/{id}/file"));
+    // This download can grow the connection's receive buffer until the whole image fits, so the next needs a new one.
+    let first = request().header("connection", "close").send().await;
+    assert!(first.expect(200).body == data);
     assert_cache_is_empty(node).await;
-    let request = client.call("GET", &format!("/v2/images/{id}/file"));
-    let download = request.header("accept-encoding", "gzip").open().await;
+    let download = request().header("accept-encoding", "gzip").open().await;
     assert_eq!(download.status(), 200);
     eventually("the node waits for the client", async || {
         let sent = node.metric("http_sent_bytes_total").await;
