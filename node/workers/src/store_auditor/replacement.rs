@@ -4,7 +4,7 @@
 //! copies. Their absence is expected, so the first scan marks them without waiting for a recheck, and the replicator
 //! starts to fetch them.
 
-use glimpse_registry::{Error, Registry, View, image::Image};
+use glimpse_registry::{Error, Registry, View, cluster::Cluster, image::Image};
 
 use super::{StoreScanner, ledger::AuditLedger};
 use crate::{
@@ -27,8 +27,13 @@ pub(super) fn is_node_joining(storage: &StorageContext, view: &View) -> Result<b
 /// Returns true if a removed node had this node's name.
 pub(super) fn replaces_removed_node(storage: &StorageContext, view: &View) -> Result<bool, Error> {
     let known = view.cluster()?;
-    let mut former = known.nodes.iter().filter(|node| node.removed);
-    Ok(former.any(|node| Some(&node.name) == storage.node.as_ref()))
+    let name = storage.node.as_deref();
+    Ok(name.is_some_and(|name| has_removed_node_named(&known, name)))
+}
+
+fn has_removed_node_named(cluster: &Cluster, name: &str) -> bool {
+    let mut removed = cluster.nodes.iter().filter(|node| node.removed);
+    removed.any(|node| node.name == name)
 }
 
 /// Returns the names of the members that replaced a node and have not finished their first scan. The records may list
@@ -37,11 +42,7 @@ pub(crate) fn unscanned_replacements(registry: &Registry) -> Result<Vec<String>,
     let known = registry.read_local().cluster()?;
     let mut names = Vec::new();
     for node in known.live() {
-        if known
-            .nodes
-            .iter()
-            .any(|old| old.removed && old.name == node.name)
-        {
+        if has_removed_node_named(&known, &node.name) {
             let key = node_checkpoint_key(StoreScanner::NAME, node.raft_id);
             let ledger: AuditLedger = notes::read_json_from_registry(registry, &key);
             if ledger.passes == 0 {
