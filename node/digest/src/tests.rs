@@ -92,7 +92,7 @@ fn timing_is_repeated_before_choosing_two_threads() {
     for (first, later, expected_retries, is_one_pass) in [
         (timings(90, 100), timings(200, 100), 0, true),
         (timings(200, 100), timings(90, 100), 1, true),
-        // A disturbed measurement of the libraries must not make one pass win.
+        // A disturbed measurement of the libraries must not make the combined routine win.
         (timings(200, 100), timings(200, 300), 5, false),
     ] {
         let mut retries = 0;

@@ -1,4 +1,4 @@
-//! Times the one-pass kernel and the libraries, and predicts which finishes an upload sooner.
+//! Times the combined MD5 and SHA-512 routine and the libraries, and predicts which finishes an upload sooner.
 //!
 //! The CPU's features do not decide this. On some CPUs, vector instructions take twice as long as scalar ones, and two
 //! threads with the libraries are faster. Those threads use more CPU time in total, so they need idle cores.
@@ -58,7 +58,7 @@ impl Timings {
     }
 
     /// Like [`Self::measure`], but measures again for up to about 0.1 s while two threads seem faster on `cores` cores.
-    /// Work on the core's other hardware thread can halve the rate of one pass for a moment, but hardly slows MD5.
+    /// Work on the core's other hardware thread can briefly halve the rate of [`OnePass`], but hardly slows MD5.
     #[doc(hidden)]
     pub fn measure_with_retries(cores: usize) -> Option<Self> {
         Self::measure()?.retry_unless_one_pass_wins(cores, || {
@@ -67,7 +67,7 @@ impl Timings {
         })
     }
 
-    /// Keeps the shortest time of each implementation, until one pass is preferred or no retries are left.
+    /// Keeps the shortest time of each implementation, until [`OnePass`] is preferred or no retries are left.
     pub(crate) fn retry_unless_one_pass_wins(
         mut self,
         cores: usize,
