@@ -3,6 +3,8 @@
 //!
 //! Both builds must have the same profile, target and features. Those determine the symbol names, by which the compiler
 //! finds a function's counts.
+//!
+//! To measure the gain, pass the result to `cargo xtask bench headline --baseline`.
 
 use std::{
     fs,
