@@ -17,7 +17,7 @@ from urllib.parse import unquote, urlsplit
 from markdown import ROOT, Page, read_page
 
 # In these pages, code spans that begin with a top-level directory must also exist.
-PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "tests/STAGES.md")
+PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
 
 # Words are counted as by `wc -w`. The guide is the pages directly in docs/.
 MAX_DOCS_WORDS = 85_000

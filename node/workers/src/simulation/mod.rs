@@ -129,7 +129,7 @@ fn same_seed_gives_same_run() {
     assert_eq!(simulate(seed), simulate(seed));
 }
 
-/// Bugs that are injected into the code to check that the simulation detects them. CONTRIBUTING.md says how quickly
+/// Bugs that are injected into the code to check that the simulation detects them. tests/STAGES.md says how quickly
 /// each one is found.
 const BUGS: &[&str] = &[
     "the log is not synced",
