@@ -528,7 +528,7 @@ impl Metrics {
             "# Metrics\n\n\
              The admin listener (`admin.listen`) serves these metrics at `/metrics`, in OpenMetrics text format.\n\
              [monitoring.md](../monitoring.md) describes the alerts and dashboards.\n\n\
-             This page is generated from `node/host/src/metrics.rs`. Do not edit it by hand.\n\n\
+             This page is generated. Do not edit it by hand.\n\n\
              | Name | Type | Meaning |\n| --- | --- | --- |\n",
         );
         for Description { name, kind, help } in Self::default().descriptions() {

@@ -101,8 +101,9 @@ enum Task {
     /// The measured gain over `dist` is under 10 %. Code that the workload does not run is optimized for size and may
     /// be slower: Keystone authentication, MySQL, S3, Swift, RBD, NBD and `glimpse mount`.
     ///
-    /// The two builds need 13 GiB of memory and use `target/pgo/build`. They keep `RUSTFLAGS`, but not the `rustflags`
-    /// in cargo's configuration. If no `llvm-profdata` matches rustc, the command installs Debian's, which needs root.
+    /// The two builds need 13 GiB of memory and over an hour of CPU time, and use `target/pgo/build`. They keep
+    /// `RUSTFLAGS`, but not the `rustflags` in cargo's configuration. `rustup component add llvm-tools` provides the
+    /// matching `llvm-profdata`. Otherwise the command installs Debian's, which needs root.
     Pgo(pgo::Pgo),
     /// Rewrite the lists of each crate's public items
     PublicApi(public_api::PublicApi),

@@ -131,8 +131,7 @@ fn render_rule_reference() -> String {
         This table lists every policy rule, its default, and the requests that it controls. If\n\
         `auth.enforce_new_defaults` is off, the deprecated default also grants access. To override a rule, see\n\
         [auth.md](auth.md).\n\n\
-        This page is generated from `node/auth/src/policy/defaults.rs`. To update it, run the tests of\n\
-        `glimpse-auth` with `UPDATE_REFERENCE=1`.\n\n\
+        This page is generated. Do not edit it by hand.\n\n\
         | Rule | Default | Deprecated default | Requests |\n| --- | --- | --- | --- |\n"
         .to_owned();
     let code = |text: &str| format!("`{text:?}`");
