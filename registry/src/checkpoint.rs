@@ -16,7 +16,8 @@ const WRITING: &str = "writing the tables";
 
 type Table<'t> = redb::Table<'t, &'static [u8], &'static [u8]>;
 
-/// Writes `changes` to the tables. They are durable when this returns. Returns by how many bytes the values grew.
+/// Writes `changes` to the tables. They are durable when this returns, unless the storage backend has deferred
+/// writes. Returns by how many bytes the values grew.
 pub(crate) fn write_changes_durably(database: &Database, changes: &Changes) -> Result<i64, Fault> {
     let transaction = begin_write_transaction(database)?;
     let mut growth = 0;

@@ -1,6 +1,7 @@
-//! Keeps the tables of a replicated registry from running into a full disk, on which redb would fail permanently.
+//! Keeps the tables of a replicated registry from running into a full disk.
 //!
-//! The log makes every change durable, so a checkpoint that may not fit can wait.
+//! The log makes every change durable, so a checkpoint that may not fit can wait. `deferred_writes` handles
+//! a disk that fills up after a checkpoint has begun.
 
 use std::{
     os::unix::fs::MetadataExt as _,

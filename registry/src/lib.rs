@@ -27,6 +27,7 @@ pub mod collation;
 pub mod command;
 pub mod copies;
 mod dedup;
+mod deferred_writes;
 mod deleted_markers;
 mod disk_budget;
 mod encoding;

@@ -90,6 +90,11 @@ impl State {
         Ok(Arc::clone(&self.frozen))
     }
 
+    /// Returns the changes of the checkpoint that has not finished yet.
+    pub(crate) fn frozen_changes(&self) -> Arc<Changes> {
+        Arc::clone(&self.frozen)
+    }
+
     /// Switches to the finished checkpoint `base`. Returns the previous checkpoint and the changes just written, so
     /// that the caller can drop them outside its lock.
     pub(crate) fn finish_checkpoint(&mut self, base: Arc<Base>) -> (Arc<Base>, Arc<Changes>) {

@@ -28,6 +28,7 @@ use crate::{
     changes::{ALL, Changes},
     checkpoint,
     dedup::DedupIndex,
+    deferred_writes::DeferringBackend,
     disk_budget::DiskBudget,
     encoding::{decode_envelope, encode_table_value, fault},
     events::{
@@ -60,6 +61,8 @@ pub struct Store {
     checkpoint_thread: Result<Option<JoinHandle<Result<(), Fault>>>, Fault>,
     /// If true, checkpoints run synchronously, which keeps simulations deterministic.
     is_synchronous: bool,
+    /// See [`Store::tolerate_full_disk`].
+    tolerates_full_disk: bool,
     pacing: Arc<Pacing>,
     /// Size of the in-memory changes, in bytes, that triggers a checkpoint.
     checkpoint_threshold: usize,
@@ -85,15 +88,44 @@ struct Shared {
     damage: Damage,
     /// Set if a log makes the changes durable, so that a checkpoint may wait for disk space.
     disk_budget: OnceLock<DiskBudget>,
+    /// The file under `database`. While it has deferred writes, their checkpoint is unfinished and no other may begin.
+    file: DeferringBackend,
     database: Database,
 }
 
 impl Shared {
-    /// Writes a checkpoint of `changes` and switches readers over to it.
-    fn write_checkpoint(&self, changes: &Changes) -> Result<(), Fault> {
-        let growth = checkpoint::write_changes_durably(&self.database, changes)?;
+    /// Writes a checkpoint of `changes` and switches readers over to it. If `may_defer`, a full disk leaves the
+    /// checkpoint for [`Shared::resume_checkpoint`] to finish.
+    fn write_checkpoint(&self, changes: &Changes, may_defer: bool) -> Result<(), Fault> {
+        let write = || checkpoint::write_changes_durably(&self.database, changes);
+        let growth = if may_defer {
+            self.file.defer_if_full(write)?
+        } else {
+            write()?
+        };
         if let Some(budget) = self.disk_budget.get() {
             budget.record_checkpoint(growth);
+        }
+        self.publish_checkpoint_if_durable(changes)
+    }
+
+    /// Finishes the checkpoint that a full disk has interrupted, if it fits now.
+    fn resume_checkpoint(&self) -> Result<(), Fault> {
+        let is_written = self.file.retry_deferred_writes();
+        if is_written.map_err(fault("checkpointing"))? {
+            tracing::info!("wrote the checkpoint that waited for disk space");
+        }
+        let changes = self.current.read().frozen_changes();
+        self.publish_checkpoint_if_durable(&changes)
+    }
+
+    /// Switches readers over to the checkpoint of `changes`, unless it waits for disk space.
+    fn publish_checkpoint_if_durable(&self, changes: &Changes) -> Result<(), Fault> {
+        if self.file.has_deferred_writes() {
+            tracing::warn!(
+                "the registry's disk is full, so a checkpoint waits in memory; free disk space"
+            );
+            return Ok(());
         }
         let base = Arc::new(Base::open_last_checkpoint(&self.database, &self.cache)?);
         let rows = changes.rows(RECORDS, ALL);
@@ -301,7 +333,8 @@ impl Store {
         // record look absent.
         builder.set_check_integrity_on_open(true);
         let damage = Damage::default();
-        let backend = VerifyingBackend::new(backend, Arc::clone(&damage));
+        let file = DeferringBackend::new(backend);
+        let backend = VerifyingBackend::new(file.clone(), Arc::clone(&damage));
         let database = builder
             .create_with_backend(backend)
             .map_err(OpenError::from_table_error)?;
@@ -333,10 +366,12 @@ impl Store {
                 cache,
                 damage,
                 disk_budget: OnceLock::new(),
+                file,
                 database,
             }),
             checkpoint_thread: Ok(None),
             is_synchronous,
+            tolerates_full_disk: false,
             pacing: Arc::default(),
             checkpoint_threshold: memory_bytes / 8 * 3,
             path: None,
@@ -354,6 +389,12 @@ impl Store {
             let budget = DiskBudget::new(path, segment_bytes, &self.shared.database);
             self.shared.disk_budget.get_or_init(|| budget);
         }
+    }
+
+    /// Makes a checkpoint that runs out of disk space wait in memory instead of failing. The next checkpoint resumes it.
+    /// Only for tables whose changes are durable elsewhere, in a log or a database.
+    pub(crate) const fn tolerate_full_disk(&mut self) {
+        self.tolerates_full_disk = true;
     }
 
     /// Lets checkpoints write as fast as the disk allows.
@@ -393,7 +434,14 @@ impl Store {
         &mut self,
         import: impl FnOnce(&WriteTransaction) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
-        self.wait_for_checkpoint()?;
+        self.finish_earlier_checkpoint()?;
+        let require_no_deferred_writes = || {
+            if self.shared.file.has_deferred_writes() {
+                return Err(Fault::new("replacing the tables", "the disk is full"));
+            }
+            Ok(())
+        };
+        require_no_deferred_writes()?;
         let database = &self.shared.database;
         if is_planted("a snapshot is installed in two steps") {
             let transaction = checkpoint::begin_write_transaction(database)?;
@@ -406,6 +454,8 @@ impl Store {
         let transaction = checkpoint::begin_write_transaction(database)?;
         import(&transaction)?;
         checkpoint::commit_durably(transaction)?;
+        // redb's readers also write buffered pages. One of them may have deferred a write since the first check.
+        require_no_deferred_writes()?;
         if let Some(budget) = self.shared.disk_budget.get() {
             budget.record_checkpoint(0);
         }
@@ -421,6 +471,36 @@ impl Store {
         drop(previous);
         self.wake_event_readers();
         Ok(())
+    }
+
+    /// Waits for the running checkpoint, and resumes it if a full disk has interrupted it.
+    fn finish_earlier_checkpoint(&mut self) -> Result<(), Fault> {
+        self.wait_for_checkpoint()?;
+        if self.shared.file.has_deferred_writes() {
+            self.start_checkpoint_thread(Shared::resume_checkpoint)?;
+        }
+        self.wait_for_checkpoint()
+    }
+
+    /// Runs `write` on a new thread, or at once if checkpoints are synchronous.
+    fn start_checkpoint_thread(
+        &mut self,
+        write: impl FnOnce(&Shared) -> Result<(), Fault> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let shared = Arc::clone(&self.shared);
+        let write = move || write(&shared);
+        self.checkpoint_thread = if self.is_synchronous {
+            write().map(|()| None)
+        } else {
+            self.pacing.is_urgent.store(false, Ordering::Relaxed);
+            let thread = std::thread::Builder::new().name("tables".to_owned());
+            let thread = thread.spawn(write).map(Some);
+            thread.map_err(fault("starting a thread"))
+        };
+        self.checkpoint_thread
+            .as_ref()
+            .map(drop)
+            .map_err(Fault::clone)
     }
 
     /// Waits for the running checkpoint, if any.
@@ -506,6 +586,10 @@ impl StateMachine for Store {
         let Some(excess) = changed.checked_sub(self.checkpoint_threshold) else {
             return Ok(());
         };
+        if self.shared.file.has_deferred_writes() {
+            // Throttling frees no disk space. The next periodic checkpoint tries again.
+            return Ok(());
+        }
         if frozen > 0 {
             self.pacing.is_urgent.store(true, Ordering::Relaxed);
             // Throttle in proportion to the backlog, and wait for the checkpoint once the backlog is 50% over the
@@ -551,6 +635,9 @@ impl StateMachine for Store {
             return Ok(());
         }
         self.wait_for_checkpoint()?;
+        if self.shared.file.has_deferred_writes() {
+            return self.start_checkpoint_thread(Shared::resume_checkpoint);
+        }
         let budget = self.shared.disk_budget.get();
         if budget.is_some_and(|budget| !budget.has_free_space(self.room())) {
             return Ok(());
@@ -564,26 +651,16 @@ impl StateMachine for Store {
         }
         let changes = current.freeze_changes()?;
         drop(current);
-        let shared = Arc::clone(&self.shared);
-        let write = move || shared.write_checkpoint(&changes);
-        self.checkpoint_thread = if self.is_synchronous {
-            write().map(|()| None)
-        } else {
-            self.pacing.is_urgent.store(false, Ordering::Relaxed);
-            let thread = std::thread::Builder::new().name("tables".to_owned());
-            let thread = thread.spawn(write).map(Some);
-            thread.map_err(fault("starting a thread"))
-        };
-        self.checkpoint_thread
-            .as_ref()
-            .map(drop)
-            .map_err(Fault::clone)
+        let may_defer = self.tolerates_full_disk;
+        self.start_checkpoint_thread(move |shared| shared.write_checkpoint(&changes, may_defer))
     }
 
     fn checkpoint(&mut self) -> Result<LogIndex, Fault> {
-        self.wait_for_checkpoint()?;
-        self.begin_checkpoint()?;
-        self.wait_for_checkpoint()?;
+        self.finish_earlier_checkpoint()?;
+        if !self.shared.file.has_deferred_writes() {
+            self.begin_checkpoint()?;
+            self.wait_for_checkpoint()?;
+        }
         Ok(self.durable_index())
     }
 

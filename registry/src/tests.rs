@@ -9,6 +9,7 @@ mod audit;
 mod checkpoints;
 mod crash;
 mod fixture;
+mod full_disk;
 mod golden;
 mod handle;
 mod listing;

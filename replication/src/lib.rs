@@ -130,7 +130,7 @@ pub trait StateMachine: Send + 'static {
         self.checkpoint().map(drop)
     }
 
-    /// Makes everything applied so far durable and returns the new durable index.
+    /// Makes everything applied so far durable, if the disk has space for it, and returns the new durable index.
     fn checkpoint(&mut self) -> Result<LogIndex, Fault>;
 
     /// Returns a snapshot of the whole state at the applied index, for a follower that is too far behind. It must

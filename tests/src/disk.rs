@@ -1,9 +1,10 @@
 //! A small file system for testing full-disk conditions.
 
 use std::{
-    io::ErrorKind,
+    io::{ErrorKind, Write as _},
     path::PathBuf,
     process::{Command, Stdio},
+    sync::mpsc::{self, TryRecvError},
 };
 
 /// A small tmpfs that is unmounted when dropped. Requires root.
@@ -35,6 +36,22 @@ impl SmallDisk {
             .stderr(Stdio::null());
         // Ignore the exit status: `dd` fails once the disk is full.
         command.status().expect("dd");
+    }
+
+    /// Runs `work` while a thread takes all space as soon as it becomes free, and then frees that space.
+    pub async fn keep_full_during(&self, work: impl Future<Output = ()>) {
+        let mut filler = std::fs::File::create(self.filler_path()).expect("a filler file");
+        let (stop, stopped) = mpsc::channel::<()>();
+        let thread = std::thread::spawn(move || {
+            let zeros = vec![0; 1 << 20];
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
+                filler.write_all(&zeros).ok();
+            }
+        });
+        work.await;
+        drop(stop);
+        thread.join().expect("the filler thread");
+        self.free();
     }
 
     /// Frees the space that [`SmallDisk::fill`] used, if any.

@@ -154,6 +154,7 @@ pub fn open(
             Ok(session) => session,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
+        session.mirror.tolerate_full_disk();
         drop(opened.send(Ok(session.mirror.reader())));
         let mark = Arc::clone(&session.mark);
         tokio::select! {
@@ -212,9 +213,12 @@ pub(crate) async fn open_synced_database_session(
     clock: Arc<dyn Clock>,
     checkpoints: Checkpoints,
 ) -> Result<Session> {
-    let start = async |mirror: Mirror| {
+    let start = async |mut mirror: Mirror| {
         if checkpoints == Checkpoints::Unpaced {
             mirror.stop_pacing();
+        } else if mirror.durable() > 0 {
+            // A node must catch up after a restart on a full disk. An initial load may not fit in memory.
+            mirror.tolerate_full_disk();
         }
         let mut session = Session::new(config, cluster_id, mirror, Arc::clone(&clock))?;
         session.catch_up().await?;

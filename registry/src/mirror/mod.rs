@@ -69,6 +69,13 @@ impl Mirror {
         self.0.stop_pacing();
     }
 
+    /// Makes checkpoints wait in memory while the disk is full, instead of failing. [`Mirror::durable`] then stops
+    /// advancing, even if [`Mirror::checkpoint`] succeeds.
+    #[doc(hidden)]
+    pub const fn tolerate_full_disk(&mut self) {
+        self.0.tolerate_full_disk();
+    }
+
     /// Replaces the mirror's contents with a snapshot taken from either kind of backend. Blocks.
     pub fn load(&mut self, from: &mut dyn io::Read) -> Result<(), Fault> {
         (self.0).replace_tables(|transaction| snapshot::import_snapshot(transaction, None, from))

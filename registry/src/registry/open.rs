@@ -50,7 +50,8 @@ impl Registry {
         let syncs = disk.syncs();
         let tables = config.dir.join(crate::TABLES);
         glimpse_replication::release_spare_segment(&disk);
-        let store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
+        let mut store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
+        store.tolerate_full_disk();
         store.enable_disk_budget(config.replication.segment_bytes);
         let seams = Seams {
             clock,

@@ -50,13 +50,14 @@ pub(super) fn seeded_rng() -> StdRng {
     StdRng::seed_from_u64(seed)
 }
 
-/// An in-memory file whose syncs can be blocked or made to fail.
+/// An in-memory file whose syncs can be blocked or made to fail, on a disk that can fill up.
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     file: Arc<InMemoryBackend>,
     gate: Arc<Mutex<()>>,
     /// Number of syncs that succeed before one fails. Later syncs succeed again.
     pub(super) good: Arc<AtomicUsize>,
+    writes_until_full: Arc<Mutex<usize>>,
 }
 
 impl Disk {
@@ -65,7 +66,19 @@ impl Disk {
             file: Arc::new(InMemoryBackend::new()),
             gate: Arc::default(),
             good: Arc::new(AtomicUsize::new(usize::MAX)),
+            writes_until_full: Arc::new(Mutex::new(usize::MAX)),
         }
+    }
+
+    /// Makes the disk full after this many more writes or changes of length.
+    pub(super) fn fill_after(&self, writes: usize) {
+        *self.writes_until_full.lock() = writes;
+    }
+
+    fn use_space(&self) -> io::Result<()> {
+        let mut left = self.writes_until_full.lock();
+        *left = left.checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
+        Ok(())
     }
 
     /// Blocks all syncs until the returned guard is dropped.
@@ -84,6 +97,7 @@ impl StorageBackend for Disk {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        self.use_space()?;
         self.file.set_len(len)
     }
 
@@ -96,6 +110,9 @@ impl StorageBackend for Disk {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        // A write that fails may still store its first pages.
+        self.file.write(offset, &data[..data.len() / 8192 * 4096])?;
+        self.use_space()?;
         self.file.write(offset, data)
     }
 }

@@ -1,4 +1,4 @@
-//! Watches the free space on the log's disk, so that a full disk never stops a member.
+//! Watches the free space on the log's disk, so that a member refuses writes before the disk is full.
 //!
 //! Every member stores every command, so members tell each other about their disks. They use the `priority` field of
 //! appends, heartbeats and their responses, which Raft and earlier releases ignore in these messages.

@@ -1,7 +1,11 @@
 //! Tests that a registry whose disk fills up refuses writes in time, and keeps serving reads and deletions.
 
+use std::cell::RefCell;
+
 use futures_util::future::join_all;
-use glimpse_tests::{Client, Node, Persona, Random, Setup, SmallDisk, eventually, free_port};
+use glimpse_tests::{
+    Client, Database, Node, Persona, Random, Setup, SmallDisk, eventually, free_port,
+};
 use serde_json::{Value, json};
 
 /// How many clients write at once.
@@ -204,4 +208,72 @@ async fn snapshot_install_waits_for_disk_space() {
     std::fs::remove_file(filler).unwrap();
     let client = second.client();
     wait_for_status("a read", 200, async || client.show(&last).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn node_survives_disk_filling_during_checkpoints() {
+    let (setup, disk) = on_small_disk(Setup::new());
+    let mut node = setup.start().await;
+    let client = node.client();
+    let ids = RefCell::new(Vec::new());
+    let create = async || {
+        let response = client.create(json!({"text": "x".repeat(60_000)})).await;
+        ids.borrow_mut()
+            .extend((response.status == 201).then(|| response.field("id")));
+        response.status
+    };
+    for _ in 0..10 {
+        for _ in 0..4 {
+            eventually("a write", async || (create().await == 201).then_some(())).await;
+        }
+        // The node deletes its spare log segment to make room for a checkpoint, and the filler takes that space.
+        let refusal = eventually("a refusal", async || (create().await == 503).then_some(()));
+        disk.keep_full_during(refusal).await;
+    }
+    assert!(node.is_running(), "{}", node.log());
+    node.kill();
+    node.restart().await;
+    for id in &ids.into_inner() {
+        client.show(id).await.expect(200);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn node_with_database_serves_while_its_own_disk_is_full() {
+    let database = Database::sqlite().migrated();
+    let (setup, disk) = on_small_disk(Setup::new().with_database(&database));
+    let mut node = setup
+        .set("registry.checkpoint_interval", "1s")
+        .set("registry.table_cache", "4MiB")
+        .start()
+        .await;
+    let client = node.client();
+    let ids = RefCell::new(Vec::new());
+    let write_until_logged = async |message: &str| {
+        eventually(message, async || {
+            let response = client.create(json!({"text": "x".repeat(20_000)})).await;
+            ids.borrow_mut().push(response.expect(201).field("id"));
+            node.log().contains(message).then_some(())
+        })
+        .await;
+    };
+    let message = "a checkpoint waits in memory";
+    disk.keep_full_during(write_until_logged(message)).await;
+    write_until_logged("wrote the checkpoint that waited").await;
+
+    // The restarted node has more changes to fetch than it normally keeps in memory.
+    disk.fill();
+    for _ in 0..100 {
+        let response = client.create(json!({"text": "x".repeat(60_000)})).await;
+        ids.borrow_mut().push(response.expect(201).field("id"));
+    }
+    assert!(node.stop().await.success(), "{}", node.log());
+    node.restart_until(503).await;
+    for id in &ids.into_inner() {
+        client.show(id).await.expect(200);
+    }
+    assert!(node.stop().await.success(), "{}", node.log());
+    assert!(!node.log().contains("rebuilding"), "{}", node.log());
 }
