@@ -145,7 +145,7 @@ async fn open_store_file_in_place(
             .cache
             .open_local_image_file(&path, length)
             .inspect_err(|error| {
-                tracing::debug!(path = %path.display(), %error, "cannot serve a file in place");
+                tracing::info!(path = %path.display(), %error, "cannot serve a file in place; using the cache");
             });
         plane.data.local_files.insert(manifest, url, file.ok()?)
     });
