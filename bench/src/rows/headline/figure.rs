@@ -32,8 +32,8 @@ pub(crate) struct Figure {
 
 impl Figure {
     /// The head of the Markdown table for [`Self::table_line`].
-    pub(super) const TABLE_HEAD: &str = "| Row | Measures | Glimpse | Peer | Ratio | Noise | Goal | Result |\n\
-        | --- | --- | ---: | --- | ---: | ---: | --- | --- |\n";
+    pub(super) const TABLE_HEAD: &str = "| Row | Measures | Glimpse | Peer | Ratio | Noise | Goal | Result | Rounds |\n\
+        | --- | --- | ---: | --- | ---: | ---: | --- | --- | ---: |\n";
 
     /// Creates a figure without a peer or a goal. Higher is better if `unit` ends in `/s`.
     pub(crate) fn new(what: &str, unit: &str, samples: Samples<f64>) -> Self {
@@ -153,12 +153,13 @@ impl Figure {
             None => "none".to_owned(),
         };
         format!(
-            "| `{id}` | {} | {} | {:.1} % | {} | {} |\n",
+            "| `{id}` | {} | {} | {:.1} % | {} | {} | {} |\n",
             self.summary_cells(),
             self.ratio().map(format_value).unwrap_or_default(),
             self.noise() * 100.0,
             goal.trim_end(),
             self.verdict().unwrap_or_default(),
+            self.samples.first.len(),
         )
     }
 

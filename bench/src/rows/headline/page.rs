@@ -18,6 +18,13 @@ const README_ROWS: [&str; 4] = [BOOTS, "upload", "cold-rbd", "ranges"];
 pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str]) -> Result<()> {
     let rows = load_rows(results, ids)?;
     ensure!(!rows.is_empty(), "no row is saved for this binary");
+    for id in ids
+        .iter()
+        .chain(&[BOOTS])
+        .filter(|id| !results.contains(id))
+    {
+        println!("warning: the pages omit `{id}`, which is not saved for this binary");
+    }
     let build = format!(
         "Builds: only {}, with profile `{profile}`, on {}.\n",
         results.version, results.processor
@@ -36,6 +43,7 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
     for (_, figure) in load_rows(results, &README_ROWS)? {
         summary += &format!("| {} |\n", figure.summary_cells());
     }
+    summary += &format!("\nProfile `{profile}`, on {}.\n", results.processor);
     let readme = fs::read_to_string(root.join(README)).context(README)?;
     let readme = replace_part(&readme, "figures", &summary).context(README)?;
 
@@ -133,7 +141,7 @@ mod tests {
         let page = read(&root, PAGE);
         for expected in [
             "(commit 0123abcd), with profile `dist`, on 2 cores of X.",
-            "| `upload` | Sample | 100 MB/s | nginx: 100 MB/s | 1.00 | 2.0 % | ≥ 0.9 | met |",
+            "| `upload` | Sample | 100 MB/s | nginx: 100 MB/s | 1.00 | 2.0 % | ≥ 0.9 | met | 1 |",
             "| 1.00 | 20.0 % | ≥ 0.9 | met, within noise |",
             "| 0.50 | 0.0 % | ≥ 0.9 | **missed** |",
             "| 0.80 | 25.0 % | ≥ 0.9 | **missed**, within noise |",
