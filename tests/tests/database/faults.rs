@@ -526,10 +526,22 @@ async fn reads_return_503_until_external_changes_are_loaded() {
     );
 
     node.client().list("").await.expect(503);
-    let page = eventually("an answer", async || {
-        Some(node.client().list("limit=1").await).filter(|it| it.status != 503)
-    })
-    .await;
+    // Each image takes one transaction, so the deadline applies to every 500 images rather than to all of them.
+    let backlog = || -> u32 {
+        let count = database.sql("SELECT COUNT(*) FROM glimpse_inbox");
+        count.trim().parse().unwrap()
+    };
+    let page = loop {
+        let before = backlog();
+        let page = eventually("a listing or a shorter inbox", async || {
+            let page = node.client().list("limit=1").await;
+            (page.status != 503 || backlog() + 500 <= before).then_some(page)
+        })
+        .await;
+        if page.status != 503 {
+            break page;
+        }
+    };
     assert_eq!(page.json()["images"][0]["min_ram"], 4000);
     wait_for_readiness(&node, 200).await;
 }
