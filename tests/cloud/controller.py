@@ -102,7 +102,9 @@ def start_cinder():
     CONTROL.start("cinder-api", "cinder-scheduler", "cinder-volume")
     CONTROL.wait_for_port("cinder-api", 8776)
     volume = Client("admin").volume
-    CONTROL.wait_for("cinder-volume", lambda: volume.get("/scheduler-stats/get_pools").json()["pools"])
+    # The API answers 500 if it asks the scheduler before that listens.
+    pools = "/scheduler-stats/get_pools"
+    CONTROL.wait_for("cinder-volume", lambda: volume.get(pools, raise_exc=False).json().get("pools"))
 
 
 @once
