@@ -64,6 +64,8 @@ pub(super) fn measure_edge_kill(options: &Options) -> Result<Vec<Row>> {
 
 fn run(options: &Options, id: &'static str, how: &str, trouble: SiteFault) -> Result<Vec<Row>> {
     let size = match (options.quick, trouble) {
+        // The image must still be in transit when the last download has started, even on a busy machine.
+        (true, SiteFault::Cut) => 96 * MIB,
         (true, _) => 32 * MIB,
         (false, SiteFault::None) => 1024 * MIB,
         (false, _) => 256 * MIB,
