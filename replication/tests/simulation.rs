@@ -463,3 +463,23 @@ fn isolated_leader_acknowledges_nothing() {
     assert!(matches!(client.statuses[1], CommandStatus::Acknowledged(_)));
     client.heal_and_verify();
 }
+
+/// A follower's read takes four messages. Here they take longer than the node waits before it asks again.
+#[test]
+fn reads_succeed_on_slow_links() {
+    let mut client = Client::new(seed(), 3);
+    while client.cluster.leader().is_none() {
+        client.step();
+    }
+    client.cluster.max_delay = 2;
+    for step in 0..90 {
+        client.propose(1);
+        client.read(1 + step % 3);
+        client.step();
+    }
+    for _ in 0..100 {
+        client.step();
+    }
+    assert_eq!(client.reads_answered, 90);
+    client.heal_and_verify();
+}
