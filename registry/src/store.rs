@@ -4,6 +4,8 @@
 //! tables. A background thread writes all changes since the last checkpoint in one transaction. After a crash, the
 //! tables hold the last checkpoint, and the log is replayed from its applied index.
 
+mod checkpoint_thread;
+
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -25,7 +27,6 @@ use crate::{
     backend::{PacedBackend, Pacing, SimulatedBackend},
     base::Base,
     changed_keys::ChangedKeys,
-    changes::{ALL, Changes},
     checkpoint,
     dedup::DedupIndex,
     deferred_writes::DeferringBackend,
@@ -94,52 +95,6 @@ struct Shared {
 }
 
 impl Shared {
-    /// Writes a checkpoint of `changes` and switches readers over to it. If `may_defer`, a full disk leaves the
-    /// checkpoint for [`Shared::resume_checkpoint`] to finish.
-    fn write_checkpoint(&self, changes: &Changes, may_defer: bool) -> Result<(), Fault> {
-        let write = || checkpoint::write_changes_durably(&self.database, changes);
-        let growth = if may_defer {
-            self.file.defer_if_full(write)?
-        } else {
-            write()?
-        };
-        if let Some(budget) = self.disk_budget.get() {
-            budget.record_checkpoint(growth);
-        }
-        self.publish_checkpoint_if_durable(changes)
-    }
-
-    /// Finishes the checkpoint that a full disk has interrupted, if it fits now.
-    fn resume_checkpoint(&self) -> Result<(), Fault> {
-        let is_written = self.file.retry_deferred_writes();
-        if is_written.map_err(fault("checkpointing"))? {
-            tracing::info!("wrote the checkpoint that waited for disk space");
-        }
-        let changes = self.current.read().frozen_changes();
-        self.publish_checkpoint_if_durable(&changes)
-    }
-
-    /// Switches readers over to the checkpoint of `changes`, unless it waits for disk space.
-    fn publish_checkpoint_if_durable(&self, changes: &Changes) -> Result<(), Fault> {
-        if self.file.has_deferred_writes() {
-            tracing::warn!(
-                "the registry's disk is full, so a checkpoint waits in memory; free disk space"
-            );
-            return Ok(());
-        }
-        let base = Arc::new(Base::open_last_checkpoint(&self.database, &self.cache)?);
-        let rows = changes.rows(RECORDS, ALL);
-        let rows = rows.filter_map(|(key, _)| tables::decode_row_number(key).ok());
-        let ids = changes.rows(IDS, ALL);
-        let ids = ids.filter_map(|(key, _)| key.as_slice().try_into().ok().map(ImageId));
-        self.cache
-            .advance_to_checkpoint(base.last_applied_index(), rows, ids);
-        let previous = self.current.write().finish_checkpoint(base);
-        // The old state may be large, so drop it outside the lock.
-        drop(previous);
-        Ok(())
-    }
-
     /// Returns the in-memory change to a row, and the checkpoint to read if there is none. The caller reads the
     /// checkpoint after the lock is released, because holding the lock would block the thread that applies commands.
     fn pending_row_and_checkpoint(
@@ -471,49 +426,6 @@ impl Store {
         drop(previous);
         self.wake_event_readers();
         Ok(())
-    }
-
-    /// Waits for the running checkpoint, and resumes it if a full disk has interrupted it.
-    fn finish_earlier_checkpoint(&mut self) -> Result<(), Fault> {
-        self.wait_for_checkpoint()?;
-        if self.shared.file.has_deferred_writes() {
-            self.start_checkpoint_thread(Shared::resume_checkpoint)?;
-        }
-        self.wait_for_checkpoint()
-    }
-
-    /// Runs `write` on a new thread, or at once if checkpoints are synchronous.
-    fn start_checkpoint_thread(
-        &mut self,
-        write: impl FnOnce(&Shared) -> Result<(), Fault> + Send + 'static,
-    ) -> Result<(), Fault> {
-        let shared = Arc::clone(&self.shared);
-        let write = move || write(&shared);
-        self.checkpoint_thread = if self.is_synchronous {
-            write().map(|()| None)
-        } else {
-            self.pacing.is_urgent.store(false, Ordering::Relaxed);
-            let thread = std::thread::Builder::new().name("tables".to_owned());
-            let thread = thread.spawn(write).map(Some);
-            thread.map_err(fault("starting a thread"))
-        };
-        self.checkpoint_thread
-            .as_ref()
-            .map(drop)
-            .map_err(Fault::clone)
-    }
-
-    /// Waits for the running checkpoint, if any.
-    fn wait_for_checkpoint(&mut self) -> Result<(), Fault> {
-        const WHAT: &str = "writing the tables";
-        let running = self.checkpoint_thread.as_mut();
-        let Some(thread) = running.map_err(|fault| fault.clone())?.take() else {
-            return Ok(());
-        };
-        self.pacing.is_urgent.store(true, Ordering::Relaxed);
-        let written = thread.join();
-        let written = written.unwrap_or_else(|_| Err(fault(WHAT)("the writer thread panicked")));
-        written.inspect_err(|fault| self.checkpoint_thread = Err(fault.clone()))
     }
 }
 
