@@ -323,7 +323,9 @@ async fn measure_node_latencies(
             ));
         }
         let begun = Instant::now();
-        match send_peer_admin_request(cluster, node, AdminRequest::Pace).await {
+        match send_peer_admin_request(cluster, node, AdminRequest::Pace, QUICK_REQUEST_TIMEOUT)
+            .await
+        {
             Ok(Reply::Pace(latency)) => Some((node.raft_id, (latency, begun.elapsed()))),
             _ => None,
         }
@@ -338,24 +340,34 @@ pub(crate) async fn peer_knows_member(
     member: &Node,
     raft_id: u64,
 ) -> Option<bool> {
-    match send_peer_admin_request(cluster, member, AdminRequest::Knows(raft_id)).await {
+    let request = AdminRequest::Knows(raft_id);
+    match send_peer_admin_request(cluster, member, request, QUICK_REQUEST_TIMEOUT).await {
         Ok(Reply::Knows(knows)) => Some(knows),
         _ => None,
     }
 }
 
-/// Sends another node a request that it can answer immediately, with a short timeout.
+/// Returns true if `member` answers from its registry within `cluster.timeout`. A node that has restarted with an empty
+/// disk refuses the request, and so can be replaced.
+pub(crate) async fn is_peer_running(cluster: &Cluster, member: &Node) -> bool {
+    let request = AdminRequest::Knows(member.raft_id);
+    let reply = send_peer_admin_request(cluster, member, request, cluster.config.timeout).await;
+    matches!(reply, Ok(Reply::Knows(_)))
+}
+
+/// Sends another node a request that it can answer immediately.
 async fn send_peer_admin_request(
     cluster: &Cluster,
     node: &Node,
     question: AdminRequest,
+    limit: Duration,
 ) -> Result<Reply> {
     let wants = ConnectionPurpose::Ask {
         question,
         relayed: true,
     };
     let tls = cluster.tls_configs();
-    connect_and_send_request(&node.name, &node.address, tls, QUICK_REQUEST_TIMEOUT, wants).await
+    connect_and_send_request(&node.name, &node.address, tls, limit, wants).await
 }
 
 /// Each node's fsync latency and round-trip time, by Raft id.
@@ -519,16 +531,25 @@ pub(crate) async fn send_request_to_node(
 ) -> Result<Reply> {
     let tls = Credentials::open(config)?;
     let tls = tls.map(|tls| tls.configs());
-    // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
-    let mut limit = config.cluster.timeout + config.registry.timeout * 2;
-    if let ConnectionPurpose::Ask {
-        question: AdminRequest::Remove(_) | AdminRequest::SoleData(_),
-        ..
-    } = wants
-    {
-        limit += COPY_CHECK_TIMEOUT;
-    }
+    let limit = reply_timeout(config, &wants);
     connect_and_send_request(name, address, tls, limit, wants).await
+}
+
+/// Returns how long a command waits for a node's reply.
+pub(crate) fn reply_timeout(config: &Config, wants: &ConnectionPurpose) -> Duration {
+    // The contacted node may have to wait for the Raft leader, so allow for registry timeouts too.
+    let limit = config.cluster.timeout + config.registry.timeout * 2;
+    match wants {
+        // The member also checks the token with the leader, and waits for the node that is to be replaced.
+        ConnectionPurpose::Join { .. } => limit + config.registry.timeout + config.cluster.timeout,
+        ConnectionPurpose::Ask {
+            question: AdminRequest::Remove(_) | AdminRequest::SoleData(_),
+            ..
+        } => limit + COPY_CHECK_TIMEOUT,
+        ConnectionPurpose::Ask { .. } | ConnectionPurpose::Send(_) | ConnectionPurpose::Call(_) => {
+            limit
+        }
+    }
 }
 
 /// Connects to a node, sends one request and reads the reply. A rejection is returned as an error.

@@ -123,9 +123,16 @@ pub(crate) async fn handle_join(
         if !replaces {
             bail!("{}", Rejection::NodeNameTaken);
         }
-        let reply = admin::peer_knows_member(cluster, other, node.raft_id).await;
-        if reply.is_some() {
+        if admin::is_peer_running(cluster, other).await {
             bail!("node {name:?} is still running: stop it first, or remove it");
+        }
+        // The registry replaces a node by name, so make sure that no other node took the name during the wait.
+        let current = registry.read_local().cluster()?;
+        if current
+            .live()
+            .any(|one| one.name == *name && one.raft_id != other.raft_id)
+        {
+            bail!("another node has just replaced node {name:?}");
         }
         founders::register_absent_founder(registry, other).await?;
     }
@@ -191,8 +198,7 @@ async fn redeem_join_token(
     wants: ConnectionPurpose,
 ) -> Result<Reply> {
     let tls = token.pinned_tls_client_config()?;
-    // The member waits for the Raft leader twice, so allow for registry timeouts too.
-    let limit = config.cluster.timeout + config.registry.timeout * 3;
+    let limit = admin::reply_timeout(config, &wants);
     let request = connection::connect_to_node(name, address, Some(tls), limit, || wants);
     let error = match timeout(limit, request).await {
         Ok(Ok((_, Reply::Refused(cause)))) => bail!(cause),

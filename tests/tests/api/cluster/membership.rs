@@ -1,12 +1,13 @@
 //! Tests for nodes that join a cluster, leave it or replace each other, and for nodes that must be rejected.
 
-use std::path::Path;
+use std::{path::Path, pin::pin, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
+use glimpse_tests::{Node, Setup, Signal, TestAuthority, eventually, free_port};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use crate::cluster::{setup, start, wait_for_leader, with_long_election_timeout};
+use crate::cluster::{setup, start, start_each, wait_for_leader, with_long_election_timeout};
 
 /// Gives the node a name and a cluster address. Returns the configuration and the node's `name@address`.
 pub(crate) fn named_setup(setup: Setup, name: &str) -> (Setup, String) {
@@ -156,6 +157,38 @@ async fn dead_node_is_replaced_under_its_name() {
         another.client().download(&id).await.expect(200).text(),
         "data"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replacement_waits_for_unresponsive_node() {
+    let shared = tempfile::tempdir().unwrap();
+    let patient = || setup(shared.path()).set("cluster.timeout", "10s");
+    let nodes = start_each(3, patient).await;
+    let names = ["node-0", "node-1", "node-2"];
+    wait_for_voters(&nodes[0], &names).await;
+    let leader = wait_for_leader(&nodes).await;
+    let stalled = (leader + 1) % 3;
+    let member = member_address(&nodes[leader], names[leader]).await;
+    let replacement = || named_setup(patient(), names[stalled]).0;
+    let replace = ["cluster", "join", &member, "--replace"];
+
+    // A node that answers within `cluster.timeout` keeps its place.
+    let too_early = replacement().prepare();
+    nodes[stalled].signal(Signal::STOP);
+    let mut command = pin!(too_early.command(&replace));
+    let during_stall = timeout(Duration::from_secs(2), &mut command).await;
+    nodes[stalled].signal(Signal::CONT);
+    assert!(
+        during_stall.is_err(),
+        "the command did not wait for the node"
+    );
+    let stderr = command.await.stderr;
+    assert!(stderr.contains("is still running"), "{stderr}");
+
+    // A machine that has lost power neither answers nor refuses connections.
+    nodes[stalled].signal(Signal::STOP);
+    let joined = join(replacement(), &member, &["--replace"]).await;
+    wait_for_voters(&joined, &names).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
