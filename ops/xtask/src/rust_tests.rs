@@ -68,6 +68,18 @@ const CLUSTERS: &[&str] = &[
     "site_replicator::site_replication_fails_over_between_nodes",
     "workers::reaper_pause_persists_across_cluster",
     "workers::each_node_audits_its_own_disk",
+    "cache_explain::local_copy_is_not_reported_as_cached",
+    "holds::hold_works_through_any_node_or_edge",
+    "list::paging_continues_after_another_node_deleted_marker",
+    "console::console_reports_unreadable_copies_on_dead_nodes",
+    "console::image_view_shows_chunk_cache_state_per_node",
+    "lifecycle::exported_metrics_match_documentation",
+    "usage::dead_node_makes_unused_images_and_free_space_unknown",
+    "usage::search_for_missing_copies_continues_after_an_empty_page",
+    "changes::change_on_another_node_invalidates_prepared_read",
+    "changes::node_without_quorum_serves_no_prepared_read",
+    "scheduled_snapshots::shared_directory_gets_one_snapshot_per_run",
+    "scheduled_snapshots::each_node_with_its_own_directory_gets_snapshot",
 ];
 
 /// Runs the crates' own tests, including documentation examples.
