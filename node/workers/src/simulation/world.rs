@@ -320,13 +320,22 @@ impl World {
                 .all(|member| member.matched + 100 >= leader.committed)
     }
 
-    /// Returns true if no uploads or pending deletions remain.
+    /// Returns true if no uploads remain, and no pending deletions except those that the reaper must keep.
     fn is_cleaned_up(&self) -> bool {
-        let doors = self.shared.registries.lock();
-        let mut views = doors.values().map(Registry::read_local);
-        views.next().is_some_and(|view| {
-            view.uploads(None, 1).unwrap().is_empty()
-                && view.pending_deletes(0, 1).unwrap().is_empty()
+        let view = self
+            .shared
+            .registries
+            .lock()
+            .values()
+            .next()
+            .map(Registry::read_local);
+        let must_stay = |pending| match &self.shared.scenario {
+            Scenario::Repair(storage) => storage.is_remnant_of_lost_image(&self.shared, &pending),
+            Scenario::Registry | Scenario::DiskLoss(_) => false,
+        };
+        view.is_some_and(|view| {
+            let deletes = view.pending_deletes(0, usize::MAX).unwrap();
+            view.uploads(None, 1).unwrap().is_empty() && deletes.into_iter().all(must_stay)
         })
     }
 

@@ -174,6 +174,32 @@ async fn repair_reads_intact_chunks_from_removed_copy() {
 }
 
 #[tokio::test]
+async fn removed_copy_of_lost_image_stays_until_image_is_deleted() {
+    let node = two_stores().start().await;
+    let (id, files) = image_in_two_stores(&node, &random_bytes(MIB + 1, 12)).await;
+    for file in &files {
+        corrupt_file(file, 0);
+    }
+    let path = format!("/v2/stores/second/{id}");
+    node.client().delete(&path).await.expect(204);
+    run_command(&node, "worker run store-auditor").await;
+    let reason = json!("No intact copy of the data is left: corrupt in store local");
+    wait_for_field(&node, &id, "os_glance_data_error", reason).await;
+    let attempts = || node.log().matches("kept a removed copy").count();
+    let before = attempts();
+    eventually("two more attempts", async || {
+        (attempts() >= before + 2).then_some(())
+    })
+    .await;
+    assert!(files[1].exists());
+    node.client().remove(&id).await.expect(204);
+    eventually("the removal of both copies", async || {
+        files.iter().all(|file| !file.exists()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn restorable_deleted_image_is_repaired() {
     let node = two_stores()
         .set("workers.reaper.keep_deleted", "1h")

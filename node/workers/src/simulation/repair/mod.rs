@@ -197,7 +197,7 @@ const BUGS: &[&str] = &[
 
 /// Seeds that are known to expose the rarest of the injected bugs.
 const LIKELY_SEEDS: &[u64] = &[
-    154_817, 182_539, 408_741, 1_018_878, 135_559, 684_341, 933_288,
+    154_817, 182_539, 408_741, 1_018_878, 135_559, 684_341, 933_288, 978_023, 578_933,
 ];
 
 #[test]

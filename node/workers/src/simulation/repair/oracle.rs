@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_data::copies::roster::Roster;
 use glimpse_registry::{
     Registry, View,
-    image::{Image, ImageId, Location},
+    image::{Image, ImageId, Location, PendingDelete},
     testing::image_id,
 };
 use glimpse_store::Attempt;
@@ -105,6 +106,18 @@ impl StorageState {
                 .copies_pending_deletion(image.id)
                 .is_ok_and(|leaving| leaving.is_empty())
             && (image.locations.is_empty() || known.is_placed(image))
+    }
+
+    /// Returns true if each chunk of the image is intact on some disk or in a cache.
+    fn is_repairable(&self, id: ImageId) -> bool {
+        let size = CHUNK_SIZE as usize;
+        let mut chunks = self.ground_truth[&id].data.chunks(size).enumerate();
+        chunks.all(|(index, chunk)| {
+            let has_chunk =
+                |disk| self.objects[&(id, disk)].data.chunks(size).nth(index) == Some(chunk);
+            self.cached.contains_key(&ChunkName::of([chunk]).0)
+                || self.disks_of(id).into_iter().any(has_chunk)
+        })
     }
 
     fn is_consistent(&self, known: &LatestState, id: ImageId) -> bool {
@@ -295,6 +308,29 @@ impl SimStorage {
             "an owner's usage stays wrong"
         );
         wrong.is_empty() && is_counted_right
+    }
+
+    /// Returns true if a queued copy belongs to an image that the injected faults have put beyond repair. The reaper
+    /// keeps such a copy until the image is deleted, because it may have the last intact version of other chunks.
+    pub(crate) fn is_remnant_of_lost_image(
+        &self,
+        shared: &Shared,
+        pending: &PendingDelete,
+    ) -> bool {
+        let (id, queued) = (pending.image_id, &pending.location);
+        let (known, state) = (LatestState::capture(shared).unwrap(), self.lock());
+        let object = known
+            .disk_of(queued)
+            .and_then(|disk| state.objects.get(&(id, disk)));
+        let (Some(image), Some(object)) = (known.view.image(id).unwrap(), object) else {
+            return false;
+        };
+        queued.defect().is_none()
+            && !image.copies().any(|copy| copy.is_same_copy(queued))
+            && image.size == Some(object.data.len() as u64)
+            && image.is_lost()
+            && state.ground_truth[&id].may_be_lost
+            && !state.is_repairable(id)
     }
 
     /// Records that a node's disks are about to leave the cluster. If `are_gone` is set, also removes their objects.
