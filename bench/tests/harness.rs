@@ -8,11 +8,17 @@
 // Clippy's exemption for tests covers only the test functions, not their helpers.
 #![allow(clippy::expect_used)]
 
-use std::{fs::Permissions, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
+use std::{
+    fs::Permissions, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio, time::Duration,
+};
 
 use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port};
 use serde_json::Value;
-use tokio::process::{Child, Command};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+    process::{Child, Command},
+};
 
 /// Maximum number of self-check attempts on a busy machine. Each takes 6 seconds.
 const ATTEMPTS: usize = 15;
@@ -89,6 +95,37 @@ fn send_signal(running: &Child, signal: Signal) {
 async fn is_empty(node: &Node) -> bool {
     let images = node.client().get("/v2/images").await.expect(200).json();
     images["images"] == Value::Array(Vec::new())
+}
+
+/// Starts a metrics endpoint that takes 300 ms to answer, and returns its URL.
+async fn start_slow_metrics() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut lines = BufReader::new(&mut stream).lines();
+            while matches!(lines.next_line().await, Ok(Some(line)) if !line.is_empty()) {}
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            let response = b"HTTP/1.0 200 OK\r\n\r\nprocess_cpu_seconds_total 1\n";
+            drop(stream.write_all(response).await);
+        }
+    });
+    format!("http://{address}/metrics")
+}
+
+#[tokio::test]
+async fn all_bytes_are_counted_when_metrics_are_slow() {
+    let node = Node::start().await;
+    let endpoint = format!("http://{}", node.address());
+    let metrics = start_slow_metrics().await;
+    let outcome = node.folder().join("run.json").display().to_string();
+    let mut words = vec!["run", "ranges", "--images", "1", "--size", "1MiB"];
+    words.extend(["--duration", "1s", "--rate", "100", "--json", &outcome]);
+    words.extend(["--endpoint", &endpoint, "--metrics", &metrics]);
+    run_program(&words).await.assert_success();
+    let found = read_json(Path::new(&outcome));
+    let due = found["requests"]["due"].as_u64().unwrap();
+    assert_eq!(found["traffic"]["received_bytes"], due * (64 << 10));
 }
 
 #[tokio::test]

@@ -34,8 +34,7 @@ use super::{
     usage::Usage,
 };
 
-/// Delay between the end of the setup and the first request. Without a warm-up, sampling starts halfway through this
-/// delay.
+/// Delay between the end of the setup and the first request.
 const START_DELAY: Duration = Duration::from_millis(100);
 
 /// The observations of a run other than the results of its requests.
@@ -102,12 +101,13 @@ impl Options {
             Some(file) => boot::load_reads(file, self.size)?,
             None => boot::synthetic_reads(self.size),
         };
-        let usage = Usage::from_sources(self.sources(), &self.address).await?;
+        let mut usage = Usage::from_sources(self.sources(), &self.address).await?;
         let (count, size) = (settled.images, settled.size);
         let images = maker.populate(count, size, origin.as_ref()).await?;
         if settled.scenario.warm {
             population::read_all(target, &images).await?;
         }
+        usage.refresh().await;
         let sampler = Sampler::new(usage, origin.clone());
         let began = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let start = Instant::now() + START_DELAY;
@@ -139,6 +139,12 @@ impl Options {
         mut sampler: Sampler,
     ) -> Result<Observations> {
         let begin = load.recorder.begin;
+        let mut first_tick = begin - START_DELAY / 2;
+        if begin == start {
+            // Without a warm-up, every request counts, so the baseline must precede the first one.
+            sampler.record_sample(load, begin);
+            first_tick += load.recorder.slice;
+        }
         let commands = self.commands.clone();
         let target = Arc::clone(&load.target);
         let trouble = settled.scenario.fault;
@@ -164,7 +170,7 @@ impl Options {
         };
         let mut both = pin!(async { tokio::try_join!(requests, events) });
         let bar = progress::elapsed_bar(self.duration);
-        let mut ticks = interval_at((begin - START_DELAY / 2).into(), load.recorder.slice);
+        let mut ticks = interval_at(first_tick.into(), load.recorder.slice);
         let ((), events) = loop {
             tokio::select! {
                 ended = &mut both => break ended?,

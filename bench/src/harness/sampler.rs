@@ -30,6 +30,11 @@ impl Sampler {
     /// Samples the current traffic and resource use. The first sample is the baseline for the others.
     pub(crate) async fn take_sample(&mut self, load: &Load, begin: Instant) -> Sample {
         self.usage.refresh().await;
+        self.record_sample(load, begin)
+    }
+
+    /// Samples the current traffic, with the last reading of the servers' resource use.
+    pub(crate) fn record_sample(&mut self, load: &Load, begin: Instant) -> Sample {
         if self.samples.is_empty() {
             self.sent_before = self.origin_bytes_sent();
         }
