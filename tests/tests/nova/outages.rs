@@ -2,6 +2,7 @@
 
 use std::{fs, io::ErrorKind};
 
+use bytes::Bytes;
 use glimpse_tests::{Signal, eventually, random_bytes};
 use tokio::process::Command;
 
@@ -11,6 +12,7 @@ use crate::{
         assert_block, assert_not_offered, chunks_fetched, host_without_manifests, open, read,
         reconfigure_edge, wait_for_reason,
     },
+    qcow2::to_qcow2,
 };
 
 #[tokio::test]
@@ -61,6 +63,53 @@ async fn first_open_fails_when_edge_is_unresponsive() {
         assert_eq!(error.kind(), ErrorKind::NotFound);
     };
     tokio::join!(check(true), check(false));
+}
+
+/// Offers a lazy image on an edge that notices a silent link before an open times out, but withdraws no offer.
+async fn offer_until_outage(host: &mut Host, format: &str, data: &Bytes) -> String {
+    let id = host.upload("lazy", format, data).await;
+    host.edge.configure("edge.nova.poll_interval", "1h");
+    reconfigure_edge(host, "edge.health_timeout", "3s").await;
+    let entry = host.nova.entry(&id);
+    eventually("the image is offered", async || {
+        entry.exists().then_some(())
+    })
+    .await;
+    id
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img, FUSE and root"]
+async fn first_open_fails_on_silent_link_with_first_chunk_cached() {
+    let check = async |mut host: Host, format, data| {
+        let id = offer_until_outage(&mut host, format, data).await;
+        host.edge.client().range(&id, "bytes=0-0").await.expect(206);
+        host.link.pause_after(0);
+        let error = open(host.nova.entry(&id)).await.unwrap_err();
+        assert_ne!(error.kind(), ErrorKind::NotFound);
+
+        host.link.pause_after(u64::MAX);
+        host.edge.wait_for_log("completed a lazy image").await;
+    };
+    let raw = random_bytes(12 * MIB, 12);
+    let qcow2 = to_qcow2(&raw, "-c");
+    tokio::join!(
+        check(Host::start(true).await, "qcow2", &qcow2),
+        check(Host::start(true).await, "raw", &raw),
+        check(host_without_manifests().await, "raw", &raw),
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn fully_cached_image_opens_on_silent_link() {
+    let mut host = Host::start(true).await;
+    let data = random_bytes(4 * MIB, 13);
+    let id = offer_until_outage(&mut host, "raw", &data).await;
+    host.edge.client().download(&id).await.expect(200);
+    host.link.pause_after(0);
+    let file = open(host.nova.entry(&id)).await.unwrap();
+    assert!(read(&file, 0, data.len()).await.unwrap().unwrap() == data);
 }
 
 #[tokio::test]

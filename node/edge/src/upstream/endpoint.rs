@@ -295,6 +295,10 @@ impl Endpoint {
         .build()
     }
 
+    pub(super) fn has_responded_since(&self, time: Instant) -> bool {
+        *self.last_response.lock() >= time
+    }
+
     /// Checks the endpoint's health and returns the probe's response. Returns `None` if the probe failed, or if a
     /// concurrent check finished first, in which case no probe is sent.
     pub(crate) async fn check_health(

@@ -80,6 +80,22 @@ impl Upstream {
         drop(changes.wait_for(|now| now.offline_since.is_none()).await);
     }
 
+    /// Waits for a new response from a healthy address. Unlike [`Self::wait_until_online`], this also waits if the link
+    /// has only just failed.
+    pub(crate) async fn confirm_online(&self) {
+        loop {
+            for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.is_up()) {
+                let began = Instant::now();
+                self.check_health(endpoint).await;
+                if endpoint.is_up() && endpoint.has_responded_since(began) {
+                    return;
+                }
+            }
+            self.update_reachability();
+            self.wait_until_online().await;
+        }
+    }
+
     /// Sends a request that the edge makes itself, as opposed to a proxied one.
     pub(crate) async fn request(
         &self,

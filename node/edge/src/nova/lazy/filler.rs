@@ -284,6 +284,11 @@ impl Filler {
         self.nova.plane.is_cached(&self.image, source)
     }
 
+    /// Returns true if this edge's own cache has every source chunk.
+    pub(super) fn is_fully_cached(&self) -> bool {
+        (0..self.image.chunk_count()).all(|source| self.is_cached(source))
+    }
+
     /// Returns the bytes for a chunk of the backing file.
     async fn fetch(self: &Arc<Self>, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
         let fetched = match &self.translation {

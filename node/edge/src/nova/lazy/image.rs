@@ -263,9 +263,9 @@ impl LazyImage {
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
             if is_resumed {
-                Duration::ZERO
+                Some(Duration::ZERO)
             } else {
-                self.renew_hold(&filler).await
+                self.request_first_hold(&filler).await
             }
         };
         let (first_chunk, renewal) =
@@ -291,20 +291,37 @@ impl LazyImage {
         Ok(())
     }
 
-    /// Renews the hold for as long as this future is polled, starting after `delay`.
+    /// Like [`Self::renew_hold`], but waits for the end of an outage unless the image is fully cached. The first open
+    /// then times out even if its chunk is cached, so that no guest starts on a disk that it cannot read.
+    async fn request_first_hold(self: &Arc<Self>, filler: &Filler) -> Option<Duration> {
+        let upstream = &self.shared.nova.plane.upstream;
+        let last_recovery = upstream.reachability().recovered_at;
+        let renewal = self.renew_hold(filler).await;
+        if renewal.is_some() || filler.is_fully_cached() {
+            return renewal;
+        }
+        upstream.confirm_online().await;
+        if upstream.reachability().recovered_at == last_recovery {
+            return None;
+        }
+        self.renew_hold(filler).await
+    }
+
+    /// Renews the hold for as long as this future is polled, starting after `delay` or else a poll interval.
     async fn renew_hold_periodically(
         self: &Arc<Self>,
         filler: &Filler,
-        mut delay: Duration,
+        mut delay: Option<Duration>,
     ) -> Infallible {
         loop {
-            sleep(delay).await;
+            sleep(delay.unwrap_or(self.shared.nova.config.poll_interval)).await;
             delay = self.renew_hold(filler).await;
         }
     }
 
-    /// Asks the upstream for a hold, and returns when to ask again. After a failure the earlier hold stays in use.
-    async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Duration {
+    /// Asks the upstream for a hold, and returns when to renew it. After a failure, returns `None`, and the earlier
+    /// hold stays in use.
+    async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Option<Duration> {
         let nova = &self.shared.nova;
         let id = self.name.id;
         let granted = match filler.image.fetch_method() {
@@ -321,7 +338,7 @@ impl LazyImage {
                     self.retry_disk_io(move |image| image.save_hold(&hold))
                         .await;
                 }
-                delay
+                Some(delay)
             }
             Err(cause) => {
                 if filler.remaining_hold_time().is_zero()
@@ -333,7 +350,7 @@ impl LazyImage {
                         "the upstream does not hold a lazy image; do not delete it before its copy is complete"
                     );
                 }
-                nova.config.poll_interval
+                None
             }
         }
     }
