@@ -32,7 +32,7 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Takes a first reading, and fails if any source cannot be read. `address` supplies the trusted CA certificates.
+    /// Fails if any source cannot be read. `address` supplies the trusted CA certificates.
     pub(crate) async fn from_sources(sources: Vec<Source>, address: &Address) -> Result<Self> {
         let urls = sources.iter().filter_map(|source| match source {
             Source::Metrics(url) => Some(url.clone()),
@@ -40,7 +40,7 @@ impl Usage {
         });
         let client = address.client(&urls.collect::<Vec<_>>())?;
         let client = client.timeout(Duration::from_secs(2));
-        let mut usage = Self {
+        let usage = Self {
             last: vec![None; sources.len()],
             sources,
             client: client.build()?,
@@ -51,7 +51,6 @@ impl Usage {
             let read = source.read(&usage.client).await;
             read.with_context(|| source.to_string())?;
         }
-        usage.refresh().await;
         Ok(usage)
     }
 
