@@ -11,9 +11,10 @@ It reads rustdoc's JSON, and writes two things:
   checks depend on.
 
 An item may move behind a re-export, a type alias or `Deref`. The checks reject such a move only where it breaks a
-caller: an alias does not provide the constructor of a tuple or unit struct. A struct may gain named fields and an enum
-may gain variants, but a trait may not gain a required item or a supertrait.
+caller: an alias does not provide the constructor of a tuple or unit struct. A trait may not gain a required item or a
+supertrait. Each enum gets an exhaustive `match`, and each struct with only public fields a full pattern, so neither can
+grow unless it was released as `#[non_exhaustive]`.
 
-Neither covers `#[doc(hidden)]` items, items of the feature `testing`, or the values of constants. Only the lists cover
-the members of a type that has no public path, which they write as `CRATE::_::TYPE`.
+Only the checks cover `#[doc(hidden)]` items. Only the lists cover the members of a type that has no public path, which
+they write as `CRATE::_::TYPE`. Neither covers items of the feature `testing`, or the values of constants.
 """

@@ -8,6 +8,10 @@ from .rustdoc import Json, untag
 from .syntax import Generics, Renderer, angle_brackets
 
 
+def _is_exhaustive(item: Json) -> bool:
+    return "non_exhaustive" not in item["attrs"]
+
+
 class DataType:
     """A struct, enum, union or type alias under one of its public paths."""
 
@@ -39,15 +43,18 @@ class DataType:
         if self.kind == "struct":
             fields, is_complete = self._fields(self.inner["kind"])
             yield from (self._field_check(field) for field in fields)
-            # The constructor of a tuple or unit struct is a public path. A struct with named fields may gain fields.
-            has_named_fields = untag(self.inner["kind"])[0] == "plain"
-            if is_complete and not has_named_fields and "non_exhaustive" not in self.item["attrs"]:
-                yield self._constructor_check(f"{self.label}::constructor", "constructors", self.path, self.inner)
+            if is_complete and _is_exhaustive(self.item):
+                yield self._match_check([self._pattern(self.path, self.item)])
+                # The constructor of a tuple or unit struct is a public path.
+                if untag(self.inner["kind"])[0] != "plain":
+                    yield self._constructor_check(f"{self.label}::constructor", "constructors", self.path, self.inner)
         elif self.kind == "union":
             yield from (self._field_check(items[field]) for field in self.inner["fields"])
         elif self.kind == "enum":
             variants = [items[variant] for variant in self.inner["variants"]]
             yield from (self._variant_check(variant) for variant in variants)
+            if _is_exhaustive(self.item):
+                yield self._match_check([self._pattern(f"{self.path}::{it['name']}", it) for it in variants])
 
     def _generics(self) -> Generics:
         return self.renderer.generics(self.inner["generics"])
@@ -59,6 +66,18 @@ class DataType:
         if isinstance(inner, dict):
             return [items[field] for field in inner["fields"]], not inner["has_stripped_fields"]
         return [items[field] for field in inner or [] if field is not None], None not in (inner or [])
+
+    def _pattern(self, path: str, item: Json) -> str:
+        """Returns a pattern that names every field of a struct or variant. The fields of a tuple are numbers."""
+        fields, _ = self._fields(untag(item["inner"])[1]["kind"])
+        parts = [f"{field['name']}: _" for field in fields] + ([] if _is_exhaustive(item) else [".."])
+        return f"{path} {{ {', '.join(parts)} }}" if parts else f"{path} {{}}"
+
+    def _match_check(self, patterns: list[str]) -> Check:
+        """Checks that `patterns` cover the type, which fails once it has another field or variant."""
+        body = f"match a {{ {', '.join(f'{pattern} => ()' for pattern in patterns)} }}"
+        check = Check(f"{self.label}::must_not_grow", "exhaustive patterns")
+        return check.propose(Strength.FULL, lambda: function(self._generics(), [f"a: {self.type}"], "", body))
 
     def _field_check(self, field: Json) -> Check:
         # A raw pointer holds the exact type. A reference would also accept a type that dereferences to it.
