@@ -14,6 +14,11 @@ pub(super) fn serve_until_stopped(config: Config) -> ExitCode {
         Ok(guard) => Arc::new(guard),
         Err(cause) => return fail(EXIT_USAGE, &cause),
     };
+    if cfg!(debug_assertions) {
+        tracing::info!(
+            "this is a development build; for production, use `cargo run --release` or a package"
+        );
+    }
     // Dropped after the runtime has stopped, so that the spans of the last requests are sent.
     let _traces = match crate::trace_export::TraceExport::start(&config) {
         Ok(export) => export,

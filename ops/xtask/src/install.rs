@@ -26,7 +26,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     install
         // Cargo reads `.cargo/config.toml` in the current directory and its parents.
         .current_dir("/")
-        .args(["install", "--locked", "--force", "--git"])
+        .args(["install", "--force", "--git"])
         .arg(format!("file://{}", root.display()))
         .args(["--rev", &commit, "glimpse-node", "--root"])
         .arg(&folder)

@@ -16,6 +16,7 @@ pub(crate) fn check_code(workspace: &Workspace, _budget: Budget) -> Result<Outco
     console::lint(workspace)?;
     command::run(workspace.cargo().args([
         "clippy",
+        "--locked",
         "--workspace",
         "--all-targets",
         "--",
@@ -26,6 +27,7 @@ pub(crate) fn check_code(workspace: &Workspace, _budget: Budget) -> Result<Outco
     // clippy run.
     command::run(workspace.cargo().args([
         "clippy",
+        "--locked",
         "--package",
         "glimpse-cache",
         "--all-targets",

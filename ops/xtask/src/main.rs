@@ -37,6 +37,8 @@ mod upgrade;
 mod workspace;
 
 use std::{
+    ffi::OsString,
+    os::unix::process::CommandExt as _,
     path::PathBuf,
     process::{Command, ExitCode},
     time::Duration,
@@ -63,6 +65,13 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
+    /// Build the binary that the tests use, and run it; without arguments, a node with the default settings
+    #[command(disable_help_flag = true)]
+    Run {
+        /// The arguments of `glimpse`
+        #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+        arguments: Vec<OsString>,
+    },
     /// Run test stages; without options, the unit and API tests
     Test(Test),
     /// Run the required stages, then those that a change touches, then those that have waited longest
@@ -161,6 +170,7 @@ struct Test {
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().task {
+        Task::Run { arguments } => run_glimpse(&arguments),
         Task::Test(Test { list: true, .. }) => {
             print_stages();
             Ok(true)
@@ -201,6 +211,18 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Replaces this process with `glimpse`, and returns only an error. `cargo run` would select other features than the
+/// tests, so cargo would compile most crates twice.
+fn run_glimpse(arguments: &[OsString]) -> Result<bool> {
+    let workspace = Workspace::find()?;
+    // The command line is not printed, because the standard output belongs to `glimpse`.
+    let build = workspace.debug_build_command("glimpse").status();
+    if !build.context("cannot start cargo")?.success() {
+        bail!("the build failed");
+    }
+    Err(Command::new(workspace.binary()).args(arguments).exec()).context("cannot start glimpse")
 }
 
 fn print_stages() {

@@ -22,9 +22,9 @@ pub(crate) struct Workspace {
     pub(crate) product_crates: Vec<String>,
 }
 
-/// Cargo arguments for a debug build. They include a test target, so that cargo enables the same dependency features
-/// as `cargo test` and does not compile the dependencies twice.
-const TEST_FEATURES: [&str; 3] = ["--workspace", "--test", "bounds"];
+/// Cargo arguments for a debug build. There are no examples, but asking for them makes cargo enable the same features
+/// as for `cargo test`, so that no crate is compiled twice.
+const TEST_FEATURES: [&str; 2] = ["--workspace", "--examples"];
 
 /// The crates whose tests exercise a node from the outside.
 const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
@@ -59,10 +59,10 @@ impl Workspace {
         })
     }
 
-    /// A cargo command that runs in the workspace.
+    /// A cargo command that runs in the workspace, and fails if `Cargo.lock` is out of date.
     pub(crate) fn cargo(&self) -> Command {
         let mut cargo = cargo();
-        cargo.current_dir(&self.root);
+        cargo.current_dir(&self.root).arg("--locked");
         cargo
     }
 
@@ -74,7 +74,7 @@ impl Workspace {
 
     /// Builds [`Workspace::binary`]; cheap when nothing changed.
     pub(crate) fn build(&self) -> Result<()> {
-        self.build_debug("glimpse")
+        command::run(&mut self.debug_build_command("glimpse"))
     }
 
     /// Path of the load harness binary.
@@ -84,21 +84,20 @@ impl Workspace {
 
     /// Builds [`Workspace::harness_binary`].
     pub(crate) fn build_harness(&self) -> Result<()> {
-        self.build_debug("glimpse-bench")
+        command::run(&mut self.debug_build_command("glimpse-bench"))
     }
 
     /// Builds [`Workspace::harness_binary`] with its own code optimized. Its dependencies are those of the tests.
     pub(crate) fn build_optimized_harness(&self) -> Result<()> {
-        let mut cargo = self.cargo();
-        cargo
-            .args(["build", "--bin", "glimpse-bench"])
-            .args(TEST_FEATURES);
+        let mut cargo = self.debug_build_command("glimpse-bench");
         command::run(cargo.arg("--config=profile.dev.package.glimpse-bench.opt-level=2"))
     }
 
-    fn build_debug(&self, binary: &str) -> Result<()> {
+    /// Returns the command that builds a binary with the profile and the features of the tests.
+    pub(crate) fn debug_build_command(&self, binary: &str) -> Command {
         let mut cargo = self.cargo();
-        command::run(cargo.args(["build", "--bin", binary]).args(TEST_FEATURES))
+        cargo.args(["build", "--bin", binary]).args(TEST_FEATURES);
+        cargo
     }
 
     /// Path of the optimized node binary, which is packaged and benchmarked.
