@@ -1,4 +1,4 @@
-//! Refuses a configuration that leaves images without their store, at startup and in `glimpse check`.
+//! Finds the stores that images need but the configuration lacks. They fail `glimpse check`, and are logged at startup.
 //!
 //! The data directory lists the stores of earlier starts. The image records are read only if one of those is no longer
 //! configured, as happens when the first `[[stores]]` table displaces the implicit store.
@@ -46,14 +46,15 @@ fn location_matches_renamed_store(
     }
 }
 
-/// Returns a problem for each store in `known` that `config` lacks, and that has the only data of some images. Blocks.
-pub(crate) fn find_needed_unconfigured_stores(
+/// Returns, by name, a problem for each store in `known` that `config` lacks and that has the only data of some images.
+/// Blocks.
+fn find_needed_unconfigured_stores(
     config: &Config,
     known: &StoreRoots,
     view: &View,
-) -> glimpse_registry::Result<Vec<Problem>> {
+) -> glimpse_registry::Result<BTreeMap<String, Problem>> {
     if !config_lacks_known_store(config, known) {
-        return Ok(Vec::new());
+        return Ok(BTreeMap::new());
     }
     let has_store = |location: &Location| {
         let mut stores = config.stores.iter();
@@ -88,21 +89,47 @@ pub(crate) fn find_needed_unconfigured_stores(
         let message = format!(
             "store {name:?} is no longer configured, but has the only data of {count} {images}. Add a [[stores]] table \
              with name = {name:?}, {settings}. To remove the store, first copy its images to another store or delete \
-             them. If that was done while this node was down, start it once with the table (\"Remove a store\" in docs/stores.md)"
+             them. If that was done while this node was down, start it and check again (\"Remove a store\" in docs/stores.md)"
         );
-        Problem::new("stores", message)
+        (name, Problem::new("stores", message))
     };
     Ok(counts.into_iter().map(problem).collect())
 }
 
+/// Logs the missing stores that images need, and keeps them in `roots` so that `glimpse check` still finds them. A store
+/// without directories would otherwise be forgotten at this start. Blocks.
+pub(crate) fn log_and_remember(
+    config: &Config,
+    known: &StoreRoots,
+    view: &View,
+    roots: &mut StoreRoots,
+) {
+    match find_needed_unconfigured_stores(config, known, view) {
+        Ok(needed) => {
+            for (name, problem) in needed {
+                tracing::error!("{problem}");
+                roots.entry(name).or_default();
+            }
+        }
+        Err(error) => {
+            tracing::warn!(%error, "cannot tell whether images need a store that is no longer configured");
+            for name in known.keys() {
+                roots.entry(name.clone()).or_default();
+            }
+        }
+    }
+}
+
 /// Returns [`find_needed_unconfigured_stores`] for a node that may be running or stopped. It reads a temporary copy of the
 /// registry. Blocks.
-pub(crate) fn check_removed_stores_are_unused(config: &Config) -> migration::Result<Vec<Problem>> {
+pub(crate) fn check_removed_stores_are_unused(
+    config: &Config,
+) -> migration::Result<BTreeMap<String, Problem>> {
     let root = &config.node.data_dir;
     // `glimpse check` reports an unreadable data directory by itself.
     let known = read_store_roots(root).unwrap_or_default();
     if config.edge.is_on() || !config_lacks_known_store(config, &known) {
-        return Ok(Vec::new());
+        return Ok(BTreeMap::new());
     }
     let scratch = ScratchDir::new(config)?;
     if let Ok(mut node) = Client::connect(root, config.registry.timeout) {

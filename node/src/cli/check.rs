@@ -47,7 +47,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         warnings.extend(notifier::filter_warnings(&config.notifications));
         warnings.extend(host_checks::check_config_against_machine(config));
         match dropped_stores::check_removed_stores_are_unused(config) {
-            Ok(found) => problems.extend(found),
+            Ok(found) => problems.extend(found.into_values()),
             Err(error) => warnings.push(Problem::new(
                 "stores",
                 format!("a store is no longer configured, and it is unknown whether images need it: {error}"),

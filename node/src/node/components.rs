@@ -54,7 +54,7 @@ pub(super) fn build_app(
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
-    let (stores, roots) = run_and_log_if_slow("the stores", || {
+    let (stores, mut roots) = run_and_log_if_slow("the stores", || {
         glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging_directory(&config, data_dir)?;
@@ -73,15 +73,7 @@ pub(super) fn build_app(
     });
     let cache = cache.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
     let registry = registry?;
-    let dropped = dropped_stores::find_needed_unconfigured_stores(
-        &config,
-        &known_roots,
-        &registry.read_local(),
-    );
-    let dropped = dropped.map_err(|error| StartError::Home(error.to_string()))?;
-    if let Some(problem) = dropped.first() {
-        return Err(StartError::Home(problem.to_string()));
-    }
+    dropped_stores::log_and_remember(&config, &known_roots, &registry.read_local(), &mut roots);
     if roots != known_roots {
         data_dir.save_store_roots(&roots)?;
     }

@@ -2,10 +2,14 @@
 
 use std::fs;
 
-use glimpse_tests::{Node, Setup, eventually, random_bytes};
+use glimpse_tests::{Node, Origin, Setup, eventually, random_bytes};
 use serde_json::json;
 
-use crate::cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout};
+use crate::{
+    cluster::{durable_uploads::nodes_with_copy, start_each, with_long_election_timeout},
+    storage::http_store::{create_with_location, with_http_store},
+    workers::repair::with_fast_workers,
+};
 
 /// Returns the ID of an image that has a copy in each store.
 async fn create_in_all_stores(node: &Node) -> String {
@@ -98,8 +102,10 @@ async fn sole_copy_blocks_node_removal() {
 }
 
 #[tokio::test]
-async fn dropping_store_with_sole_copy_is_rejected() {
-    let mut node = Setup::new().start().await;
+async fn missing_store_fails_check_but_keeps_node_up() {
+    let setup =
+        with_fast_workers(Setup::new()).set("workers.store_auditor.outage_patience", "50ms");
+    let mut node = setup.start().await;
     let id = node.client().create_active(json!({}), "data").await;
     let archive = node.folder().join("archive");
     let images = node.store_dir();
@@ -114,9 +120,27 @@ async fn dropping_store_with_sole_copy_is_rejected() {
             node.stop().await;
         }
     }
-    node.spawn();
-    assert!(!node.wait_for_exit().await.success());
-    assert!(node.log().contains(message), "{}", node.log());
+
+    node.restart().await;
+    node.wait_for_log("has the only data of 1 image").await;
+    let other = node.client().create_active(json!({}), "other").await;
+    node.client().download(&other).await.expect(200);
+    node.client().remove(&other).await.expect(204);
+    eventually("the image counts as unavailable", async || {
+        (node.metric("images_unavailable").await == 1.0).then_some(())
+    })
+    .await;
+    for (command, text) in [
+        ("check", message),
+        ("status", "cannot be downloaded"),
+        ("doctor", "is not configured"),
+    ] {
+        let output = node.command(&[command]).await;
+        assert!(output.stdout.contains(text), "{output:?}");
+    }
+    assert_eq!(node.audit().await, json!({}));
+    assert_eq!(node.stored_files().len(), 1);
+    node.stop().await;
 
     node.configure_store("name", "local");
     node.configure_store("path", images.to_str().unwrap());
@@ -127,13 +151,33 @@ async fn dropping_store_with_sole_copy_is_rejected() {
     node.configure_store("name", "archive");
     node.configure_store("path", archive.to_str().unwrap());
     node.restart().await;
-    node.client().create_active(json!({}), "data").await;
+    node.command_ok(&["check"]).await;
+}
+
+#[tokio::test]
+async fn missing_remote_store_still_fails_check_after_a_start() {
+    let origin = Origin::start().await;
+    let data = random_bytes(1000, 1);
+    origin.put("image", &data);
+    let mut node = with_http_store(Setup::new()).start().await;
+    let id = create_with_location(&node.client(), &origin.url("image")).await;
+    node.stop().await;
+
+    let only_local = json!([{"name": "local", "type": "file", "path": node.store_dir()}]);
+    node.configure("stores", toml::Value::try_from(only_local).unwrap());
+    node.restart().await;
+    let check = node.command(&["check"]).await;
+    assert_eq!(check.code, Some(2), "{check:?}");
+    assert!(check.stdout.contains("store \"web\""), "{check:?}");
+
+    node.client().remove(&id).await.expect(204);
+    node.command_ok(&["check"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn images_that_cannot_be_downloaded_are_counted() {
     let setup = || {
-        crate::workers::repair::with_fast_workers(crate::cluster::node_local_stores::with_one_copy(
+        with_fast_workers(crate::cluster::node_local_stores::with_one_copy(
             Setup::new(),
         ))
     };
