@@ -71,6 +71,15 @@ fn format_config_check_report(report: &CheckReport<'_>) -> String {
     for Override { key, variable } in report.overrides {
         text += &format!("note     {key}: overridden by {variable}\n");
     }
+    // The path may come from nova.conf, so the file alone does not show that the edge writes there.
+    if let Some(config) = report.config
+        && let Some(path) = &config.edge.nova.instances_path
+    {
+        text += &format!(
+            "note     edge.nova.instances_path: the edge fills Nova's image cache in {}\n",
+            path.display()
+        );
+    }
     for problem in &report.problems {
         text += &format!("error    {problem}\n");
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use glimpse_registry::image::Visibility;
 
 use crate::{
-    Config, Problems, cloud::credentials::validate_cloud_login_settings,
+    Config, NovaConfig, Problem, Problems, cloud::credentials::validate_cloud_login_settings,
     sections::nova::is_valid_directory_name,
 };
 
@@ -35,27 +35,36 @@ impl Config {
             let message = "must be an absolute path, such as \"/var/lib/nova/instances\"";
             refuse("instances_path", message);
         }
-        if !is_valid_directory_name(&nova.base_directory) {
+        found.0.extend(nova.problems());
+    }
+}
+
+impl NovaConfig {
+    /// Returns the problems of all keys other than `instances_path`. They are errors only if the section is on.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let mut found = Problems::default();
+        let mut refuse = |key: &str, message: &str| found.add(format!("edge.nova.{key}"), message);
+        if !is_valid_directory_name(&self.base_directory) {
             let message = "must be the name of a directory in instances_path, such as \"_base\"";
             refuse("base_directory", message);
         }
-        if nova.poll_interval > MAX_POLL_INTERVAL {
+        if self.poll_interval > MAX_POLL_INTERVAL {
             refuse("poll_interval", "must be at most 1h");
         }
-        if nova.completion_delay > MAX_COMPLETION_DELAY {
+        if self.completion_delay > MAX_COMPLETION_DELAY {
             refuse("completion_delay", "must be at most 1h");
         }
-        if nova.budget == 0 {
+        if self.budget == 0 {
             refuse("budget", "must be more than 0");
         }
-        if nova.credentials.is_some() == nova.cloud.is_empty() {
+        if self.credentials.is_some() == self.cloud.is_empty() {
             refuse("cloud", "must be set together with credentials");
         } else if let Err(cause) =
-            validate_cloud_login_settings(nova.credentials.as_deref(), &nova.cloud)
+            validate_cloud_login_settings(self.credentials.as_deref(), &self.cloud)
         {
             refuse("credentials", &cause.to_string());
         }
-        for (index, rule) in nova.images.iter().enumerate() {
+        for (index, rule) in self.images.iter().enumerate() {
             let is_known = |name: &String| Visibility::parse(name).is_some();
             if rule.visibility.is_empty() || !rule.visibility.iter().all(is_known) {
                 let message = "must list one or more of \"public\", \"community\", \"shared\" and \"private\"";
@@ -66,5 +75,6 @@ impl Config {
                 refuse(&format!("images[{index}].name"), message);
             }
         }
+        found.0
     }
 }

@@ -87,6 +87,10 @@ impl NovaCache {
 
     /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
+        tracing::info!(
+            instances_path = %self.nova.base.instances.display(),
+            "[edge.nova] is on, so the edge fills Nova's image cache"
+        );
         let (_lock, lazy, is_on_network) = self.create_and_lock_directories().await;
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();

@@ -134,3 +134,34 @@ async fn unusable_nova_conf_is_reported_without_its_secrets() {
         );
     }
 }
+
+#[tokio::test]
+async fn directory_from_nova_conf_is_announced_without_a_warning() {
+    let (_upstream, _client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let setup = configured_by_nova(&nova, &url, "").set("log.level", "info");
+    let mut edge = setup.start().await;
+    edge.wait_for_log("fills Nova's image cache").await;
+    let check = edge.command_ok(&["check"]).await;
+    let note = format!("image cache in {}", nova.path("instances").display());
+    assert!(check.contains(&note), "{check}");
+    assert!(!check.contains("warning  edge.nova"), "{check}");
+
+    edge.configure("edge.nova.instances_path", "");
+    let check = edge.command_ok(&["check"]).await;
+    assert!(!check.contains("edge.nova"), "{check}");
+}
+
+#[tokio::test]
+async fn invalid_section_without_path_or_rules_stays_off() {
+    let (_upstream, _client, url) = start_upstream(Setup::new()).await;
+    for (key, value) in [("edge.nova.cloud", "host"), ("edge.nova.budget", "0")] {
+        let nova = Instances::new();
+        let setup = configured_by_nova(&nova, &url, "").set(key, value);
+        let edge = setup.start().await;
+        let check = edge.command_ok(&["check"]).await;
+        assert!(check.contains(&format!("warning  {key}")), "{check}");
+        assert!(!check.contains("fills Nova's image cache"), "{check}");
+        assert!(!nova.path("instances/.glimpse").exists());
+    }
+}
