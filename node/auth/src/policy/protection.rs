@@ -139,7 +139,7 @@ fn parse_property_protection_sections(
     text: &str,
     invalid: impl Fn(usize, String) -> PolicyError,
 ) -> Result<Vec<Section>, PolicyError> {
-    let mut sections = configparser::parse(text).map_err(|error| {
+    let mut sections = configparser::parse(&indent_continued_names(text)).map_err(|error| {
         // This file holds no secrets, so the message can quote the line.
         let content = text.lines().nth(error.line - 1).unwrap_or_default().trim();
         let message = match content.split_once(['=', ':']) {
@@ -172,6 +172,31 @@ fn parse_property_protection_sections(
         }
     }
     Ok(sections)
+}
+
+/// Makes each indented line that only lists names continue the value above it, as release a56125f0 reads it. The parser
+/// would reject such a line unless it is indented further than its key.
+fn indent_continued_names(text: &str) -> String {
+    // A name may contain a colon, as in `key-manager:creator`, but a misspelled entry must stay an error.
+    let is_name = |name: &str| {
+        let is_entry = name
+            .split_once(':')
+            .is_some_and(|(key, _)| ACTIONS.contains(&key.to_lowercase().as_str()));
+        !is_entry && !name.contains(['=', '[', ' ', '\t'])
+    };
+    let mut indented = String::new();
+    let mut last_indent = 0;
+    for line in text.lines() {
+        let content = line.trim_start();
+        let indent = line.len() - content.len();
+        if indent > 0 && content.split(',').map(str::trim).all(is_name) {
+            indented.push_str(&" ".repeat(last_indent));
+        } else if !content.is_empty() && !content.starts_with(['#', ';']) {
+            last_indent = indent;
+        }
+        indented.extend([line, "\n"]);
+    }
+    indented
 }
 
 /// Splits a value of the protection file into role or rule names, which may include `@` (everybody) or `!` (nobody).

@@ -173,3 +173,25 @@ fn protection_file_accepts_evenly_indented_keys() {
     assert!(may(Action::Create) && may(Action::Read));
     assert!(!may(Action::Update) && !may(Action::Delete));
 }
+
+#[test]
+fn indented_names_continue_an_indented_key() {
+    let text = "[.*]\n  create = admin,\n# note\n  member,\n keys:creator\nread = @\nupdate = !\ndelete = !\n";
+    let (_dir, policy) = protected_policy(text, RuleFormat::Roles);
+    let policy = policy.unwrap();
+    let may_create = |role| policy.may(Action::Create, "x", &caller("p", &[role]));
+    assert!(may_create("member") && may_create("keys:creator"));
+    assert!(!may_create("reader"));
+}
+
+#[test]
+fn indented_entries_are_not_taken_for_names() {
+    let start = format!("[DEFAULT]\n{}[.*]\n  create = x\n", set_all_actions("@"));
+    let (_dir, policy) = protected_policy(&format!("{start}  Read:x\n"), RuleFormat::Roles);
+    let member = caller("p", &["member"]);
+    assert!(!policy.unwrap().may(Action::Read, "x", &member));
+    for mistake in ["raed=x", "raed: x", "read x"] {
+        let (_dir, policy) = protected_policy(&format!("{start}  {mistake}\n"), RuleFormat::Roles);
+        assert!(policy.is_err(), "{mistake}");
+    }
+}
