@@ -126,6 +126,15 @@ def a_new_edge_starts_first_unless_it_shares_a_directory(packages: Packages) -> 
     expect("updateStrategy" not in daemon_set("/srv/cache")["spec"], "two edges never share a directory")
 
 
+def the_stop_hook_does_not_shorten_the_grace_period(packages: Packages) -> None:
+    key = "terminationGracePeriodSeconds"
+    cases: list[tuple[dict[str, Any], int]] = [({}, 100), ({key: 60}, 70), ({key: None}, 40)]
+    for values, seconds in cases:
+        manifests = render(packages, {"edges": {"enabled": True}, **values})
+        for workload in (("StatefulSet", "glimpse"), ("DaemonSet", "glimpse-edge")):
+            expect(manifests[workload]["spec"]["template"]["spec"][key] == seconds, f"{values} gives {seconds} s")
+
+
 def expect_members(node: Container, count: int) -> None:
     def are_up() -> bool:
         members = json.loads(node.run(f"glimpse cluster status --config {CONFIG} -o json"))["nodes"]

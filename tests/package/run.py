@@ -37,6 +37,7 @@ GROUPS: list[list[Test]] = [
         chart.the_charts_default_configurations_are_valid,
         chart.replacing_or_adding_a_node_restarts_no_other,
         chart.a_new_edge_starts_first_unless_it_shares_a_directory,
+        chart.the_stop_hook_does_not_shorten_the_grace_period,
         chart.the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume,
     ],
 ]

@@ -63,8 +63,8 @@ edges:
   nodeSelector: {}
   tolerations: []
 
-# The 10 seconds for which a terminating pod keeps serving, twice limits.drain_timeout, and a margin.
-terminationGracePeriodSeconds: 100
+# Twice limits.drain_timeout, plus a margin. The chart adds the 10 seconds for which a terminating pod keeps serving.
+terminationGracePeriodSeconds: 90
 
 podAnnotations: {}
 

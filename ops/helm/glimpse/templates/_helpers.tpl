@@ -17,7 +17,8 @@ app.kubernetes.io/component: {{ last . }}
 # Kubernetes would set variables such as GLIMPSE_SERVICE_HOST, which Glimpse rejects as unknown keys.
 enableServiceLinks: false
 automountServiceAccountToken: false
-terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
+# Kubernetes counts the 10 seconds of the preStop hook against this period. Its own default is 30.
+terminationGracePeriodSeconds: {{ add 10 (dig "terminationGracePeriodSeconds" 30 $values.AsMap) }}
 securityContext: {{ toJson $values.podSecurityContext }}
 imagePullSecrets: {{ toJson $values.image.pullSecrets }}
 nodeSelector: {{ toJson (last .).nodeSelector }}
