@@ -152,3 +152,6 @@ def kolla_files_and_cas_last_as_long_as_their_entries(packages: Packages) -> Non
         expect(is_trusted(), "CAs beside config.json need no entry")
         owners = [(container.root / path).stat().st_uid for path in ("srv/logs", "srv/logs/api")]
         expect(owners == [USER, USER], "directories and files are created")
+
+        apply(config_files=[entries[0], {"source": entries[0]["dest"], "dest": "/srv/second", **properties}])
+        expect((container.root / "srv/second").read_text() == "copied", "an entry copies what an earlier one made")

@@ -74,7 +74,8 @@ def find_files(entries: list[Entry]) -> dict[Path, tuple[Path, Entry]]:
     """Returns the source and the entry of each file that exists after the entries have been applied in order."""
     files: dict[Path, tuple[Path, Entry]] = {}
     for entry in entries:
-        for source, destination in find_copies(entry):
+        # A source may be missing until an earlier entry has been applied.
+        for source, destination in find_copies(entry | {"optional": True}):
             if not entry.get("merge"):
                 files = {path: origin for path, origin in files.items() if not path.is_relative_to(destination)}
             files |= {destination / file.relative_to(source): (file, entry) for file in files_below(source)}
@@ -196,6 +197,8 @@ def copy_files(entries: list[Entry]) -> None:
 def check(command: str, entries: list[Entry]) -> None:
     if not MARKER.exists() or MARKER.read_text() != command:
         sys.exit("the command differs from the one that was started")
+    for entry in entries:
+        list(find_copies(entry))  # Fails if a required source is missing.
     files = find_files(entries)
     if dropped := copied_files() - set(files):
         sys.exit(f"{min(dropped)} was copied, but has no source")
