@@ -103,9 +103,7 @@ async fn sole_copy_blocks_node_removal() {
 
 #[tokio::test]
 async fn missing_store_fails_check_but_keeps_node_up() {
-    let setup =
-        with_fast_workers(Setup::new()).set("workers.store_auditor.outage_patience", "50ms");
-    let mut node = setup.start().await;
+    let mut node = with_fast_workers(Setup::new()).start().await;
     let id = node.client().create_active(json!({}), "data").await;
     let archive = node.folder().join("archive");
     let images = node.store_dir();
