@@ -2,13 +2,13 @@
 //! it, every connection with a slow client could hold a whole body or list page in memory.
 //!
 //! Small bodies are not counted, so ordinary requests still succeed when the budget is exhausted. The connection limit
-//! bounds their total size. One project gets half of the budget.
+//! bounds their total size. One project gets half of the budget, unless it has only one request.
 
 use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -24,8 +24,25 @@ use crate::ApiResult;
 pub(crate) const MAX_UNCOUNTED_BYTES: usize = 64 << 10;
 
 tokio::task_local! {
-    /// The caller of the request that the task is handling.
-    static CALLER: Arc<Context>;
+    /// The request that the task is handling.
+    static REQUEST: Arc<RequestMemory>;
+}
+
+/// What the reservations of one request have in common.
+#[derive(Debug)]
+struct RequestMemory {
+    caller: Arc<Context>,
+    /// The sum of their counted bytes. It changes only while the budget is locked.
+    counted: AtomicUsize,
+}
+
+impl RequestMemory {
+    fn new(caller: Arc<Context>) -> Arc<Self> {
+        Arc::new(Self {
+            caller,
+            counted: AtomicUsize::new(0),
+        })
+    }
 }
 
 /// Runs a request's handler, so that its reservations count against the caller's project.
@@ -33,14 +50,14 @@ pub(crate) fn with_memory_charged_to_caller<F: Future>(
     caller: Arc<Context>,
     handler: F,
 ) -> impl Future<Output = F::Output> {
-    CALLER.scope(caller, handler)
+    REQUEST.scope(RequestMemory::new(caller), handler)
 }
 
 /// The memory budget shared by all requests on a node.
 #[derive(Debug)]
 pub struct MemoryBudget {
     limit: usize,
-    /// The most that a project may reserve for several bodies together.
+    /// The most that a project may reserve for several requests together.
     project_limit: usize,
     reserved: Mutex<Reserved>,
     refused: AtomicU64,
@@ -80,7 +97,11 @@ impl MemoryBudget {
 
     /// Creates an empty reservation for one request or response body.
     pub fn reservation(self: &Arc<Self>) -> MemoryReservation {
-        self.empty_reservation_for_caller(CALLER.try_with(Arc::clone).ok())
+        MemoryReservation {
+            budget: Arc::clone(self),
+            request: REQUEST.try_with(Arc::clone).ok(),
+            counted: 0,
+        }
     }
 
     /// Like [`Self::reservation`], for code that runs outside the request's handler.
@@ -90,7 +111,7 @@ impl MemoryBudget {
     ) -> MemoryReservation {
         MemoryReservation {
             budget: Arc::clone(self),
-            caller,
+            request: caller.map(RequestMemory::new),
             counted: 0,
         }
     }
@@ -100,7 +121,7 @@ impl MemoryBudget {
 #[derive(Debug)]
 pub struct MemoryReservation {
     budget: Arc<MemoryBudget>,
-    caller: Option<Arc<Context>>,
+    request: Option<Arc<RequestMemory>>,
     counted: usize,
 }
 
@@ -116,19 +137,27 @@ impl MemoryReservation {
             return Ok(());
         }
         let budget = &self.budget;
-        let project = self
-            .caller
-            .as_ref()
-            .and_then(|caller| caller.project_id.clone());
+        let request = self.request.as_deref();
+        let project = request.and_then(|request| request.caller.project_id.clone());
+
         let mut reserved = budget.reserved.lock();
         let others = reserved.total - self.counted;
         let own = reserved.by_project.get(&project).copied().unwrap_or(0) - self.counted;
-        // A project's only body may exceed its share, so that a small budget still admits a large page.
+        let same_request = request.map_or(0, |request| {
+            request.counted.load(Ordering::Relaxed) - self.counted
+        });
+        // A project's only request may exceed its share, so that a small budget still admits a large page or record.
         let fits = wanted <= budget.limit.saturating_sub(others)
-            && (own == 0 || wanted <= budget.project_limit.saturating_sub(own));
+            && (own == same_request || wanted <= budget.project_limit.saturating_sub(own));
         if wanted > self.counted && !fits {
             budget.refused.fetch_add(1, Ordering::Relaxed);
             return Err(ApiError::busy("large requests and responses"));
+        }
+
+        if let Some(request) = request {
+            request
+                .counted
+                .store(same_request + wanted, Ordering::Relaxed);
         }
         reserved.total = others + wanted;
         match own + wanted {

@@ -202,7 +202,7 @@ pub(crate) fn staged_upload_api_error(app: &ApiState, error: UploadError, id: &s
     );
     if is_full && app.config.auth.enables_per_project_resource_limits() {
         return ApiError::too_large(
-            "The data exceeds this project's share of the staging area (three quarters of import.staging_size), or the store is full.",
+            "The data exceeds this project's share of the staging area (import.staging_size for one image, three quarters of it for several), or the store is full.",
         );
     }
     ApiError::from_upload(error, id)

@@ -116,6 +116,29 @@ async fn unread_large_responses_respect_memory_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_request_of_project_may_exceed_memory_share() {
+    let node = Node::with_config(|config| {
+        config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
+        config.limits.json_memory = 1 << 20;
+    });
+    // The body and the largest possible response take about 700 KiB together.
+    let text = "x".repeat(50_000);
+    let large = json!({"a": text, "b": text}).to_string();
+    let unread = node.send(Method::POST, "/v2/images", &large).await;
+    assert_eq!(unread.status(), 201);
+
+    assert_rejected(&node.send(Method::POST, "/v2/images", &large).await);
+    let other = node.send_as(
+        "modest",
+        "member,reader",
+        Method::POST,
+        "/v2/images",
+        &large,
+    );
+    assert_eq!(other.await.status(), 201);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn image_json_fits_reserved_size() {
     let node = Node::with_config(|_| {});
     let mut attributes = attributes("p", Visibility::Private);

@@ -40,7 +40,7 @@ glimpse_text::section! {
         pub plugins: Vec<String> => common;
         /// This node's own directory for staged data. Empty means `staging` in `node.data_dir`.
         pub staging_dir: PathBuf => common;
-        /// Maximum staged data (413). One project gets three quarters.
+        /// Maximum staged data (413). A project with several staged images gets three quarters.
         pub staging_size: u64 = 100 << 30, with "values::size" => common, min_size(1 << 20);
         /// Maximum running imports. Others wait.
         pub concurrent_jobs: usize = 4 => min(1);

@@ -1,6 +1,6 @@
 //! Tests that a project at its maximum of a shared resource leaves enough for another project and for an admin.
 
-use futures_util::future::join_all;
+use futures_util::{future::join_all, stream};
 use glimpse_tests::{
     Client, Node, Origin, Persona, RawConnection, Setup, eventually, random_bytes,
 };
@@ -165,6 +165,60 @@ async fn one_project_cannot_exhaust_staging_space() {
         (client.stage(&refused, "data").await.status == 204).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn only_image_of_project_may_exceed_staging_share() {
+    let data = bytes::Bytes::from(vec![7_u8; 7 * MIB]);
+    let origin = Origin::start().await;
+    origin.put("image", data.clone());
+    let setup = allowing_loopback()
+        .set("import.plugins", vec!["image_decompression"])
+        .set("import.staging_size", "8MiB")
+        .set("limits.reserve_step", "1MiB");
+    let node = setup.start().await;
+    let client = greedy_client(&node);
+    let finish = async |id: &str| {
+        let task = client.wait_for_task(id).await;
+        assert_eq!(task["status"], "success", "{task}");
+        assert!(client.download(id).await.expect(200).body == data);
+        eventually("an empty staging", async || {
+            node.staged_files().is_empty().then_some(())
+        })
+        .await;
+    };
+
+    // With a length, without one, and as a small file that expands into a second one.
+    for way in ["declared", "chunked", "compressed"] {
+        let id = client.create_queued(json!({})).await;
+        let request = client
+            .call("PUT", &format!("/v2/images/{id}/stage"))
+            .header("content-type", "application/octet-stream");
+        let request = match way {
+            "declared" => request.body(data.clone()),
+            "chunked" => request.stream(stream::iter([data.clone()])),
+            _ => request.body(crate::transfer::plugins::gzip(&data)),
+        };
+        request.send().await.expect(204);
+        let method = json!({"method": {"name": "glance-direct"}});
+        client.import(&id, method).await.expect(202);
+        finish(&id).await;
+    }
+    let (id, _) = import_from(&client, &origin.url("image")).await;
+    finish(&id).await;
+
+    let id = client.create_queued(json!({})).await;
+    let upload = client.upload_request(&id).header("upload-complete", "?0");
+    let upload = upload.header("upload-length", &data.len().to_string());
+    upload.send().await.expect(201);
+
+    // The rest is for other projects.
+    let second = client.create_queued(json!({})).await;
+    client.stage(&second, "data").await.expect(413);
+    for other in other_clients(&node) {
+        let id = other.create_queued(json!({})).await;
+        other.stage(&id, "data").await.expect(204);
+    }
 }
 
 #[tokio::test]

@@ -18,11 +18,16 @@ pub fn file_name(url: &str) -> &str {
     url.rsplit('/').next().unwrap_or(url)
 }
 
+/// Returns the ID of the image that a reservation is for, be it of a file, a resumable upload or a working directory.
+fn reserving_image(key: &str) -> Option<ImageId> {
+    image_id_from_key(file_name(key).trim_start_matches(WORK_DIR_PREFIX))
+}
+
 /// Tracks the staging space reserved for each file.
 pub struct StagingSpace {
     size: u64,
     reserved: Mutex<HashMap<String, Reserved>>,
-    /// Used to look up an image's owner. If it is set, one project's images get three quarters of the space.
+    /// Used to look up an image's owner. If it is set, a project with several images gets three quarters of the space.
     registry: OnceLock<Registry>,
 }
 
@@ -51,7 +56,7 @@ impl StagingSpace {
 
     /// Returns the owner of the image whose ID begins the last part of `key`.
     fn find_image_owner(&self, key: &str) -> Option<String> {
-        let id = image_id_from_key(file_name(key).trim_start_matches(WORK_DIR_PREFIX))?;
+        let id = reserving_image(key)?;
         let image = self.registry.get()?.image_local(id).ok()??;
         image.attributes.owner.clone()
     }
@@ -62,15 +67,21 @@ impl StagingSpace {
         let mut taken = self.reserved.lock();
         // A deleted image has no record, but its file still counts against its owner.
         let owner = owner.or_else(|| taken.get(key)?.owner.clone());
+
+        let image = reserving_image(key);
         let mut total = bytes;
         let mut own = bytes;
-        for (_, other) in taken.iter().filter(|(other, _)| *other != key) {
+        let mut is_only_image = true;
+        for (other_key, other) in taken.iter().filter(|(other, _)| *other != key) {
             total = total.saturating_add(other.bytes);
-            if other.owner == owner {
+            if other.owner == owner && other.bytes > 0 {
                 own = own.saturating_add(other.bytes);
+                is_only_image = is_only_image && reserving_image(other_key) == image;
             }
         }
-        let is_within_share = owner.is_none() || own <= self.size - self.size / 4;
+
+        // A project's only image may exceed the share, because the project has nothing to remove to make room for it.
+        let is_within_share = owner.is_none() || is_only_image || own <= self.size - self.size / 4;
         let before = taken.get(key).map_or(0, |reserved| reserved.bytes);
         let fits = (total <= self.size && is_within_share) || bytes <= before;
         if fits {
