@@ -74,6 +74,9 @@ pub const VIRTUAL_DISK_FORMATS: [&str; 6] = ["qcow2", "qcow", "vhd", "vhdx", "vm
 
 /// The setting that can allow data which does not match its declared format. Error messages name it.
 const MATCH_SETTING: &str = "image_format.require_image_format_match";
+/// Ends the message of a check that only [`Inspector::for_new_data`] makes.
+const NEW_DATA_WAIVER_HINT: &str = "; image_format.require_image_format_match = false together with \
+     image_format.gpt_safety_checks_nonfatal = [\"mbr\"] waives this check";
 /// The format of data that no detector matches.
 const RAW: &str = "raw";
 /// The formats that can be detected. The other disk formats (ami, aki, ari, ploop) cannot be inspected.
@@ -117,10 +120,11 @@ fn create_format_detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
     ]
 }
 
-/// Returns the end of an error message, which names the setting that waives the checks of `format`, if there is one.
-fn safety_check_waiver_hint(format: &str) -> &'static str {
+/// Returns the end of an error message, which names the settings that waive a check of `format`, if there are any.
+fn safety_check_waiver_hint(format: &str, is_only_for_new_data: bool) -> &'static str {
     match format {
         "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
+        _ if is_only_for_new_data => NEW_DATA_WAIVER_HINT,
         _ => "",
     }
 }
@@ -387,7 +391,7 @@ impl Inspector {
                 *name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
-                let setting = safety_check_waiver_hint(name);
+                let setting = safety_check_waiver_hint(name, self.rules.container_format != "bare");
                 FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))

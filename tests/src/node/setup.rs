@@ -99,6 +99,12 @@ impl Setup {
         Self::new().set("auth.mode", "trusted-headers")
     }
 
+    /// Sets the two waivers of the format inspection.
+    pub fn with_both_waivers(self) -> Self {
+        self.set("image_format.require_image_format_match", false)
+            .set("image_format.gpt_safety_checks_nonfatal", vec!["mbr"])
+    }
+
     /// Sets a key by its dotted name.
     pub fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
         self.put(key, value.into());

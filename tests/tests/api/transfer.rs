@@ -6,7 +6,7 @@ mod formats;
 mod glance_download;
 mod import;
 mod ingest_paths;
-mod plugins;
+pub(crate) mod plugins;
 pub(crate) mod prepared_reads;
 mod quotas;
 mod resumable;

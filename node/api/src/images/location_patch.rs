@@ -306,6 +306,7 @@ impl<'a> LocationPatcher<'a> {
         data: &ImageData,
     ) -> ApiResult<()> {
         if external::format_needs_truncation_check(disk_format)
+            && !glimpse_data::upload::waives_new_data_checks(&self.app.config)
             && let Some(size) = data.size
             && let Some(location) = data.locations.first()
             && let Some(store) = self.app.stores.get(&location.store).cloned()

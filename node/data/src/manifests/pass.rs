@@ -235,7 +235,7 @@ impl ManifestPass {
             let rules = external_inspection_rules(image, &self.plane);
             // The stricter checks apply only before an image is active, so that stored images stay readable.
             if image.status == Status::Importing {
-                Inspector::for_new_data(rules)
+                upload::inspector_with_rules(rules, &self.plane.config)
             } else {
                 Inspector::new(rules)
             }

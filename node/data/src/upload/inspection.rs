@@ -17,10 +17,28 @@ pub fn rules(image: &Image, config: &Config) -> InspectionRules {
     }
 }
 
+/// Returns true if both waivers of `[image_format]` are set. New data then gets only the checks of stored data,
+/// so that images that an earlier release has accepted can be moved here.
+#[doc(hidden)]
+pub fn waives_new_data_checks(config: &Config) -> bool {
+    let format = &config.image_format;
+    !format.require_image_format_match && !format.gpt_safety_checks_nonfatal.is_empty()
+}
+
+/// Returns an inspector that applies `rules` to data that enters an image.
+#[doc(hidden)]
+pub fn inspector_with_rules(rules: InspectionRules, config: &Config) -> Inspector {
+    if waives_new_data_checks(config) {
+        Inspector::new(rules)
+    } else {
+        Inspector::for_new_data(rules)
+    }
+}
+
 /// Returns the inspector for data that is uploaded or imported into `image`.
 #[doc(hidden)]
 pub fn inspector(image: &Image, config: &Config) -> Inspector {
-    let inspector = Inspector::for_new_data(rules(image, config));
+    let inspector = inspector_with_rules(rules(image, config), config);
     // Nova's snapshot of a volume-backed server only refers to volume snapshots, yet older Nova declares it as qcow2.
     let properties = &image.attributes.properties;
     if properties.contains_key("block_device_mapping") {

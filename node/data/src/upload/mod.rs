@@ -29,7 +29,7 @@ mod warm;
 
 pub use inspection::rules;
 #[doc(hidden)]
-pub use inspection::{inspector, warn_if_mislabeled};
+pub use inspection::{inspector, inspector_with_rules, waives_new_data_checks, warn_if_mislabeled};
 
 use std::sync::Arc;
 

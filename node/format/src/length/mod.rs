@@ -77,7 +77,7 @@ impl LengthCheck {
                 "Image data is truncated: it has {length} bytes, but its {name} tables need {required}, so at least \
                  {} bytes are missing{}",
                 required - length,
-                safety_check_waiver_hint(name)
+                safety_check_waiver_hint(name, true)
             ))),
             Some(_) | None => Ok(()),
         }

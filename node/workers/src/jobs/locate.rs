@@ -57,6 +57,7 @@ impl ImportJob {
         let image = self.image()?;
         if status == Status::Active
             && external::format_needs_truncation_check(image.attributes.disk_format.as_deref())
+            && !glimpse_data::upload::waives_new_data_checks(&self.services.config)
         {
             external::check_location_not_truncated(store, &location.url, size)
                 .await

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use glimpse_tests::{
     Client, Fault, FaultProxy, Node, Setup, TestCertificate, command, eventually, free_port,
-    glimpse, random_bytes,
+    glimpse, random_bytes, samples,
     sites::{MixedImages, comparable_image, replicate},
 };
 use serde_json::{Value, json};
@@ -266,6 +266,38 @@ async fn interrupted_upload_resumes_through_any_node() {
     assert_eq!(report_entry(&report, &id), "copied: set /name, data");
     assert_eq!(report["bytes_moved"], own.len() - kept);
     assert!(b.client().download(&id).await.body == data);
+}
+
+#[tokio::test]
+async fn images_of_earlier_releases_move_with_both_waivers() {
+    let source = Setup::new().with_both_waivers().start().await;
+    let mut images = Vec::new();
+    for (disk, container, data) in [
+        ("qcow2", "bare", Vec::new()),
+        ("iso", "bare", samples::iso()[..60_000].to_vec()),
+        ("raw", "ovf", samples::luks(2)),
+    ] {
+        let formats = json!({"disk_format": disk, "container_format": container});
+        let id = source.client().create_active(formats, data.clone()).await;
+        images.push((id, data));
+    }
+    let from = url(&source);
+    let dump = source.folder().join("dump");
+    let dump = dump.to_str().unwrap();
+    replicate(&["dump", &from, dump], 0).await;
+
+    let strict = Node::start().await;
+    for (action, from) in [("load", dump), ("livecopy", from.as_str())] {
+        let refused = replicate(&[action, from, &url(&strict)], 1).await;
+        let target = Setup::new().with_both_waivers().start().await;
+        replicate(&[action, from, &url(&target)], 0).await;
+        for (id, data) in &images {
+            let entry = report_entry(&refused, id);
+            assert!(entry.contains("require_image_format_match"), "{entry}");
+            assert_eq!(target.client().show(id).await.field("status"), "active");
+            assert!(target.client().download(id).await.body == *data);
+        }
+    }
 }
 
 #[tokio::test]

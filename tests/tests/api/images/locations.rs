@@ -716,6 +716,25 @@ async fn truncated_location_leaves_image_queued() {
 }
 
 #[tokio::test]
+async fn both_waivers_admit_truncated_location() {
+    let node = setup().with_both_waivers().start().await;
+    let origin = Origin::start().await;
+    let client = node.client();
+    let cut = samples::iso()[..60_000].to_vec();
+    origin.put("cut", &cut);
+    let url = origin.url("cut");
+    let hash = sha512_hex(&cut);
+    for hash in [None, Some(("sha512", hash.as_str()))] {
+        let id = client.create_queued(json!({"disk_format": "iso"})).await;
+        assert_eq!(post_and_wait(&client, &id, &url, hash).await, SUCCESS);
+    }
+    let id = client.create_queued(json!({"disk_format": "iso"})).await;
+    add_location(&client, &id, location_json(&url))
+        .await
+        .expect(200);
+}
+
+#[tokio::test]
 async fn truncated_raw_location_stays_readable() {
     let (node, origin) = start().await;
     let client = node.client();

@@ -256,6 +256,43 @@ async fn every_ingest_path_rejects_truncated_files() {
 }
 
 #[tokio::test]
+async fn both_waivers_admit_truncated_files_but_no_backing_file() {
+    let node = start(Setup::with_both_waivers).await;
+    let client = node.client();
+    let cut = Bytes::from(samples::iso()).slice(..60_000);
+    for method in INGEST_PATHS {
+        let (_, status, message) = method.send(&client, "iso", cut.clone()).await;
+        assert_eq!(status, "active", "{method:?}: {message}");
+        let data = Bytes::from(samples::qcow2_with_backing_file());
+        let (_, status, message) = method.send(&client, "qcow2", data).await;
+        assert_eq!(status, "queued", "{method:?}: {message}");
+    }
+}
+
+#[tokio::test]
+async fn one_waiver_keeps_checks_of_length_and_containers() {
+    for setup in [
+        Setup::new().set("image_format.require_image_format_match", false),
+        Setup::new().set("image_format.gpt_safety_checks_nonfatal", vec!["mbr"]),
+    ] {
+        let node = setup.start().await;
+        let client = node.client();
+        for data in [
+            samples::iso()[..60_000].to_vec(),
+            samples::qcow2_with_backing_file(),
+        ] {
+            let id = client
+                .create_queued(json!({"container_format": "ovf"}))
+                .await;
+            let message = client.upload(&id, data).await.expect(415).text();
+            for key in ["require_image_format_match", "gpt_safety_checks_nonfatal"] {
+                assert!(message.contains(key), "{message}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn every_ingest_path_logs_mislabeled_qcow2() {
     let node = start(|setup| setup.set("log.level", "warn")).await;
     let client = node.client();
