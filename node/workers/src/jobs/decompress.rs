@@ -9,10 +9,11 @@ mod content;
 mod selector;
 
 use std::{
+    cell::Cell,
     fs::File,
     io::{self, Cursor, Read},
     panic::{AssertUnwindSafe, catch_unwind},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -24,7 +25,10 @@ use futures_util::{
     StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use tokio::sync::mpsc;
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, mpsc},
+};
 
 pub(super) use self::{codec::Codec, content::Content};
 use self::{
@@ -39,6 +43,9 @@ const MAX_QUEUED_PIECES: usize = 2;
 const RATIO_FREE_BYTES: u64 = 64 << 20;
 /// Maximum nesting of compression and archives. This is enough for a compressed disk in a compressed tar archive.
 const MAX_LAYERS: usize = 3;
+
+/// Lets one import at a time have several large decoders. Every other import has at most one, and two small ones.
+static SEVERAL_LARGE_DECODERS: Semaphore = Semaphore::const_new(1);
 
 /// Receives data piece by piece from the thread that reads or decompresses it. An error is the last item, and is a
 /// message for the user.
@@ -56,15 +63,19 @@ pub(super) fn stream_file(path: PathBuf) -> Pieces {
 /// Removes every layer of compression and archiving from a file of `size` bytes. A `max_ratio` of 0 means no limit.
 pub(super) fn decompress_file(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
     spawn_decoder(Arc::new(AtomicU64::new(size)), max_ratio, move |worker| {
-        let mut file = File::open(path)?;
-        let head = read_at_most(&mut file, MAGIC_BYTES)?;
-        if Content::from_magic(&head) == Content::Zip {
-            // The archive's own decoder may have a window of 128 MiB.
-            return archive::extract_disk_from_zip(&file, &mut |disk| {
-                worker.unpack_nested_layers(disk, 1, Memory::Small)
-            });
+        match worker.unpack_file(&path, Memory::Small) {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {}
+            outcome => return outcome,
         }
-        worker.unpack_nested_layers(&mut Cursor::new(head).chain(file), 0, Memory::Large)
+
+        // A decoder's limit cannot be raised while it runs, so start again.
+        let _permit = Handle::current().block_on(async {
+            tokio::select! {
+                permit = SEVERAL_LARGE_DECODERS.acquire() => permit.map_err(io::Error::other),
+                () = worker.sender.closed() => Err(io::Error::from(io::ErrorKind::BrokenPipe)),
+            }
+        })?;
+        worker.unpack_file(&path, Memory::Large)
     })
 }
 
@@ -81,14 +92,22 @@ pub(super) fn decode_content_encoding<'a>(
             counter.fetch_add(piece.len() as u64, Ordering::Relaxed);
         })
         .boxed();
-    let memory = match codecs.iter().filter(|it| it.has_large_window()).count() {
-        0 | 1 => Memory::Large,
-        _ => Memory::Small,
+
+    // A body cannot be read again, so the limits are chosen before it is known what the data needs.
+    let is_nested = codecs.iter().filter(|it| it.has_large_window()).count() > 1;
+    let permit = is_nested.then(|| SEVERAL_LARGE_DECODERS.try_acquire());
+    let memory = match &permit {
+        None | Some(Ok(_)) => Memory::Large,
+        Some(Err(_)) => Memory::Small,
     };
     for codec in codecs {
         body = decompress_body_layer(body, *codec, memory, Arc::clone(&received), max_ratio);
     }
-    body
+    stream::poll_fn(move |context| {
+        let _permit = &permit;
+        body.poll_next_unpin(context)
+    })
+    .boxed()
 }
 
 fn decompress_body_layer(
@@ -131,6 +150,7 @@ fn spawn_decoder(
         sender,
         input_bytes,
         max_ratio,
+        sent_bytes: Cell::new(0),
     };
     tokio::task::spawn_blocking(move || {
         // Turn a decoder's panic into an error, or the closed channel would look like the end of the data.
@@ -152,9 +172,24 @@ struct DecompressThread {
     /// The size of the compressed file, or the number of bytes received so far.
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
+    sent_bytes: Cell<u64>,
 }
 
 impl DecompressThread {
+    /// Sends the disk inside a file to the receiver. `inner_memory` limits the decoders inside a large one.
+    fn unpack_file(&self, path: &Path, inner_memory: Memory) -> io::Result<()> {
+        let mut file = File::open(path)?;
+        let head = read_at_most(&mut file, MAGIC_BYTES)?;
+        if Content::from_magic(&head) == Content::Zip {
+            // The archive's own decoder may have a window of 128 MiB.
+            return archive::extract_disk_from_zip(&file, &mut |disk| {
+                self.unpack_nested_layers(disk, 1, inner_memory, inner_memory)
+            });
+        }
+        let mut input = Cursor::new(head).chain(file);
+        self.unpack_nested_layers(&mut input, 0, Memory::Large, inner_memory)
+    }
+
     /// Decompresses or unarchives `input` and sends the disk inside it to the receiver. `layers` counts the layers of
     /// compression and archiving that were already removed to get `input`, and `memory` is what they have left.
     fn unpack_nested_layers(
@@ -162,6 +197,7 @@ impl DecompressThread {
         input: &mut dyn Read,
         layers: usize,
         memory: Memory,
+        inner_memory: Memory,
     ) -> io::Result<()> {
         let mut input = self.limit_expansion_ratio(input);
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
@@ -182,7 +218,7 @@ impl DecompressThread {
             }
             Content::Compressed(codec) => {
                 let left = if codec.has_large_window() {
-                    Memory::Small
+                    inner_memory
                 } else {
                     memory
                 };
@@ -190,21 +226,29 @@ impl DecompressThread {
                     &mut Decoder::new(codec, memory, input)?,
                     layers + 1,
                     left,
+                    inner_memory,
                 )
             }
             Content::Tar => archive::extract_disk_from_tar(&mut input, &mut |disk| {
-                self.unpack_nested_layers(disk, layers + 1, memory)
+                self.unpack_nested_layers(disk, layers + 1, memory, inner_memory)
             }),
         }
     }
 
+    /// Sends `input` to the receiver, except for the beginning that an earlier attempt has sent.
     fn send_all(&self, input: &mut dyn Read) -> io::Result<()> {
         let mut input = self.limit_expansion_ratio(input);
+        io::copy(
+            &mut Read::take(&mut input, self.sent_bytes.get()),
+            &mut io::sink(),
+        )?;
         loop {
             let piece = read_at_most(&mut input, PIECE_BYTES)?;
             if piece.is_empty() {
                 return Ok(());
             }
+            self.sent_bytes
+                .set(self.sent_bytes.get() + piece.len() as u64);
             let sent = self.sender.blocking_send(Ok(piece.into()));
             sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         }

@@ -225,12 +225,14 @@ impl ImportJob {
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
+        // A decompression sends nothing while it waits for memory.
+        let max_wait = config.import.decompression.timeout;
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, plugins),
             size,
             max_size: config.limits.image_size_cap,
-            idle_timeout: config.limits.upload_idle_timeout,
+            idle_timeout: config.limits.upload_idle_timeout.max(max_wait),
             inspector,
             algorithm: None,
             // The signature is verified later, against the data that is written to the stores.

@@ -9,7 +9,7 @@ use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
 use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
-use super::{read_at_most, user_facing_io_error};
+use super::read_at_most;
 use crate::jobs::{JobFailure, job_failure};
 
 /// Maximum number of content codings in a response. Each one needs its own thread.
@@ -17,7 +17,7 @@ const MAX_CONTENT_CODINGS: usize = 2;
 const LONGEST_MAGIC_BYTES: u64 = 6;
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The memory that one xz, lzma or zstd decoder may use. An import has at most one large decoder and two small ones.
+/// The memory that one xz, lzma or zstd decoder may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Memory {
     Large,
@@ -194,10 +194,12 @@ fn explain_zstd_error(error: io::Error, memory: Memory) -> io::Error {
     if !cause.is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge)) {
         return error;
     }
-    user_facing_io_error(format!(
+    let message = format!(
         "The zstd window of the data is too large. Compress it with at most --long={}.",
         memory.zstd_window_log()
-    ))
+    );
+    // The xz decoder reports its limit with the same kind.
+    io::Error::new(io::ErrorKind::OutOfMemory, JobFailure::Failed(message))
 }
 
 /// Decompresses a whole stream, which may consist of several concatenated members.

@@ -1,6 +1,6 @@
 //! Expansion of data that is compressed and archived in memory. The API tests use the real programs.
 
-use std::io::Write;
+use std::{io::Write, time::Duration};
 
 use flate2::{
     Compression,
@@ -149,7 +149,6 @@ async fn bad_archives_fail_with_their_reason() {
             build_tar(&[("a", gzip(b"one")), ("b", gzip(b"two"))]),
             r#""a", "b""#,
         ),
-        (zstd_with_window(29), "window of the data is too large"),
         (
             build_tar(&vec![("README", Vec::new()); 1001]),
             "1000 entries",
@@ -229,25 +228,34 @@ async fn large_zstd_window_is_allowed() {
     assert_eq!(expand_bytes(&zstd_with_window(28)).await.unwrap(), b"disk");
 }
 
+/// All cases that need the process's one permit are in this test, so that no other test can hold it.
 #[tokio::test]
-async fn nested_large_compression_windows_are_rejected() {
-    let message = "at most --long=26";
+async fn nested_large_windows_are_expanded_one_at_a_time() {
     let nested = zst(&zstd_with_window(28));
-    assert!(expand_bytes(&nested).await.unwrap_err().contains(message));
-    assert!(
-        decode_bytes(&nested, &[Codec::Zstd; 2])
-            .await
-            .unwrap_err()
-            .contains(message)
-    );
-    assert_eq!(
-        expand_bytes(&zst(&zstd_with_window(26))).await.unwrap(),
-        b"disk"
-    );
-    assert_eq!(
-        expand_bytes(&gzip(&zstd_with_window(28))).await.unwrap(),
-        b"disk"
-    );
+    let codecs = [Codec::Zstd; 2];
+    assert_eq!(decode_bytes(&nested, &codecs).await.unwrap(), b"disk");
+
+    // While a download has the permit, only data that needs it is held up.
+    let download = decode_content_encoding(stream::pending().boxed(), &codecs, 1100);
+    let error = decode_bytes(&nested, &codecs).await.unwrap_err();
+    assert!(error.contains("at most --long=26"), "{error}");
+    for data in [zst(&zstd_with_window(26)), gzip(&zstd_with_window(28))] {
+        assert_eq!(expand_bytes(&data).await.unwrap(), b"disk");
+    }
+    let mut waiting = Box::pin(expand_bytes(&nested));
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
+    assert!(early.is_err());
+    drop(download);
+    assert_eq!(waiting.await.unwrap(), b"disk");
+
+    // The large window comes after the first piece has been sent.
+    let late = zst(&[zst(&large_disk()), zstd_with_window(28)].concat());
+    assert!(expand_bytes(&late).await.unwrap() == [large_disk(), b"disk".to_vec()].concat());
+
+    for data in [zstd_with_window(29), zst(&zstd_with_window(29))] {
+        let error = expand_bytes(&data).await.unwrap_err();
+        assert!(error.contains("at most --long=28"), "{error}");
+    }
 }
 
 #[tokio::test]
