@@ -111,6 +111,8 @@ impl Client {
             // Disable librbd's cache, because the node has its own and a completed write must be durable.
             (c"rbd_cache", "false"),
             (c"rbd_non_blocking_aio", "true"),
+            // Removing an image with clones of format 2 leaves it in the trash, marked for removal with its last clone.
+            (c"rbd_move_parent_to_trash_on_remove", "true"),
             // Keep Ceph's messages out of standard error, which carries the node's log. They go to Ceph's `log_file`.
             (c"log_to_stderr", "false"),
             (c"err_to_stderr", "false"),

@@ -43,6 +43,17 @@ const NONE: Handle = Handle(ptr::null_mut());
 
 type CStrPtr = *const c_char;
 
+/// `rbd_trash_image_info_t`.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct TrashEntry {
+    id: CStrPtr,
+    name: CStrPtr,
+    source: c_int,
+    /// Two values of `time_t`.
+    times: [i64; 2],
+}
+
 /// Generates the table of function pointers, and the code that loads it, from one list of signatures.
 macro_rules! functions {
     ($(fn $name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
@@ -85,6 +96,9 @@ functions! {
     fn rbd_list(Handle, *mut u8, *mut usize) -> c_int;
     fn rbd_remove(Handle, CStrPtr) -> c_int;
     fn rbd_trash_move(Handle, CStrPtr, u64) -> c_int;
+    fn rbd_trash_list(Handle, *mut TrashEntry, *mut usize) -> c_int;
+    fn rbd_trash_list_cleanup(*mut TrashEntry, usize);
+    fn rbd_trash_remove(Handle, CStrPtr, bool) -> c_int;
     fn rbd_open(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     fn rbd_open_read_only(Handle, CStrPtr, *mut Handle, CStrPtr) -> c_int;
     fn rbd_close(Handle) -> c_int;
@@ -117,6 +131,9 @@ const LAYERING: u64 = 1;
 
 /// The value of `RBD_OPERATION_FEATURE_CLONE_PARENT`.
 const CLONE_PARENT: u64 = 1;
+
+/// The value of `RBD_TRASH_IMAGE_SOURCE_USER_PARENT`.
+const REMOVED_PARENT: c_int = 4;
 
 /// Buffer size, in bytes, for an ID, an ownership mark or the value of an option.
 const STRING_BUFFER_BYTES: usize = 512;
@@ -346,6 +363,47 @@ impl Pool {
         let name = CString::new(name)?;
         // SAFETY: the handle is live, and the name outlives the call.
         check_errno(unsafe { (self.ceph.rbd_trash_move)(self.io, name.as_ptr(), 0) })
+    }
+
+    /// Returns the IDs of the images that were removed, and are in the trash only because they had clones.
+    pub(super) fn list_removed_parents(&self) -> io::Result<Vec<CString>> {
+        // The size of `time_t` varies among 32-bit systems.
+        if cfg!(not(target_pointer_width = "64")) {
+            return Ok(Vec::new());
+        }
+        let empty = TrashEntry {
+            id: ptr::null(),
+            name: ptr::null(),
+            source: 0,
+            times: [0; 2],
+        };
+        let mut count = 64;
+        loop {
+            let mut entries = vec![empty; count];
+            // SAFETY: the handle is live, and `count` is the length of `entries`. A successful call fills the first
+            // `count` entries, whose strings are copied and then freed once.
+            unsafe {
+                let listed =
+                    (self.ceph.rbd_trash_list)(self.io, entries.as_mut_ptr(), &raw mut count);
+                if !is_buffer_too_small(listed) {
+                    check_errno(listed)?;
+                    entries.truncate(count);
+                    let parents = entries
+                        .iter()
+                        .filter(|entry| entry.source == REMOVED_PARENT);
+                    let ids = parents
+                        .map(|entry| CStr::from_ptr(entry.id).to_owned())
+                        .collect();
+                    (self.ceph.rbd_trash_list_cleanup)(entries.as_mut_ptr(), entries.len());
+                    return Ok(ids);
+                }
+            }
+        }
+    }
+
+    pub(super) fn remove_from_trash(&self, id: &CStr) -> io::Result<()> {
+        // SAFETY: the handle is live, and the ID outlives the call.
+        check_errno(unsafe { (self.ceph.rbd_trash_remove)(self.io, id.as_ptr(), false) })
     }
 
     /// Opens an image for writing. The image cannot be removed while it is open, nor for half a minute after this

@@ -122,3 +122,9 @@ pub(super) fn remove_image_and_snapshot(
     }
     Ok(())
 }
+
+/// Frees an image in the trash, unless it still has clones or is open.
+pub(super) fn free_if_unused(pool: &Pool, id: &CStr) -> io::Result<()> {
+    let in_use_or_gone = [Errno::NOTEMPTY, Errno::BUSY, Errno::NOENT];
+    ignore_expected_errnos(&in_use_or_gone, pool.remove_from_trash(id)).map(drop)
+}

@@ -205,6 +205,25 @@ impl Store for RbdStore {
         Ok(entries.boxed())
     }
 
+    /// Finishes the removal of images whose clones are gone. Ceph does that itself only if the client that removes the
+    /// last clone may write to this pool. No upload is removed, so the result is 0.
+    async fn remove_unfinished(&self) -> Result<u64> {
+        let session = self.0.get_or_connect().await?;
+        let ids = session
+            .run_blocking(|pool| pool.list_removed_parents())
+            .await?;
+        // Continue in the background, because a full trash takes longer than the store's timeout.
+        tokio::spawn(async move {
+            for id in ids {
+                let freed = session.run_blocking(move |pool| images::free_if_unused(pool, &id));
+                if let Err(error) = freed.await {
+                    tracing::warn!(%error, "cannot free a deleted image in the RBD trash");
+                }
+            }
+        });
+        Ok(0)
+    }
+
     async fn attempts(&self, key: Option<&str>) -> Result<Vec<Attempt>> {
         let keys = match key {
             Some(key) => vec![key::validate_key(key)?.to_owned()],

@@ -67,8 +67,37 @@ async fn format_2_clones_survive_image_deletion() {
     store.delete(&url).await.unwrap();
     assert_object_contains(&*store, "rbd://disk", &data).await;
 
-    pool.run("rbd rm $POOL/disk; rbd trash purge $POOL").await;
+    pool.run("rbd rm $POOL/disk").await;
     pool.assert_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
+async fn deleted_image_is_freed_after_its_read_only_user_removes_the_clone() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    let url = upload(&*store, "image", &sample(MIB, 0)).await.unwrap();
+    pool.run("rbd create -s 1 $POOL/kept; rbd trash mv $POOL/kept; rbd namespace create $POOL/vms")
+        .await;
+    clone_image(&pool, "vms/disk", 2).await;
+    store.delete(&url).await.unwrap();
+
+    pool.run(
+        "ceph auth add client.$POOL mon 'profile rbd' \
+           osd \"profile rbd-read-only pool=$POOL, profile rbd pool=$POOL namespace=vms\"
+         rbd --id $POOL --key $(ceph auth get-key client.$POOL) --keyring /dev/null rm $POOL/vms/disk
+         ceph auth rm client.$POOL",
+    )
+    .await;
+    assert!(pool.run("rbd trash ls --all $POOL").await.contains("image"));
+
+    store.remove_unfinished().await.unwrap();
+    let trash = eventually("the image is freed", async || {
+        let trash = pool.run("rbd trash ls --all $POOL").await;
+        (!trash.contains("image")).then_some(trash)
+    })
+    .await;
+    assert!(trash.contains("kept"), "{trash}");
 }
 
 #[tokio::test]
