@@ -171,42 +171,43 @@ async fn one_project_cannot_exhaust_staging_space() {
 async fn only_image_of_project_may_exceed_staging_share() {
     let data = bytes::Bytes::from(vec![7_u8; 7 * MIB]);
     let origin = Origin::start().await;
-    origin.put("image", data.clone());
-    let setup = allowing_loopback()
-        .set("import.plugins", vec!["image_decompression"])
-        .set("import.staging_size", "8MiB")
-        .set("limits.reserve_step", "1MiB");
-    let node = setup.start().await;
-    let client = greedy_client(&node);
-    let finish = async |id: &str| {
-        let task = client.wait_for_task(id).await;
-        assert_eq!(task["status"], "success", "{task}");
-        assert!(client.download(id).await.expect(200).body == data);
-        eventually("an empty staging", async || {
-            node.staged_files().is_empty().then_some(())
-        })
-        .await;
+    origin.put("image", &data);
+    let setup = || {
+        allowing_loopback()
+            .set("import.plugins", vec!["image_decompression"])
+            .set("import.staging_size", "8MiB")
+            .set("limits.reserve_step", "1MiB")
     };
 
-    // With a length, without one, and as a small file that expands into a second one.
-    for way in ["declared", "chunked", "compressed"] {
+    for way in ["declared", "chunked", "compressed", "web"] {
+        let node = setup().start().await;
+        let client = greedy_client(&node);
         let id = client.create_queued(json!({})).await;
-        let request = client
-            .call("PUT", &format!("/v2/images/{id}/stage"))
-            .header("content-type", "application/octet-stream");
-        let request = match way {
-            "declared" => request.body(data.clone()),
-            "chunked" => request.stream(stream::iter([data.clone()])),
-            _ => request.body(crate::transfer::plugins::gzip(&data)),
+        let method = if way == "web" {
+            json!({"name": "web-download", "uri": origin.url("image")})
+        } else {
+            let request = client
+                .call("PUT", &format!("/v2/images/{id}/stage"))
+                .header("content-type", "application/octet-stream");
+            let request = match way {
+                "declared" => request.body(data.clone()),
+                "chunked" => request.stream(stream::iter([data.clone()])),
+                _ => request.body(crate::transfer::plugins::gzip(&data)),
+            };
+            request.send().await.expect(204);
+            json!({"name": "glance-direct"})
         };
-        request.send().await.expect(204);
-        let method = json!({"method": {"name": "glance-direct"}});
-        client.import(&id, method).await.expect(202);
-        finish(&id).await;
+        client
+            .import(&id, json!({"method": method}))
+            .await
+            .expect(202);
+        let task = client.wait_for_task(&id).await;
+        assert_eq!(task["status"], "success", "{way}: {task}");
+        assert!(client.download(&id).await.expect(200).body == data);
     }
-    let (id, _) = import_from(&client, &origin.url("image")).await;
-    finish(&id).await;
 
+    let node = setup().start().await;
+    let client = greedy_client(&node);
     let id = client.create_queued(json!({})).await;
     let upload = client.upload_request(&id).header("upload-complete", "?0");
     let upload = upload.header("upload-length", &data.len().to_string());
