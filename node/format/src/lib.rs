@@ -74,9 +74,11 @@ pub const VIRTUAL_DISK_FORMATS: [&str; 6] = ["qcow2", "qcow", "vhd", "vhdx", "vm
 
 /// The setting that can allow data which does not match its declared format. Error messages name it.
 const MATCH_SETTING: &str = "image_format.require_image_format_match";
-/// Ends the message of a check that only [`Inspector::for_new_data`] makes.
+/// Ends the message of a check that [`Inspector::with_waivers`] turns off.
 const NEW_DATA_WAIVER_HINT: &str = "; image_format.require_image_format_match = false together with \
      image_format.gpt_safety_checks_nonfatal = [\"mbr\"] waives this check";
+/// The formats whose safety checks can be waived in a container, because they cannot refer to another file.
+const SELF_CONTAINED: [&str; 2] = ["gpt", "luks"];
 /// The format of data that no detector matches.
 const RAW: &str = "raw";
 /// The formats that can be detected. The other disk formats (ami, aki, ari, ploop) cannot be inspected.
@@ -121,10 +123,10 @@ fn create_format_detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
 }
 
 /// Returns the end of an error message, which names the settings that waive a check of `format`, if there are any.
-fn safety_check_waiver_hint(format: &str, is_only_for_new_data: bool) -> &'static str {
+fn safety_check_waiver_hint(format: &str, is_waivable: bool) -> &'static str {
     match format {
         "gpt" => "; image_format.gpt_safety_checks_nonfatal can waive this check",
-        _ if is_only_for_new_data => NEW_DATA_WAIVER_HINT,
+        _ if is_waivable => NEW_DATA_WAIVER_HINT,
         _ => "",
     }
 }
@@ -226,6 +228,7 @@ pub struct Inspector {
     /// Present only for new data.
     length: Option<LengthCheck>,
     allows_empty: bool,
+    has_waivers: bool,
 }
 
 impl Inspector {
@@ -260,6 +263,15 @@ impl Inspector {
         self
     }
 
+    /// Accepts truncated data, and any LUKS header or partition table in a container. A disk that could refer to
+    /// another file is still rejected.
+    #[doc(hidden)]
+    pub fn with_waivers(mut self) -> Self {
+        self.length = None;
+        self.has_waivers = true;
+        self
+    }
+
     fn for_any_container(mut rules: InspectionRules) -> Self {
         // The disk format of a container describes what is inside it.
         rules.require_match &= rules.container_format == "bare";
@@ -275,6 +287,7 @@ impl Inspector {
             rejection: None,
             length: None,
             allows_empty: true,
+            has_waivers: false,
         }
     }
 
@@ -387,11 +400,13 @@ impl Inspector {
         let boot_sector_of_iso = self.is_bootable_iso() || self.may_become_bootable_iso();
         self.detections.iter().find_map(|(name, found)| {
             let violation = found.violation.as_ref()?;
-            let tolerated =
-                *name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check));
+            let is_waivable =
+                self.rules.container_format != "bare" && SELF_CONTAINED.contains(name);
+            let tolerated = (is_waivable && self.has_waivers)
+                || (*name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check)));
             (!tolerated).then(|| {
                 let Violation { check, reason } = violation;
-                let setting = safety_check_waiver_hint(name, self.rules.container_format != "bare");
+                let setting = safety_check_waiver_hint(name, is_waivable);
                 FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))

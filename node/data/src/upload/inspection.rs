@@ -17,8 +17,8 @@ pub fn rules(image: &Image, config: &Config) -> InspectionRules {
     }
 }
 
-/// Returns true if both waivers of `[image_format]` are set. New data then gets only the checks of stored data,
-/// so that images that an earlier release has accepted can be moved here.
+/// Returns true if both waivers of `[image_format]` are set. They let in the truncated images that an earlier release
+/// has accepted.
 #[doc(hidden)]
 pub fn waives_new_data_checks(config: &Config) -> bool {
     let format = &config.image_format;
@@ -26,12 +26,12 @@ pub fn waives_new_data_checks(config: &Config) -> bool {
 }
 
 /// Returns an inspector that applies `rules` to data that enters an image.
-#[doc(hidden)]
-pub fn inspector_with_rules(rules: InspectionRules, config: &Config) -> Inspector {
+pub(crate) fn inspector_with_rules(rules: InspectionRules, config: &Config) -> Inspector {
+    let inspector = Inspector::for_new_data(rules);
     if waives_new_data_checks(config) {
-        Inspector::new(rules)
+        inspector.with_waivers()
     } else {
-        Inspector::for_new_data(rules)
+        inspector
     }
 }
 

@@ -27,9 +27,10 @@ pub mod staging;
 mod task;
 mod warm;
 
+pub(crate) use inspection::inspector_with_rules;
 pub use inspection::rules;
 #[doc(hidden)]
-pub use inspection::{inspector, inspector_with_rules, waives_new_data_checks, warn_if_mislabeled};
+pub use inspection::{inspector, waives_new_data_checks, warn_if_mislabeled};
 
 use std::sync::Arc;
 

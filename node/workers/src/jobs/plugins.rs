@@ -207,7 +207,8 @@ impl ImportJob {
         staged: &Staged,
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
-        let mut inspector = upload::inspector_with_rules(rules, &self.services.config);
+        // No waiver applies, because `qemu-img` would fill the gaps of a truncated file with zeros.
+        let mut inspector = Inspector::for_new_data(rules);
         let mut pieces = decompress::stream_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
             inspector.update(&piece?).map_err(job_failure)?;

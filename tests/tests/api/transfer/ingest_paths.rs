@@ -267,6 +267,12 @@ async fn both_waivers_admit_truncated_files_but_no_backing_file() {
         let (_, status, message) = method.send(&client, "qcow2", data).await;
         assert_eq!(status, "queued", "{method:?}: {message}");
     }
+
+    let id = client
+        .create_queued(json!({"container_format": "ovf"}))
+        .await;
+    let refused = client.upload(&id, samples::qcow2_with_backing_file()).await;
+    assert!(refused.expect(415).text().contains("backing_file"));
 }
 
 #[tokio::test]
@@ -277,10 +283,7 @@ async fn one_waiver_keeps_checks_of_length_and_containers() {
     ] {
         let node = setup.start().await;
         let client = node.client();
-        for data in [
-            samples::iso()[..60_000].to_vec(),
-            samples::qcow2_with_backing_file(),
-        ] {
+        for data in [samples::iso()[..60_000].to_vec(), samples::luks(2)] {
             let id = client
                 .create_queued(json!({"container_format": "ovf"}))
                 .await;
