@@ -489,8 +489,9 @@ fn slot_is_not_reused_during_sendfile() {
 }
 
 #[test]
-fn memory_tier_is_locked_against_swapping() {
-    // Stay within the amount of memory that any user may lock.
+#[ignore = "needs root: cargo xtask test --stage root"]
+fn memory_tier_opened_as_root_is_locked_against_swapping() {
+    // Without root, tests that run at the same time could use up the process's RLIMIT_MEMLOCK.
     let memory = Memory::open(
         CHUNK_SIZE.into(),
         VerifyIntervals::new(Duration::MAX, Duration::MAX),

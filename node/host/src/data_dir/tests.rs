@@ -106,15 +106,13 @@ fn unknown_format_version_is_rejected() {
 }
 
 #[test]
-fn directory_of_other_user_is_rejected() {
+#[ignore = "needs root: cargo xtask test --stage root"]
+fn opening_as_root_rejects_another_users_directory() {
     let temp = tempfile::tempdir().unwrap();
     drop(DataDir::open(temp.path(), NOW).unwrap());
     let path = temp.path().join("FORMAT");
     let ours = rustix::process::geteuid().as_raw();
-    if std::os::unix::fs::chown(&path, Some(ours + 4711), None).is_err() {
-        // Only root can change a file's owner.
-        return;
-    }
+    std::os::unix::fs::chown(&path, Some(ours + 4711), None).unwrap();
     // When the directory belongs to another user, opening it checks who would own a newly created file.
     assert!(super::new_files_have_owner(temp.path(), ours));
     assert!(!super::new_files_have_owner(temp.path(), ours + 4711));

@@ -16,10 +16,7 @@ use std::{
 };
 
 use glimpse_tests::{Client, Node, Setup, eventually, random_bytes, samples};
-use rustix::{
-    fs::{FlockOperation, fcntl_lock},
-    process::geteuid,
-};
+use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::{Value, json};
 use sha1::{Digest as _, Sha1};
 use tempfile::TempDir;
@@ -392,10 +389,8 @@ async fn seeded_file_replaces_dangling_link() {
 }
 
 #[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
 async fn seeding_as_root_refuses_another_users_directory() {
-    if !geteuid().is_root() {
-        return;
-    }
     let (_upstream, _client, url) = start_upstream(Setup::new()).await;
     for (owner, mode, problem) in [
         (65_534, 0o755, "belongs to user 65534"),

@@ -283,7 +283,7 @@ async fn invalid_metadef_file_does_not_block_others() {
 
 /// Loads the metadef files of a Glance installation from the directory in `GLIMPSE_METADEFS`.
 #[tokio::test]
-#[ignore = "needs the files of the reference: GLIMPSE_METADEFS=.../etc/glance/metadefs"]
+#[ignore = "needs Glance's files: cargo xtask test --stage metadefs"]
 async fn glance_metadef_files_load() {
     let path = std::env::var("GLIMPSE_METADEFS").expect("GLIMPSE_METADEFS");
     let cli = start_cli().await;
