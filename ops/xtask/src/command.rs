@@ -142,6 +142,16 @@ fn program_name(command: &Command) -> String {
     command.get_program().to_string_lossy().into_owned()
 }
 
+/// Returns the command line, preceded by the environment variables that the command sets.
+pub(crate) fn format_with_variables(command: &Command) -> String {
+    let mut words: Vec<String> = command
+        .get_envs()
+        .filter_map(|(name, value)| Some(format!("{}={}", name.to_str()?, value?.to_str()?)))
+        .collect();
+    words.push(format_command_line(command));
+    words.join(" ")
+}
+
 fn format_command_line(command: &Command) -> String {
     let mut line = program_name(command);
     for argument in command.get_args() {

@@ -21,6 +21,11 @@ pub(crate) fn head(root: &Path) -> Option<String> {
     output_line(root, &["rev-parse", "HEAD"])
 }
 
+/// The first eight digits of the checked-out commit's hash, for use as a seed.
+pub(crate) fn head_number(root: &Path) -> Option<u32> {
+    u32::from_str_radix(head(root)?.get(..8)?, 16).ok()
+}
+
 /// The checked-out commit, or `None` if a file differs from it or is new and not ignored.
 pub(crate) fn clean_head(root: &Path) -> Option<String> {
     let status = ["status", "--porcelain", "--untracked-files=normal"];

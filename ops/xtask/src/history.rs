@@ -1,10 +1,10 @@
 //! The last result of each stage on this machine, kept in a file in the target directory. CI chooses its stages
-//! from it, and `--all` resumes from it.
+//! from it, `--all` resumes from it, and a release is checked against it.
 
 use std::{
     collections::BTreeMap,
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -17,7 +17,7 @@ use crate::stage::Budget;
 #[derive(Clone, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Record {
-    /// Whether the last run failed.
+    /// Whether the last run failed or was interrupted.
     pub(crate) failed: bool,
     /// When the stage last passed, in seconds since 1970.
     pub(crate) passed_at: Option<u64>,
@@ -25,23 +25,41 @@ pub(crate) struct Record {
     pub(crate) commit: Option<String>,
     /// The stage's last run time. The first run is not counted, because it includes the installation of tools.
     pub(crate) seconds: Option<u64>,
-    /// The last run, if all of it ran and passed on exactly the files of a commit.
-    pub(crate) clean_pass: Option<CleanPass>,
+    /// The time of the first run that passed.
+    pub(crate) first_seconds: Option<u64>,
+    /// The last run, if it tested exactly the files of a commit and no test failed.
+    pub(crate) clean_run: Option<CleanRun>,
 }
 
-/// A complete and successful run of a stage in a checkout without uncommitted changes.
+/// A run in which no test failed, in a checkout without uncommitted changes.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct CleanPass {
+pub(crate) struct CleanRun {
     pub(crate) commit: String,
     pub(crate) budget: Budget,
     pub(crate) time: Duration,
+    /// The parts that could not run, each with its name for `--allow-gap` and the reason.
+    pub(crate) gaps: Vec<(String, String)>,
 }
 
 impl Record {
     /// Returns the last run if it makes a run at `commit` with `budget` unnecessary.
-    pub(crate) fn reusable_pass(self, commit: &str, budget: Budget) -> Option<CleanPass> {
-        self.clean_pass
-            .filter(|pass| pass.commit == commit && pass.budget >= budget)
+    pub(crate) fn reusable_pass(self, commit: &str, budget: Budget) -> Option<CleanRun> {
+        self.clean_run
+            .filter(|run| run.commit == commit && run.budget >= budget && run.gaps.is_empty())
+    }
+
+    /// Notes that the stage has passed. `took` is `None` if the run time should not be used as an estimate.
+    pub(crate) fn add_pass(&mut self, commit: Option<String>, took: Option<Duration>) {
+        let seconds = took.map(|took| took.as_secs());
+        if self.passed_at.is_some() {
+            self.seconds = seconds.or(self.seconds);
+        } else {
+            self.first_seconds = seconds;
+        }
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        self.passed_at = Some(now.unwrap_or_default().as_secs());
+        self.commit = commit;
+        self.failed = false;
     }
 }
 
@@ -51,8 +69,10 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn new(path: PathBuf) -> Self {
-        Self { path }
+    pub(crate) fn new(target: &Path) -> Self {
+        Self {
+            path: target.join("stages.json"),
+        }
     }
 
     /// A missing or unreadable file gives no records, as on a new machine.
@@ -65,37 +85,7 @@ impl History {
         self.load().remove(stage).unwrap_or_default()
     }
 
-    /// Records that `stage` passed. `took` is `None` if the run time should not be used as an estimate.
-    pub(crate) fn record_pass(
-        &self,
-        stage: &str,
-        commit: Option<String>,
-        took: Option<Duration>,
-        clean_pass: Option<CleanPass>,
-    ) -> Result<()> {
-        let before = self.get(stage);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH);
-        let took = took.filter(|_| before.passed_at.is_some());
-        let record = Record {
-            failed: false,
-            passed_at: Some(now.unwrap_or_default().as_secs()),
-            commit,
-            seconds: took.map(|took| took.as_secs()).or(before.seconds),
-            clean_pass,
-        };
-        self.save(stage, record)
-    }
-
-    pub(crate) fn record_failure(&self, stage: &str) -> Result<()> {
-        let record = Record {
-            failed: true,
-            clean_pass: None,
-            ..self.get(stage)
-        };
-        self.save(stage, record)
-    }
-
-    fn save(&self, stage: &str, record: Record) -> Result<()> {
+    pub(crate) fn save(&self, stage: &str, record: Record) -> Result<()> {
         let mut records = self.load();
         records.insert(stage.to_owned(), record);
         let temporary = self.path.with_extension("new");
@@ -115,17 +105,21 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("stages.json");
         fs::write(&path, "{\"crash\": {\"fail").unwrap();
-        let load = || History::new(path.clone());
+        let load = || History::new(folder.path());
         let pass = |commit: &str, seconds| {
-            let took = Some(Duration::from_secs(seconds));
-            (load().record_pass("crash", Some(commit.to_owned()), took, None)).unwrap();
+            let mut record = load().get("crash");
+            record.add_pass(Some(commit.to_owned()), Some(Duration::from_secs(seconds)));
+            load().save("crash", record).unwrap();
             load().get("crash")
         };
         assert_eq!(load().get("crash").passed_at, None);
         assert_eq!(pass("a", 900).seconds, None, "it included the setup");
         assert_eq!(pass("b", 60).seconds, Some(60));
 
-        load().record_failure("crash").unwrap();
+        let mut record = load().get("crash");
+        assert_eq!(record.first_seconds, Some(900));
+        record.failed = true;
+        load().save("crash", record).unwrap();
         let record = load().get("crash");
         assert!(record.failed);
         assert_eq!(record.commit.as_deref(), Some("b"));

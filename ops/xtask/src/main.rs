@@ -18,6 +18,7 @@ mod lint;
 mod manual;
 mod monitoring;
 mod notifications;
+mod nova;
 mod openapi;
 mod package;
 mod pgo;
@@ -33,6 +34,7 @@ mod stages;
 mod stores;
 mod tempest;
 mod tools;
+mod triggers;
 mod upgrade;
 mod workspace;
 
@@ -79,6 +81,9 @@ enum Task {
         /// Defer stages that are not expected to end within this time
         #[arg(long, value_name = "N", default_value_t = 900)]
         seconds: u64,
+        /// How much later the caller stops this command. Stages whose own files have changed may use part of that time
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        extra_seconds: u64,
         /// As for `test`
         #[arg(long, value_name = "NAME")]
         allow_gap: Vec<String>,
@@ -159,8 +164,7 @@ struct Test {
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
     #[arg(long)]
     full: bool,
-    /// Do not fail if this part cannot run: qemu, browser, full-disk, chaos, site, manual, boot, database, consumers or
-    /// history (can be repeated)
+    /// Do not fail if this part cannot run; tests/STAGES.md lists the names (can be repeated)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
     /// Print the stages and stop
@@ -178,12 +182,14 @@ fn main() -> ExitCode {
         Task::Test(options) => run_stages(&options),
         Task::Ci {
             seconds,
+            extra_seconds,
             allow_gap,
             dry_run,
         } => Workspace::find().map(|workspace| {
             ci::run(
                 &workspace,
                 Duration::from_secs(seconds),
+                Duration::from_secs(seconds.saturating_add(extra_seconds)),
                 &allow_gap,
                 dry_run,
             )
@@ -229,7 +235,7 @@ fn print_stages() {
     for stage in STAGES {
         let option = match stage.kind {
             Kind::Core => "default",
-            Kind::Required | Kind::Tools => "",
+            Kind::Required | Kind::Tools | Kind::OutsideCi => "",
             Kind::Servers => "--servers",
         };
         println!("{:<17} {option:<10} {}", stage.name, stage.description);

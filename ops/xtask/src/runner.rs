@@ -9,9 +9,10 @@ use anyhow::{Result, anyhow};
 
 use crate::{
     git,
-    history::{CleanPass, History},
+    history::{CleanRun, History, Record},
     leaks,
     stage::{ALWAYS_ALLOWED, Budget, Outcome, Stage},
+    stages::STAGES,
     workspace::Workspace,
 };
 
@@ -51,7 +52,7 @@ impl<'a> Runner<'a> {
             workspace,
             budget,
             allowed_gaps,
-            history: History::new(workspace.target.join("stages.json")),
+            history: History::new(&workspace.target),
             rows: Vec::new(),
         }
     }
@@ -79,6 +80,16 @@ impl<'a> Runner<'a> {
         let root = &self.workspace.root;
         let commit = git::head(root);
         let clean_commit = git::clean_head(root);
+
+        // The stage counts as failed until it ends, in case this process is killed.
+        let mut record = self.history.get(stage.name);
+        let interrupted = Record {
+            failed: true,
+            clean_run: None,
+            ..record.clone()
+        };
+        self.save(stage, interrupted);
+
         let start = Instant::now();
         let outcome = match &lock {
             Ok(_) => (stage.run)(self.workspace, self.budget),
@@ -90,43 +101,55 @@ impl<'a> Runner<'a> {
             (Ok(_), Err(leaks)) => Err(leaks),
             (Err(error), Err(leaks)) => Err(anyhow!("{error:#}\n{leaks}")),
         };
-        // A stage that skipped a part is not recorded as passed, unless that gap is always allowed.
-        let is_complete = match &outcome {
-            Ok(Outcome::Gaps(gaps)) => gaps.iter().all(|(name, _)| ALWAYS_ALLOWED.contains(name)),
-            Ok(Outcome::Passed) | Err(_) => true,
+        let gaps: Option<Vec<(String, String)>> = match &outcome {
+            Ok(Outcome::Passed) => Some(Vec::new()),
+            Ok(Outcome::Gaps(gaps)) => Some(
+                gaps.iter()
+                    .map(|(name, reason)| ((*name).to_owned(), reason.clone()))
+                    .collect(),
+            ),
+            Err(_) => None,
         };
         let took = start.elapsed();
         let (verdict, text) = evaluate_outcome(outcome, self.allowed_gaps);
         let time = format_time(took);
         println!("=== {}: {text} in {time}", stage.name);
 
-        let saved = if verdict == Verdict::Failed {
-            self.history.record_failure(stage.name)
-        } else if is_complete {
-            let is_unchanged = clean_commit == git::clean_head(root);
-            let clean_pass = clean_commit
-                .filter(|_| is_unchanged && verdict == Verdict::Passed)
-                .map(|commit| CleanPass {
-                    commit,
-                    budget: self.budget,
-                    time: took,
-                });
+        // A stage that skipped a part is not recorded as passed, unless that gap is always allowed.
+        if verdict == Verdict::Failed {
+            record.failed = true;
+        } else if gaps
+            .iter()
+            .flatten()
+            .all(|(name, _)| is_always_allowed(name))
+        {
             // The time of a `--full` run says nothing about the next run in CI.
-            let took = (self.budget == Budget::Standard).then_some(took);
-            self.history
-                .record_pass(stage.name, commit, took, clean_pass)
-        } else {
-            Ok(())
-        };
-        if let Err(error) = saved {
-            eprintln!("warning: the result was not recorded: {error:#}");
+            record.add_pass(commit, (self.budget == Budget::Standard).then_some(took));
         }
+        let is_unchanged = clean_commit == git::clean_head(root);
+        record.clean_run = clean_commit
+            .filter(|_| is_unchanged)
+            .zip(gaps)
+            .map(|(commit, gaps)| CleanRun {
+                commit,
+                budget: self.budget,
+                time: took,
+                gaps,
+            });
+        self.save(stage, record);
+
         self.rows.push(Row {
             name: stage.name,
             time,
             verdict,
             text,
         });
+    }
+
+    fn save(&self, stage: &Stage, record: Record) {
+        if let Err(error) = self.history.save(stage.name, record) {
+            eprintln!("warning: the result was not recorded: {error:#}");
+        }
     }
 
     /// Lists the stage as not run.
@@ -157,6 +180,60 @@ impl<'a> Runner<'a> {
     }
 }
 
+/// Returns each stage that has not passed on exactly the checked-out commit, with the reason.
+pub(crate) fn unproven_stages(workspace: &Workspace) -> Vec<(&'static str, String)> {
+    let mut unproven = Vec::new();
+    for (stage, gaps) in recorded_gaps(workspace, |name| !is_always_allowed(name)) {
+        match gaps {
+            Ok(gaps) if gaps.is_empty() => {}
+            Ok(gaps) => unproven.push((stage, format!("not run: {}", gaps.join(", ")))),
+            Err(reason) => unproven.push((stage, reason.to_owned())),
+        }
+    }
+    unproven
+}
+
+/// Returns the stage and the text of each gap at the checked-out commit that is always allowed.
+pub(crate) fn unchecked_parts(workspace: &Workspace) -> Vec<(&'static str, String)> {
+    let mut parts = Vec::new();
+    for (stage, gaps) in recorded_gaps(workspace, is_always_allowed) {
+        parts.extend(gaps.into_iter().flatten().map(|text| (stage, text)));
+    }
+    parts
+}
+
+/// The texts of a stage's gaps at the checked-out commit, or the reason why it has no result there.
+type RecordedGaps = Result<Vec<String>, &'static str>;
+
+fn recorded_gaps(
+    workspace: &Workspace,
+    is_wanted: fn(&str) -> bool,
+) -> Vec<(&'static str, RecordedGaps)> {
+    let history = History::new(&workspace.target);
+    let commit = git::clean_head(&workspace.root);
+    let mut stages = Vec::new();
+    for stage in STAGES {
+        let record = history.get(stage.name);
+        let gaps = match &record.clean_run {
+            Some(run) if Some(&run.commit) == commit.as_ref() => {
+                let wanted = run.gaps.iter().filter(|(name, _)| is_wanted(name));
+                Ok(wanted
+                    .map(|(name, reason)| format!("{name} ({reason})"))
+                    .collect())
+            }
+            _ if commit.is_none() => Err("the checkout is not a clean commit"),
+            _ if record.failed => Err("its last run failed or was interrupted"),
+            _ => Err("it has not run at this commit"),
+        };
+        stages.push((stage.name, gaps));
+    }
+    stages
+}
+
+fn is_always_allowed(gap: &str) -> bool {
+    ALWAYS_ALLOWED.contains(&gap)
+}
+
 fn format_time(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
 }
@@ -169,7 +246,7 @@ fn evaluate_outcome(outcome: Result<Outcome>, allowed_gaps: &[String]) -> (Verdi
         Err(error) => return (Verdict::Failed, format!("FAILED: {error:#}")),
     };
     let is_allowed =
-        |name: &str| ALWAYS_ALLOWED.contains(&name) || allowed_gaps.iter().any(|gap| gap == name);
+        |name: &str| is_always_allowed(name) || allowed_gaps.iter().any(|gap| gap == name);
     let parts: Vec<String> = (gaps.iter())
         .map(|(name, reason)| {
             if is_allowed(name) {
@@ -189,7 +266,7 @@ fn evaluate_outcome(outcome: Result<Outcome>, allowed_gaps: &[String]) -> (Verdi
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::{collections::BTreeMap, fs, path::Path};
 
     use super::{Verdict::*, *};
     use crate::{command, stage::Kind};
@@ -201,8 +278,12 @@ mod tests {
         kind: Kind::Core,
         seconds: 0,
         setup_seconds: 0,
-        paths: &[],
         run: |workspace, _| {
+            let record = History::new(&workspace.target).get("counting");
+            assert!(
+                record.failed && record.clean_run.is_none(),
+                "a kill must leave a failure"
+            );
             let runs = workspace.target.join("runs");
             fs::write(&runs, fs::read_to_string(&runs).unwrap_or_default() + ".").unwrap();
             if workspace.target.join("fail").exists() {
@@ -212,23 +293,79 @@ mod tests {
         },
     };
 
+    fn run_git(root: &Path, arguments: &str) {
+        let mut git = git::command(root);
+        git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"]);
+        git.env("GIT_CONFIG_GLOBAL", "/dev/null");
+        command::output(git.args(arguments.split(' '))).unwrap();
+    }
+
+    /// Makes a repository with one commit.
+    fn new_workspace(root: &Path, target: &Path) -> Workspace {
+        run_git(root, "init");
+        run_git(root, "commit --allow-empty --message first");
+        Workspace {
+            root: root.to_owned(),
+            target: target.to_owned(),
+            tests: Vec::new(),
+            product_crates: Vec::new(),
+        }
+    }
+
+    #[test]
+    #[ignore = "needs git: cargo xtask test --stage tools"]
+    fn release_needs_a_complete_pass_at_this_commit() {
+        const RUNS: &[Stage] = &[
+            Stage {
+                name: "unit",
+                run: |_, _| Ok(Outcome::Passed),
+                ..COUNTING
+            },
+            Stage {
+                name: "api",
+                run: |_, _| Err(anyhow!("no")),
+                ..COUNTING
+            },
+            Stage {
+                name: "lint-deny",
+                run: |_, _| outcome_with_gaps(&ALWAYS_ALLOWED),
+                ..COUNTING
+            },
+            Stage {
+                name: "clients",
+                run: |_, _| outcome_with_gaps(&["qemu"]),
+                ..COUNTING
+            },
+        ];
+        let root = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
+        let workspace = new_workspace(root.path(), target.path());
+        for stage in RUNS {
+            Runner::new(&workspace, Budget::Standard, &["qemu".to_owned()]).run(stage);
+        }
+
+        let unproven: BTreeMap<_, _> = unproven_stages(&workspace).into_iter().collect();
+        assert!(!unproven.contains_key("unit") && !unproven.contains_key("lint-deny"));
+        assert_eq!(unproven["api"], "its last run failed or was interrupted");
+        assert_eq!(unproven["clients"], "not run: qemu (not installed)");
+        assert_eq!(unproven["new-seeds"], "it has not run at this commit");
+        let advisories = ("lint-deny", "advisories (not installed)".to_owned());
+        assert_eq!(unchecked_parts(&workspace), [advisories]);
+
+        fs::write(root.path().join("new"), "").unwrap();
+        assert_eq!(unproven_stages(&workspace).len(), STAGES.len());
+        run_git(root.path(), "add new");
+        run_git(root.path(), "commit --message second");
+        assert_eq!(unproven_stages(&workspace).len(), STAGES.len());
+        assert!(unchecked_parts(&workspace).is_empty());
+    }
+
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
     fn resume_skips_passed_stages_only_on_unchanged_checkout() {
         let root = tempfile::tempdir().unwrap();
         let target = tempfile::tempdir().unwrap();
-        let workspace = Workspace {
-            root: root.path().to_owned(),
-            target: target.path().to_owned(),
-            tests: Vec::new(),
-            product_crates: Vec::new(),
-        };
-        let git = |arguments: &str| {
-            let mut git = git::command(root.path());
-            git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"]);
-            git.env("GIT_CONFIG_GLOBAL", "/dev/null");
-            command::output(git.args(arguments.split(' '))).unwrap();
-        };
+        let workspace = new_workspace(root.path(), target.path());
         let runs_with = |budget| {
             let mut runner = Runner::new(&workspace, budget, &[]);
             runner.run_unless_passed(&COUNTING);
@@ -236,12 +373,10 @@ mod tests {
             fs::remove_file(target.path().join("runs")).is_ok()
         };
         let runs = || runs_with(Budget::Standard);
-        git("init");
-        git("commit --allow-empty --message first");
         assert!(runs() && !runs());
         assert!(runs_with(Budget::Full) && !runs_with(Budget::Full) && !runs());
 
-        git("commit --allow-empty --message second");
+        run_git(root.path(), "commit --allow-empty --message second");
         assert!(runs() && !runs());
 
         fs::write(root.path().join("uncommitted"), "").unwrap();

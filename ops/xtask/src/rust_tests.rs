@@ -110,6 +110,32 @@ pub(crate) fn run_api_stage(workspace: &Workspace, budget: Budget) -> Result<Out
     Ok(Outcome::Passed)
 }
 
+/// Kills a node of three with `kill -9`: the leader, the peer of a running upload, and any node right after an upload.
+pub(crate) fn run_cluster_smoke_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    workspace.build()?;
+    let names = [
+        "change_of_leader_does_not_fail_healthcheck",
+        "peer_that_is_killed_during_upload_is_replaced",
+        "upload_survives_immediate_disk_erasure",
+    ];
+    let mut tests = black_box_command(workspace);
+    tests.args(["--test", "api", "--"]).args(names);
+    command::run_tests(&mut tests, names.len(), &names)?;
+    Ok(Outcome::Passed)
+}
+
+/// Loads the metadata definitions that Glance installs.
+pub(crate) fn run_metadefs_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    workspace.build()?;
+    let files = tools::glance_venv(workspace)?.join("etc/glance/metadefs");
+    let mut test = black_box_command(workspace);
+    test.args(["--test", "api", "--", "--ignored"])
+        .arg("glance_metadef_files_load")
+        .env("GLIMPSE_METADEFS", files);
+    command::run_tests(&mut test, 1, &[])?;
+    Ok(Outcome::Passed)
+}
+
 /// Runs the unit and API tests that need external programs.
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
@@ -117,7 +143,7 @@ pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outco
     let with_git = ["git::tests::", "runner::tests::"];
     let mut tests = crate_test_command(workspace);
     tests.args(["--", "--ignored"]).args(with_git);
-    command::run_tests(&mut tests, 2, &with_git)?;
+    command::run_tests(&mut tests, 3, &with_git)?;
     Ok(Outcome::Passed)
 }
 

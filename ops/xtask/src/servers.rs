@@ -1,5 +1,5 @@
 //! Stages that need root and Debian, because they start real servers or mount file systems. The stages that use Ceph
-//! and Swift are in `stores.rs`.
+//! and Swift are in `stores.rs`, and those for the FUSE mounts in `nova.rs`.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,12 +9,24 @@ use std::{
 use anyhow::Result;
 
 use crate::{
-    command, consumers,
+    command,
     rust_tests::black_box_command,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
 };
+
+/// Runs the ignored unit and API tests that have `_as_root_` in their names.
+pub(crate) fn run_root_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
+        return Ok(Outcome::gap("root", "its tests need root"));
+    }
+    workspace.build()?;
+    let mut tests = black_box_command(workspace);
+    tests.args(["--lib", "--test", "api", "--", "--ignored", "_as_root_"]);
+    command::run_tests(&mut tests, 3, &[])?;
+    Ok(Outcome::Passed)
+}
 
 /// Tests a node whose store and data directory are on a small, separate file system that fills up.
 pub(crate) fn run_full_disk_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
@@ -92,49 +104,8 @@ pub(crate) fn run_boot_stage(workspace: &Workspace, _budget: Budget) -> Result<O
     Ok(Outcome::Passed)
 }
 
-/// Tests the FUSE mounts, and boots Debian from disks that Nova makes from the image cache that an edge has filled.
-pub(crate) fn run_nova_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    if !tools::can_mount_fuse() || std::env::consts::ARCH != "x86_64" {
-        return Ok(Outcome::gap("nova", "it needs root, FUSE and x86-64"));
-    }
-    tools::ensure_program("qemu-img", "qemu-utils")?;
-    tools::ensure_program("debootstrap", "debootstrap")?;
-    let python = consumers::nova_python(workspace)?;
-    let qemu = prepare_qemu(workspace)?;
-    let disks = workspace.folder("tools/debian")?;
-    let mut debian = Command::new(workspace.path("tests/nova/debian.sh"));
-    command::run(debian.arg(&qemu).arg(&disks).arg("small"))?;
-    workspace.build()?;
-    let mut tests = black_box_command(workspace);
-    tests
-        .args(["--test", "nova", "--", "--include-ignored", "--nocapture"])
-        .args(["--skip", "upgrade::"])
-        .env("GLIMPSE_BOOT", qemu)
-        .env("GLIMPSE_DEBIAN", disks.join("small.raw"))
-        .env("GLIMPSE_NOVA_PYTHON", python);
-    let modules = [
-        "boots::",
-        "cache_manager::",
-        "converted::",
-        "kills::",
-        "lazy::",
-        "mount::",
-        "outages::",
-        "qcow2::",
-        "settings::",
-        "standby::",
-    ];
-    command::run_tests(&mut tests, 52, &modules)?;
-    let mut fuzz = workspace.cargo();
-    fuzz.args(["test", "--workspace", "--lib", "qcow2::tests::fuzz::"])
-        .args(["--", "--ignored", "--nocapture"])
-        .env("GLIMPSE_QCOW2_FILES", budget.select(("10000", "200000")));
-    command::run_tests(&mut fuzz, 1, &[])?;
-    Ok(Outcome::Passed)
-}
-
 /// Unpacks QEMU, a kernel and a boot loader if necessary, and returns their directory.
-fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf> {
+pub(crate) fn prepare_qemu(workspace: &Workspace) -> Result<PathBuf> {
     let folder = workspace.folder("tools/boot")?;
     command::run(Command::new(workspace.path("tests/boot/prepare.sh")).arg(&folder))?;
     Ok(folder)

@@ -1,10 +1,13 @@
 //! Runs the cluster simulation (`node/workers/src/simulation`) with many seeds, and the thread interleaving tests of the cache.
 
-use anyhow::Result;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
 
 use crate::{
-    command, rust_tests,
+    command, git, nova, rust_tests,
     stage::{Budget, Outcome},
+    tools,
     workspace::Workspace,
 };
 
@@ -29,12 +32,7 @@ const SCHEDULES: (&str, &str) = ("1000", "50000");
 /// Runs the interleaving tests and the cluster simulations. Then checks that the simulation finds every deliberately
 /// injected bug, and that the same seed reproduces the same run.
 pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    let mut schedules = workspace.cargo();
-    schedules
-        .args(["test", "--package", "glimpse-cache", "--lib"])
-        .args(["--features", "shuttle", "schedules"])
-        .env("GLIMPSE_SCHEDULES", budget.select(SCHEDULES));
-    command::run_tests(&mut schedules, 5, &[])?;
+    command::run_tests(&mut schedules_command(workspace, budget), 5, &[])?;
     from_seeds(workspace, CLUSTER_TEST, 1, budget.select(SEEDS), None)?;
     let (seeds, divergences) = budget.select(REPAIR_BUDGET);
     from_seeds(workspace, REPAIR_TEST, 1, seeds, Some(divergences))?;
@@ -61,6 +59,61 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     others.env("RUST_BACKTRACE", "0");
     command::run_tests(&mut others, 7, &names)?;
     Ok(Outcome::Passed)
+}
+
+/// Runs each simulation that otherwise has fixed seeds with seeds derived from the commit.
+pub(crate) fn run_new_seeds(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    let Some(first) = git::head_number(&workspace.root) else {
+        return Ok(Outcome::gap("history", "this is not a git checkout"));
+    };
+    tools::ensure_program("qemu-img", "qemu-utils")?;
+
+    // With 63 seeds or more, every kind of disk loss must occur, which a short run could miss by chance.
+    for (test, option, seeds) in [
+        (CLUSTER_TEST, "", SEEDS),
+        (REPAIR_TEST, " --healing", (24, 200)),
+        (DISK_LOSS_TEST, " --disk-loss", (42, DISK_LOSS_SEEDS.1)),
+    ] {
+        let seeds = budget.select(seeds);
+        let replay =
+            format!("replay with `cargo xtask simulate{option} --seed {first} --seeds {seeds}`");
+        println!("New seeds: {replay}");
+        from_seeds(workspace, test, first.into(), seeds, None).context(replay)?;
+    }
+
+    let mut schedules = schedules_command(workspace, budget);
+    run_with_replay(schedules.env("GLIMPSE_SEED", first.to_string()), 5)?;
+
+    let mut files = workspace.cargo();
+    files
+        .args(["test", "--workspace", "--lib", "--", "--include-ignored"])
+        .args([
+            "disk_faults_never_yield_wrong_bytes",
+            "power_loss_causes_only_misses",
+            nova::QCOW2_TEST,
+        ])
+        .env("GLIMPSE_SEED", first.to_string())
+        .env("GLIMPSE_FAULTS", "1000")
+        .env("GLIMPSE_CRASH_POINTS", "500")
+        .env("GLIMPSE_QCOW2_SEED", first.to_string());
+    run_with_replay(&mut files, 3)?;
+    Ok(Outcome::Passed)
+}
+
+/// Runs tests, and gives their command with its variables both beforehand and in an error.
+fn run_with_replay(tests: &mut Command, at_least: usize) -> Result<()> {
+    let replay = format!("replay with `{}`", command::format_with_variables(tests));
+    println!("New seeds: {replay}");
+    command::run_tests(tests, at_least, &[]).context(replay)
+}
+
+fn schedules_command(workspace: &Workspace, budget: Budget) -> Command {
+    let mut schedules = workspace.cargo();
+    schedules
+        .args(["test", "--package", "glimpse-cache", "--lib"])
+        .args(["--features", "shuttle", "schedules"])
+        .env("GLIMPSE_SCHEDULES", budget.select(SCHEDULES));
+    schedules
 }
 
 /// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the

@@ -57,6 +57,20 @@ pub(crate) enum Kind {
     Tools,
     /// Needs root and Debian.
     Servers,
+    /// Runs only with `--all` or `--stage`, because it can fail for a reason that is older than the change under test.
+    OutsideCi,
+}
+
+impl Kind {
+    /// Whether every run of `.ci/run` includes such a stage.
+    pub(crate) fn always_runs(self) -> bool {
+        matches!(self, Self::Core | Self::Required)
+    }
+
+    /// Whether CI runs such a stage if it has the time.
+    pub(crate) fn is_deferrable(self) -> bool {
+        matches!(self, Self::Tools | Self::Servers)
+    }
 }
 
 /// One stage. Stages named `GROUP-PART` can be selected together as `GROUP`.
@@ -64,12 +78,10 @@ pub(crate) struct Stage {
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
     pub(crate) kind: Kind,
-    /// Expected run time on two cores, until a run on this machine has been recorded.
+    /// Expected run time in CI on two fast cores. A 2 GHz Xeon takes about twice as long.
     pub(crate) seconds: u64,
     /// Expected extra time of the first run on a machine, which installs or builds the stage's tools.
     pub(crate) setup_seconds: u64,
-    /// Path prefixes. CI gives the stage priority when a file with one of them has changed.
-    pub(crate) paths: &'static [&'static str],
     pub(crate) run: fn(&Workspace, Budget) -> Result<Outcome>,
 }
 

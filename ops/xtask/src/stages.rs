@@ -1,30 +1,11 @@
-//! The list of test stages: what each one runs, when it runs, and which paths it covers.
+//! The list of test stages: what each one runs, and when. `ops/xtask/triggers.txt` has their paths.
 
 use crate::{
-    clients, consumers, database, differential, edge, install, lint, manual, openapi, released,
-    rust_tests, servers, simulation,
+    clients, cloud, consumers, database, differential, edge, install, lint, manual, nova, openapi,
+    released, rust_tests, servers, simulation,
     stage::{Kind, Stage},
     stores, tempest, upgrade,
 };
-
-/// The code with which a build talks to an older one.
-const UPGRADE_PATHS: &[&str] = &[
-    "node/api/src/transfer/",
-    "node/cluster/src/",
-    "node/config/src/peer_tls.rs",
-    "node/data/src/copies/",
-    "node/data/src/peers/",
-    "node/host/src/data_dir",
-    "node/mount/src/",
-    "node/protocol/src/rendezvous.rs",
-    "node/src/node/peers.rs",
-    "node/workers/src/replicator/draining.rs",
-    "registry/src/",
-    "replication/",
-    "ops/xtask/src/upgrade.rs",
-    "tests/tests/api/cluster/upgrade",
-    "tests/tests/nova/upgrade.rs",
-];
 
 /// Every stage, in the order of `--all`.
 pub(crate) const STAGES: &[Stage] = &[
@@ -32,19 +13,33 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "unit",
         description: "tests inside the crates",
         kind: Kind::Core,
-        seconds: 120,
-        setup_seconds: 0,
-        paths: &[],
+        seconds: 240,
+        setup_seconds: 240,
         run: rust_tests::run_unit_stage,
     },
     Stage {
         name: "api",
         description: "the node over HTTP",
         kind: Kind::Core,
-        seconds: 240,
+        seconds: 270,
         setup_seconds: 0,
-        paths: &[],
         run: rust_tests::run_api_stage,
+    },
+    Stage {
+        name: "smoke-mount",
+        description: "lazy reads through a real edge and its FUSE mount",
+        kind: Kind::Required,
+        seconds: 15,
+        setup_seconds: 0,
+        run: nova::run_smoke_stage,
+    },
+    Stage {
+        name: "smoke-cluster",
+        description: "kill -9 in a cluster of three nodes",
+        kind: Kind::Required,
+        seconds: 25,
+        setup_seconds: 0,
+        run: rust_tests::run_cluster_smoke_stage,
     },
     Stage {
         name: "lint-code",
@@ -52,7 +47,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Required,
         seconds: 120,
         setup_seconds: 180,
-        paths: &[],
         run: lint::check_code,
     },
     Stage {
@@ -61,7 +55,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Required,
         seconds: 2,
         setup_seconds: 0,
-        paths: &[],
         run: manual::check_links,
     },
     Stage {
@@ -70,7 +63,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Required,
         seconds: 360,
         setup_seconds: 120,
-        paths: &[],
         run: released::run,
     },
     Stage {
@@ -79,15 +71,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 60,
         setup_seconds: 0,
-        paths: &[
-            "node/",
-            "cache/",
-            "registry/",
-            "replication/",
-            "bench/",
-            "tests/src/",
-            "ops/xtask/",
-        ],
         run: lint::check_docs,
     },
     Stage {
@@ -96,8 +79,15 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 10,
         setup_seconds: 120,
-        paths: &["Cargo.lock", "Cargo.toml", "deny.toml"],
         run: lint::check_dependencies,
+    },
+    Stage {
+        name: "lint-workflows",
+        description: "actionlint on the GitHub workflows",
+        kind: Kind::Tools,
+        seconds: 2,
+        setup_seconds: 30,
+        run: crate::release::check_workflows,
     },
     Stage {
         name: "tools",
@@ -105,16 +95,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 240,
         setup_seconds: 30,
-        paths: &[
-            "node/workers/src/jobs/",
-            "node/host/src/tls",
-            "ops/xtask/src/git.rs",
-            "ops/xtask/src/runner.rs",
-            "tests/tests/api/transfer/plugins",
-            "node/cli/src/catalog/",
-            "tests/tests/api/cli/catalog",
-            "tests/tests/api/http/tls.rs",
-        ],
         run: rust_tests::with_tools,
     },
     Stage {
@@ -123,7 +103,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 70,
         setup_seconds: 0,
-        paths: &["bench/"],
         run: rust_tests::run_harness_stage,
     },
     Stage {
@@ -132,18 +111,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 80,
         setup_seconds: 0,
-        paths: &[
-            "node/src/tests/",
-            "node/protocol/src/",
-            "replication/",
-            "registry/src/",
-            "cache/",
-            "node/data/src/",
-            "node/host/src/data_dir",
-            "node/workers/src/",
-            "node/store/src/file",
-            "tests/tests/crash",
-        ],
         run: rust_tests::run_crash_stage,
     },
     Stage {
@@ -152,19 +119,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 150,
         setup_seconds: 0,
-        paths: &[
-            "node/src/tests/",
-            "node/protocol/src/",
-            "replication/src/log",
-            "registry/src/",
-            "cache/",
-            "node/data/src/",
-            "node/host/src/data_dir",
-            "node/src/node",
-            "node/workers/src/reaper",
-            "node/store/src/file",
-            "tests/tests/damage",
-        ],
         run: rust_tests::run_damage_stage,
     },
     Stage {
@@ -173,18 +127,23 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 360,
         setup_seconds: 60,
-        paths: &[
-            "node/data/src/peers/",
-            "node/data/src/records/key_deletion.rs",
-            "replication/",
-            "registry/src/",
-            "cache/",
-            "node/cluster/src/",
-            "node/data/src/copies/",
-            "node/workers/src/",
-            "ops/xtask/src/simulation.rs",
-        ],
         run: simulation::run,
+    },
+    Stage {
+        name: "new-seeds",
+        description: "the simulations with seeds derived from the commit",
+        kind: Kind::OutsideCi,
+        seconds: 360,
+        setup_seconds: 60,
+        run: simulation::run_new_seeds,
+    },
+    Stage {
+        name: "upgrade-8cb8618e",
+        description: "a rolling upgrade under load from release 8cb8618e, with its edge and its mount",
+        kind: Kind::Tools,
+        seconds: 120,
+        setup_seconds: 500,
+        run: upgrade::from_8cb8618e,
     },
     Stage {
         name: "upgrade-a56125f0",
@@ -192,7 +151,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 120,
         setup_seconds: 500,
-        paths: UPGRADE_PATHS,
         run: upgrade::from_a56125f0,
     },
     Stage {
@@ -201,7 +159,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 90,
         setup_seconds: 400,
-        paths: UPGRADE_PATHS,
         run: upgrade::from_8c8fe7e,
     },
     Stage {
@@ -210,23 +167,14 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 60,
         setup_seconds: 360,
-        paths: UPGRADE_PATHS,
         run: upgrade::from_lower_feature_level,
     },
     Stage {
         name: "install",
         description: "cargo install outside the checkout, then an upload and a download",
         kind: Kind::Tools,
-        seconds: 480,
+        seconds: 720,
         setup_seconds: 0,
-        paths: &[
-            "Cargo.toml",
-            ".cargo/",
-            "node/Cargo.toml",
-            "node/src/main.rs",
-            "ops/xtask/src/install.rs",
-            "Cargo.lock",
-        ],
         run: install::run,
     },
     Stage {
@@ -235,17 +183,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 70,
         setup_seconds: 0,
-        paths: &[
-            "node/host/src/values.rs",
-            "node/host/src/timestamp.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "node/http/src/",
-            "node/format/src/",
-            "node/config/src/",
-            "tests/tests/fuzz.rs",
-            "node/digest/",
-        ],
         run: rust_tests::run_fuzz_stage,
     },
     Stage {
@@ -254,18 +191,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 120,
         setup_seconds: 150,
-        paths: &[
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/workers/src/jobs/remote_image.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "node/format/src/",
-            "tests/clients/",
-            "tests/tests/clients",
-            "ops/xtask/src/clients.rs",
-        ],
         run: clients::run,
     },
     Stage {
@@ -274,14 +199,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 180,
         setup_seconds: 150,
-        paths: &[
-            "node/http/console/",
-            "node/http/src/admin",
-            "node/src/admin",
-            "node/edge/src/admin",
-            "node/data/src/peers/reports.rs",
-            "tests/console/",
-        ],
         run: crate::console::run,
     },
     Stage {
@@ -290,16 +207,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 160,
         setup_seconds: 40,
-        paths: &[
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/workers/src/jobs/remote_image.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "tests/tests/openapi.rs",
-            "ops/xtask/src/openapi.rs",
-        ],
         run: openapi::run,
     },
     Stage {
@@ -308,24 +215,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 180,
         setup_seconds: 120,
-        paths: &[
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/workers/src/jobs/remote_image.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "node/auth/src/policy/",
-            "node/client/src/",
-            "node/config/src/cloud",
-            "tests/differential/",
-            "tests/tests/replicate.rs",
-            "node/text/",
-            "tests/libraries/",
-            "tests/tests/libraries.rs",
-            "node/cli/src/from_glance/",
-            "ops/xtask/src/differential.rs",
-        ],
         run: differential::run,
     },
     Stage {
@@ -334,16 +223,23 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Tools,
         seconds: 300,
         setup_seconds: 120,
-        paths: &[
-            "node/api/src/authorize.rs",
-            "node/api/src/images",
-            "node/api/src/metadefs",
-            "node/api/src/tasks.rs",
-            "node/auth/src/policy/",
-            "tests/authorization/",
-            "ops/xtask/src/differential.rs",
-        ],
         run: differential::run_authorization_stage,
+    },
+    Stage {
+        name: "metadefs",
+        description: "loads the metadata definitions that Glance ships",
+        kind: Kind::Tools,
+        seconds: 10,
+        setup_seconds: 120,
+        run: rust_tests::run_metadefs_stage,
+    },
+    Stage {
+        name: "root",
+        description: "the unit and API tests that need root",
+        kind: Kind::Servers,
+        seconds: 10,
+        setup_seconds: 0,
+        run: servers::run_root_stage,
     },
     Stage {
         name: "full-disk",
@@ -351,21 +247,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 30,
         setup_seconds: 0,
-        paths: &[
-            "node/src/tests/",
-            "node/protocol/src/",
-            "cache/",
-            "replication/src/log",
-            "replication/src/core/disk_space.rs",
-            "registry/src/deferred_writes.rs",
-            "registry/src/disk_budget.rs",
-            "registry/src/store.rs",
-            "node/data/src/",
-            "node/host/src/data_dir",
-            "node/store/src/file",
-            "tests/tests/full_disk.rs",
-            "tests/tests/full_disk/",
-        ],
         run: servers::run_full_disk_stage,
     },
     Stage {
@@ -374,18 +255,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 170,
         setup_seconds: 20,
-        paths: &[
-            "node/data/src/peers/",
-            "node/config/src/peer_tls.rs",
-            "node/workers/src/replicator/draining.rs",
-            "node/src/node/peers.rs",
-            "node/protocol/src/rendezvous.rs",
-            "replication/",
-            "registry/src/",
-            "node/cluster/src/",
-            "tests/tests/chaos",
-            "ops/xtask/src/servers.rs",
-        ],
         run: servers::run_chaos_stage,
     },
     Stage {
@@ -394,7 +263,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 40,
         setup_seconds: 0,
-        paths: &["node/edge/src/", "bench/src/rows/edge/"],
         run: servers::run_site_stage,
     },
     Stage {
@@ -403,23 +271,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 90,
         setup_seconds: 90,
-        paths: &[
-            "README.md",
-            "docs/install.md",
-            "docs/cluster.md",
-            "docs/backup.md",
-            "docs/upgrade.md",
-            "docs/edge.md",
-            "node/cli/src/",
-            "node/src/cli/",
-            "node/src/backup",
-            "node/config/src/",
-            "node/cluster/src/",
-            "ops/glimpse.example.toml",
-            "ops/glimpse.service",
-            "tests/manual/",
-            "ops/xtask/src/manual.rs",
-        ],
         run: manual::run,
     },
     Stage {
@@ -428,17 +279,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 240,
         setup_seconds: 740,
-        paths: &[
-            "docs/reference/containers.md",
-            "docs/install.md",
-            "docs/upgrade.md",
-            "node/src/systemd.rs",
-            "ops/glimpse",
-            "ops/helm/",
-            "ops/package/",
-            "ops/xtask/src/package.rs",
-            "tests/package/",
-        ],
         run: crate::package::run,
     },
     Stage {
@@ -447,15 +287,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 90,
         setup_seconds: 60,
-        paths: &[
-            "docs/runbooks.md",
-            "node/host/src/metrics",
-            "node/host/src/telemetry",
-            "node/http/src/serve/",
-            "ops/grafana/",
-            "ops/prometheus/",
-            "tests/monitoring/",
-        ],
         run: crate::monitoring::run,
     },
     Stage {
@@ -464,17 +295,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 90,
         setup_seconds: 90,
-        paths: &[
-            "node/keystone/",
-            "node/src/cli/",
-            "node/auth/src/",
-            "node/client/src/",
-            "node/config/src/cloud",
-            "node/cli/src/",
-            "tests/keystone/",
-            "tests/tests/keystone",
-            "ops/xtask/src/servers.rs",
-        ],
         run: servers::run_keystone_stage,
     },
     Stage {
@@ -483,7 +303,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 100,
         setup_seconds: 90,
-        paths: &["node/keystone/", "node/auth/src/", "tests/tests/soak"],
         run: servers::run_soak_stage,
     },
     Stage {
@@ -492,13 +311,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 120,
         setup_seconds: 240,
-        paths: &[
-            "node/keystone/",
-            "node/edge/src/",
-            "tests/edge/",
-            "tests/tests/edge",
-            "ops/xtask/src/edge.rs",
-        ],
         run: edge::run,
     },
     Stage {
@@ -507,43 +319,71 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 50,
         setup_seconds: 60,
-        paths: &["node/edge/src/", "tests/boot/", "tests/tests/boot.rs"],
         run: servers::run_boot_stage,
     },
     Stage {
-        name: "nova",
-        description: "FUSE mounts; Debian boots from Nova's disks on seeded and lazy images; an edge killed",
+        name: "nova-mount",
+        description: "the FUSE mounts; lazy and converted images; outages",
         kind: Kind::Servers,
-        seconds: 600,
-        setup_seconds: 360,
-        paths: &[
-            "node/edge/src/",
-            "node/mount/",
-            "node/src/cli/mount.rs",
-            "node/config/src/sections/nova.rs",
-            "tests/boot/",
-            "tests/nova/",
-            "tests/tests/nova/",
-        ],
-        run: servers::run_nova_stage,
+        seconds: 200,
+        setup_seconds: 20,
+        run: nova::run_mount_stage,
     },
     Stage {
-        name: "cloud",
-        description: "Nova, libvirt and Cinder on two compute hosts with edges: Tempest, a server's life, outages",
+        name: "nova-guests",
+        description: "Debian boots from Nova's disks on seeded and lazy images; an edge killed",
         kind: Kind::Servers,
-        seconds: 1300,
+        seconds: 300,
+        setup_seconds: 360,
+        run: nova::run_guests_stage,
+    },
+    Stage {
+        name: "nova-qcow2",
+        description: "the qcow2 reader against qemu-img, on generated files",
+        kind: Kind::Tools,
+        seconds: 150,
+        setup_seconds: 20,
+        run: nova::run_qcow2_stage,
+    },
+    Stage {
+        name: "cloud-tempest",
+        description: "in a real cloud: Tempest's compute image tests",
+        kind: Kind::Servers,
+        seconds: 350,
         setup_seconds: 200,
-        paths: &[
-            "node/edge/src/",
-            "node/mount/",
-            "node/src/cli/mount.rs",
-            "node/config/src/sections/nova",
-            "ops/xtask/src/cloud.rs",
-            "tests/cloud/",
-            "docs/openstack.md",
-            "docs/daily.md",
-        ],
-        run: crate::cloud::run,
+        run: cloud::run_tempest_stage,
+    },
+    Stage {
+        name: "cloud-life",
+        description: "in a real cloud: a server's life and its migrations",
+        kind: Kind::Servers,
+        seconds: 450,
+        setup_seconds: 200,
+        run: cloud::run_life_stage,
+    },
+    Stage {
+        name: "cloud-outages",
+        description: "in a real cloud: boots during outages; Nova's other kinds of disk",
+        kind: Kind::Servers,
+        seconds: 350,
+        setup_seconds: 200,
+        run: cloud::run_outages_stage,
+    },
+    Stage {
+        name: "cloud-guests",
+        description: "in a real cloud: guests read while the mount and the edge are killed or upgraded",
+        kind: Kind::Servers,
+        seconds: 300,
+        setup_seconds: 200,
+        run: cloud::run_guests_stage,
+    },
+    Stage {
+        name: "cloud-manual",
+        description: "in a real cloud: the manual's shell blocks, and the catalog",
+        kind: Kind::Servers,
+        seconds: 250,
+        setup_seconds: 200,
+        run: cloud::run_manual_stage,
     },
     Stage {
         name: "database-mariadb",
@@ -551,14 +391,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 200,
         setup_seconds: 150,
-        paths: &[
-            "registry/sql/",
-            "node/src/migration/",
-            "node/src/backup",
-            "tests/servers/mariadb.sh",
-            "tests/tests/database/",
-            "ops/xtask/src/database.rs",
-        ],
         run: database::run_mariadb_stage,
     },
     Stage {
@@ -567,16 +399,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 240,
         setup_seconds: 180,
-        paths: &[
-            "node/notify/",
-            "node/workers/src/notifier",
-            "node/cli/src/from_glance/notifications.rs",
-            "registry/src/events/",
-            "registry/src/machine/",
-            "registry/sql/",
-            "tests/notifications/",
-            "ops/xtask/src/notifications.rs",
-        ],
         run: crate::notifications::run,
     },
     Stage {
@@ -585,12 +407,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 140,
         setup_seconds: 150,
-        paths: &[
-            "registry/sql/",
-            "tests/servers/mariadb.sh",
-            "tests/tests/database/",
-            "ops/xtask/src/database.rs",
-        ],
         run: database::run_galera_stage,
     },
     Stage {
@@ -599,14 +415,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 360,
         setup_seconds: 240,
-        paths: &[
-            "node/keystone/",
-            "node/store/",
-            "node/data/src/stores",
-            "tests/servers/",
-            "tests/tests/stores/",
-            "ops/xtask/src/stores.rs",
-        ],
         run: stores::run,
     },
     Stage {
@@ -615,13 +423,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 120,
         setup_seconds: 300,
-        paths: &[
-            "node/keystone/",
-            "node/store/",
-            "node/data/src/stores",
-            "tests/tests/stores/glance_interop.rs",
-            "ops/xtask/src/stores.rs",
-        ],
         run: stores::run_exchange_stage,
     },
     Stage {
@@ -630,19 +431,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 200,
         setup_seconds: 300,
-        paths: &[
-            "node/keystone/",
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "node/workers/src/jobs/",
-            "node/auth/src/policy/",
-            "node/cli/src/from_glance/",
-            "tests/tempest/",
-            "ops/xtask/src/tempest.rs",
-        ],
         run: tempest::run_strict_suite,
     },
     Stage {
@@ -651,17 +439,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 180,
         setup_seconds: 300,
-        paths: &[
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/workers/src/jobs/remote_image.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "registry/sql/",
-            "tests/tempest/",
-            "ops/xtask/src/tempest.rs",
-        ],
         run: tempest::run_lax_suite,
     },
     Stage {
@@ -670,12 +447,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 70,
         setup_seconds: 300,
-        paths: &[
-            "node/format/src/",
-            "node/workers/src/jobs/",
-            "tests/tempest/",
-            "ops/xtask/src/tempest.rs",
-        ],
         run: tempest::run_formats_suite,
     },
     Stage {
@@ -684,50 +455,6 @@ pub(crate) const STAGES: &[Stage] = &[
         kind: Kind::Servers,
         seconds: 260,
         setup_seconds: 540,
-        paths: &[
-            "node/keystone/",
-            "node/http/src/",
-            "node/host/src/timestamp.rs",
-            "node/data/src/download/open.rs",
-            "node/workers/src/jobs/remote_image.rs",
-            "node/api/src/",
-            "node/protocol/src/",
-            "node/auth/src/policy/",
-            "node/store/src/rbd",
-            "registry/sql/",
-            "tests/consumers/",
-            "ops/xtask/src/consumers.rs",
-        ],
         run: consumers::run,
     },
 ];
-
-#[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::STAGES;
-
-    /// A path that was renamed would silently stop selecting its stage.
-    #[test]
-    fn every_ci_stage_trigger_path_exists() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        for stage in STAGES {
-            for (index, path) in stage.paths.iter().enumerate() {
-                assert!(
-                    !stage.paths[..index].contains(path),
-                    "stage {} names {path} twice",
-                    stage.name
-                );
-                let (folder, prefix) = path.rsplit_once('/').unwrap_or(("", path));
-                let mut entries = root.join(folder).read_dir().into_iter().flatten().flatten();
-                let found = entries.any(|it| it.file_name().to_string_lossy().starts_with(prefix));
-                assert!(
-                    found,
-                    "stage {} names {path}, which does not exist",
-                    stage.name
-                );
-            }
-        }
-    }
-}

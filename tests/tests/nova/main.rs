@@ -1,6 +1,7 @@
 //! Tests that need FUSE, root, qemu-img, QEMU or Nova: the mounts, and Nova's image cache as an edge fills it.
 //!
-//! Stage `nova` runs them, except for `upgrade`, and provides what `prepared` returns.
+//! Stages `nova-mount` and `nova-guests` run them, except for `upgrade`. Only the modules of `nova-guests`
+//! (`ops/xtask/src/nova.rs`) get Nova and QEMU.
 
 mod boots;
 mod cache_manager;
