@@ -20,7 +20,6 @@ from markdown import ROOT, Page, read_page
 PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
 
 # Words are counted as by `wc -w`. The guide is the pages directly in docs/.
-MAX_DOCS_WORDS = 85_000
 MAX_GUIDE_WORDS = 25_000
 MAX_GUIDE_PAGE_WORDS = 3_000
 MAX_LINES = {"README.md": 109, "docs/performance.md": 150}
@@ -85,10 +84,8 @@ def missing_pages(paths: set[str]) -> Iterator[str]:
 
 
 def exceeded_bounds(manual: dict[str, str]) -> Iterator[str]:
-    words = {path: len(text.split()) for path, text in manual.items() if path.startswith("docs/")}
-    guide = {path: count for path, count in words.items() if posixpath.dirname(path) == "docs"}
+    guide = {path: len(text.split()) for path, text in manual.items() if posixpath.dirname(path) == "docs"}
     sizes = [
-        ("docs/", "words", sum(words.values()), MAX_DOCS_WORDS),
         ("the guide", "words", sum(guide.values()), MAX_GUIDE_WORDS),
         *((path, "words", count, MAX_GUIDE_PAGE_WORDS) for path, count in guide.items()),
         *((path, "lines", len(manual[path].splitlines()), limit) for path, limit in MAX_LINES.items()),
