@@ -1,4 +1,4 @@
-# The values of the chart. ops/helm/README.md describes how to use it.
+# The values of the chart. docs/helm.md describes how to use it.
 
 image:
   # No image is published. Push the one that `cargo xtask package` builds to your registry, and name it here.
