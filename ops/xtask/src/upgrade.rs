@@ -17,15 +17,22 @@ use crate::{
 
 const RELEASE_8C8FE7E: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
 const RELEASE_A56125F0: &str = "a56125f051d064c459477d70295593ab1496a33c";
+const RELEASE_8CB8618E: &str = "8cb8618e8c6a4ce8f9918b40b725dd16936d59f4";
 
 /// The release from which stage `package` upgrades.
-pub(crate) const LAST_RELEASE: &str = RELEASE_A56125F0;
+pub(crate) const LAST_RELEASE: &str = RELEASE_8CB8618E;
 
 /// A commit with a lower feature level. In a cluster with that version, this build must refuse newer commands.
 const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
 /// Selects the API tests that run against every release.
 const EVERY_RELEASE: &str = "upgrade::from_release";
+
+/// Selects the tests that run against a56125f0 and every later release.
+const SINCE_A56125F0: &str = "upgrade::since_a56125f0";
+
+/// Selects the tests that run against 8cb8618e and every later release.
+const SINCE_8CB8618E: &str = "upgrade::since_8cb8618e";
 
 pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, RELEASE_8C8FE7E, |before| {
@@ -37,14 +44,16 @@ pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Out
 
 pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     with_binary(workspace, RELEASE_A56125F0, |before| {
-        let filters = [EVERY_RELEASE, "upgrade::from_a56125f0"];
+        run_tests(workspace, before, "api", &[EVERY_RELEASE, SINCE_A56125F0])?;
+        run_mount_tests(workspace, before, &[SINCE_A56125F0])
+    })
+}
+
+pub(crate) fn from_8cb8618e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    with_binary(workspace, RELEASE_8CB8618E, |before| {
+        let filters = [EVERY_RELEASE, SINCE_A56125F0, SINCE_8CB8618E];
         run_tests(workspace, before, "api", &filters)?;
-        if !tools::can_mount_fuse() {
-            return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
-        }
-        tools::ensure_program("qemu-img", "qemu-utils")?;
-        run_tests(workspace, before, "nova", &["upgrade::"])?;
-        Ok(Outcome::Passed)
+        run_mount_tests(workspace, before, &[SINCE_A56125F0, SINCE_8CB8618E])
     })
 }
 
@@ -75,6 +84,15 @@ pub(crate) fn with_binary(
     test(&before)
 }
 
+fn run_mount_tests(workspace: &Workspace, before: &Path, filters: &[&str]) -> Result<Outcome> {
+    if !tools::can_mount_fuse() {
+        return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
+    }
+    tools::ensure_program("qemu-img", "qemu-utils")?;
+    run_tests(workspace, before, "nova", filters)?;
+    Ok(Outcome::Passed)
+}
+
 /// Runs the tests of one test binary that `filters` select. Each filter must select a test.
 fn run_tests(workspace: &Workspace, before: &Path, program: &str, filters: &[&str]) -> Result<()> {
     let mut tests = rust_tests::black_box_command(workspace);
@@ -98,7 +116,8 @@ fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
     cargo
         .current_dir(&source)
-        .args(["build", "--quiet", "--bin", "glimpse", "--target-dir"])
+        .args(["build", "--locked", "--quiet", "--bin", "glimpse"])
+        .arg("--target-dir")
         .arg(folder.join("build"))
         .env("CARGO_INCREMENTAL", "0");
     command::run(&mut cargo)?;

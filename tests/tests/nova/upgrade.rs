@@ -50,7 +50,8 @@ impl OldMount {
 impl Drop for OldMount {
     fn drop(&mut self) {
         let mut umount = std::process::Command::new("umount");
-        umount.arg("--lazy").arg(&self.directory);
+        // `--force` ends the connection, so that no standby outlives a failed test.
+        umount.args(["--force", "--lazy"]).arg(&self.directory);
         umount.stderr(Stdio::null()).status().ok();
     }
 }
@@ -81,6 +82,16 @@ impl Disk {
         let block = block.await.unwrap().unwrap();
         assert!(block == self.data[offset..offset + 4096], "step {step}");
     }
+
+    /// Keeps reading until the edge has replaced the link at `entry` with the complete file.
+    async fn wait_for_completion(&self, entry: &Path) {
+        eventually("a file replaces the link", async || {
+            self.read(0).await;
+            entry.symlink_metadata().ok()?.is_file().then_some(())
+        })
+        .await;
+        assert!(fs::read(entry).unwrap() == self.data);
+    }
 }
 
 async fn upload(node: &Node, name: &str, seed: u64) -> (String, Bytes) {
@@ -90,6 +101,42 @@ async fn upload(node: &Node, name: &str, seed: u64) -> (String, Bytes) {
     (id, data)
 }
 
+/// Returns the image's ID and the raw disk.
+async fn upload_lazy_qcow2(node: &Node, seed: u64) -> (String, Bytes) {
+    let data = random_bytes(24 * MIB, seed);
+    let attributes = json!({"name": "lazy", "visibility": "public", "disk_format": "qcow2"});
+    let image = to_qcow2(&data, "-c");
+    (node.client().create_active(attributes, image).await, data)
+}
+
+fn old_setup(setup: Setup) -> Setup {
+    setup
+        .binary(&earlier_binary())
+        .set("limits.max_lateness", "0s")
+}
+
+fn url(node: &Node) -> String {
+    format!("http://{}", node.address())
+}
+
+/// Starts the release's edge and its mount for Nova. Until it restarts, the edge fetches only what is read.
+async fn start_old_host(nova: &Compute, nodes: &[Node]) -> (Node, OldMount) {
+    let rules = "rules = [{ name = 'lazy', mode = 'lazy' }]";
+    let mut edge = edge_setup(old_setup(Setup::on_disk()), nova, rules)
+        .set("cache.size", "256MiB")
+        .set("edge.upstream", url(&nodes[0]))
+        .set("edge.fallbacks", Vec::from_iter(nodes[1..].iter().map(url)))
+        .set("edge.nova.poll_interval", "500ms")
+        .set("edge.nova.completion_delay", "1h")
+        .prepare();
+
+    let view = nova.instances().join(".glimpse/view");
+    let arguments = ["mount", "--nova", "--config", "glimpse.toml"];
+    let mount = OldMount::start(&edge, view, &arguments).await;
+    edge.restart().await;
+    (edge, mount)
+}
+
 async fn upgrade(node: &mut Node) {
     node.stop().await;
     node.set_binary(None);
@@ -97,31 +144,18 @@ async fn upgrade(node: &mut Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs FUSE and an earlier binary: cargo xtask test --stage upgrade"]
-async fn old_mounts_serve_open_disks_through_upgrade() {
-    let before = earlier_binary();
-    let setup = |setup: Setup| setup.binary(&before).set("limits.max_lateness", "0s");
+#[ignore = "needs FUSE, Linux 6.9 and an earlier binary: cargo xtask test --stage upgrade"]
+async fn since_a56125f0_old_mounts_serve_open_disks_through_upgrade() {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let member = |number| {
-        let member = setup(Setup::new()).member(&ports, number);
+        let member = old_setup(Setup::new()).member(&ports, number);
         member.set("registry.election_ticks", 30).start()
     };
     let mut nodes = join_all((0..3).map(member)).await;
-    let url = |node: &Node| format!("http://{}", node.address());
 
     let nova = Compute::new(true);
-    let rules = "rules = [{ name = 'lazy', mode = 'lazy' }]";
-    let mut edge = edge_setup(setup(Setup::on_disk()), &nova, rules)
-        .set("cache.size", "256MiB")
-        .set("edge.upstream", url(&nodes[0]))
-        .set("edge.fallbacks", Vec::from_iter(nodes[1..].iter().map(url)))
-        .set("edge.nova.poll_interval", "500ms")
-        .set("edge.nova.completion_delay", "1h")
-        .prepare();
-    let view = nova.instances().join(".glimpse/view");
-    let arguments = ["mount", "--nova", "--config", "glimpse.toml"];
-    let mut nova_mount = OldMount::start(&edge, view, &arguments).await;
-    edge.restart().await;
+    let (mut edge, mut nova_mount) = start_old_host(&nova, &nodes).await;
+    let release = edge.admin().get("/status").await.expect(200).json();
     let directory = edge.folder().join("mnt");
     fs::create_dir(&directory).unwrap();
     let arguments = ["mount", "mnt", "--refresh", "1", "--endpoint", &url(&edge)];
@@ -150,26 +184,52 @@ async fn old_mounts_serve_open_disks_through_upgrade() {
     // The new edge offers a new image through the old mount, and completes the image that the old edge began.
     let (id, data) = upload(&nodes[2], "lazy", 3).await;
     Disk::open(&nova.entry(&id), data).await.read(0).await;
-    let data = random_bytes(4 * MIB, 4);
-    let attributes = json!({"name": "lazy", "visibility": "public", "disk_format": "qcow2"});
-    let id = nodes[2]
-        .client()
-        .create_active(attributes, to_qcow2(&data, "-c"))
-        .await;
+    let (id, data) = upload_lazy_qcow2(&nodes[2], 4).await;
     Disk::open(&nova.entry(&id), data).await.read(0).await;
     let doctor = edge.command(&["doctor"]).await.stdout;
-    assert!(doctor.contains("has no standby"), "{doctor}");
+    let lacks_standby = release["version"] == "0.1.0";
+    assert_eq!(doctor.contains("has no standby"), lacks_standby, "{doctor}");
     edge.stop().await;
     edge.configure("edge.nova.completion_delay", "0s");
     edge.restart().await;
-    let entry = nova.entry(&lazy_id);
-    eventually("a file replaces the link", async || {
-        lazy.read(0).await;
-        entry.symlink_metadata().ok()?.is_file().then_some(())
-    })
-    .await;
-    assert!(fs::read(&entry).unwrap() == lazy.data);
+    lazy.wait_for_completion(&nova.entry(&lazy_id)).await;
     for mount in [&mut nova_mount, &mut api_mount] {
         assert!(mount.process.try_wait().unwrap().is_none());
     }
+}
+
+/// Each version completes the raw and the qcow2 image that the other began. Only the edge's binary changes.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs FUSE and an earlier binary: cargo xtask test --stage upgrade"]
+async fn since_8cb8618e_half_filled_images_survive_upgrade_and_rollback() {
+    let before = earlier_binary();
+    let nodes = [old_setup(Setup::new()).start().await];
+    let nova = Compute::new(true);
+    let (mut edge, mut mount) = start_old_host(&nova, &nodes).await;
+
+    for (seed, binary) in [(10, None), (20, Some(&*before))] {
+        let raw = upload(&nodes[0], "lazy", seed).await;
+        let qcow2 = upload_lazy_qcow2(&nodes[0], seed + 1).await;
+        let mut disks = Vec::new();
+        for (id, data) in [raw, qcow2] {
+            let entry = nova.entry(&id);
+            let disk = Disk::open(&entry, data).await;
+            disk.read(0).await;
+            disks.push((entry, disk));
+        }
+
+        assert!(edge.stop().await.success());
+        for (entry, _) in &disks {
+            assert!(entry.is_symlink(), "the image is already complete");
+        }
+        edge.set_binary(binary);
+        edge.restart().await;
+
+        for (entry, disk) in &disks {
+            disk.read(1).await;
+            disk.wait_for_completion(entry).await;
+            disk.read(2).await;
+        }
+    }
+    assert!(mount.process.try_wait().unwrap().is_none());
 }

@@ -1,12 +1,14 @@
 //! Tests for rolling upgrades, in which nodes of an earlier version and of this build form one cluster.
 //!
-//! The `upgrade` stages select these tests by the start of their names: `from_a_release` runs against every release.
+//! The `upgrade` stages select these tests by the start of their names: `from_release` runs against every release,
+//! `from_COMMIT` against that release, and `since_COMMIT` against that release and all later ones.
 
 mod load;
 
 use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
 
+use self::load::{ROLLING_UPGRADE, Step, upgrade_under_load};
 use crate::{
     cluster::{
         durable_uploads::nodes_with_copy,
@@ -75,14 +77,25 @@ async fn from_release_rolling_upgrade_can_roll_back() {
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn from_release_shared_store_upgrade_stays_available() {
     let shared = tempfile::tempdir().unwrap();
-    load::upgrade_under_load(false, || setup(shared.path())).await;
+    upgrade_under_load(ROLLING_UPGRADE, false, || setup(shared.path())).await;
 }
 
 /// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_a56125f0_local_disk_upgrade_stays_available() {
-    load::upgrade_under_load(true, || with_long_election_timeout(Setup::new())).await;
+async fn since_a56125f0_local_disk_upgrade_stays_available() {
+    upgrade_under_load(ROLLING_UPGRADE, true, || {
+        with_long_election_timeout(Setup::new())
+    })
+    .await;
+}
+
+/// The release has the feature level and the formats of this build, so a rollback needs no snapshot.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn since_8cb8618e_finished_upgrade_rolls_back_under_load() {
+    let steps = [[0, 1, 2].map(Step::Upgrade), [0, 1, 2].map(Step::RollBack)].concat();
+    upgrade_under_load(&steps, true, || with_long_election_timeout(Setup::new())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -97,17 +110,23 @@ async fn from_release_cluster_status_shows_each_build() {
     nodes[0].set_binary(None);
     nodes[0].restart().await;
     let own = nodes[0].admin().get("/status").await.expect(200).json();
+    // Version 0.1.0 reports no commit.
+    let old = nodes[1].admin().get("/status").await.expect(200).json();
+    assert_eq!(old["commit"].is_null(), old["version"] == "0.1.0");
+    assert_ne!(old["version"], own["version"]);
+
     for leader in ["node-0", "node-1"] {
         transfer_leadership(&nodes[0], leader).await;
-        let listed = eventually("the new version is registered", async || {
+        let listed = eventually("both versions are registered", async || {
             let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
             let status: Value = serde_json::from_str(&output.stdout).ok()?;
-            (status["nodes"][0]["version"] == own["version"]).then(|| status["nodes"].clone())
+            let listed = &status["nodes"];
+            (listed[0]["version"] == own["version"] && listed[1]["version"] == old["version"])
+                .then(|| listed.clone())
         })
         .await;
         assert_eq!(listed[0]["commit"], own["commit"]);
-        assert_ne!(listed[1]["version"], own["version"]);
-        assert_eq!(listed[1]["commit"], Value::Null);
+        assert_eq!(listed[1]["commit"], old["commit"]);
     }
 }
 

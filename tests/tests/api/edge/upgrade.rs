@@ -1,14 +1,14 @@
-//! Tests for a site in which an edge of a release runs among edges of this build.
+//! Tests for an edge of a release that runs among edges of this build, or is upgraded to this build.
 
 use futures_util::future::join_all;
-use glimpse_tests::{TestAuthority, earlier_binary};
+use glimpse_tests::{Setup, TestAuthority, earlier_binary};
 
 use super::{
     MIB, UpstreamNode,
     large_site::{free_addresses, member_setup, wait_for_all},
     owner_client,
     site::fetched_by,
-    wait_for_download_status,
+    wait_for_download_status, wait_for_offline_state,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,5 +37,37 @@ async fn from_release_edge_works_in_mixed_site() {
     upstream.admin().remove(&id).await.expect(204);
     for edge in &edges {
         wait_for_download_status(&owner_client(edge), &id, 404).await;
+    }
+}
+
+/// Upgrades an edge and its single upstream node, rolls both back and upgrades them again. Only the binaries change.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
+async fn since_8cb8618e_edge_keeps_cache_through_upgrade_and_rollback() {
+    let before = earlier_binary();
+    let setup = |setup: Setup| setup.binary(&before).set("limits.max_lateness", "0s");
+    let mut upstream = UpstreamNode::from_setup(setup(Setup::trusted())).await;
+    let mut edge = setup(upstream.edge_setup()).start().await;
+    let mut images = Vec::new();
+
+    for (seed, binary) in [(1, None), (2, Some(&*before)), (3, None)] {
+        let (id, data) = upstream.upload_image(2 * MIB, seed).await;
+        assert!(owner_client(&edge).download(&id).await.expect(200).body == data);
+        images.push((id, data));
+
+        // Without its link, the edge can serve only the chunks and authorizations that the other version has stored.
+        upstream.cut_link(&edge).await;
+        for node in [&mut edge, &mut upstream.node] {
+            assert!(node.stop().await.success());
+            node.set_binary(binary);
+            node.restart().await;
+        }
+        wait_for_offline_state(&edge, true).await;
+        for node in [&edge, &upstream.node] {
+            for (id, data) in &images {
+                assert!(owner_client(node).download(id).await.expect(200).body == *data);
+            }
+        }
+        upstream.restore_link(&edge).await;
     }
 }

@@ -2,9 +2,12 @@
 //!
 //! The manual promises that the cluster keeps serving, so any failed request fails the test.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
+use std::{
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -26,9 +29,25 @@ const WRITERS: usize = 3;
 /// How many images the writers must finish in each state of the cluster.
 const IMAGES_PER_STEP: usize = 8;
 
-/// The key of the workers' CPU throttle, which is off in the earlier binary. A release keeps throttling its reaper
+/// The key of the workers' CPU throttle, which is off in version 0.1.0. That version keeps throttling its reaper
 /// after SIGTERM and waits for a whole batch of removals, so on a busy machine it times out and exits with an error.
 const CPU_THROTTLE: &str = "workers.break_under_load";
+
+/// Restarts the node with this number.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step {
+    Upgrade(usize),
+    RollBack(usize),
+}
+
+/// Upgrades three nodes one by one, and rolls the first one back once.
+pub(super) const ROLLING_UPGRADE: &[Step] = &[
+    Step::Upgrade(0),
+    Step::RollBack(0),
+    Step::Upgrade(0),
+    Step::Upgrade(1),
+    Step::Upgrade(2),
+];
 
 /// The load balancer and the record of what the cluster has acknowledged.
 struct Load {
@@ -123,15 +142,23 @@ async fn start_edge(nodes: &[Node]) -> Node {
         .await
 }
 
-/// Upgrades three nodes of the earlier binary one by one, and rolls the first one back once.
-pub(super) async fn upgrade_under_load(has_local_disks: bool, setup: impl Fn() -> Setup) {
+/// Takes three nodes of the earlier binary through `steps`. Their configuration changes only for version 0.1.0.
+pub(super) async fn upgrade_under_load(
+    steps: &[Step],
+    has_local_disks: bool,
+    setup: impl Fn() -> Setup,
+) {
     let before = earlier_binary();
+    let version = Command::new(&before).arg("-V").output().unwrap().stdout;
+    let has_throttle_bug = version.ends_with(b" 0.1.0\n");
     // Load shedding is off, so that a busy machine does not make a node refuse downloads.
     let mut nodes = start_members(3, || {
-        setup()
-            .binary(&before)
-            .set("limits.max_lateness", "0s")
-            .set(CPU_THROTTLE, 0)
+        let setup = setup().binary(&before).set("limits.max_lateness", "0s");
+        if has_throttle_bug {
+            setup.set(CPU_THROTTLE, 0)
+        } else {
+            setup
+        }
     })
     .await;
     if has_local_disks {
@@ -155,20 +182,20 @@ pub(super) async fn upgrade_under_load(has_local_disks: bool, setup: impl Fn() -
     clients.spawn(Arc::clone(&load).read(None));
     clients.spawn(Arc::clone(&load).read(Some(edge.client())));
 
-    for (number, binary) in [
-        (0, None),
-        (0, Some(&*before)),
-        (0, None),
-        (1, None),
-        (2, None),
-    ] {
+    for step in steps {
+        let (number, binary) = match *step {
+            Step::Upgrade(number) => (number, None),
+            Step::RollBack(number) => (number, Some(&*before)),
+        };
         let out_of_balancer = load.nodes[number].write().await;
         assert!(nodes[number].stop().await.success());
         assert!(!nodes[number].log().contains("aborted workers"));
         let step = format!("while node {number} is down");
         load.wait_for_progress(&mut clients, &step).await;
         nodes[number].set_binary(binary);
-        nodes[number].configure(CPU_THROTTLE, if binary.is_some() { 0 } else { 1000 });
+        if has_throttle_bug {
+            nodes[number].configure(CPU_THROTTLE, if binary.is_some() { 0 } else { 1000 });
+        }
         nodes[number].restart().await;
         drop(out_of_balancer);
         let step = format!("after node {number} has started with {binary:?}");
