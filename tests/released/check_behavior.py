@@ -1,0 +1,121 @@
+"""Checks that a build keeps the defaults, the exit codes and the labels of text output of each release."""
+
+import argparse
+import contextlib
+import os
+import signal
+import sys
+import tempfile
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import behavior_defaults
+import behavior_edge
+import behavior_node
+import behavior_registry
+from behavior import FILES, Behavior, difference
+from releases import Release, all_releases
+from results import Results, StepError
+from sandbox import Sandbox, die_with_parent
+
+RELEASES_WITHOUT_FILES = ("8c8fe7e", "a56125f0")
+RECORDING_RUNS = 3
+CONCURRENT_SCENARIOS = 4
+# The longest come first.
+SCENARIOS = (
+    behavior_node.observe_node,
+    behavior_registry.observe_cluster,
+    behavior_registry.observe_database,
+    behavior_edge.observe_edge,
+    behavior_defaults.observe_flags,
+    behavior_node.observe_without_server,
+    behavior_registry.observe_snapshots,
+    behavior_node.observe_catalog,
+    behavior_defaults.observe_configuration,
+    behavior_defaults.observe_policy,
+    behavior_defaults.observe_chart,
+)
+
+
+@contextlib.contextmanager
+def private_sandbox(binary):
+    """Yields a Sandbox that needs no lock, because the scenarios use neither fixtures nor fixed ports."""
+    with contextlib.ExitStack() as stack:
+        # Every build accepts the configuration files of the first release.
+        sandbox = Sandbox(binary, Release("8c8fe7e"), stack)
+        # TMPDIR may be too long for the path of a socket.
+        sandbox.root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="glimpse-behavior-", dir="/tmp")))
+        yield sandbox
+
+
+def run_scenario(binary, recordings, scenario):
+    behavior, results = Behavior(recordings), Results()
+    results.label = scenario.__name__
+    with results.guard(), private_sandbox(binary) as sandbox:
+        scenario(sandbox, behavior)
+    return behavior.files, results.failed
+
+
+def observe(results, binary, recordings=()):
+    """Returns the content that the files would have for this binary."""
+    observed = {file: {} for file in FILES}
+    with ProcessPoolExecutor(CONCURRENT_SCENARIOS, initializer=die_with_parent) as pool:
+        for files, failed in pool.map(partial(run_scenario, binary, list(recordings)), SCENARIOS):
+            results.failed += failed
+            for file, entries in files.items():
+                observed[file] |= entries
+    return observed
+
+
+def compare(results, name, recording, observed):
+    for file, entries in recording.items():
+        with results.section(f"{name} {file}"):
+            for key, expected in entries.items():
+                if message := difference(file, key, expected, observed):
+                    results.fail(f"{key}: {message}")
+                else:
+                    results.passed += 1
+
+
+def check(results, binary):
+    releases = [release for release in all_releases() if release.name not in RELEASES_WITHOUT_FILES]
+    recordings = {release.name: {file: release.load(file) for file in FILES} for release in releases}
+    observed = observe(results, binary, recordings.values())
+    for name, recording in recordings.items():
+        compare(results, name, recording, observed)
+
+
+def record(results, binary, release):
+    """Writes the files only if the binary then passes further runs against them."""
+    if any((release.folder / file).exists() for file in FILES):
+        raise StepError(f"{release.name} is already recorded, and a recorded release is never regenerated")
+
+    recording = observe(results, binary)
+    for _ in range(RECORDING_RUNS - 1):
+        compare(results, release.name, recording, observe(results, binary, [recording]))
+    if not results.failed:
+        for file, entries in recording.items():
+            release.save(file, entries)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--binary", required=True, metavar="PATH", type=os.path.abspath, help="the glimpse binary")
+    parser.add_argument("--record", metavar="RELEASE", type=Release, help="write the files of a new release")
+    arguments = parser.parse_args()
+    if not (os.path.isfile(arguments.binary) and os.access(arguments.binary, os.X_OK)):
+        parser.error(f"{arguments.binary} is not an executable file")
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
+    results = Results()
+    with results.guard():
+        if arguments.record:
+            record(results, arguments.binary, arguments.record)
+        else:
+            check(results, arguments.binary)
+    return results.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
