@@ -9,10 +9,10 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail};
 
-use crate::{command, workspace::Workspace};
+use crate::{command, consumers, workspace::Workspace};
 
 /// Version of cargo-deny that deny.toml is written for.
-const CARGO_DENY: &str = "0.20.2";
+const CARGO_DENY: &str = "0.19.0";
 
 /// PyPI packages: the real clients, and Selenium to drive a browser.
 const CLIENTS: &[&str] = &[
@@ -30,9 +30,24 @@ pub(crate) fn can_mount_fuse() -> bool {
     is_root() && Path::new("/dev/fuse").exists()
 }
 
+pub(crate) fn has_micromamba() -> bool {
+    command::succeeds(Command::new("micromamba").arg("--version"))
+}
+
+/// Installs cargo-deny if necessary and returns its path.
+pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf> {
+    if !has_micromamba() {
+        return build_cargo_deny(workspace);
+    }
+    let package = format!("cargo-deny={CARGO_DENY}");
+    let conda =
+        consumers::install_conda_packages(workspace, "conda-cargo-deny", &[package.as_str()])?;
+    Ok(conda.join("bin/cargo-deny"))
+}
+
 /// Builds cargo-deny once and returns its path. It uses a separate target directory because it shares no dependency
 /// builds with this workspace, and the debug profile because build time matters much more than run time.
-pub(crate) fn cargo_deny(workspace: &Workspace) -> Result<PathBuf> {
+fn build_cargo_deny(workspace: &Workspace) -> Result<PathBuf> {
     let folder = workspace.folder("tools")?;
     let tool = folder.join("bin").join("cargo-deny");
     // Another checkout may have installed a different version.
