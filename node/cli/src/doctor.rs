@@ -1,6 +1,6 @@
 //! `glimpse doctor`: runs the checks of a node or an edge in parallel and prints their findings.
 
-use std::{collections::BTreeMap, sync::mpsc, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, sync::mpsc, time::Duration};
 
 use clap::Args;
 use glimpse_host::values::parse_duration;
@@ -48,11 +48,8 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
     let results = run_doctor_checks(&admin, &checks, command.timeout);
     let is_healthy = results.values().all(|result| result["well"] == true);
     let report = json!({"well": is_healthy, "checks": results});
-    let sections = results
-        .iter()
-        .map(|(name, it)| format_check_result(name, it));
     let output = command.common.output();
-    Ok(output.print(&report, u8::from(!is_healthy), || sections.collect()))
+    Ok(output.print(&report, u8::from(!is_healthy), || format_results(&results)))
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are
@@ -92,6 +89,26 @@ fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Va
         Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
+}
+
+fn format_results(results: &BTreeMap<&str, Value>) -> String {
+    let mut text = String::new();
+    for (name, result) in results {
+        text += &format_check_result(name, result);
+    }
+    if text.contains("docs/")
+        && let Some(manual) = packaged_manual()
+    {
+        text += &format!("The manual is in {}\n", manual.display());
+    }
+    text
+}
+
+/// Returns the directory of the manual if this binary came with one, in a package or the tarball.
+fn packaged_manual() -> Option<PathBuf> {
+    let binary = std::env::current_exe().ok()?;
+    let manual = binary.parent()?.parent()?.join("share/glimpse/manual");
+    manual.is_dir().then_some(manual)
 }
 
 fn format_check_result(name: &str, result: &Value) -> String {
