@@ -169,13 +169,16 @@ impl Cache {
             }
             Err(error) => return Err(error),
         };
+
         let pool = Arc::new(pool);
         let memory = Memory::open(config.memory, intervals());
+
         let unpooled = usize::try_from(config.unpooled_size.max(CHUNK_SIZE.into()));
         let unpooled = unpooled.unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
         let permits = config.max_fills.clamp(1, Semaphore::MAX_PERMITS);
         let (_, slots) = pool.usage();
         let pending_slots = usize::try_from(slots / 2).unwrap_or(0);
+
         Ok(Self {
             pending_slots: Arc::new(Semaphore::new(pending_slots)),
             hot_on_disk: config.hot_on_disk && pool.supports_sendfile(),
@@ -228,12 +231,14 @@ impl Cache {
             };
             validate_found_chunk(found, len, turn)
         };
+
         if let Some(bytes) = self.get(name) {
             return hit(bytes);
         }
         if !(1..=CHUNK_SIZE).contains(&len) {
             return Err(Error::Source(format!("invalid chunk size of {len} bytes")).into());
         }
+
         let mut shared = 0;
         loop {
             match self.fills.join_or_start(name, turn, || self.get(name)) {

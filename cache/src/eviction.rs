@@ -180,6 +180,7 @@ impl Eviction {
             if !is_allowed {
                 return None;
             }
+
             let queue = if from_small {
                 &mut self.small
             } else {
@@ -189,6 +190,7 @@ impl Eviction {
             let Some(candidate) = inspect(entry) else {
                 continue;
             };
+
             let uses = candidate.uses.get();
             if from_small && candidate.is_pinned {
                 // Move the pinned chunk to the main queue, so that it leaves the small queue's room to new entries.

@@ -196,6 +196,7 @@ impl<M: StateMachine> Core<M> {
             );
             return;
         }
+
         // Messages that an exited leader sent earlier may still arrive, and would restart the election timeout. Ignore
         // them for one election timeout. If they keep coming after that, the leader is alive.
         let is_from_leader = matches!(
@@ -209,6 +210,7 @@ impl<M: StateMachine> Core<M> {
         if is_from_leader && self.exited_leader.is_some_and(is_late) {
             return;
         }
+
         self.last_heard.insert(message.from, self.now);
         if !self.admit_message_if_space_allows(&parsed, message.body.len()) {
             return;
@@ -217,6 +219,7 @@ impl<M: StateMachine> Core<M> {
             self.forwarded.push(parsed);
             return;
         }
+
         let snapshot = parsed.get_snapshot().get_metadata().index;
         if parsed.get_msg_type() == MessageType::MsgSnapshot && message.snapshot.is_none() {
             tracing::warn!(
@@ -228,6 +231,7 @@ impl<M: StateMachine> Core<M> {
         if let Err(error) = self.raw.step(parsed) {
             tracing::debug!(peer.id = message.from, %error, "dropped a message");
         }
+
         // Keep the snapshot's data only if Raft is going to install it.
         let wanted = self.raw.raft.raft_log.unstable.snapshot.as_ref();
         if let Some(attached) = &message.snapshot

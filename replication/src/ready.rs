@@ -113,6 +113,7 @@ impl<M: StateMachine> Core<M> {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return Ok(());
         };
+
         let mut committed = Vec::with_capacity(entries.len());
         let mut tickets = Vec::with_capacity(entries.len());
         for entry in entries {
@@ -134,6 +135,7 @@ impl<M: StateMachine> Core<M> {
                 command,
             });
         }
+
         let outcomes = self.machine.apply(&committed)?;
         if outcomes.len() != committed.len() || self.machine.applied_index() != last {
             return Err(Fault::new(
@@ -146,6 +148,8 @@ impl<M: StateMachine> Core<M> {
                 ),
             ));
         }
+
+        // Publish the index before responding, so that a read after a write's response sees that write.
         self.publish_applied_index();
         for (ticket, outcome) in tickets.iter().zip(outcomes) {
             self.proposals.respond(ticket, Ok(outcome));

@@ -55,6 +55,7 @@ impl Cache {
             }
             drop(permit);
         }
+
         add_to_counter(&self.counters.misses, 1);
         let mut heap_permit = None;
         let mut waited = false;
@@ -69,6 +70,7 @@ impl Cache {
             if waited || !is_no_room_error(&filled) || fill.close_if_prefetch_only() {
                 break filled;
             }
+
             // Wait until the heap budget has room for the chunk, without holding its bytes or a fill permit.
             waited = true;
             let unpooled = Arc::clone(&self.unpooled_budget).acquire_many_owned(len);
@@ -80,9 +82,11 @@ impl Cache {
                 () = fill.wait_until_abandoned() => return,
             };
         };
+
         if is_no_room_error(&filled) && !fill.close_if_prefetch_only() {
             add_to_counter(&self.counters.refused_unpooled, 1);
         }
+
         let mut to_write = None;
         fill.finish(filled.map(|filled| {
             to_write = filled.unwritten_slot;
@@ -143,6 +147,7 @@ impl Cache {
             Tier::Disk => cache.verify_on_disk(&slot),
         });
         add_to_counter(&self.counters.checks, 1);
+
         match checked.await.ok().flatten() {
             Some(bytes) => {
                 add_to_counter(&self.counters.hits, 1);
@@ -193,6 +198,7 @@ impl Cache {
                 count_failure();
                 return Err(Error::Source(format!("received {got} bytes, expected {len}")).into());
             }
+
             let cache = Arc::clone(self);
             let keep = source.keep();
             let fetched = Arc::new(Fetched {
@@ -206,6 +212,7 @@ impl Cache {
                 add_to_counter(&self.counters.fill_bytes, len.into());
                 return Ok(filled);
             }
+
             let stored = spawn_blocking(move || {
                 let pieces = fetched.verified_pieces()?;
                 Some(cache.store_in_tiers(name, pieces.to_vec(), keep))
@@ -218,6 +225,7 @@ impl Cache {
                 source.damaged(Damage::Source);
                 continue;
             };
+
             let filled = match stored {
                 Ok(filled) => filled,
                 Err(_) if fill.close_if_prefetch_only() => return Err(Error::NoRoom.into()),

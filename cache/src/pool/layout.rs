@@ -66,6 +66,7 @@ impl Layout {
             DirContents::Version(_) => true,
             DirContents::Empty | DirContents::Foreign => false,
         };
+
         fs::create_dir_all(dir.join("segments")).map_err(disk)?;
         let lock = acquire_lock_file(&dir.join("LOCK"))?;
         if !known {
@@ -75,6 +76,7 @@ impl Layout {
         if let Err(error) = remove_quarantined_segments(&dir) {
             tracing::warn!(%error, "cannot remove quarantined cache segments");
         }
+
         let mut shared = SegmentContext {
             _lock: Arc::new(lock),
             sendfile,
@@ -83,6 +85,7 @@ impl Layout {
         if sendfile {
             shared.sendfile = supports_sendfile(&dir.join("segments"), &shared);
         }
+
         Ok(Self {
             dir,
             slots: chunk_index(size).max(MIN_SLOTS),

@@ -121,12 +121,14 @@ pub(super) fn open_segment(
         if found < len {
             preallocate_file(&file, len)?;
         }
+
         // Allow direct writes only with `sendfile`. Only then does `drop_pages_before_overwrite` drop a slot's pages from the
         // page cache, and a slot whose pages may still be there must be written through the page cache.
         let direct = shared.sendfile.then(|| {
             let mut options = OpenOptions::new();
             options.write(true).custom_flags(libc::O_DIRECT).open(path)
         });
+
         let segment = Arc::new(Segment {
             map: mmap_options(slots).map_raw_read_only(&file)?,
             file: Arc::new(file),
@@ -141,6 +143,7 @@ pub(super) fn open_segment(
             .insert(segment.address_range(), file, shared.sendfile);
         Ok(create_slot_handles(&segment, first, slots))
     };
+
     open().inspect_err(|_| {
         if new {
             let _ = fs::remove_file(path);

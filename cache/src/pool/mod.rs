@@ -118,6 +118,7 @@ impl Pool {
         let unreadable = |error| Error::from_disk_error("segments", &error);
         let excess = layout.excess_segments().map_err(unreadable)?;
         let all_slots = slots.max(excess.end.saturating_mul(SEGMENT_SLOTS));
+
         // Open the index and the segments in parallel, since both are slow for a large pool.
         let (index, segments) = thread::scope(|scope| {
             let segments = scope.spawn(|| {
@@ -131,6 +132,7 @@ impl Pool {
         let (index, entries) = index?;
         let segments = segments.unwrap_or_else(|panic| resume_unwind(panic));
         let segments = segments.map_err(unreadable)?;
+
         let next_segment = u32::try_from(segments.len()).unwrap_or(u32::MAX);
         let mut all = Vec::new();
         for segment in segments {
@@ -140,10 +142,12 @@ impl Pool {
             }));
         }
         let slot_table = SlotTable::new(slots, intervals, all);
+
         // List the oversized segments again, because `open_segments` may have removed files that followed a missing
         // one.
         let excess = layout.excess_segments().map_err(unreadable)?;
         let surplus = Surplus::new(excess, slots, &entries);
+
         let pool = Self::from_parts(Some(Disk { layout, index }), slot_table, next_segment);
         *pool.surplus.lock() = surplus;
         Ok(pool)
@@ -398,9 +402,11 @@ impl Pool {
             // Another thread made room while we waited for the lock.
             return true;
         }
+
         if !growth.released.is_empty() {
             return self.reuse_released_slots(disk, &mut growth.released);
         }
+
         let segment = growth.next_segment;
         let in_backoff = growth
             .failed_at
@@ -408,6 +414,7 @@ impl Pool {
         if in_backoff || layout.segment_slots(segment) == 0 {
             return false;
         }
+
         let make = || {
             let found = layout.segment_file_size(segment)?;
             let slots = layout.slots_that_fit(segment, found)?;
@@ -417,6 +424,7 @@ impl Pool {
             }
             open_numbered_segment(layout, segment, found.is_none(), slots)
         };
+
         match make() {
             Ok(handles) => {
                 growth.next_segment += 1;
@@ -464,6 +472,7 @@ fn open_segments(
         if slots == 0 {
             break;
         }
+
         let mut was_recreated = false;
         let opened = open(number, false, slots).or_else(|error| {
             if is_transient_io_error(&error) {
@@ -478,6 +487,7 @@ fn open_segments(
             layout.quarantine_segment(number)?;
             open(number, true, slots).inspect_err(|_| layout.undo_quarantine(number))
         });
+
         let handles = opened?;
         segments.push(OpenedSegment {
             handles,
@@ -485,6 +495,7 @@ fn open_segments(
         });
         number += 1;
     }
+
     let rest = match layout.segment_slots(number) {
         0 => layout.excess_segments()?.end.max(number),
         _ => number,

@@ -85,6 +85,7 @@ impl SlotTable {
             last_generation: RESTORED_GENERATION,
         };
         state.by_number.resize_with(numbers, Option::default);
+
         let free = Arc::new(FreeList::new(slots));
         for (handle, entry) in handles {
             let left = match entry {
@@ -95,6 +96,7 @@ impl SlotTable {
                 free.lock().push_front(handle);
             }
         }
+
         Self {
             free,
             state: RwLock::new(state),

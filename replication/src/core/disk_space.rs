@@ -140,6 +140,7 @@ impl<M: StateMachine> Core<M> {
             return Ok(());
         }
         self.disk.checked_need = needed;
+
         let log = self.raw.mut_store();
         log.prepare_next_segment()?;
         let available = log.free_disk_bytes()?;
@@ -158,6 +159,7 @@ impl<M: StateMachine> Core<M> {
         } else {
             Space::Enough
         };
+
         let has_changed = self.disk.own != before;
         if has_changed && before == Space::Enough {
             tracing::warn!(
@@ -174,6 +176,7 @@ impl<M: StateMachine> Core<M> {
         if has_changed {
             self.disk.retry_tick = 0;
         }
+
         if self.machine.applied_index() <= self.checkpoint.durable
             || self.now < self.disk.retry_tick
         {

@@ -63,6 +63,7 @@ impl<M: StateMachine> Core<M> {
         let raft_config = raft_config(&config, applied);
         let invalid = |error: raft::Error| StartError::Config(error.to_string());
         raft_config.validate().map_err(invalid)?;
+
         let options = Options {
             segment_bytes: config.segment_bytes,
             applied,
@@ -75,6 +76,7 @@ impl<M: StateMachine> Core<M> {
             run: log.run_id(),
         };
         let raw = RawNode::new(&raft_config, log, &logger::raft_logger()).map_err(invalid)?;
+
         let mut core = Self {
             checkpoint: Checkpoint {
                 tick: 0,
@@ -103,6 +105,7 @@ impl<M: StateMachine> Core<M> {
             is_changing_members: false,
             standalone_applied: Arc::default(),
         };
+
         core.disk.is_check_due = true;
         core.step()?;
         // No other node can become leader, so do not wait for the election timeout.

@@ -51,6 +51,7 @@ impl Log {
             }
             return Self::create(disk, options, founders);
         };
+
         let unfinished = scanned.state.interrupted_snapshot_install(applied);
         let base = scanned.state.base.index;
         let last = scanned.state.last_position().index;
@@ -59,6 +60,7 @@ impl Log {
                 "the log covers entries {base} to {last}, but the tables have applied entries up to {applied}"
             )));
         }
+
         let mut log = Self::open_and_erase_torn_tail(disk, options, scanned)?;
         // An applied entry was committed, even if the log has not recorded that.
         log.state.hard.commit = log.state.hard.commit.max(applied);
@@ -68,6 +70,7 @@ impl Log {
             log.state.hard.term = at.term;
             log.state.hard.vote = 0;
         }
+
         // Always write a frame. That proves the disk writable, and its sequence number identifies this start of the
         // node.
         let records = unfinished.map(|(at, members)| Record::Snapshot(at, members));
@@ -86,6 +89,7 @@ impl Log {
         let Some(current) = scanned.segments.last() else {
             return Err(scan::damaged_log_error("the log has no segment"));
         };
+
         // Remove the preallocated next segment. It may hold part of a frame, and replaying the log may need its space.
         remove_if_present(disk.as_ref(), format::SPARE_SEGMENT)?;
         if let Some((segment, offset)) = scanned.torn {
@@ -100,6 +104,7 @@ impl Log {
         if let Some(number) = scanned.empty_segment {
             disk.remove(&format::segment_name(number))?;
         }
+
         let file = disk.open(&format::segment_name(current.number), false)?;
         if scanned.torn.is_some() {
             scan::visit_nonzero_chunks(file.as_ref(), scanned.end, |at, chunk| {
@@ -107,10 +112,12 @@ impl Log {
                 Ok(true)
             })?;
         }
+
         let capacity = file.len()?.max(options.segment_bytes);
         file.allocate(capacity)?;
         file.sync_data()?;
         disk.sync_dir()?;
+
         Ok(Self {
             sequence: scanned.sequence,
             state: scanned.state,

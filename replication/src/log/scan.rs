@@ -210,6 +210,7 @@ pub(crate) fn scan_log_segments(
             )));
         }
     }
+
     let mut log = None;
     let mut sequence = FIRST_SEQUENCE;
     let mut state = State::default();
@@ -225,6 +226,7 @@ pub(crate) fn scan_log_segments(
                 segment_name(empty)
             )));
         }
+
         let file = disk.open(&name, false)?;
         let mut reader = SegmentReader::new(file.as_ref())?;
         let mut segment = Segment {
@@ -245,6 +247,7 @@ pub(crate) fn scan_log_segments(
                     header.sequence
                 )));
             }
+
             while !payload.is_empty() {
                 let record = Record::decode(&mut payload).map_err(|bad| {
                     damaged_log_error(format!("{name}: frame {sequence}: {}", bad.0))
@@ -256,11 +259,13 @@ pub(crate) fn scan_log_segments(
                     damaged_log_error(format!("{name}: frame {sequence}: {what}"))
                 })?;
             }
+
             sequence = sequence
                 .checked_add(1)
                 .ok_or_else(|| damaged_log_error("the sequence numbers are exhausted"))?;
             at += header.frame_bytes();
         }
+
         // No later frame of this log may follow in this segment. The log may continue only in the next segment, whose
         // first frame must then have the next sequence number.
         let tail_kind = classify_log_segment_tail(file.as_ref(), at, log, sequence)?;
@@ -269,6 +274,7 @@ pub(crate) fn scan_log_segments(
                 "{name}: frame {sequence} at {at} is corrupt, but a later frame follows"
             )));
         }
+
         let tail = (tail_kind == Tail::Torn).then_some((number, at));
         if at == 0 {
             empty_segment = Some(number);
@@ -278,6 +284,7 @@ pub(crate) fn scan_log_segments(
             (end, torn) = (at, tail);
         }
     }
+
     let Some(log) = log else {
         // A first segment without frames means that the log's creation was interrupted. Any other segment number means
         // corruption.
@@ -290,6 +297,8 @@ pub(crate) fn scan_log_segments(
             )))
         };
     };
+
+    // The frames alone cannot distinguish an interrupted write from the loss of a durable frame. The sync marker can.
     let synced = marker::read_sync_marker(disk)?;
     if let Some(synced) = synced.filter(|synced| synced.log == log && synced.sequence >= sequence) {
         let last = segments.last().map_or(first, |segment| segment.number);
@@ -307,6 +316,7 @@ pub(crate) fn scan_log_segments(
             segment_name(last.saturating_add(1)),
         )));
     }
+
     state.check_after_replay().map_err(damaged_log_error)?;
     Ok(Some(Scanned {
         state,
