@@ -109,6 +109,7 @@ fn filter_rows_by_numeric_range(
     if low > high {
         return Ok(RoaringBitmap::new());
     }
+
     let slice = |bit| {
         view.state()
             .bitmap(&Posting::for_numeric_bit(kind, bit), chunk)?
@@ -119,6 +120,7 @@ fn filter_rows_by_numeric_range(
     } else {
         within.clone()
     };
+
     let check_low = low > 0;
     let check_high = high < u64::MAX;
     let mut above = RoaringBitmap::new();
@@ -126,6 +128,7 @@ fn filter_rows_by_numeric_range(
     let undecided = |is_checked: bool| is_checked.then(|| present.clone());
     let mut at_low = undecided(check_low).unwrap_or_default();
     let mut at_high = undecided(check_high).unwrap_or_default();
+
     for bit in (0..64).rev() {
         if at_low.is_empty() && at_high.is_empty() {
             break;
@@ -144,6 +147,7 @@ fn filter_rows_by_numeric_range(
             at_high -= &ones;
         }
     }
+
     let mut rows = present;
     if check_low {
         rows &= above | at_low;
@@ -151,6 +155,7 @@ fn filter_rows_by_numeric_range(
     if check_high {
         rows &= below | at_high;
     }
+
     // The bit slices reflect only the last checkpoint, so check each value that has changed since then individually.
     for (row, number) in view.state().changed_numeric_attributes(kind, chunk) {
         let is_present = !nullable || number >> PRESENT_BIT & 1 == 1;

@@ -47,6 +47,7 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
     let a = &image.attributes;
     let b = other.map(|other| &other.attributes);
     let listed = |image: &Image| !matches!(image.status, Status::Killed | Status::PendingDelete);
+
     let mut all = Vec::new();
     if listed(image) && !other.is_some_and(listed) {
         all.push(Posting::from_kind(Kind::All));
@@ -63,6 +64,7 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
     if a.protected && !b.is_some_and(|b| b.protected) {
         all.push(Posting::from_kind(Kind::Protected));
     }
+
     let mut sort_key = |kind, is_same: Option<bool>| {
         if is_same != Some(true) {
             all.push(image_sort_index_key(kind, image));
@@ -76,6 +78,7 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
     sort_key(Kind::Size, other.map(|it| it.size == image.size));
     let same_time = other.map(|it| it.updated_at == image.updated_at);
     sort_key(Kind::UpdatedAt, same_time);
+
     let mut text_column = |column, value: fn(&Image) -> Option<&str>| {
         if let Some(text) = value(image)
             && other.and_then(value) != Some(text)
@@ -86,6 +89,7 @@ fn index_keys_not_in_other(image: &Image, other: Option<&Image>) -> Vec<Posting>
     text_column(TextColumn::Checksum, |it| it.checksum.as_deref());
     text_column(TextColumn::OsHashAlgo, |it| it.os_hash_algo.as_deref());
     text_column(TextColumn::OsHashValue, |it| it.os_hash_value.as_deref());
+
     let tags = a
         .tags
         .iter()

@@ -152,6 +152,7 @@ impl Page<'_> {
         let Some((from, to)) = bounds else {
             return Ok(());
         };
+
         let chunks = bitmap_chunk_of_row(from)..=bitmap_chunk_of_row(to);
         let is_unfiltered = *driver == Posting::from_kind(Kind::All);
         for chunk in self.view.state().bitmap_chunks(driver, chunks, direction)? {
@@ -167,6 +168,7 @@ impl Page<'_> {
                 filtered = set.rows()? & &*rows;
                 &filtered
             };
+
             let mut rows = rows.iter();
             rows.advance_to(from);
             rows.advance_back_to(to);
@@ -224,6 +226,7 @@ impl Page<'_> {
                 last.push(0);
             }
         }
+
         loop {
             let span = (Bound::Included(&*first), Bound::Excluded(&*last));
             let mut entries = self.view.state().bitmaps(span, direction)?;
@@ -238,11 +241,13 @@ impl Page<'_> {
                         .ok_or_else(|| invalid_index_key_fault("the key is invalid"))?;
                 }
             };
+
             let within = marker.filter(|_| at.as_ref() == Some(&value));
             self.fill(rest, candidates, &value, within)?;
             if self.is_full() {
                 return Ok(());
             }
+
             match direction {
                 Direction::Ascending => {
                     first = value.bitmap_chunk_table_key(u16::MAX);

@@ -174,6 +174,7 @@ pub fn decide(
     {
         return Ok((Vec::new(), duplicate_command_outcome(view, remembered)?));
     }
+
     let mut counters = view.counters();
     counters.time = envelope
         .time
@@ -186,6 +187,7 @@ pub fn decide(
         changes: Vec::new(),
         usages: BTreeMap::new(),
     };
+
     let outcome = match context.run_with_checks_and_events(envelope) {
         Ok(outcome) => outcome,
         Err(CommandError::Rejected(rejection)) => {
@@ -199,6 +201,7 @@ pub fn decide(
         }
         Err(CommandError::Fault(fault)) => return Err(fault),
     };
+
     let mut changes = context.changes;
     for (owner, (before, usage)) in context.usages {
         if usage != before {

@@ -40,6 +40,7 @@ fn visibility_filter_expr(
     let visibility = |v| Expr::Posting(Posting::visibility(v));
     let owner = |project: &str| Expr::Posting(Posting::owner(Some(project)));
     let community = || visibility(Visibility::Community);
+
     let (own, shared) = match scope {
         Scope::Admin { project } => {
             return match wanted {
@@ -60,6 +61,7 @@ fn visibility_filter_expr(
         ),
         Scope::Anonymous => (None, None),
     };
+
     // As in Glance, images without an owner are open to everyone who knows their ID, but are not listed.
     let mut visible = vec![visibility(Visibility::Public)];
     visible.extend(shared);

@@ -60,6 +60,7 @@ impl RaftBackend {
         // `may_apply`: an unanswered attempt may still be applied. `may_retry`: a retry after a timeout may help.
         let mut may_apply = false;
         let mut may_retry = true;
+
         loop {
             let before = *leader.borrow();
             let result = tokio::select! {
@@ -76,6 +77,7 @@ impl RaftBackend {
                     continue;
                 }
             };
+
             let in_time = begun.elapsed() < self.timeout;
             match result {
                 Err(Unavailable::Timeout) if may_retry => (may_apply, may_retry) = (true, false),

@@ -60,6 +60,7 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
     let database = catch_panic(open)
         .ok_or_else(|| fault(FAULT_CONTEXT)("the file cannot be opened"))?
         .map_err(fault(FAULT_CONTEXT))?;
+
     let mut losses = RescueLosses::default();
     let copied = store.replace_tables(|transaction| {
         let mut rows_by_id = BTreeMap::new();
@@ -88,6 +89,7 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
                 .tables
                 .extend((lost != Some(0)).then_some((table.name, lost)));
         }
+
         let (ids, _) = read_intact_rows(&database, IDS);
         let copied = BTreeSet::from_iter(rows_by_id.into_values());
         let is_lost = |row: &[u8]| {
@@ -97,12 +99,15 @@ pub(crate) fn copy_intact_rows(damaged: &Path, store: &mut Store) -> Result<Resc
         losses.images = Vec::from_iter(lost.filter_map(|(id, _)| id.try_into().ok().map(ImageId)));
         Ok(())
     });
+
     catch_panic(|| drop(database));
     copied?;
+
     let view = store.reader().view();
     let mut rebuilt = view.state().clone();
     rebuild_derived_tables(view.state(), &mut rebuilt)?;
     drop(view);
+
     for id in &losses.images {
         rebuilt.put_row(TOMBSTONES, &id.0, Some(u64::MAX.to_be_bytes().into()));
     }
@@ -201,6 +206,7 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
             for (index, key, value) in repair::missing_index_entries(state, table, &key, &value)? {
                 state.put_row(index, &key, Some(value));
             }
+
             match table {
                 RECORDS => {
                     let image: Image = decode_table_value(FAULT_CONTEXT, &value)?;
@@ -228,6 +234,7 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
             }
         }
     }
+
     for owner in owners {
         let usage = recount::recompute_usage(state, owner.as_deref(), u64::MAX)?;
         let usage = usage.filter(|usage| *usage != tables::Usage::default());
@@ -238,6 +245,7 @@ fn rebuild_derived_tables(copied: &State, state: &mut State) -> Result<(), Fault
             value,
         );
     }
+
     state.meta.counters = recount::recompute_counters(state)?;
     Ok(())
 }

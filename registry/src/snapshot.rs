@@ -268,12 +268,14 @@ pub(crate) fn import_snapshot(
         end.close().map_err(fault(IMPORT))?;
     }
     pieces.expect_end()?;
+
     let mut table = checkpoint::open_table_for_write(transaction, META, IMPORT)?;
     let mut meta: Meta = {
         let value = table.get(META_KEY).map_err(fault(IMPORT))?;
         let value = value.ok_or_else(|| fault(IMPORT)("its state record is missing"))?;
         decode_table_value(IMPORT, value.value())?
     };
+
     let index = index.unwrap_or(meta.applied);
     if meta.applied > index {
         return Err(fault(IMPORT)(format!(

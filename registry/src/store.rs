@@ -217,6 +217,7 @@ impl Store {
                 .and_then(|directory| directory.sync_all())
                 .map_err(failed)?;
         }
+
         let open = || {
             let mut options = fs::OpenOptions::new();
             let file = options.read(true).write(true).open(path).map_err(failed)?;
@@ -230,6 +231,7 @@ impl Store {
             store.pacing = pacing;
             Ok(store)
         };
+
         // Commit an empty transaction to save redb's allocator state, which the integrity check on opening invalidated.
         // Without that state, redb refuses to open a damaged file, and `rescue` could not read it.
         let store = open()?;
@@ -287,12 +289,14 @@ impl Store {
         // Verify the whole file: values have their own checksums, but a damaged key or B-tree branch would make a
         // record look absent.
         builder.set_check_integrity_on_open(true);
+
         let damage = Damage::default();
         let file = DeferringBackend::new(backend);
         let backend = VerifyingBackend::new(file.clone(), Arc::clone(&damage));
         let database = builder
             .create_with_backend(backend)
             .map_err(OpenError::from_table_error)?;
+
         match read_table_format_version(&database).map_err(OpenError::from_table_error)? {
             Some(TABLE_FORMAT) => {}
             Some(found) => {
@@ -303,6 +307,7 @@ impl Store {
             }
             None => create_tables(&database).map_err(OpenError::from_table_error)?,
         }
+
         let cache = Arc::new(ReadCache::for_memory_budget(memory_bytes));
         let mut state =
             load_state_from_checkpoint(&database, &cache).map_err(OpenError::from_table_error)?;
@@ -311,6 +316,7 @@ impl Store {
         }
         let event_signals = EventSignals::default();
         event_signals.update(&state.outbox);
+
         Ok(Self {
             dedup: DedupIndex::load(&mut state, remember).map_err(OpenError::from_table_error)?,
             member_counts: MemberCounts::default(),
@@ -397,6 +403,7 @@ impl Store {
             Ok(())
         };
         require_no_deferred_writes()?;
+
         let database = &self.shared.database;
         if is_planted("a snapshot is installed in two steps") {
             let transaction = checkpoint::begin_write_transaction(database)?;
@@ -406,6 +413,7 @@ impl Store {
             }
             checkpoint::commit_durably(transaction)?;
         }
+
         let transaction = checkpoint::begin_write_transaction(database)?;
         import(&transaction)?;
         checkpoint::commit_durably(transaction)?;
@@ -414,9 +422,11 @@ impl Store {
         if let Some(budget) = self.shared.disk_budget.get() {
             budget.record_checkpoint(0);
         }
+
         let mut state = load_state_from_checkpoint(database, &self.shared.cache)?;
         self.dedup = DedupIndex::load(&mut state, self.dedup.limits)?;
         self.member_counts = MemberCounts::default();
+
         let mut current = self.shared.current.write();
         if let Some(tracked) = &mut *self.shared.changed_keys.lock() {
             tracked.keys = None;
@@ -456,6 +466,7 @@ impl StateMachine for Store {
             let envelope = is_command.then(|| decode_envelope(&entry.command));
             commands.push((last, envelope.transpose()?));
         }
+
         let mut outcomes = Vec::with_capacity(entries.len());
         // Readers are blocked only while a command's changes are applied, not between commands or during a command's
         // disk reads.
@@ -472,6 +483,7 @@ impl StateMachine for Store {
                 (changes, outcome) = decide(&state, index, &envelope)?;
                 current.remember_deleted_pagination_markers(&changes);
             }
+
             current.with_upgraded(|current| {
                 if let Some(tracked) = &mut *self.shared.changed_keys.lock() {
                     tracked.record(changes.iter().filter_map(Change::key));
@@ -489,6 +501,7 @@ impl StateMachine for Store {
             })?;
             outcomes.push(outcome);
         }
+
         self.shared.event_signals.update(&current.outbox);
         Ok(outcomes)
     }

@@ -134,12 +134,14 @@ pub fn open(
         durable: AtomicU64::default(),
         ended: watch::Sender::new(None),
     });
+
     let (opened, is_open) = std::sync::mpsc::channel();
     let thread_shared = Arc::clone(&shared);
     let settings = registry.clone();
     let config = config.clone();
     let cluster_id = cluster_id.to_owned();
     let own_clock = Arc::clone(&clock);
+
     let work = async move |shared: &Shared| {
         let path = settings.dir.join(MIRROR);
         let mirror = (path.as_path(), settings.table_cache_bytes);
@@ -156,6 +158,7 @@ pub fn open(
         };
         session.mirror.tolerate_full_disk();
         drop(opened.send(Ok(session.mirror.reader())));
+
         let mark = Arc::clone(&session.mark);
         tokio::select! {
             ended = writes::serve_write_requests(&mut session, &mut requests_out, shared) => ended?,
@@ -164,6 +167,7 @@ pub fn open(
         session.db.close().await;
         session.mirror.checkpoint()
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -181,6 +185,7 @@ pub fn open(
             thread_shared.ended.send_replace(Some(ended));
         });
     thread.map_err(|cause| Fault::new("starting a thread", cause))?;
+
     let reader = is_open
         .recv()
         .map_err(|cause| Fault::new("opening the database", cause))??;

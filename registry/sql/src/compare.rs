@@ -100,6 +100,7 @@ impl<'c> RowScan<'c> {
         let mut may_have_orphans = db.dialect() == Dialect::Sqlite;
         let mut first_image: Option<String> = None;
         let mut last_image: Option<String> = None;
+
         let mut compare_rows = async |db: &mut Connection, subjects: Subjects| -> Result<()> {
             let rows = LoadedRows::load(db, subjects, false).await?;
             may_have_orphans |= rows.may_have_orphans;
@@ -109,6 +110,7 @@ impl<'c> RowScan<'c> {
             changes.into_iter().for_each(&mut on_change);
             Ok(())
         };
+
         if range.is_first() {
             compare_rows(db, Subjects::from_ids(METADEFS, &[String::new()])).await?;
         }
@@ -133,6 +135,7 @@ impl<'c> RowScan<'c> {
                 let total = self.seen.fetch_add(more, Relaxed) + more;
                 (self.config.progress)("images and tasks compared", total);
             }
+
             // Find the records that have no row. Records and rows come in nearly the same order, so the page has the
             // rows of most records up to its end. The server is asked about all others, so any order is correct.
             let is_reached = |key: &Result<Key, Fault>| match key {
@@ -168,6 +171,7 @@ impl<'c> RowScan<'c> {
                 tokio::task::yield_now().await;
             }
         }
+
         dry_run.join().await?.into_iter().for_each(on_change);
         Ok(first_image.zip(last_image).filter(|_| !may_have_orphans))
     }
@@ -224,6 +228,7 @@ async fn connect_and_begin_snapshot(config: &Config) -> Result<(Connection, bool
 /// database. Returns the inconsistent rows. Does blocking I/O on the mirror's file.
 pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Result<Vec<Finding>> {
     let (mut db, is_migrated) = connect_and_begin_snapshot(config).await?;
+
     let mut order = ScanOrder::OldestFirst;
     if is_migrated {
         let mut cursor = (0, String::new());
@@ -241,6 +246,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         }
         order = ScanOrder::WithRecords;
     }
+
     let mut scan = IdScan::new(order, config.page);
     let mut page = Some((METADEFS, vec![String::new()]));
     let mut seen = 0;
@@ -253,6 +259,7 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         (config.progress)("images and tasks checked", seen);
         page = scan.next_page(&mut db).await?;
     }
+
     let mut draft = mirror.draft()?;
     for (key, note) in diff_glance_cache_rows(
         &mirror.view(),
@@ -261,11 +268,13 @@ pub async fn read(config: &Config, mirror: &mut Mirror, now: Timestamp) -> Resul
         draft.adopt(&key, note, now)?;
     }
     mirror.publish(draft)?;
+
     let mut tracker = SoftDeletedTracker::new(mirror, config)?;
     let mut next = ScanPosition::START;
     while let Some(at) = next {
         next = tracker.scan_page(&mut db, mirror, &at, config.page).await?;
     }
+
     let mut findings = find_orphaned_rows(&mut db, &IdRange::ALL, None).await?;
     findings.extend(read_recorded_row_inconsistencies(&mirror.view())?);
     db.close().await;
@@ -340,6 +349,7 @@ pub async fn compare(
     now: Timestamp,
 ) -> Result<Vec<Finding>> {
     let (mut db, _) = connect_and_begin_snapshot(config).await?;
+
     let mut findings = Vec::new();
     let mut flaws = BTreeMap::from_iter(view.notes_under(FLAW, MAX_FINDINGS)?);
     let on_change = |change: RecordChange| {
@@ -349,16 +359,19 @@ pub async fn compare(
     RowScan::new(config, config.page, now)
         .diff_records_in_range(&IdRange::ALL, &mut db, view, on_change)
         .await?;
+
     // An inconsistent row is always a difference, because no registry can represent it exactly.
     for (row, wrong) in flaws {
         findings.push(Finding::new(row, format!("is invalid: {wrong}")));
     }
+
     for (key, after) in
         diff_glance_cache_rows(view, &cache::load_glance_cache_rows(&mut db).await?)?
     {
         let before = view.record_of(&key)?;
         RecordChange { key, before, after }.add_difference_to_findings(names, &mut findings);
     }
+
     // Report only the soft-deleted rows that the database lacks. Extra ones are normal, because a database keeps rows
     // for things of which a registry keeps nothing after a delete.
     let mut page = soft_deleted::read_saved_soft_deleted_page(view, None, config.page)?;
@@ -370,6 +383,7 @@ pub async fn compare(
         }
         page = soft_deleted::read_saved_soft_deleted_page(view, Some(last), config.page)?;
     }
+
     db.close().await;
     Ok(findings)
 }

@@ -86,6 +86,7 @@ impl Export {
         let mut db = connect_existing_database(config).await?;
         // Check the trigger privilege early: the cut-over drops a trigger after the source has been closed.
         retry_on_conflict(&mut db, config, fence::check_trigger_privilege).await?;
+
         let tables = db.schema_object_names("table").await?;
         let head = ledger::read_last_commit_if_present(&mut db, &tables).await?;
         let readiness = match head.filter(|head| head.mark.version > 0) {
@@ -120,6 +121,7 @@ impl Export {
                     .ok_or("the database contains images or tasks, and this registry was not imported from it")
             }
         };
+
         db.close().await;
         readiness.map_err(unusable_export_target_error)
     }
@@ -147,6 +149,7 @@ impl Export {
                 "the database is in use, and changes written to it would be lost",
             ));
         }
+
         migrate(config, false).await?;
         let is_empty = readiness == Readiness::Empty;
         let mut session = if is_empty {
@@ -164,6 +167,7 @@ impl Export {
             open_synced_database_session(config, cluster_id, mirror, clock, Checkpoints::Paced)
                 .await?
         };
+
         let reason = format!("{EXPORT_IN_PROGRESS} (run {:08x})", rand::random::<u32>());
         let importer = source.note(IMPORTED_BY)?;
         let guard = |view: &View| {
@@ -181,8 +185,10 @@ impl Export {
             build_key_value_record(IMPORTED_BY, importer.as_deref()),
         ];
         session.put_records(&notes, source.mark(), &guard).await?;
+
         session.block_glance_writes().await?;
         session.catch_up().await?;
+
         Ok(Self {
             session,
             close_reason: reason,

@@ -261,6 +261,7 @@ async fn create_tables_and_triggers(
     let tables = db.schema_object_names("table").await?;
     let dialect = db.dialect();
     let head = ledger::read_last_commit_if_present(db, &tables).await?;
+
     // A migration creates Glimpse's tables before Glance's. If Glance's schema is incomplete, the head row therefore
     // shows that this function began it and may complete it. One that another tool left behind is rejected.
     let is_unfinished = head.as_ref().is_none_or(|head| head.revision == 0);
@@ -268,6 +269,7 @@ async fn create_tables_and_triggers(
         && db.has_row("SELECT 1 FROM alembic_version", &[]).await?;
     let is_empty = GLANCE_TABLES.iter().all(|it| !tables.contains(it.name));
     let made_schema = is_unfinished && !has_revision && (is_empty || head.is_some());
+
     if !made_schema {
         verify_glance_schema(db, &tables).await?;
     }
@@ -280,6 +282,7 @@ async fn create_tables_and_triggers(
     if !missing.is_empty() {
         fence::check_trigger_privilege(db).await?;
     }
+
     if dialect == Dialect::Sqlite {
         // Without WAL, readers and the writer block each other, and a commit takes three syncs.
         db.execute_script("PRAGMA journal_mode = WAL").await?;
@@ -293,6 +296,7 @@ async fn create_tables_and_triggers(
         let insert = "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)";
         db.insert(insert, [row], "").await?;
     }
+
     if made_schema {
         for table in GLANCE_TABLES {
             db.execute_script(&table.create_sql(dialect)).await?;
@@ -300,6 +304,7 @@ async fn create_tables_and_triggers(
         let insert = "INSERT INTO alembic_version (version_num)";
         db.insert(insert, [cells![GLANCE_REVISION]], "").await?;
     }
+
     let revision = "UPDATE glimpse_head SET revision = ? WHERE id = 1";
     if !missing.is_empty() {
         // Mark the migration as unfinished: the records may be stale until all rows are queued in the inbox.
@@ -308,11 +313,13 @@ async fn create_tables_and_triggers(
     for (_, trigger) in &missing {
         db.execute_script(trigger).await?;
     }
+
     let mut to_adopt = None;
     if all || is_unfinished || !missing.is_empty() {
         to_adopt = Some(queue_all_rows_for_reload(db, config).await?);
     }
     db.execute(revision, &cells![REVISION]).await?;
+
     Ok(Migrated {
         made_schema,
         triggers: missing.len(),

@@ -71,6 +71,7 @@ impl Session {
             return Ok(0);
         }
         guard(&draft.view())?;
+
         let own = head.mark;
         let mark = Mark {
             version: source.version.max(own.version + 1),
@@ -80,11 +81,13 @@ impl Session {
             next_row: source.next_row.max(own.next_row),
             last_sequence: source.last_sequence.max(own.last_sequence),
         };
+
         let last_inbox_id = self.suspend_write_blocking_trigger().await?;
         let subjects = Subjects::from_changes(&changes, false);
         let rows = LoadedRows::load(&mut self.db, subjects, true).await?;
         rows.write_changes(&mut self.db, &self.config, &changes, mark.time)
             .await?;
+
         let mut records = EncodedRecords::new();
         for change in &changes {
             let encoded = change.after.as_ref().map(Record::encode).transpose()?;
@@ -95,6 +98,7 @@ impl Session {
         // following the database appear too far behind.
         ledger::upsert_encoded_records(&mut self.db, records, mark.version).await?;
         ledger::write_commit_metadata(&mut self.db, mark).await?;
+
         self.restore_write_blocking_trigger(last_inbox_id, &draft.view())
             .await?;
         self.db.commit().await?;

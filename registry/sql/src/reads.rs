@@ -51,10 +51,12 @@ pub(crate) async fn confirm_freshness_for_queued_reads(
                 responder: None,
             });
         }
+
         let before = *mark.lock();
         let found = ledger::poll_database_version(&mut db, config.replica.is_some()).await;
         // Read the mirror's position again, because a write by this node may have finished during the query.
         let now = *mark.lock();
+
         let is_mirrored = |at: &(u64, i64)| {
             let is_behind = config.replica.is_some() && at.0 < now.version;
             is_behind || [before, now].iter().any(|it| (it.version, it.stamp) == *at)
@@ -64,6 +66,7 @@ pub(crate) async fn confirm_freshness_for_queued_reads(
             respond_to_pending_reads(waiting, &Ok(now.version));
             continue;
         }
+
         // Reconnect if the server is behind the mirror, because it may no longer be the primary.
         if found.is_ok_and(|at| at.is_some_and(|at| at.0 < before.version)) {
             db.disconnect();

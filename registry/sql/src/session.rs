@@ -131,6 +131,7 @@ impl Session {
             // The snapshot starts at the first read after this lock is taken.
             let head = ledger::read_last_commit(&mut self.db, true).await?;
             self.advance_mirror_to_commit(&head).await?;
+
             // Keep one commit within `registry.history` changes, or the other nodes would have to rebuild their
             // mirrors.
             let limit = (self.page_size * PAGES_PER_DRAFT)
@@ -145,6 +146,7 @@ impl Session {
                     .begin_snapshot(&self.config, &mut self.db, &entries)
                     .await?
             };
+
             let draft = self.mirror.draft()?;
             let now = self.now();
             let applying = inbox::apply_inbox_entries(
@@ -157,11 +159,13 @@ impl Session {
             );
             // Boxed, because this large future would be part of every read and write.
             let (draft, has_changes) = Box::pin(applying).await?;
+
             let mark = self
                 .record_commit_if_changed(&head, &draft, has_changes)
                 .await?;
             self.db.commit().await?;
             self.publish_draft(draft, mark)?;
+
             if is_last || until.is_some_and(|until| until < Instant::now()) {
                 backlog_reader.close().await;
                 return if is_last { Ok(()) } else { Err(Error::Busy) };
@@ -185,6 +189,8 @@ impl Session {
             head = self.begin_locked_transaction().await?;
             last_inbox_id = ledger::last_inbox_id(&mut self.db).await?;
         }
+
+        // An earlier attempt may have committed although it returned an error. If so, do not run the commands again.
         for (mark, outcomes) in &mut batch.uncertain_commits {
             if ledger::history_contains_commit(&mut self.db, *mark).await? {
                 self.db.check_not_rolled_back().await?;
@@ -192,6 +198,7 @@ impl Session {
                 return Ok(std::mem::take(outcomes));
             }
         }
+
         let mut draft = self.mirror.draft()?;
         let mut changed = BTreeSet::new();
         let outcomes = self
@@ -200,6 +207,7 @@ impl Session {
         if !changed.is_empty() {
             ledger::delete_own_inbox_entries(&mut self.db, last_inbox_id).await?;
         }
+
         let mut records = EncodedRecords::new();
         for key in changed {
             let record = draft.record(&key)?;
@@ -211,6 +219,7 @@ impl Session {
         let mark = self
             .record_commit_if_changed(&head, &draft, has_changes)
             .await?;
+
         if let Err(error) = self.db.commit().await {
             if matches!(error, Error::Lost(_) | Error::Refused(_)) && mark != head.mark {
                 batch.uncertain_commits.push((mark, outcomes));
@@ -264,6 +273,7 @@ impl Session {
                 outcomes.push(outcome);
                 keys.extend(touched);
             }
+
             let change = |key: &Key| {
                 Ok(RecordChange {
                     key: key.clone(),
@@ -281,6 +291,7 @@ impl Session {
                 changed.extend(newer.into_keys());
                 continue;
             }
+
             if !changes.is_empty() {
                 let now = trial.view().time();
                 rows.write_changes(&mut self.db, &self.config, &changes, now)
@@ -334,10 +345,12 @@ impl Session {
             }
             None => (head.mark.version, (0, String::new())),
         };
+
         loop {
             // Read the first page separately, so that a failure without progress saves nothing.
             let mut page =
                 ledger::read_record_page(&mut self.db, &mut place, self.page_size).await?;
+
             let mut draft = self.mirror.draft()?;
             let mut has_more = true;
             let mut failure = None;
@@ -360,6 +373,7 @@ impl Session {
                     break;
                 }
             }
+
             if !has_more {
                 return self.publish_draft(draft, head.mark);
             }

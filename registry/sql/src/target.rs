@@ -43,6 +43,7 @@ impl Target {
                 path => Ok(Self(Address::File(path.into()))),
             };
         }
+
         let url = Url::parse(&Self::encode_login(url))
             .map_err(|cause| format!("is not a valid URL: {cause}"))?;
         if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
@@ -58,11 +59,13 @@ impl Target {
         if parts.any(has_host) {
             return Err(UNENCODED_AT.to_owned());
         }
+
         let text = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
         let name = text(url.path().trim_start_matches('/'));
         if name.is_empty() {
             return Err("has no database name".to_owned());
         }
+
         let host = url.host_str().unwrap_or("localhost");
         let mut options = MySqlConnectOptions::new()
             .host(host.trim_matches(['[', ']']))
@@ -121,6 +124,7 @@ fn apply_mysql_url_parameters(
 ) -> Result<MySqlConnectOptions> {
     let mut mode = None;
     let mut names_tls = false;
+
     for (key, value) in url.query_pairs() {
         names_tls |= key.starts_with("ssl");
         options = match &*key.replace('-', "_") {
@@ -161,6 +165,7 @@ fn apply_mysql_url_parameters(
             }
         };
     }
+
     Ok(options.ssl_mode(mode.unwrap_or(if names_tls {
         MySqlSslMode::VerifyIdentity
     } else {

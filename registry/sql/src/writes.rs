@@ -67,6 +67,7 @@ pub(crate) async fn serve_write_requests(
                 next = requests.try_recv().ok();
             }
         }
+
         // Refresh the mirror for the waiting reads, unless a successful write has just done so.
         if !apply_writes_and_respond(session, writes, shared).await? && !reads.is_empty() {
             let until = reads.iter().map(|read| read.deadline).max();
@@ -78,6 +79,7 @@ pub(crate) async fn serve_write_requests(
         }
         let version = session.mark.lock().version;
         respond_to_pending_reads(reads, &Ok(version));
+
         if written.elapsed() >= limits.checkpoint_interval {
             session.mirror.begin_checkpoint()?;
             written = Instant::now();
@@ -159,6 +161,7 @@ pub(crate) async fn retry_transaction<T>(
         .with_min_delay(STEP)
         .with_max_delay(session.config.retry_interval.saturating_add(STEP))
         .with_max_times(session.config.retries as usize);
+
     let mut tries = 0;
     loop {
         let applied_before = session.mirror.applied();
@@ -171,6 +174,7 @@ pub(crate) async fn retry_transaction<T>(
         if until.is_none() && session.mirror.applied() > applied_before {
             tries = 0;
         }
+
         // Retry a read-only error once: after a failover a new connection may reach the new primary.
         let may_have_moved = matches!(error, Error::ReadOnly(_)) && tries == 0;
         let is_retryable = may_have_moved || matches!(error, Error::Lost(_) | Error::Conflict(_));
@@ -182,6 +186,7 @@ pub(crate) async fn retry_transaction<T>(
         if !is_retryable || until.is_some_and(|until| Instant::now() + pause >= until) {
             return Err(error);
         }
+
         tracing::debug!(%error, tries, "retrying a transaction");
         tokio::time::sleep(pause).await;
         tries += 1;

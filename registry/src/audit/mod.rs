@@ -188,6 +188,7 @@ impl Audit {
             let Some((part, stage)) = STAGES.get(self.stage) else {
                 return Ok(Some(self.take_findings()));
             };
+
             self.after = match *stage {
                 Stage::Entries(index, table, each, _)
                     if after.is_none() && self.has_no_extra_entries(index, table, each)? =>
@@ -217,6 +218,7 @@ impl Audit {
                     None
                 }
             };
+
             if self.after.is_none() {
                 self.stage = next;
             }

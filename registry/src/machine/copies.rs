@@ -44,6 +44,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 if locations.is_empty() {
                     return Err(Rejection::LastLocation.into());
                 }
+
                 let after = Image {
                     locations: locations.clone(),
                     ..Image::clone(&before)
@@ -55,6 +56,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 }
                 self.put_image(before, after)?;
             }
+
             CopyCommand::SetKept {
                 id,
                 expected,
@@ -67,6 +69,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 if locations.is_empty() {
                     return Err(Rejection::LastLocation.into());
                 }
+
                 for copy in discarded {
                     self.queue_location_deletion(*id, copy)?;
                 }
@@ -79,6 +82,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 let before = Some(before);
                 self.changes.push(Change::PutImage { before, after });
             }
+
             CopyCommand::Reaped {
                 duty,
                 incarnation,

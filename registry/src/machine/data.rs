@@ -50,6 +50,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             self.check_status_transition(from, to)?;
         }
+
         let formats_set = attributes.disk_format.is_some() && attributes.container_format.is_some();
         if from == Status::Queued && to != Status::Queued && !formats_set {
             return Err(Rejection::FormatsUnset.into());
@@ -59,6 +60,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if has_data && data.locations.is_empty() && !before.locations.is_empty() {
             return Err(Rejection::LastLocation.into());
         }
+
         let after = Image {
             status: to,
             attributes: attributes.clone(),
@@ -74,17 +76,20 @@ impl<V: StateView> CommandContext<'_, V> {
         if after.is_lost() && !before.is_lost() {
             return Err(Rejection::LastLocation.into());
         }
+
         let bytes = image_bytes_against_quota(&after);
         let added = bytes.saturating_sub(image_bytes_against_quota(&before));
         if added > 0 {
             self.check_storage_quota(attributes.owner.as_deref(), 0, added, quota)?;
         }
         self.update_storage_usage(&before, attributes.owner.as_deref(), bytes)?;
+
         for location in &before.locations {
             if !after.locations.iter().any(|kept| kept.url == location.url) {
                 self.queue_location_deletion(id, location)?;
             }
         }
+
         let after = self.put_image(before, after)?;
         let upload = self.view.upload(id)?.map(|state| state.upload);
         Ok(image_outcome(after, upload))

@@ -56,6 +56,7 @@ fn add_command_events(
     {
         return events.add_image_event("image.update", &image);
     }
+
     // A new task is announced before the image that it locks, and the end of a task after the image.
     for change in changes {
         if let Change::PutTask { before, after } = change
@@ -65,6 +66,7 @@ fn add_command_events(
             add_task_status_events(events, before.as_deref(), after)?;
         }
     }
+
     for change in changes {
         if let Change::PutImage { before, after } = change {
             match before {
@@ -121,6 +123,7 @@ fn add_image_change_events(
     if matches!(command, Command::Copies(_)) || only_adds_manifest() {
         return Ok(());
     }
+
     if after.is_deleted() {
         return if before.is_deleted() {
             Ok(())
@@ -133,6 +136,7 @@ fn add_image_change_events(
     {
         return add_import_progress_events(events, &task, command, before, after);
     }
+
     if matches!(command, Command::FinishUpload { .. }) && after.status == Status::Active {
         events.add_upload_finished_events(after, true)?;
     }
@@ -161,6 +165,7 @@ fn add_import_progress_events(
         import: before.import.clone(),
         ..after.clone()
     };
+
     if let TaskCommand::Step { step, .. } = command {
         match step {
             Step::Stored { data } => {
@@ -197,6 +202,7 @@ fn add_import_progress_events(
         events.add_upload_finished_events(&written, activates)?;
         events.add_image_event("image.update", &stored)?;
     }
+
     events.add_image_event("image.update", after)
 }
 

@@ -26,6 +26,7 @@ pub(super) fn add_metadef_events(
         Some(_) | None => return Ok(()),
     };
     let name = namespace.attributes.name.as_str();
+
     let action = match command {
         MetadefCommand::CreateNamespace { .. } => Some("create"),
         MetadefCommand::UpdateNamespace { .. } => Some("update"),
@@ -49,6 +50,7 @@ pub(super) fn add_metadef_events(
         );
         events.add(&format!("metadef_namespace.{action}"), None, payload)?;
     }
+
     let mut add = |action: &str, kind: Kind, definition: &Definition, old_name: &str| {
         let mut payload = metadef_payloads::metadef_definition_event_payload(
             name, kind, definition, old_name, events.now,
@@ -62,6 +64,7 @@ pub(super) fn add_metadef_events(
         let event_type = format!("{}.{action}", metadef_event_type_prefix(kind));
         events.add(&event_type, None, payload)
     };
+
     if let MetadefCommand::RemoveDefinition { id, kind, name, .. } = command
         && let Some(removed) = view.definition(*id, *kind, name)?
     {

@@ -33,6 +33,7 @@ impl<V: StateView> CommandContext<'_, V> {
         let before = outbox.queue.as_deref();
         let mut queue = before.cloned().unwrap_or_default();
         let mut events = Vec::new();
+
         match command {
             EventCommand::Configure(settings) => {
                 let names = &settings.destinations;
@@ -82,6 +83,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 }
             }
         }
+
         let spans = self.append_events(&queue, &outbox, events)?;
         let has_events = spans.iter().any(|span| span.event_count() > 0);
         // Without destinations, the record stays until the last event is gone, to show that some remain to be removed.
@@ -128,6 +130,7 @@ impl<V: StateView> CommandContext<'_, V> {
         span.last = span.last.saturating_add(new.len() as u64);
         let added: usize = new.iter().map(String::len).sum();
         span.bytes = span.bytes.saturating_add(added as u64);
+
         let (delivered, settings) = (queue.lowest_acknowledged_index(log, span), &queue.settings);
         for _ in 0..MAX_REMOVALS + new.len() {
             let is_over =
@@ -151,6 +154,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if span.event_count() == 0 {
             span.bytes = 0;
         }
+
         let first = before.last.max(span.removed).saturating_add(1);
         for (index, text) in (first..=span.last).zip(new) {
             let key = stored::event_key(log, index);

@@ -77,6 +77,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if self.view.task(id)?.is_some() {
             return Err(Rejection::IdTaken.into());
         }
+
         let plan = &new.plan;
         let origin = plan.origin();
         let is_copy = *origin == Source::Store;
@@ -97,6 +98,7 @@ impl<V: StateView> CommandContext<'_, V> {
             let to = Status::Importing;
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
+
         let attributes = &before.attributes;
         if attributes.disk_format.is_none() || attributes.container_format.is_none() {
             return Err(Rejection::FormatsUnset.into());
@@ -111,6 +113,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 return Err(Rejection::StoreLeaving(store.clone()).into());
             }
         }
+
         let stolen = self.fail_stale_locking_task(&import, steal_after)?;
         let owner = attributes.owner.clone();
         let stores = u64::try_from(plan.stores.len()).unwrap_or(u64::MAX);
@@ -124,6 +127,7 @@ impl<V: StateView> CommandContext<'_, V> {
         if let Some(old) = stolen.filter(|old| old.owner != owner) {
             self.change_reserved_quota_bytes(old.owner.as_deref(), old.reserved, 0)?;
         }
+
         import.task = Some(id);
         let moves_data = !matches!(plan.source, Source::Location { .. });
         import.progress = moves_data.then(|| Progress {
@@ -137,6 +141,7 @@ impl<V: StateView> CommandContext<'_, V> {
             after.locations.clear();
         }
         self.put_image(before, after)?;
+
         let task = Task {
             id,
             sequence: self.index,
@@ -212,9 +217,11 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::TaskCancelled.into());
         }
         let image = self.require_image(before.image)?;
+
         let mut after = before.clone();
         after.updated_at = self.now;
         after.run.lease_until = after.run.lease_until.max(lease_until);
+
         match step {
             Step::Progress { message } => after.message.clone_from(message),
             Step::Staged {
@@ -249,6 +256,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 self.set_data(image.id, version, attributes, data, *quota, Some(id))?;
             }
         }
+
         Ok(self.put_task(Some(before), after))
     }
 
@@ -348,10 +356,12 @@ impl<V: StateView> CommandContext<'_, V> {
         if success && before.run.cancelled {
             return Err(Rejection::TaskCancelled.into());
         }
+
         let mut after = before.clone();
         let held = std::mem::take(&mut after.run.held);
         let reserved = std::mem::take(&mut after.run.reserved);
         self.mark_task_ended(&mut after, success, message);
+
         let image = self.view.image(before.image)?;
         let Some(image) = image.filter(|image| image.locking_task_id() == Some(id)) else {
             if success {
@@ -360,6 +370,7 @@ impl<V: StateView> CommandContext<'_, V> {
             self.change_reserved_quota_bytes(before.run.owner.as_deref(), reserved, 0)?;
             return Ok(self.put_task(Some(before), after));
         };
+
         let mut changed = Image::clone(&image);
         let import = import_state_mut(&mut changed);
         import.task = None;
@@ -372,6 +383,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 progress.failed = importing;
             }
         }
+
         if success {
             for data in &held {
                 add_image_location(&mut changed, data);
@@ -408,6 +420,7 @@ impl<V: StateView> CommandContext<'_, V> {
             }
             _ => {}
         }
+
         self.change_reserved_quota_bytes(before.run.owner.as_deref(), reserved, 0)?;
         let owner = changed.attributes.owner.as_deref();
         self.update_storage_usage(&image, owner, image_bytes_against_quota(&changed))?;

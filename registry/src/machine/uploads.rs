@@ -51,12 +51,14 @@ impl<V: StateView> CommandContext<'_, V> {
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         self.check_status_transition(before.status, to)?;
+
         let attributes = &before.attributes;
         let unset = attributes.disk_format.is_none() || attributes.container_format.is_none();
         // Staged data is validated at import, so its formats are not needed yet.
         if unset && !staging {
             return Err(Rejection::FormatsUnset.into());
         }
+
         let owner = attributes.owner.clone();
         self.check_storage_quota(owner.as_deref(), 0, upload.reserved, quota)?;
         self.change_upload_reservation(owner.as_deref(), &upload, 0, upload.reserved)?;
@@ -65,6 +67,7 @@ impl<V: StateView> CommandContext<'_, V> {
             owner,
         };
         self.changes.push(Change::PutUpload(id, state));
+
         // Drop the location that a failed request to add a location may have left, and release its quota.
         self.update_storage_usage(&before, before.attributes.owner.as_deref(), 0)?;
         let after = Image {

@@ -104,6 +104,7 @@ impl View {
                 logs.push(events.peekable());
             }
         }
+
         let mut events = Vec::new();
         let mut bytes = 0;
         while events.len() < limit {
@@ -116,6 +117,7 @@ impl View {
             let Some(event) = oldest.and_then(|(_, log)| log.next()).transpose()? else {
                 break;
             };
+
             bytes += event.payload.len();
             events.push(event);
             if bytes >= max_bytes {

@@ -48,11 +48,13 @@ impl Registry {
         let log = config.dir.join("log");
         let disk = RealDisk::new(&log).map_err(|error| OpenError::Io { path: log, error })?;
         let syncs = disk.syncs();
+
         let tables = config.dir.join(crate::TABLES);
         glimpse_replication::release_spare_segment(&disk);
         let mut store = Store::open(&tables, config.table_cache_bytes, Remember::STANDARD)?;
         store.tolerate_full_disk();
         store.enable_disk_budget(config.replication.segment_bytes);
+
         let seams = Seams {
             clock,
             // The incarnation is random and differs on every start, so it can serve as the seed.
@@ -60,6 +62,7 @@ impl Registry {
             disk: Arc::new(disk),
             transport,
         };
+
         // Log progress during a long replay. The thread exits when the replay ends.
         std::thread::scope(|scope| {
             let (done, ended) = mpsc::channel::<()>();

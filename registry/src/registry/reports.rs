@@ -204,6 +204,7 @@ impl Registry {
         let _writing = self.unwritten.writing.lock().await;
         let until = until.min(self.unwritten.reports.lock().last_number);
         let mut limit = MAX_BATCH;
+
         loop {
             let (reports, lost) = {
                 let waiting = self.unwritten.reports.lock();
@@ -217,6 +218,7 @@ impl Registry {
                 let reports = waiting.queue.iter().take(limit).cloned();
                 (Vec::from_iter(reports), waiting.lost)
             };
+
             let count = reports.len();
             // Without stored settings the reports are discarded, and some node may be unable to decode the command.
             let written = if self.reader.outbox().queue.is_some() {
@@ -224,6 +226,7 @@ impl Registry {
             } else {
                 Ok(())
             };
+
             let mut waiting = self.unwritten.reports.lock();
             match written {
                 Ok(()) => {

@@ -121,6 +121,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
         };
         rows.namespaces.insert(id, (namespace, Vec::new()));
     }
+
     let sql = format!("SELECT {TIMES}, name FROM metadef_resource_types d");
     for mut row in db.query(&sql, &[]).await? {
         let (created_at, updated_at) = read_created_and_updated_times(&mut row);
@@ -130,6 +131,7 @@ pub(super) async fn load_metadef_rows(db: &mut Connection) -> Result<MetadefRows
             updated_at,
         });
     }
+
     for kind in Kind::ALL {
         load_metadef_definition_rows(db, kind, &mut rows).await?;
     }
@@ -185,6 +187,7 @@ pub(super) fn build_metadef_records(
     let view = draft.view();
     let mut records = Vec::new();
     let (namespaces, types) = (view.namespaces()?, view.resource_types()?);
+
     let exists = |name: &str| {
         rows.namespaces
             .values()
@@ -197,6 +200,7 @@ pub(super) fn build_metadef_records(
     for removed in types.iter().filter(|it| !has_row(&it.name)) {
         records.push((Key::ResourceType(removed.name.clone()), None));
     }
+
     for row in &rows.types {
         let known = types.iter().find(|known| known.name == row.name);
         let record = ResourceType {
@@ -207,6 +211,7 @@ pub(super) fn build_metadef_records(
         let key = Key::ResourceType(row.name.clone());
         records.push((key, Some(Record::ResourceType(record))));
     }
+
     for (row, definitions) in rows.namespaces.values() {
         let known = view.namespace(&row.attributes.name)?;
         let key = Key::Namespace(known.map_or(row.id, |known| known.id));
@@ -285,10 +290,12 @@ pub(super) async fn write_metadef_change(
         };
         return db.execute(sql, &values).await.map(drop);
     }
+
     let [before, after] = [before, after].map(|record| record.and_then(Record::namespace));
     if let Some((namespace, _)) = after {
         write_namespace_row(db, before.map(|(known, _)| known), namespace).await?;
     }
+
     let Some((namespace, _)) = after.or(before) else {
         return Ok(());
     };
@@ -297,8 +304,10 @@ pub(super) async fn write_metadef_change(
     let removed = || Error::Conflict("a namespace was deleted concurrently".to_owned());
     let row = db.query_row(sql, &name).await?;
     let id: i64 = row.ok_or_else(removed)?.number();
+
     let [old, new] = [before, after].map(|it| it.map_or(&[][..], |(_, definitions)| definitions));
     write_metadef_definition_rows(db, id, old, new).await?;
+
     if after.is_none() {
         for (table, _) in Kind::ALL.map(metadef_table_and_columns) {
             let sql = format!("DELETE FROM {table} WHERE namespace_id = ?");
@@ -363,12 +372,14 @@ async fn write_metadef_definition_rows(
         all.iter()
             .any(|entry| entry.0 == *kind && entry.1.name == it.name)
     };
+
     for (kind, removed) in before.iter().filter(|entry| !contains(after, entry)) {
         let (table, _) = metadef_table_and_columns(*kind);
         let (column, name) = key_column(*kind);
         let sql = format!("DELETE FROM {table} WHERE namespace_id = ? AND {column} = {name}");
         db.execute(&sql, &cells![namespace, &*removed.name]).await?;
     }
+
     let mut changed: Vec<_> = after
         .iter()
         .filter(|entry| !before.contains(entry))
@@ -386,6 +397,7 @@ async fn write_metadef_definition_rows(
             namespace,
             &*it.name
         ]);
+
         let sql = if contains(before, entry) {
             let set = names.join(" = ?, ");
             format!("UPDATE {table} SET {set} = ? WHERE namespace_id = ? AND {column} = {name}")

@@ -91,6 +91,7 @@ impl LoadedRows {
             max_record_bytes: self.max_record_bytes,
             changed: EncodedRecords::new(),
         };
+
         for id in &self.subjects.images {
             let name = images::normalize_image_id(self.dialect, id);
             let rows = self.images.get(&name);
@@ -106,6 +107,7 @@ impl LoadedRows {
                 },
             )?;
         }
+
         for id in &self.subjects.tasks {
             let row = self.tasks.get(&id.to_ascii_lowercase());
             let key = id.parse().ok().map(Key::Task);
@@ -120,6 +122,7 @@ impl LoadedRows {
                 },
             )?;
         }
+
         if let Some(rows) = &self.metadefs {
             let mut flaws = Inconsistencies::new();
             for (key, mut record) in

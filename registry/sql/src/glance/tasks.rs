@@ -82,6 +82,7 @@ pub(super) fn task_record_from_row(
     if row.deleted {
         return None;
     }
+
     let status = TaskStatus::parse(&row.status).unwrap_or_else(|| {
         let status = &row.status;
         flaws.push(format!(
@@ -96,6 +97,7 @@ pub(super) fn task_record_from_row(
     if let Some(own) = own.filter(|own| !(own.is_open() && has_ended)) {
         return Some(own.clone());
     }
+
     let created_at = row.created_at.unwrap_or_default();
     let updated_at = row.updated_at.unwrap_or(created_at);
     let expires_at = row.expires_at.unwrap_or(updated_at.plus(DEFAULT_TASK_TTL));
@@ -171,11 +173,13 @@ pub(super) async fn write_task_rows(
         }
         return Ok(());
     };
+
     let id = row.map_or_else(|| task.id.to_string(), |row| row.id.clone());
     let status = task.status.as_str();
     let updated_at = db.timestamp_to_sql_value(task.updated_at);
     let expires_at = task.expires_at.map(|at| db.timestamp_to_sql_value(at));
     let state = cells![status, updated_at, expires_at, &*id];
+
     // The message may quote arbitrary input, so replace the characters that a three-byte UTF-8 column cannot store.
     let narrow = |it: char| match it.len_utf8() {
         4 => char::REPLACEMENT_CHARACTER,
@@ -188,6 +192,7 @@ pub(super) async fn write_task_rows(
     let result = image.filter(|_| task.status == TaskStatus::Success && sets_result);
     let result = result.map(|image| format!("{{\"image_id\": \"{image}\"}}"));
     let info = cells![message, result, id];
+
     if row.is_some() {
         let sql = "UPDATE tasks SET status = ?, updated_at = ?, expires_at = ? WHERE id = ?";
         db.execute(sql, &state).await?;
@@ -195,6 +200,7 @@ pub(super) async fn write_task_rows(
             "UPDATE task_info SET message = ?, result = COALESCE(?, result) WHERE task_id = ?";
         return db.execute(sql, &info).await.map(drop);
     }
+
     let made = &task.made;
     let rest = cells![
         made.kind.as_str(),

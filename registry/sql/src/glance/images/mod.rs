@@ -110,6 +110,7 @@ pub(super) async fn load_image_rows(
     let Some(last_image) = subjects.images.last() else {
         return Ok((all, false));
     };
+
     let dialect = db.dialect();
     let mut join = String::new();
     let (condition, values) = match (dialect, &subjects.lookup) {
@@ -125,6 +126,7 @@ pub(super) async fn load_image_rows(
             ("= subject".to_owned(), cells![*first, *last])
         }
     };
+
     let sql = format!(
         "SELECT id, status, {DELETED}, {TIMES}, name, visibility, protected, os_hidden, owner, disk_format, container_format, \
          min_disk, min_ram, size, virtual_size, checksum, os_hash_algo, os_hash_value \
@@ -143,6 +145,7 @@ pub(super) async fn load_image_rows(
             Entry::Occupied(older) => older.into_mut().colliding_id = Some(rows.id),
         }
     }
+
     type Accessor = fn(&mut ImageRows) -> &mut Vec<ChildRow>;
     let children: [(&str, &str, Accessor); 4] = [
         (PROPERTIES, "name, value", |it| &mut it.properties),
@@ -176,6 +179,7 @@ pub(super) async fn load_image_rows(
                 may_have_orphans = true;
             }
         }
+
         // Sort in Rust, because with ORDER BY the server might scan the whole table.
         for rows in all.values_mut() {
             let children = children_mut(rows);
@@ -183,6 +187,7 @@ pub(super) async fn load_image_rows(
             children.dedup_by_key(|child| child.id);
         }
     }
+
     for location in all.values_mut().flat_map(|rows| &mut rows.locations) {
         if let Some(url) = db.cipher().and_then(|it| it.decrypt_url(&location.name)) {
             location.name = url;

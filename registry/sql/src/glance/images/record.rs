@@ -45,6 +45,7 @@ pub(in crate::glance) fn image_record_from_rows(
             "a newer row with the id {other_id:?} is not served"
         ));
     }
+
     let known = before.and_then(|before| before.image.as_ref());
     let status = Status::parse(&rows.status);
     let is_pending = status == Some(Status::PendingDelete);
@@ -53,6 +54,7 @@ pub(in crate::glance) fn image_record_from_rows(
         record.deleted_at = before.and_then(|it| it.deleted_at).or(Some(stored));
         return record;
     }
+
     if let Some(before) = before.filter(|_| is_pending && known.is_some_and(Image::is_deleted)) {
         // The image was already pending deletion. Keep its previous record, because the rows do not show for certain
         // which child rows were deleted with it. Reload only the locations, which Glance's scrubber deletes one by one.
@@ -62,6 +64,7 @@ pub(in crate::glance) fn image_record_from_rows(
         }
         return record;
     }
+
     let status = status.unwrap_or_else(|| {
         let value = &rows.status;
         flaws.push(format!(
@@ -113,6 +116,7 @@ fn build_image_from_rows(
         flaws.push("its created_at is not a valid timestamp".to_owned());
         Timestamp::default()
     });
+
     let mut attributes = build_attributes_from_rows(rows, flaws);
     let mut image = Image {
         id,
@@ -138,6 +142,7 @@ fn build_image_from_rows(
     if is_staged(&image) {
         image.attributes.properties.remove(STAGE_HOST);
     }
+
     let is_same_data = |known: &&Image| {
         let hashes = |it: &Image| (it.size, it.checksum.clone(), it.os_hash_value.clone());
         let has_data = status == known.status || !image.locations.is_empty();

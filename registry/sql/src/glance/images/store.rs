@@ -131,6 +131,7 @@ impl<'c> Writer<'c> {
                 None => purge_image_rows(self.db, &rows.id).await,
             };
         };
+
         let known = before.and_then(|before| before.image.as_ref());
         if let Some(known) = known.filter(|known| known.is_deleted() && image.is_deleted()) {
             // The image is pending deletion, so write only its locations. Workers still repair and move its copies, but
@@ -142,8 +143,10 @@ impl<'c> Writer<'c> {
             }
             return Ok(());
         }
+
         self.write_image_row(rows, known.filter(|_| !is_new), image)
             .await?;
+
         // If the image is being restored, all its child rows are soft-deleted, so treat them as absent.
         let live = known.filter(|known| !known.is_deleted());
         let members = before.filter(|_| live.is_some()).map(|it| &*it.members);
@@ -153,6 +156,7 @@ impl<'c> Writer<'c> {
         if live.is_none_or(|live| live.locations != image.locations) {
             self.write_location_rows(rows, &image.locations).await?;
         }
+
         if image.is_deleted() {
             self.insert_buffered_rows().await?;
             (self.soft_delete_image(rows, Status::PendingDelete, image.updated_at)).await?;
@@ -261,6 +265,7 @@ impl<'c> Writer<'c> {
         for (all, staged) in [(&mut before, was_staged), (&mut after, is_staged)] {
             all.extend(host.clone().filter(|_| staged).map(|url| (STAGE_HOST, url)));
         }
+
         let is_removed = |name: &str| before.contains_key(name) && !after.contains_key(name);
         let removed = rows.properties.iter().filter(|row| is_removed(&row.name));
         let (lock, removed): (Vec<&ChildRow>, Vec<_>) =
@@ -272,6 +277,7 @@ impl<'c> Writer<'c> {
         let has_deleted = !removed.is_empty() || rows.properties.iter().any(|row| row.deleted);
         self.soft_delete_rows(PROPERTIES, removed.into_iter())
             .await?;
+
         after.retain(|name, value| before.get(name) != Some(&*value));
         for (name, value) in &after {
             let now = self.now.clone();
