@@ -208,6 +208,7 @@ fn render_image_list_page(
         }
         result => result?,
     };
+
     let mut full = listing.query.is_full(&page.images);
     let mut last = None;
     let mut out = Vec::with_capacity(256 + page.images.len() * image_view::TYPICAL_JSON_BYTES);
@@ -230,6 +231,7 @@ fn render_image_list_page(
         }
         last = Some(image.id);
     }
+
     out.extend_from_slice(b"],\"first\":\"");
     listing.write_first(&mut out);
     out.extend_from_slice(b"\",\"schema\":\"/v2/schemas/images\"");
@@ -240,6 +242,7 @@ fn render_image_list_page(
         listing.write_next(&mut out, last);
         out.push(b'"');
     }
+
     if let Some(uses) = uses {
         uses.write_tracking_coverage_json(&mut out);
     }
@@ -300,11 +303,13 @@ pub(crate) async fn update_image(
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
     let (document, _reserved) = body::read_json_body(request, app).await?;
     let changes = patch::parse_patch(media, document, &app.config.image_format)?;
+
     if changes.is_empty() {
         let image = authorize::find_allowed_image(app, context, id, "get_image").await?;
         precondition::check_write_preconditions(&headers, image.version)?;
         return image_response_with_etag(app, context, &image, app.memory.reservation());
     }
+
     let mut queued = None;
     let mut patcher = LocationPatcher::new(app, context);
     for _ in 0..MAX_ATTEMPTS {
@@ -328,6 +333,7 @@ pub(crate) async fn update_image(
                 (image, changed)
             }
         };
+
         let (key, version) = (image.id, image.version);
         let data_changed = data != ImageData::from_image(&image);
         let registry = &app.registry;
@@ -340,6 +346,7 @@ pub(crate) async fn update_image(
         } else {
             registry.update_image(key, version, attributes).await
         };
+
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
@@ -406,6 +413,7 @@ pub(crate) async fn delete_image(
         if !image.attributes.protected {
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
+
         if !conditional
             && let Some(host) = stage_host::find_staging_glance_worker(app, &image, headers)
         {
@@ -427,9 +435,11 @@ pub(crate) async fn delete_image(
                 return Ok(no_content());
             }
         }
+
         let token = glimpse_auth::token(headers);
         let queued = key_deletion::queue_key_deletion(app, &image, context, token);
         let key = Box::pin(queued).await?;
+
         let deleted = if app.config.workers.reaper.keep_deleted.is_zero() {
             app.registry.delete_image(image.id, expected).await
         } else {
@@ -474,6 +484,7 @@ async fn authorize_and_apply_patch(
         authorize_patch_operation(app, context, image, first)?;
     }
     precondition::check_write_preconditions(headers, image.version)?;
+
     let mut attributes = image.attributes.clone();
     let mut data = ImageData::from_image(image);
     let is_location = |change: &Change| matches!(change, Change::Locations(_));
@@ -481,6 +492,7 @@ async fn authorize_and_apply_patch(
         // Sort the locations as the client saw them, because the N in `/locations/N` refers to that order.
         data.locations = image_view::sort_locations_by_store_weight(app, data.locations);
     }
+
     for change in changes {
         authorize_patch_operation(app, context, image, change)?;
         if let Change::Locations(change) = change {
@@ -494,6 +506,7 @@ async fn authorize_and_apply_patch(
         let formats = &app.config.image_format;
         patch::apply_attribute_patch_operation(change, &mut attributes, image.status, formats)?;
     }
+
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
@@ -503,6 +516,7 @@ async fn authorize_and_apply_patch(
             .reject_truncated_image_file(disk_format, &data)
             .await?;
     }
+
     let reserved = reserve_response_memory(app, &attributes)?;
     Ok((attributes, data, reserved))
 }

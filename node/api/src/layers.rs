@@ -73,6 +73,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
     let mut candidate = client
         .as_ref()
         .and_then(|client| Candidate::from_repeated_request(app, client, &request));
+
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = app.config.limits.max_request_id_length;
@@ -84,11 +85,13 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         // Pass the ID to the handler, because a task records the ID of the request that created it.
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
+
     let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
     entry.client = client;
     let cors_headers = cors::cors_headers(&app.config.api.cors, &method, request.headers());
     let uses_gzip = app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::client_accepts_gzip(request.headers());
+
     let trace = entry.start_span(&request);
     let result = match refused {
         None => {
@@ -105,6 +108,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         }
         Some(error) => Err(error),
     };
+
     let result = match result {
         Ok(response) if uses_gzip => {
             let project = entry
@@ -126,13 +130,16 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         }
         error.render(accept.as_ref())
     });
+
     let route = app.metrics.route(entry.route, &method, response.status());
     recording::record_request_duration(app, &route, entry.elapsed());
+
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
     if let Some(cors_headers) = cors_headers {
         cors_headers.apply(response.headers_mut());
     }
+
     if let Some(candidate) = candidate {
         response = candidate.offer_prepared_read(app, &entry, response);
     }
@@ -173,6 +180,7 @@ async fn authenticate_and_route_request(
     let app = &api.app;
     framing::check(&request)?;
     cors::check_origin(&app.config.api, request.method(), request.headers())?;
+
     let temp_url_config = &app.config.api.temp_urls;
     let temp_url =
         temp_urls::requested_temp_url_image(temp_url_config, request.method(), request.uri());
@@ -183,6 +191,7 @@ async fn authenticate_and_route_request(
         temp_urls::verify_and_rewrite_temp_url(temp_url_config, id, &mut head)?;
         request = Request::from_parts(head, Body::empty());
     }
+
     let options = request.method() == Method::OPTIONS;
     let uri = request.uri().clone();
     // Decode the path before splitting it, so that an escaped slash is also a separator.
@@ -195,6 +204,7 @@ async fn authenticate_and_route_request(
             ));
         }
     };
+
     if path == "/healthcheck" {
         entry.route = "/healthcheck";
         if options {
@@ -206,6 +216,7 @@ async fn authenticate_and_route_request(
         let failure = healthcheck::unhealthy_reason(app);
         return healthcheck::handle_healthcheck(method, headers, client, config, failure).await;
     }
+
     if path == openapi::PATH {
         entry.route = openapi::PATH;
         return match *request.method() {
@@ -214,6 +225,7 @@ async fn authenticate_and_route_request(
             _ => Err(ApiError::method_not_allowed("GET")),
         };
     }
+
     let cache_api = app.config.cache.api;
     let offer = OfferedVersions { cache_api };
     let negotiated = versions::negotiate_version(&path, request.headers(), offer);
@@ -230,6 +242,7 @@ async fn authenticate_and_route_request(
         Negotiated::Resource(_) => resource.map_or("unknown", |resource| resource.route.label),
     };
     entry.image = resource.and_then(Resource::image_id);
+
     if options {
         let mut response = Response::new(Body::empty());
         if has_flag(Flag::ImageFile) {
@@ -238,6 +251,7 @@ async fn authenticate_and_route_request(
         }
         return Ok(response);
     }
+
     let cluster = app.cluster.as_ref();
     if resource.is_some() && cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
         let error = "This node appears to have lost its data directory: it started empty, but \
@@ -245,6 +259,7 @@ async fn authenticate_and_route_request(
                      rejoined the cluster.";
         return Err(ApiError::unavailable(error));
     }
+
     match negotiated {
         Negotiated::Versions(status) => {
             let base = app.base_url(request.headers());
@@ -255,6 +270,7 @@ async fn authenticate_and_route_request(
         }
         Negotiated::Resource(_) => {}
     }
+
     if has_flag(Flag::Download) && request.method() == Method::GET {
         // Shed load before doing any expensive work.
         let max_delay = app.config.limits.max_lateness;
@@ -268,6 +284,7 @@ async fn authenticate_and_route_request(
         request.extensions_mut().insert(Arc::clone(&chunks));
         entry.chunks = Some(chunks);
     }
+
     let call = AuthRequest {
         method: request.method(),
         path: &path,
@@ -289,6 +306,7 @@ async fn authenticate_and_route_request(
         other => other?,
     };
     entry.caller = Some(context.clone());
+
     let mut grant = None;
     let response = router::route_request(api, &context, resource, request, &mut grant).await?;
     if temp_url.is_some() {

@@ -33,6 +33,7 @@ pub(crate) async fn route_request(
     let app = &api.app;
     let method = request.method();
     let headers = request.headers();
+
     let resource = resource.ok_or_else(|| unknown_path_error(method))?;
     let schema = resource.schema_name();
     if resource.is_disabled(&app.config)
@@ -50,6 +51,7 @@ pub(crate) async fn route_request(
             "A body is not expected with this request.",
         ));
     }
+
     if resource.has_flag(Flag::ImageFile) && tickets::is_ticket_requested(app, headers) {
         Box::pin(tickets::ensure_ticket_signing_key(
             &app.registry,
@@ -66,6 +68,7 @@ pub(crate) async fn route_request(
     {
         Box::pin(ensure_location_trusts(app, context, headers, id)).await;
     }
+
     if resource.has_flag(Flag::LegacyCacheApi) {
         check_project(&app.policy, cache::legacy::RULE, context)?;
     }
@@ -82,6 +85,7 @@ pub(crate) async fn route_request(
             grant
         )
     ));
+
     let result = match write {
         Some(write) => {
             Box::pin(

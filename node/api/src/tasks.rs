@@ -124,6 +124,7 @@ pub(crate) async fn create_task(
     check_tasks_access(app, context)?;
     let headers = request.headers().clone();
     let (body, _reserved) = body::read_json_body(request, app).await?;
+
     let bad = |text: &str| Err(ApiError::bad_request(text));
     for required in ["type", "input"] {
         if body.get(required).is_none() {
@@ -134,6 +135,7 @@ pub(crate) async fn create_task(
     let Some(input) = body["input"].as_object().filter(|_| is_offered) else {
         return bad("Tasks of this type cannot be created at this site.");
     };
+
     let incomplete = "Input must have 'import_from', 'import_from_format' and 'image_properties'.";
     let texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
     let [Some(uri), Some(format)] = texts else {
@@ -147,6 +149,7 @@ pub(crate) async fn create_task(
     let Some(Value::Object(properties)) = input.get("image_properties") else {
         return bad(incomplete);
     };
+
     let owner = properties.get("owner");
     if !context.is_admin
         && owner.is_some_and(|owner| owner.as_str() != context.project_id.as_deref())
@@ -156,6 +159,7 @@ pub(crate) async fn create_task(
         ));
     }
     import::check_web_download_uri(app, context, uri).await?;
+
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
@@ -176,6 +180,7 @@ pub(crate) async fn create_task(
         stores: vec![app.stores.default.clone()],
         must_succeed: true,
     };
+
     let begun = import::create_import_task(app, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
@@ -185,6 +190,7 @@ pub(crate) async fn create_task(
             return Err(error);
         }
     };
+
     let response = responses::json(task_view::render_full_task(&task).to_string());
     let url = format!("{base}/v2/tasks/{}", task.id);
     Ok(responses::created_with_location(response, url))

@@ -113,6 +113,7 @@ impl BlockIndex {
             }
         };
         let sources = Vec::from_iter(chunk.chunks(BLOCK_BYTES).map(source_of));
+
         let mut uses = BTreeMap::<u32, usize>::new();
         for source in sources.iter().filter(|source| **source < ZEROS) {
             *uses.entry(source / BLOCKS_PER_CHUNK).or_default() += 1;
@@ -123,6 +124,7 @@ impl BlockIndex {
         if best.iter().map(|(_, blocks)| blocks).sum::<usize>() < MIN_COPIED_BLOCKS {
             return None;
         }
+
         let mut runs = Vec::<(u32, u16)>::new();
         let mut literals = Vec::new();
         for (block, mut source) in chunk.chunks(BLOCK_BYTES).zip(sources) {
@@ -141,6 +143,7 @@ impl BlockIndex {
                 Some(_) | None => runs.push((source, 1)),
             }
         }
+
         let mut delta = Vec::new();
         delta.put_u16_le(runs.len() as u16);
         for (source, blocks) in runs {

@@ -94,6 +94,7 @@ pub fn parse(
     let mut hidden = false;
     let mut sorting = Sorting::default();
     let mut filters = Filters::default();
+
     for (name, value) in &parameters {
         match name.as_str() {
             "marker" => marker = Some(value.clone()),
@@ -125,6 +126,7 @@ pub fn parse(
             _ => filters.add(name, value)?,
         }
     }
+
     let parse_marker = |text: String| text.parse::<ImageId>().map_err(|_| BadQuery::Marker(text));
     let marker = marker.map(parse_marker).transpose()?;
     let sort = sorting.finish()?;
@@ -397,12 +399,14 @@ fn parse_filter(name: &str, value: &str) -> Result<Option<Filter>, BadQuery> {
     if let Some(column) = name.strip_suffix("_max") {
         return build_numeric_range_filter(column, 0, bound()?).map(Some);
     }
+
     let text = |column| case_insensitive_filter(column, vec![value.to_owned()]);
     let formats = |column| parse_in_or_eq_filter(value, |all| case_insensitive_filter(column, all));
     let equals = |column| match parse_integer(value).map(u64::try_from) {
         Some(Ok(number)) => Filter::Number(column, number, number),
         _ => Filter::Nothing,
     };
+
     Ok(Some(match name {
         "name" if has_filter_operator_prefix(value) => {
             parse_in_or_eq_filter(value, |values| Filter::Text(TextColumn::Name, values))?

@@ -66,6 +66,7 @@ impl Properties {
         let Value::Object(mut members) = document else {
             return Err("not a JSON object".to_owned());
         };
+
         let mut required: Vec<String> = Vec::new();
         if let Some(definitions) = members.remove("properties") {
             if let Some(list) = members.remove("required") {
@@ -82,11 +83,13 @@ impl Properties {
             };
             members = definitions;
         }
+
         for name in &required {
             if attribute::kind(name).is_err() {
                 return Err(format!("`required`: clients cannot set {name:?}"));
             }
         }
+
         let mut rules = BTreeMap::new();
         for (name, definition) in &mut members {
             if !matches!(attribute::kind(name), Ok(AttributeKind::Custom)) {
@@ -98,6 +101,7 @@ impl Properties {
             }
             rules.insert(name.clone(), rule);
         }
+
         Ok(Self {
             definitions: members,
             rules,
@@ -150,6 +154,7 @@ impl Rule {
         let members = definition.as_object().context("not a JSON object")?;
         let mut rule = Self::default();
         let mut allows_string = !members.contains_key("type");
+
         for (keyword, value) in members {
             match keyword.as_str() {
                 "title" | "description" | "default" | "is_base" => {}
@@ -185,6 +190,7 @@ impl Rule {
                 other => bail!("the keyword {other:?} is not supported"),
             }
         }
+
         if !allows_string {
             bail!("`type` must allow string");
         }

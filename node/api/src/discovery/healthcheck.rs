@@ -48,6 +48,7 @@ pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     let is_stale = registry
         .last_read()
         .is_none_or(|read| read.elapsed() > max_age);
+
     if status.stopped.is_some() {
         return Some("REGISTRY STOPPED");
     }
@@ -56,6 +57,7 @@ pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     if status.away.is_some() && outage_start.is_none_or(|start| start.elapsed() > max_age) {
         return Some("REGISTRY UNAVAILABLE");
     }
+
     // Only a member of a cluster reads its registry periodically, so `is_stale` says nothing about an idle single node.
     let cluster = plane.cluster.as_ref()?;
     let known = registry.read_local().cluster().unwrap_or_default();
@@ -69,6 +71,7 @@ pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     if cluster.has_lost_data_dir() {
         return Some("DATA DIRECTORY LOST");
     }
+
     is_stale.then_some(if config.is_database() {
         "REGISTRY UNAVAILABLE"
     } else {
@@ -97,11 +100,13 @@ pub(crate) async fn handle_healthcheck(
     if !is_allowed || config.healthcheck_ignore_proxied && proxied() {
         return Err(ApiError::not_found("The resource could not be found."));
     }
+
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
     let (reason, get, head) = match health_marker_file_failure(config).await.or(failure) {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
+
     match *method {
         Method::HEAD => Ok(head.into_response()),
         Method::GET => {

@@ -179,6 +179,7 @@ fn write_visible_location_fields(
         sorted = sort_locations_by_store_weight(app, image.locations.clone());
         &sorted
     };
+
     if !locations.is_empty() {
         out.extend_from_slice(b",\"stores\":\"");
         write_comma_separated(out, locations, |out, location| {
@@ -186,6 +187,7 @@ fn write_visible_location_fields(
         });
         out.push(b'"');
     }
+
     let api = &app.config.api;
     if !api.show_image_direct_url && !api.show_multiple_locations {
         return;

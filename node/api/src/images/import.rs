@@ -53,6 +53,7 @@ pub(crate) async fn start_import(
     let headers = request.headers().clone();
     let (body, _reserved) = body::read_json_body(request, app).await?;
     let import = parse_import_request(app, &body)?;
+
     let image = authorize::find_current_visible_image(app, context, id).await?;
     check_owner_storage_quota(app, &image).await?;
     check_image_importable(&image, &import.source)?;
@@ -63,9 +64,11 @@ pub(crate) async fn start_import(
     };
     authorize::enforce_image_policy(app, rule, context, &image)?;
     check_import_lock(app, &image)?;
+
     let Some(stores) = resolve_import_target_stores(app, &image, &import, &headers)? else {
         return Ok(StatusCode::ACCEPTED.into_response());
     };
+
     if let Some(host) = stage_host::find_staging_glance_worker(app, &image, &headers) {
         precondition::check_write_preconditions(&headers, image.version)?;
         return stage_host::forward_to_staging_glance_worker(
@@ -77,6 +80,7 @@ pub(crate) async fn start_import(
         )
         .await;
     }
+
     if let Source::Web { uri } = &import.source {
         check_web_download_uri(app, context, uri).await?;
     }
@@ -85,6 +89,7 @@ pub(crate) async fn start_import(
             writer::check_peers(app, store, &image).await?;
         }
     }
+
     let input = json!({
         "image_id": image.id.to_string(),
         "import_req": import.task_input,
@@ -169,6 +174,7 @@ pub(crate) async fn create_import_task(
         signatures::from_image(image, &app.key_manager, glimpse_auth::token(headers)).await?
     };
     ensure_trust(app, context, headers, image, &spec.stores).await;
+
     let task = NewTask {
         kind: spec.kind,
         owner: context.project_id.clone(),
@@ -192,9 +198,12 @@ pub(crate) async fn create_import_task(
     let id = TaskId::from_random(rand::random());
     let registry = precondition::registry_with_if_match(&app.registry, headers, image)?;
     let region = matches!(task.plan.origin(), Source::Region { .. });
+
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
     let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
     let max_jobs = open_task_limit_for_caller(app, context)?;
+
+    // Keep the caller's token before the task exists, because a worker may start the task at once.
     if let Some(token) = glimpse_auth::token(headers).filter(|_| region) {
         let caller = Caller {
             token: token.clone(),
@@ -217,6 +226,7 @@ pub(crate) async fn create_import_task(
         app.data.jobs.forget_caller(id);
     }
     app.data.jobs.wake.notify_one();
+
     match begun {
         Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(&image.id.to_string())),
         Err(Rejected(Rejection::FormatsUnset)) => Err(ApiError::conflict(
@@ -249,6 +259,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
     let Some(name) = method.get("name") else {
         return bad("Import request requires a 'name' field.");
     };
+
     let source = match name.as_str().filter(|name| app.config.import.offers(name)) {
         Some("glance-direct") => Source::Staged,
         Some("copy-image") => Source::Store,
@@ -266,6 +277,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
             return bad(&format!("Unknown import method name '{name}'."));
         }
     };
+
     if let Some(checksum) = method.get("checksum") {
         if !matches!(source, Source::Web { .. }) {
             return bad("Only the web-download import method takes a 'checksum'.");
@@ -274,6 +286,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
             return bad("'checksum' must be a SHA-256 or SHA-512 digest in hexadecimal.");
         }
     }
+
     let flag = |key: &str, default| match body.get(key) {
         None => Ok(default),
         Some(Value::Bool(value)) => Ok(*value),
@@ -284,6 +297,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
     let must_succeed = flag("all_stores_must_succeed", true)?;
     let all_stores = flag("all_stores", false)?;
     let stores = body.get("stores").map(parse_store_names).transpose()?;
+
     let mut rendered = Map::new();
     for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
@@ -294,6 +308,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         };
         rendered.insert(key.to_owned(), value);
     }
+
     Ok(ImportRequest {
         source,
         stores,
@@ -460,12 +475,14 @@ fn resolve_import_target_stores(
         (false, None, Some(header)) => vec![header],
         (false, None, None) => vec![app.stores.default.clone()],
     };
+
     if let Some(unknown) = stores.iter().find(|name| !is_writable(name)) {
         return Err(ApiError::conflict(match app.stores.get(unknown) {
             Some(_) => format!("store {unknown:?} is read-only"),
             None => format!("store {unknown:?} is not configured"),
         }));
     }
+
     if import.source == Source::Store {
         if import.all_stores {
             stores.retain(|name| !image.is_in(name));

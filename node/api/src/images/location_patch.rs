@@ -254,6 +254,7 @@ impl<'a> LocationPatcher<'a> {
         if !allowed {
             return Err(BadLocation::Status { what, status }.into());
         }
+
         let algorithm = self.app.config.api.hashing_algorithm;
         match change {
             LocationChange::Remove(at) => {
@@ -266,6 +267,7 @@ impl<'a> LocationPatcher<'a> {
                 if at > last {
                     return Err(BadLocation::Position.into());
                 }
+
                 let removed = [data.locations.remove(at)];
                 objects::refuse_cloned(self.app, &removed)
                     .await
@@ -294,6 +296,7 @@ impl<'a> LocationPatcher<'a> {
                 }
             }
         }
+
         data.status = Status::Active;
         Ok(())
     }
@@ -353,6 +356,7 @@ impl<'a> LocationPatcher<'a> {
         if data.locations.iter().any(|location| location.url == *url) {
             return Err(BadLocation::Duplicate.into());
         }
+
         let (store, _) = found.as_ref().ok_or(BadLocation::Invalid)?;
         // Allow only one location per writable store. Different URLs can name the same object, and removing either
         // would delete it.
@@ -360,12 +364,14 @@ impl<'a> LocationPatcher<'a> {
         if is_in_store && store.store.capabilities().writable {
             return Err(BadLocation::Duplicate.into());
         }
+
         let view = self.app.registry.read_local();
         let is_taken = references::is_taken(&view, store, url, image.id).await;
         drop(view);
         if is_taken.map_err(|_| BadLocation::Invalid)? {
             return Err(BadLocation::InUse.into());
         }
+
         let size = match self.sizes.get(url) {
             Some(size) => *size,
             None => self.query_size(store, url).await?,
@@ -375,6 +381,7 @@ impl<'a> LocationPatcher<'a> {
             return Err(BadLocation::Invalid.into());
         }
         data.size = Some(size);
+
         Ok(Location {
             url: url.clone(),
             store: store.name.clone(),
@@ -428,6 +435,7 @@ fn apply_client_supplied_hashes(
         }
         new.insert(key.as_str(), value);
     }
+
     let current = |data: &ImageData, key: &str| match key {
         "checksum" => data.checksum.clone(),
         "os_hash_algo" => data.os_hash_algo.clone(),
@@ -441,6 +449,7 @@ fn apply_client_supplied_hashes(
     if new.is_empty() {
         return Ok(());
     }
+
     if let Some(key) = new.keys().find(|key| current(data, key).is_some()) {
         return bad(format!("{key} is already set with a different value"));
     }
@@ -451,6 +460,7 @@ fn apply_client_supplied_hashes(
     if named != Some(algorithm.as_str()) {
         return bad(format!("os_hash_algo must be {}", algorithm.as_str()));
     }
+
     for (key, digits) in [("checksum", 32), ("os_hash_value", algorithm.hex_digits())] {
         let Some(value) = new.get(key) else {
             continue;

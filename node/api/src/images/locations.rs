@@ -62,6 +62,7 @@ pub(crate) async fn start_add_location_task(
         return Err(ApiError::bad_request("A location must be a JSON object."));
     };
     let (url, hash) = parse_location_url_and_hash(&members)?;
+
     let image = authorize::find_current_visible_image(app, context, id).await?;
     if image.status != Status::Queued {
         return Err(ApiError::conflict(format!(
@@ -70,6 +71,7 @@ pub(crate) async fn start_add_location_task(
         )));
     }
     authorize::enforce_image_policy(app, "add_image_location", context, &image)?;
+
     let authorizer = LocationAuthorizer::new(context, &image);
     let found = authorizer.find_store_accepting_url(app, url, None);
     if !authorizer.is_service_caller() && found.is_none() {
@@ -82,6 +84,7 @@ pub(crate) async fn start_add_location_task(
         return Err(BadLocation::InUse.into());
     }
     attribute::check_locations(0, 1, &app.config.limits)?;
+
     let check = {
         let plane = std::sync::Arc::clone(&app.plane);
         let store = store.clone();
@@ -92,6 +95,7 @@ pub(crate) async fn start_add_location_task(
         let message = "URI for add location does not pass filtering";
         return Err(ApiError::bad_request(message).with_cause(refused));
     }
+
     let input = json!({
         "image_id": image.id.to_string(),
         "loc_url": without_credentials(&url),
@@ -174,10 +178,12 @@ pub(crate) async fn remove_image_copy_from_store(
             "The selected store {store} is not available on this node."
         )));
     }
+
     for _ in 0..images::MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "get_image_location").await?;
         authorize::enforce_image_policy(app, "delete_image_location", context, &image)?;
         precondition::registry_with_if_match(&app.registry, headers, &image)?;
+
         if image.status != Status::Active {
             return Err(ApiError::conflict(
                 "It's not allowed to remove image data from store if image status is not 'active'",
@@ -194,12 +200,14 @@ pub(crate) async fn remove_image_copy_from_store(
                 "Image {id} is not stored in store {store}."
             )));
         };
+
         let mut data = ImageData::from_image(&image);
         let removed = [data.locations.remove(position)];
         objects::refuse_cloned(app, &removed).await?;
         proof::check_location_is_removable(&app.stores, data.size, &data.locations, &removed[0])
             .await
             .map_err(BadLocation::from)?;
+
         let attributes = image.attributes.clone();
         let set = app
             .registry

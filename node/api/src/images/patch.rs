@@ -140,6 +140,7 @@ fn parse_patch_operation(
     let Value::Object(mut members) = operation else {
         return Err(malformed_patch_error("Operations must be JSON objects."));
     };
+
     let (kind, pointer) = match media {
         MediaType::V21 => {
             let name = match members.get("op") {
@@ -177,6 +178,7 @@ fn parse_patch_operation(
             }
         }
     };
+
     let pointer = pointer
         .as_str()
         .ok_or_else(|| malformed_patch_error("The path of an operation must be a string."))?;
@@ -194,6 +196,7 @@ fn parse_patch_operation(
             )));
         }
     };
+
     let change = match kind {
         Operation::Remove if name == "locations" => {
             Change::Locations(LocationChange::parse_remove(position)?)
@@ -213,6 +216,7 @@ fn parse_patch_operation(
             }
         }
     };
+
     if change.name() != "locations" {
         attribute::kind(change.name())?;
         if let Some(value) = change.value() {

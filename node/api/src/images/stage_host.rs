@@ -65,6 +65,7 @@ pub(crate) async fn forward_to_staging_glance_worker(
         max_response_bytes: app.config.limits.json_body_bytes,
     };
     let transport = Transport::new(settings).map_err(|cause| unavailable(cause.to_string()))?;
+
     let trusts_headers = app.auth.tokens().is_none();
     let forwarded = headers.iter().filter(|(name, _)| {
         FORWARDED_HEADERS.contains(&name.as_str())
@@ -73,6 +74,7 @@ pub(crate) async fn forward_to_staging_glance_worker(
     let forwarded: HeaderMap = forwarded
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
+
     let path = format!("/v2/images/{}", image.id);
     let make = || {
         let request = match import {
@@ -87,6 +89,7 @@ pub(crate) async fn forward_to_staging_glance_worker(
     };
     let reply = transport.call(make).await;
     let reply = reply.map_err(|cause| unavailable(cause.to_string()))?;
+
     let status = reply.status;
     match status.as_u16() {
         200..300 => Ok((status, Body::empty()).into_response()),

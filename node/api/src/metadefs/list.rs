@@ -128,6 +128,7 @@ impl Listing {
             resource_types: None,
             parameters: Vec::new(),
         };
+
         for (index, (name, value)) in parameters.iter().enumerate() {
             // The first occurrence wins, as in Glance.
             let mut before = parameters.iter().take(index);
@@ -136,6 +137,7 @@ impl Listing {
             {
                 continue;
             }
+
             match name.as_str() {
                 "marker" => listing.marker = Some(value.clone()).filter(|name| !name.is_empty()),
                 "limit" => listing.limit = parse_limit(value)?,
@@ -169,6 +171,7 @@ impl Listing {
                 _ => {}
             }
         }
+
         parameters.retain(|(name, _)| name != "marker");
         listing.parameters = parameters;
         Ok(listing)

@@ -34,6 +34,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
     let listing = Listing::parse_namespace_query(query, &app.config.limits)?;
     check_project(&app.policy, "get_metadef_namespaces", context)?;
     check_project(&app.policy, "list_metadef_resource_types", context)?;
+
     let view = app.registry.read().await?;
     let mut found = view.namespaces()?;
     found.retain(|namespace| metadef::is_visible(context, namespace));
@@ -42,10 +43,12 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
         marker.cloned().ok_or_else(|| namespace_not_found(name))
     });
     let marker = marker.transpose()?;
+
     listing.filter_namespaces(&view, &mut found)?;
     listing.sort_and_paginate(&mut found, marker.as_ref());
     let mut full = !found.is_empty() && found.len() == listing.limit;
     found.retain(|namespace| metadef::is_listed(&app.policy, context, namespace));
+
     let mut rendered = Vec::new();
     let mut bytes = 0;
     let mut last = None;
@@ -62,6 +65,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
         rendered.push(item);
         last = Some(namespace);
     }
+
     let mut page = json!({
         "namespaces": rendered,
         "first": listing.link_to_page("/v2/metadefs/namespaces", None),
@@ -85,6 +89,7 @@ pub(crate) async fn create_namespace(
     let base = app.base_url(request.headers());
     let new =
         bodies::read_metadef_namespace_body(app, request, context.project_id.as_deref()).await?;
+
     check_project(&app.policy, "add_metadef_namespace", context)?;
     for (kind, rule) in [
         (Kind::ResourceType, "add_metadef_resource_type_association"),
@@ -96,6 +101,7 @@ pub(crate) async fn create_namespace(
             check_project(&app.policy, rule, context)?;
         }
     }
+
     let name = new.attributes.name.clone();
     let command = MetadefCommand::CreateNamespace {
         id: NamespaceId(rand::random()),
@@ -112,6 +118,7 @@ pub(crate) async fn create_namespace(
         }
         result => result?,
     };
+
     let mut rendered = render::namespace_json(&created);
     rendered.extend(new.children);
     let name = utf8_percent_encode(&name, NON_ALPHANUMERIC);
@@ -141,6 +148,7 @@ pub(crate) async fn show_namespace(
             "Invalid visibility value: {other}"
         )));
     }
+
     let (view, namespace) = find_visible_metadef_namespace(app, context, name).await?;
     for rule in [
         "get_metadef_namespace",
@@ -151,6 +159,7 @@ pub(crate) async fn show_namespace(
     ] {
         check_namespace_policy(app, rule, context, &namespace)?;
     }
+
     let prefix = match value_of("resource_type").filter(|name| !name.is_empty()) {
         Some(name) => {
             let association = view.definition(namespace.id, Kind::ResourceType, name)?;

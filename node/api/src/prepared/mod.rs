@@ -133,6 +133,7 @@ impl Candidate {
         {
             return None;
         }
+
         let length = response.body().size_hint().exact()?;
         let content = if self.is_range {
             // After a miss, the next range is likely to miss too.
@@ -157,6 +158,7 @@ impl Candidate {
             image_view::write_image_json(&mut json, app, &context, image);
             (json.len() as u64 == length).then(|| Content::Record(json.into()))?
         };
+
         let headers = self.request.headers();
         let token = match app.auth.tokens().zip(glimpse_auth::token(headers)) {
             Some((tokens, _)) => Some(tokens.cached_token(headers, &context)?),
@@ -167,6 +169,7 @@ impl Candidate {
         } else {
             last_use::show_counts_as_use(app, &context, image, headers)
         };
+
         let decision = Decision {
             grant,
             context,

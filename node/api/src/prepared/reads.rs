@@ -77,6 +77,7 @@ impl PreparedImageRead {
             if !self.decision.revalidate_read_access(app).await {
                 break;
             }
+
             let pieces;
             let (body, content_range, chunks) = match &self.content {
                 Content::Record(json) => ([json, &empty], None, None),
@@ -99,6 +100,7 @@ impl PreparedImageRead {
                     (pieces.each_ref(), Some(content_range), Some(chunks))
                 }
             };
+
             if self.is_use {
                 last_use::record_image_use(app, self.decision.grant.image.id);
             }
@@ -107,6 +109,7 @@ impl PreparedImageRead {
             if let Some(token) = &self.decision.token {
                 token.count_hit();
             }
+
             let mut entry = self.log.begin_entry(started, &self.request, &id);
             if let Some(entry) = &mut entry {
                 entry.client = Some(connection.client().clone());
@@ -114,6 +117,7 @@ impl PreparedImageRead {
                 let bytes = body.iter().map(|piece| piece.len() as u64).sum();
                 entry.record_whole_response(self.status, bytes);
             }
+
             let parts = ResponseParts {
                 request_id: &id,
                 content_range,

@@ -63,13 +63,16 @@ pub(crate) fn request_body_schemas() -> MetadefBodies {
             "required": ["name"],
         })
     };
+
     let mut definition = property_field_schemas();
     definition["confidential"] = json!({"type": "boolean"});
     definition["items"]["additionalProperties"] = json!(false);
+
     let mut definitions = object_schema_definitions();
     let properties = &mut definitions["property"]["additionalProperties"];
     properties["properties"] = definition.clone();
     properties["additionalProperties"] = json!(false);
+
     let mut whole = namespace_field_schemas();
     for (part, properties) in [
         ("objects", metadef_object_fields()),
@@ -78,6 +81,7 @@ pub(crate) fn request_body_schemas() -> MetadefBodies {
     ] {
         whole[part]["items"] = item(properties);
     }
+
     let tags = item(json!({"name": {"type": "string", "maxLength": 80}}));
     MetadefBodies {
         namespace: with_schema_definitions(

@@ -30,6 +30,7 @@ impl RootSchema<'_> {
         for part in array_field(schema, "allOf") {
             self.check_value(part, value, at)?;
         }
+
         let mismatch = |problem: &str| format!("{at}{} {problem}", truncated_json_text(value));
         let kind = string_field(schema, "type");
         if !kind.is_empty() && !has_json_type(kind, value) {
@@ -40,6 +41,7 @@ impl RootSchema<'_> {
             let allowed = Value::from(allowed.to_vec());
             return self.reject_body(mismatch(&format!("is not one of {allowed}")));
         }
+
         match value {
             Value::String(text) => {
                 let max_length = schema.get("maxLength").and_then(Value::as_u64);

@@ -164,6 +164,7 @@ pub(crate) async fn check_upload_before_body(
             "image data must be sent as Content-Type application/octet-stream",
         ));
     }
+
     let (rule, to) = match target {
         UploadTarget::Store => ("upload_image", Status::Saving),
         UploadTarget::Staging => ("modify_image", Status::Uploading),
@@ -175,6 +176,7 @@ pub(crate) async fn check_upload_before_body(
         UploadTarget::Staging => app.staging.named.clone(),
     };
     let declared = declared?;
+
     if image.status != Status::Queued {
         let from = image.status;
         return Err(Rejection::ForbiddenMove { from, to }.into());
@@ -187,6 +189,7 @@ pub(crate) async fn check_upload_before_body(
     if declared.is_some_and(|size| size > cap) {
         return Err(TransferError::TooLarge { cap }.into());
     }
+
     let signature = match target {
         UploadTarget::Store => {
             signatures::from_image(&image, &app.key_manager, glimpse_auth::token(headers)).await?
@@ -194,6 +197,7 @@ pub(crate) async fn check_upload_before_body(
         // The signature of staged data is verified during import.
         UploadTarget::Staging => None,
     };
+
     let slot = take_upload_permit(app, context)?;
     let stores = std::slice::from_ref(&store.name);
     ensure_trust(app, context, headers, &image, stores).await;
@@ -311,6 +315,7 @@ async fn authorize_download(
     let image = authorize::find_visible_image(&view, context, id)?;
     let issuer = tickets::is_ticket_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check_download_access(app, context, &image, prefer)?;
+
     let wants_continuation = continuation::is_continuation_requested(app, headers);
     if issuer.is_none() && !wants_continuation && prefer.is_empty() {
         *grant = Some(ReadGrant {
@@ -321,17 +326,20 @@ async fn authorize_download(
             },
         });
     }
+
     let mut edge_headers = match issuer {
         Some(issuer) => issuer?.build_edge_response_headers(app, context, image.id)?,
         None => HeaderMap::new(),
     };
     edge_headers.extend(tickets::property_protection_header(app, headers));
+
     let image = location_repair::repair_and_save(app, image).await;
     // As in Glance, such a download is allowed. Each one is logged, so a prepared read must not repeat it.
     if has_member_rejected_image(app, context, &image)? {
         let project = context.project_id.as_deref();
         tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
+
     if wants_continuation
         && let Some(token) =
             Box::pin(continuation::issue_continuation_token(app, &image, headers)).await

@@ -194,6 +194,7 @@ async fn append_resumable_upload_part(
     let (head, body) = request.into_parts();
     let offset = fields::integer(&head.headers, &OFFSET);
     let part = PartHeaders::parse(&head, offset.unwrap_or(0));
+
     let accepted = async {
         let is_delta = part.is_delta && app.config.api.chunks;
         if !is_delta && !has_media_type(&head.headers, MEDIA_TYPE) {
@@ -212,12 +213,14 @@ async fn append_resumable_upload_part(
         if fields::boolean(&head.headers, &COMPLETE).is_none() {
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
+
         let (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
         precondition::check_subresource_if_match(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
         part.validate_part(&app.config)?;
+
         // An image's signature covers all its data, so fetch the certificate only for the last part, with its token.
         let signature = match &found {
             FoundUpload::Open(_) if part.complete => {
@@ -226,6 +229,7 @@ async fn append_resumable_upload_part(
             }
             FoundUpload::Open(_) | FoundUpload::Ended(_) => None,
         };
+
         let slot = image_data::take_upload_permit(app, context)?;
         let signature = signature.map(|(_, signature)| signature);
         Ok((offset, found, signature, slot))
@@ -236,6 +240,7 @@ async fn append_resumable_upload_part(
             return drain_body_and_reject(app, context, error, body, part.expects_continue);
         }
     };
+
     let append = part.into_append_request(offset, signature);
     let outcome = match found {
         FoundUpload::Open(part) if append.is_delta => {
@@ -260,6 +265,7 @@ async fn append_resumable_upload_part(
             Ok(resumable::outcome_for_retry(&append, &state))
         }
     };
+
     let outcome =
         outcome.map_err(|error| with_connection_close(staged_upload_api_error(app, error, id)))?;
     build_append_response(&app.config, outcome, offset, None)
@@ -501,6 +507,7 @@ fn build_append_response(
         AppendOutcome::Over => (ApiError::conflict("The upload is complete."), false),
         AppendOutcome::Gone => (upload_not_found(), true),
     };
+
     let mut error =
         with_connection_close(error).with_header(COMPLETE, boolean_header_value(complete));
     if let Some(url) = location.filter(|_| !complete) {

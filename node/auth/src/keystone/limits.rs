@@ -99,6 +99,7 @@ impl Keystone {
                 return Ok((endpoint.service_id, endpoint.region_id.unwrap_or_default()));
             }
         };
+
         let Some(mut service) = services.into_iter().find(|service| service.kind == *kind) else {
             return Err(Error::Answer(format!(
                 "the catalog has no service of type {kind:?}"
@@ -107,6 +108,7 @@ impl Keystone {
         if !self.region.is_empty() {
             return Ok((service.id, self.region.clone()));
         }
+
         if self.limits_endpoint.is_some() {
             let path = format!("/endpoints?service_id={}", url_encode(&service.id));
             let found: Result<Endpoints, _> = self.fetch_json(&self.system_token, &path).await;

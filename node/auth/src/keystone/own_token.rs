@@ -146,6 +146,7 @@ impl OwnToken {
             },
             None => self.renewal_lock.lock().await,
         };
+
         // Another task may have renewed the token in the meantime.
         let old = current();
         if let Some(token) = &old
@@ -153,6 +154,7 @@ impl OwnToken {
         {
             return Ok(Arc::clone(token));
         }
+
         match (self.request_token(transport).await, old) {
             (Ok(token), _) => {
                 let token = Arc::new(token);

@@ -110,6 +110,7 @@ impl RulesBuilder {
                 reference: missing.name.to_string(),
             });
         }
+
         // No rule is undefined at this point, so the loop skips none and the indexes in `rule:` checks stay valid.
         let mut rules = Vec::new();
         let mut warnings = Vec::new();
@@ -119,6 +120,7 @@ impl RulesBuilder {
                 rules.push(rule);
             }
         }
+
         let mut lengths = vec![None; rules.len()];
         for index in 0..rules.len() {
             longest_reference_chain(&rules, index, &mut Vec::new(), &mut lengths)?;
@@ -132,6 +134,7 @@ impl RulesBuilder {
                 });
             }
         }
+
         Ok(Rules {
             rules,
             by_name: self.by_name,
@@ -172,6 +175,7 @@ fn longest_reference_chain(
     if let Some(length) = lengths[index] {
         return Ok(length);
     }
+
     let rule = &rules[index];
     if let Some(start) = path.iter().position(|ancestor| *ancestor == index) {
         let cycle = path[start..].iter().chain([&index]);
@@ -182,6 +186,7 @@ fn longest_reference_chain(
             circle: names.join(" -> "),
         });
     }
+
     path.push(index);
     let mut length: usize = 1;
     for check in rule.check.flatten() {
@@ -200,6 +205,7 @@ fn longest_reference_chain(
             rule: rule.name.to_string(),
         });
     }
+
     path.pop();
     lengths[index] = Some(length);
     Ok(length)
@@ -209,6 +215,7 @@ fn longest_reference_chain(
 fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
     let subject = format!("{}: rule `{}`", rule.place, rule.name);
     let mut warnings = Vec::new();
+
     if !is_referenced && defaults::find_default_rule(&rule.name).is_none() {
         let names = defaults::RULES.iter().map(|default| default.name);
         let hint = nearest_name(names, &rule.name)
@@ -219,6 +226,7 @@ fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
              to it{hint}"
         ));
     }
+
     let checks = rule.check.flatten();
     for name in checks
         .iter()
@@ -237,6 +245,7 @@ fn find_rule_mistakes(rule: &Rule, is_referenced: bool) -> Vec<String> {
             break;
         }
     }
+
     if rule.check == Check::Never
         && let Some(check) = language::find_misquoted_policy_check(&rule.text)
     {

@@ -88,6 +88,7 @@ impl Protections {
             place: place(line),
             message,
         };
+
         let mut sections = vec![ProtectionSection {
             pattern: compile_property_protection_regex(RESERVED_PREFIX, place(0))?,
             permissions: std::array::from_fn(|_| Permission::Everybody),
@@ -103,6 +104,7 @@ impl Protections {
                     return Err(invalid(*line, message));
                 }
             }
+
             let mut permissions: [Permission; 4] = std::array::from_fn(|_| Permission::Nobody);
             for (permission, action) in permissions.iter_mut().zip(ACTIONS) {
                 let entry = section.entries.iter().find(|entry| entry.key == action);
@@ -124,6 +126,7 @@ impl Protections {
                     _ => Permission::Roles(names.iter().map(|role| role.to_lowercase()).collect()),
                 };
             }
+
             sections.push(ProtectionSection {
                 pattern: compile_property_protection_regex(name, place(section.line))?,
                 permissions,

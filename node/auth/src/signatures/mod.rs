@@ -139,6 +139,7 @@ pub async fn from_image(
     if !is_signed(image) {
         return Ok(None);
     }
+
     let property = |name| {
         let value = image.attributes.properties.get(name).cloned().flatten();
         value.ok_or(InvalidSignature::Missing(name))
@@ -149,11 +150,13 @@ pub async fn from_image(
         key_type: property(KEY_TYPE)?,
         certificate: Vec::new(),
     };
+
     // Validate the properties before calling the key manager.
     parse_signature_hash_method(&signed.hash_method)?;
     decode_signature(&signed.signature)?;
     KeyType::parse(&signed.key_type)?;
     let id = secret_id(&property(CERTIFICATE)?).ok_or(InvalidSignature::Id)?;
+
     let payload = match manager.payload(id, token).await {
         Ok(payload) => payload,
         Err(error @ key_manager::Error::Unavailable(_)) => return Err(Error::KeyManager(error)),
@@ -164,6 +167,7 @@ pub async fn from_image(
         // Not PEM, so assume DER.
         Err(_) => payload.to_vec(),
     };
+
     let certificate = Certificate::from_der(&signed.certificate);
     let certificate = certificate.map_err(|_| InvalidSignature::NotACertificate(id))?;
     let validity = certificate.tbs_certificate().validity();
@@ -172,6 +176,7 @@ pub async fn from_image(
     if image.locations.is_empty() && !period.contains(&SystemTime::now()) {
         return Err(InvalidSignature::Dates.into());
     }
+
     let signature = Signature::new(&signed)?;
     Ok(Some((signed, Arc::new(signature))))
 }

@@ -283,6 +283,7 @@ impl Fetch {
             self.needs_restart = true;
             return Err(FetchError::Cut(failure));
         };
+
         let config = &self.source.outbound.config;
         let max_resumes = config.resumes;
         // Progress that is small, or slower than `min_rate`, does not reset the resume count. Otherwise a source could
@@ -291,12 +292,14 @@ impl Fetch {
         if self.source.is_import && self.progress.bytes >= minimum.max(MIN_PROGRESS_BYTES) {
             (self.resumes, self.progress) = (0, MinRateMeter::default());
         }
+
         let began = Instant::now();
         let mut wait = Duration::ZERO;
         while self.resumes < max_resumes {
             let delay = std::mem::take(&mut wait).max(backoff_delay(self.resumes));
             sleep_within_deadline(delay, self.deadline).await;
             self.resumes += 1;
+
             let mut headers = self.source.headers.clone();
             headers.insert(header::RANGE, range_header(self.offset, self.end));
             headers.insert(header::IF_RANGE, validator.clone());
@@ -313,6 +316,7 @@ impl Fetch {
                 }
                 Err(other) => return Err(other),
             };
+
             let range = self.offset..self.end.unwrap_or(u64::MAX);
             let validated = validate_range_response(&response, self.offset, Some(&range));
             // A 416 or an inconsistent range may come from a mirror with a shorter file, so allow starting over.
@@ -321,6 +325,7 @@ impl Fetch {
                 Err(FetchError::Status(416) | FetchError::BadAnswer(_))
             );
             let (head, skip) = validated?;
+
             let before = self.head.size;
             let same_size = before.is_none() || head.size.is_none() || head.size == before;
             // Compare the `ETag` or `Last-Modified` here too, because not every server honors `If-Range`.
@@ -333,6 +338,7 @@ impl Fetch {
                     "the source's data changed during the transfer".to_owned(),
                 ));
             }
+
             (self.response, self.skip) = (response, skip);
             self.progress.time = self.progress.time.saturating_add(began.elapsed());
             return Ok(());
@@ -384,6 +390,7 @@ fn validate_range_response(
     let headers = response.headers();
     let validator = etag_or_last_modified(headers);
     let length = content_length(headers);
+
     match (response.status(), range) {
         (StatusCode::PARTIAL_CONTENT, Some(range)) => {
             let value = headers.get(header::CONTENT_RANGE);

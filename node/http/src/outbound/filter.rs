@@ -43,6 +43,7 @@ impl UrlFilter {
     pub fn url(&self, text: &str) -> Result<Url, UrlRejected> {
         let url = Url::parse(text).map_err(|_| UrlRejected("the URL is invalid"))?;
         let raw = RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
+
         let rules = &self.0;
         let scheme = url.scheme();
         let is_allowed =
@@ -50,6 +51,7 @@ impl UrlFilter {
         if !is_allowed || !matches!(scheme, "http" | "https") {
             return Err(UrlRejected("scheme"));
         }
+
         if let Some(port) = raw.port {
             let port: u16 = port
                 .parse()
@@ -60,6 +62,7 @@ impl UrlFilter {
                 return Err(UrlRejected("port"));
             }
         }
+
         let host = url.host().ok_or(UrlRejected("the URL has no host"))?;
         let is_standard_form = match host {
             Host::Ipv4(address) => raw.host.parse() == Ok(address),
@@ -73,6 +76,7 @@ impl UrlFilter {
         if !is_standard_form {
             return Err(UrlRejected("the IP address is in a non-standard form"));
         }
+
         // The host lists have IPv6 addresses without the brackets that `Host` would print.
         let address = host_ip_address(&host);
         let name = address.map_or_else(|| host.to_string(), |address| address.to_string());

@@ -202,6 +202,7 @@ impl<S: Service> ListenerState<S> {
                 (source, permit)
             }
         };
+
         let client = Client::new(source, Arc::clone(&self.aborted));
         let address = client.address();
         let failed = |cause| ConnectionError {
@@ -223,10 +224,12 @@ impl<S: Service> ListenerState<S> {
             self.mappings.clone(),
             (peer == LOCAL).then_some(self.settings.slow_client_timeout),
         );
+
         // Poll `drained` once, so that a drain wakes this task. After that only the `draining` flag is checked, which
         // adds almost no cost to a request.
         let mut drained = pin!(self.drain.notified());
         let _: Poll<()> = poll_fn(|context| Poll::Ready(drained.as_mut().poll(context))).await;
+
         let mut offers = Offers::default();
         loop {
             let served = self.serve_with_hyper(stream).await;
@@ -256,6 +259,7 @@ impl<S: Service> ListenerState<S> {
         let service = SetSensitiveRequestHeaders::new(service, CREDENTIAL_HEADERS);
         let service = TowerToHyperService::new(service);
         let mut connection = self.http.serve_connection(TokioIo::new(stream), service);
+
         let mut finishing = false;
         let mut grace = None;
         let offer = poll_fn(|context| {
@@ -283,6 +287,7 @@ impl<S: Service> ListenerState<S> {
             ended.map_ok(|()| None)
         })
         .await?;
+
         let Some(offer) = offer else {
             return Ok(None);
         };

@@ -262,6 +262,7 @@ impl Server {
         let mut closing = false;
         let mut accepted_while_closing = 0;
         let mut since_yield = 0;
+
         loop {
             since_yield += 1;
             if since_yield == BACKLOG {
@@ -305,6 +306,7 @@ impl Server {
                 () = std::future::ready(()), if closing => break,
             }
         }
+
         drop((self.listener, self.socket));
         serving.start_draining();
         let deadline = Instant::now() + settings.drain_timeout;
@@ -324,6 +326,7 @@ impl Server {
                 ),
             }
         }
+
         let cut = connections.len();
         serving.mark_connections_aborted();
         connections.abort_all();

@@ -117,6 +117,7 @@ pub(super) fn send_slices_zero_copy(
                 (wanted, result.map_err(io::Error::from))
             }
         };
+
         match result {
             Ok(count) => {
                 sent += count;

@@ -84,9 +84,11 @@ pub(super) async fn stream_requested_chunks(
             "'at' must list 1 to {max} chunk indexes below {count}"
         ))
     })?;
+
     if image_use::counts_as_image_use(&request.method, &request.headers) {
         last_use::record_image_use(app, image.id);
     }
+
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
             ReadPriority::Part
@@ -102,6 +104,7 @@ pub(super) async fn stream_requested_chunks(
     let etag = known.etag.clone();
     let chunks = reader.chunks(&indexes, used, slot).await;
     let chunks = chunks.map_err(|error| unreadable(app, &error))?;
+
     let renewed =
         continuation::renew_continuation_token(app, edges, image, &request.headers, &indexes).await;
     let mut base = None;
@@ -111,6 +114,7 @@ pub(super) async fn stream_requested_chunks(
     {
         base = Some((Arc::downgrade(&index), Arc::new(offer)));
     }
+
     let frames = Frames {
         base,
         edges: Arc::clone(edges),
@@ -122,6 +126,7 @@ pub(super) async fn stream_requested_chunks(
         io::Result::Ok(frame.map(|parts| (stream::iter(parts.map(io::Result::Ok)), frames)))
     });
     let body = Body::from_stream(frames.try_flatten());
+
     let mut response = responses::typed_body_response("application/octet-stream", body);
     response
         .headers_mut()

@@ -91,6 +91,7 @@ pub(crate) async fn events(
         .transpose()?;
     let permit = try_acquire_or_503(&edges.streams, "event streams")?;
     let tickets = read_subscription_tickets(app, request.into_body()).await?;
+
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
         app: Arc::clone(app),
@@ -105,6 +106,7 @@ pub(crate) async fn events(
     let first = watch
         .remove_outdated_tickets_with_timeout(Instant::now())
         .await?;
+
     let rest = stream::unfold(watch, |mut watch| async move {
         let stopping = watch.edges.stopping.clone();
         let lines = stopping
@@ -119,6 +121,7 @@ pub(crate) async fn events(
             lines
         })
     });
+
     let response = responses::typed_body_response("text/plain", Body::from_stream(lines));
     // Stop an nginx in front of this node from buffering the lines.
     let buffering = HeaderName::from_static("x-accel-buffering");

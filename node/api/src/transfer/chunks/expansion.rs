@@ -101,6 +101,7 @@ impl Expansion {
                 Some(_) => Err(malformed_delta_error("has data after the last chunk")),
             };
         }
+
         let entry = self.read_delta_entry().await?;
         let chunk = u64::from(CHUNK_SIZE);
         let max_len = self.remaining.end - self.remaining.start;
@@ -125,6 +126,7 @@ impl Expansion {
         };
         let index = chunk_index(self.remaining.start);
         self.remaining.start += left;
+
         let piece = match entry {
             DeltaEntry::Zeros => Cache::zeros(left as usize),
             DeltaEntry::Reference(name, holder) => {
@@ -201,6 +203,7 @@ impl Expansion {
                 .flatten()
                 .ok_or_else(invalid);
         }
+
         let rebuilt = {
             // The closure's futures cannot borrow `self` mutably, although only one runs at a time.
             let this = &Mutex::new(&mut *self);
@@ -211,6 +214,7 @@ impl Expansion {
             };
             batch::rebuild(frame, index, len, name, read_base).await
         };
+
         let (chunk, reused) = rebuilt.map_err(|error| match error {
             DeltaError::Malformed => invalid(),
             DeltaError::Base(cause) => cause,

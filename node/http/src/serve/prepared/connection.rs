@@ -81,6 +81,7 @@ impl Offers {
             header_timeout: settings.header_timeout,
             timer: Box::pin(sleep(settings.header_timeout)),
         };
+
         io.fill_buffer().await?;
         while let Some(index) = self.find_matching_prepared_read(&io) {
             let offer = &mut self.0[index];
@@ -96,6 +97,7 @@ impl Offers {
                 break;
             }
         }
+
         if io.has_responded {
             io.stream.client().handover().reset_backoff();
         }
