@@ -173,6 +173,7 @@ impl ChunkBody {
             }
             None => return Poll::Ready(Err(Error::BadManifest)),
         }
+
         let ahead = matches!(
             self.queue.front(),
             Some(QueuedChunk::Fetching(_, Turn::Ahead))
@@ -183,15 +184,18 @@ impl ChunkBody {
             self.retry_next_chunk();
             result = self.poll_needed_chunk(cx);
         }
+
         for chunk in self.queue.iter_mut().skip(1) {
             poll_prefetch(chunk, cx, &mut self.cache_full);
         }
+
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
             self.sequential_stream()
                 .grow(self.reader.plane.config.cache.read_ahead);
         }
+
         let ahead = self
             .sequential_stream
             .get()
@@ -255,6 +259,7 @@ impl ChunkBody {
         {
             return QueuedChunk::Ready(bytes);
         }
+
         self.chunks.record_miss();
         let offset = chunk_offset(index);
         let reader = self.reader.clone();
@@ -264,6 +269,7 @@ impl ChunkBody {
         let began = Instant::now();
         let run_end = self.multi_chunk_read_end(index).unwrap_or(offset);
         self.request_next_run(index, run_end);
+
         let fetch = async move {
             let chunk = reader.digests.chunk(index).await;
             let (found, from) = match chunk.map_err(|error| Error::Source(error.to_string()))? {
@@ -299,6 +305,7 @@ impl ChunkBody {
             chunks.record_miss_cause(index, found.cause, from);
             Ok(found)
         };
+
         let fetch: ChunkFuture = match turn {
             Turn::Due if self.file.is_none() => Box::pin(fetch),
             // Other clients may wait for a verification in place, so it must continue if this client stalls.

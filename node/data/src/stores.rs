@@ -96,6 +96,7 @@ pub fn open(
                 "a store does not verify the certificates of its servers (https_insecure)"
             );
         }
+
         let health = opened
             .capabilities()
             .one_server
@@ -104,6 +105,7 @@ pub fn open(
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
         let shares = read_store_mount_metadata(store)
             .map_err(|problem| refused(anyhow!("metadata_file {problem}")))?;
+
         let is_remote = opened.capabilities().is_remote();
         let elsewhere = cluster.filter(|_| !is_remote).map(|cluster| {
             let own = Arc::clone(&opened);
@@ -120,6 +122,7 @@ pub fn open(
             Some(clustered) => Arc::clone(clustered) as Arc<dyn Store>,
             None => opened,
         };
+
         let named = NamedStore {
             shares,
             health: Arc::new(health.unwrap_or_default()),
@@ -133,6 +136,7 @@ pub fn open(
         };
         by_name.insert(store.name.clone(), named);
     }
+
     warn_about_unconfigured_stores(config, known);
     let default = config.stores.iter().find(|store| store.default);
     let stores = Stores {

@@ -33,6 +33,7 @@ pub(crate) fn compress_md5_and_sha512(
     let mut md5 = *md5_state;
     let mut sha512 = Sha512::new(*sha512_state);
     let mut schedule = sha512_rounds::Schedule::new();
+
     for group in blocks.chunks(LANES) {
         let sums = schedule.expand_sha512_blocks(group);
         for (lane, block) in group.iter().enumerate() {
@@ -45,6 +46,7 @@ pub(crate) fn compress_md5_and_sha512(
                 let words = md5_steps::add_md5_round_constants(half);
                 let (words, sums) = black_box((&words, sums));
                 let md5_before = md5;
+
                 macro_rules! rounds {
                     ($($tens:literal)*) => {$( rounds!($tens: 0 1 2 3 4 5 6 7 8 9); )*};
                     ($tens:literal: $($ones:literal)*) => {$(
@@ -56,6 +58,7 @@ pub(crate) fn compress_md5_and_sha512(
                     )*};
                 }
                 rounds!(0 10 20 30);
+
                 for (word, before) in md5.iter_mut().zip(md5_before) {
                     *word = md5_steps::optimization_barrier(word.wrapping_add(before));
                 }
@@ -63,5 +66,6 @@ pub(crate) fn compress_md5_and_sha512(
             sha512.add_previous_state(sha512_before);
         }
     }
+
     (*md5_state, *sha512_state) = (md5, sha512.state());
 }

@@ -348,6 +348,7 @@ impl Inspector {
                 self.rules.disk_format
             )));
         }
+
         for mut format in std::mem::take(&mut self.undecided) {
             if let Some(what) = format.finish() {
                 self.detections.push((format.name(), what));
@@ -356,6 +357,7 @@ impl Inspector {
         if self.detections.is_empty() {
             self.detections.push((RAW, Detection::from_stream_size(0)));
         }
+
         if let Some(length) = &self.length {
             let is_partitioned =
                 matches!(&*self.detections, [("gpt", found)] if found.violation.is_none());
@@ -367,6 +369,7 @@ impl Inspector {
         if let Some(refused) = self.find_safety_violation() {
             return Err(refused);
         }
+
         // A partition table or an ISO at the start of a fixed VHD is the disk's content, not a second format.
         let mut detections = self.detections.iter_mut();
         if let Some((name, _)) = detections.find(|(name, _)| *name == vhd::FIXED_NAME) {
@@ -374,6 +377,7 @@ impl Inspector {
             self.detections
                 .retain(|(name, _)| !RAW_LAYOUTS.contains(name));
         }
+
         self.validate()?;
         Ok(self.build_result())
     }
@@ -430,6 +434,7 @@ impl Inspector {
         if self.is_undecided(vhd::FIXED_NAME) && detected.all(|name| RAW_LAYOUTS.contains(name)) {
             return None;
         }
+
         let declared = &*self.rules.disk_format;
         let refuse = |what: &str| {
             FormatError(format!(

@@ -185,6 +185,7 @@ async fn run_qemu_img(
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .kill_on_drop(true);
+
     let mut child = command
         .spawn()
         .map_err(|error| anyhow!("qemu-img cannot be started: {}", error.kind()))?;
@@ -199,6 +200,7 @@ async fn run_qemu_img(
     let Ok((exit_status, output)) = tokio::time::timeout(qemu.timeout, work).await else {
         bail!("The conversion took too long.");
     };
+
     match exit_status {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {

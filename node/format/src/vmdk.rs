@@ -93,6 +93,7 @@ impl Detector for Vmdk {
                     if !header.is_complete() {
                         return Step::NeedMore;
                     }
+
                     if !data.starts_with(MAGIC) {
                         if text::starts_like_vmdk_descriptor(data) {
                             return Step::Match(vmdk_descriptor_rejection(STANDALONE));
@@ -107,6 +108,7 @@ impl Detector for Vmdk {
                         }
                         continue;
                     }
+
                     match SparseVmdk::new(data, std::mem::take(types)) {
                         Ok(sparse) => *self = Self::Sparse(sparse),
                         Err(reason) => return Step::Match(vmdk_descriptor_rejection(reason)),
@@ -310,6 +312,7 @@ fn validate_vmdk_descriptor(data: &[u8], types: &[String]) -> Result<(), &'stati
         return Err("it does not end with a NUL");
     }
     let text = lowercase_vmdk_descriptor(text).ok_or("it is not ASCII")?;
+
     let mut kinds = text.split("createtype").skip(1);
     let kind = match (kinds.next(), kinds.next()) {
         (Some(rest), None) => rest
@@ -330,6 +333,7 @@ fn validate_vmdk_descriptor(data: &[u8], types: &[String]) -> Result<(), &'stati
     if text.contains("parentfilenamehint") {
         return Err("it refers to a parent disk");
     }
+
     let mut extents = 0;
     for line in text.split('\n').map(str::trim_ascii) {
         if line.is_empty() || line.starts_with('#') || line.starts_with("ddb") {
@@ -350,6 +354,7 @@ fn validate_vmdk_descriptor(data: &[u8], types: &[String]) -> Result<(), &'stati
         }
         extents += 1;
     }
+
     match extents {
         0 => Err("it has no extent"),
         _ => Ok(()),

@@ -34,6 +34,7 @@ pub fn apply_pins(
             }
             continue;
         };
+
         let manifest = load_local_manifest(plane, &image);
         let (names, size) = match &manifest {
             Some(manifest) => (manifest.names(), 0),
@@ -43,6 +44,7 @@ pub fn apply_pins(
         let new_chunks: HashSet<ChunkName> = new_chunks.copied().collect();
         let chunks = (pinned_chunks.len() + new_chunks.len()) as u64;
         let bytes = chunks * u64::from(CHUNK_SIZE) + unknown_bytes + size;
+
         if bytes > max_bytes {
             let cause = format!(
                 "Pinned images would take {bytes} bytes of the cache, but the limit is {max_bytes}."
@@ -52,9 +54,11 @@ pub fn apply_pins(
             cached.note_failed(id, cause, plane.registry.clock());
             continue;
         }
+
         unknown_bytes += size;
         pinned_chunks.extend(new_chunks);
     }
+
     plane.cache.pin(pinned_chunks);
     Ok(())
 }

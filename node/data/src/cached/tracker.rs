@@ -116,6 +116,7 @@ impl CachedImageTracker {
             }
             StateFile::default()
         });
+
         let pins: Vec<_> = parse_ids(&saved.pinned).take(config.accounts).collect();
         let mut queue: VecDeque<_> = parse_ids(&saved.queue).take(config.queue).collect();
         // Queue the pinned images again to restore any chunks lost meanwhile, for example because the cache was
@@ -125,6 +126,7 @@ impl CachedImageTracker {
                 queue.push_back(*id);
             }
         }
+
         let images = saved.images.into_iter();
         let stats = images.filter_map(|(id, stats)| Some((id.parse().ok()?, stats)));
         let state = TrackerState {

@@ -50,6 +50,7 @@ pub async fn plan(
         let roster = Roster::read(&registry.read_local(), Some(&me), &[].into())?;
         let mut peers = clustered.cluster.peers(None);
         peers.retain(|peer| roster.member(&peer.name).is_none_or(|one| !one.is_draining));
+
         let upload = Upload {
             roster: &roster,
             me: &me,
@@ -67,6 +68,7 @@ pub async fn plan(
         if plan.peers.len() >= plan.needed {
             return Ok(Some(plan));
         }
+
         let mut nodes = peers.iter().map(|peer| &peer.name).chain([&me]);
         let causes = match nodes.find(|node| !roster.has_reported(node, &store.name)) {
             Some(_) if Instant::now() < deadline => {

@@ -78,6 +78,7 @@ impl IncomingCopy {
             let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
             return drop(respond.send((ALREADY_STORED, reply).into_response()));
         }
+
         let (_lock, writer) = match self.lock_and_open_object().await {
             Ok(opened) => opened,
             Err(error) => {
@@ -88,6 +89,7 @@ impl IncomingCopy {
         // Ignore failures to send: the sender then does not count this copy.
         let (reply, body) = copy_reply_channel();
         drop(respond.send(Response::new(body)));
+
         let ended = CancellationToken::new();
         let mut writing = pin!(write(writer, ended.clone()));
         let written = tokio::select! {
@@ -98,6 +100,7 @@ impl IncomingCopy {
                 writing.await
             }
         };
+
         match written {
             Ok(stored) => {
                 let manifest = stored.manifest;

@@ -76,11 +76,13 @@ impl Locations {
                 store.distance_to(location),
             )
         });
+
         let first = list.first();
         let limiters = first.map(|(_, s)| (Arc::clone(&s.reads), Arc::clone(&s.reads_elsewhere)));
         let has_external = list
             .iter()
             .any(|(_, named)| named.store.capabilities().is_remote());
+
         let place = |(location, named): (&Location, &NamedStore)| {
             let place = |store, keep| ReadLocation {
                 name: named.name.clone(),
@@ -96,11 +98,13 @@ impl Locations {
             let first = place(named.driver_for(location), named.keep_of(location));
             std::iter::once(first).chain(away)
         };
+
         // As a last resort, try any node that has an object at the URL. The record may be older than the disks, for
         // example after a restore.
         let several = image.locations.iter().filter(|at| !at.is_one_copy());
         let anywhere = several.filter_map(|at| Some((at, stores.get(&at.store)?)));
         let list = list.into_iter().chain(anywhere).flat_map(place).collect();
+
         Self {
             image: image.id,
             version: image.version,

@@ -58,6 +58,7 @@ impl Services {
         }
         // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
         let slot = download_slot(self, options.context)?;
+
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
         let plane = &self.plane;
@@ -80,6 +81,7 @@ impl Services {
                 tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
             }
         })?;
+
         Ok(Some(Download {
             services: self,
             image,

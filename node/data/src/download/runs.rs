@@ -154,6 +154,7 @@ impl MultiChunkReads {
         if let Some(run) = runs.iter().find(covers_start) {
             return Some(Arc::clone(run));
         }
+
         let mut starts = self.recent_starts.lock();
         let later = starts
             .iter()
@@ -164,6 +165,7 @@ impl MultiChunkReads {
         if runs.len() >= MAX_OPEN_RUNS || range.end - range.start <= CHUNK_SIZE.into() {
             return None;
         }
+
         let run = Arc::new(MultiChunkRead {
             url: url.to_owned(),
             response: RunResponse::new(Arc::clone(store), url.to_owned(), range.clone()).into(),
@@ -172,6 +174,7 @@ impl MultiChunkReads {
             expires_at: Mutex::new(Instant::now() + IDLE_TIMEOUT),
         });
         runs.push(Arc::clone(&run));
+
         let all = Arc::clone(&self.open);
         let this = Arc::downgrade(&run);
         tokio::spawn(async move {

@@ -217,6 +217,7 @@ impl ChunkSource {
         } else {
             self.locations.acquire_permit().await
         };
+
         let mut order = self.ordered_locations().into_iter().peekable();
         let mut pending = Vec::<&ReadLocation>::new();
         let mut reads = FuturesUnordered::new();
@@ -232,6 +233,7 @@ impl ChunkSource {
                 pending.push(location);
                 time_limit = location.health.hedge_after;
             }
+
             match timeout(time_limit.unwrap_or(Duration::MAX), reads.next()).await {
                 Ok(Some((index, location, Ok(bytes)))) => {
                     let before = pending
@@ -284,6 +286,7 @@ impl ChunkSource {
         {
             bail!(cause);
         }
+
         let time_limit = self.plane.config.cache.fill_timeout;
         let began = Instant::now();
         let mut is_from_run = false;
@@ -302,6 +305,7 @@ impl ChunkSource {
         let too_slow =
             || StoreError::Unavailable(format!("a chunk took longer than {time_limit:?}"));
         let read = read.await.unwrap_or_else(|_| Err(too_slow()));
+
         // From a writable store, `Unavailable` indicates overload. From the read-only store of external URLs, it only
         // means that one of many servers is down.
         let is_overloaded =
@@ -309,6 +313,7 @@ impl ChunkSource {
         if is_overloaded {
             location.health.note_late();
         }
+
         let limiter = self.locations.local_read_limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
         // full chunk with its own request, so that timings are comparable.
@@ -319,12 +324,14 @@ impl ChunkSource {
                 limiter.record_read_result(read.is_ok().then(|| began.elapsed()));
             }
         }
+
         if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
             outages.record(&request, read.as_ref().err());
         }
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
             self.report_suspect_copy(location);
         }
+
         let bytes = read.inspect_err(|error| {
             if self.passes_log_throttle("reading failed") {
                 tracing::warn!(
@@ -490,6 +497,7 @@ impl Source for ChunkSource {
                 self.mark_last_location_damaged();
             }
         }
+
         let image = self.locations.image;
         match damage {
             Damage::Slot { segment, slot } if self.passes_log_throttle("damaged slot") => {

@@ -127,6 +127,7 @@ pub(crate) async fn add_manifest_to_image_record(
         let hash = (image.os_hash_algo.clone(), image.os_hash_value.clone());
         (image.size, image.checksum.clone(), hash)
     };
+
     for _ in 0..MAX_ATTEMPTS {
         let view = plane.registry.read().await.map_err(failed)?;
         let image = view.image(read.id).map_err(failed)?;
@@ -141,6 +142,7 @@ pub(crate) async fn add_manifest_to_image_record(
         {
             return Err(ManifestError::Lost);
         }
+
         let mut data = ImageData::from_image(&current);
         data.manifest = Some(reference);
         if plane.config.locations.do_secure_hash
@@ -155,6 +157,7 @@ pub(crate) async fn add_manifest_to_image_record(
             data.os_hash_algo = Some(algorithm.as_str().to_owned());
             data.os_hash_value = Some(digests.hash.clone());
         }
+
         let registry = &plane.registry;
         let attributes = current.attributes.clone();
         let set = registry.set_data(current.id, current.version, attributes, data, None);

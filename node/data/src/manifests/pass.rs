@@ -69,6 +69,7 @@ impl ManifestPass {
             save_manifest(plane, image, &known.manifest).await;
             return Ok(known);
         }
+
         let manifests = &plane.data.manifests;
         let permits = match reference {
             Some(_) => &manifests.rebuilds.permits,
@@ -83,6 +84,7 @@ impl ManifestPass {
                 None
             };
         let permit = permits.acquire().await;
+
         // While this task waited for the permit, the manifest may have been computed for an image with identical data.
         if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
             return known;
@@ -94,6 +96,7 @@ impl ManifestPass {
             drop(permit);
             return Ok(manifests.insert(ManifestName(reference.name), manifest));
         }
+
         let length = progress.length();
         let algorithm = choose_hash_algorithm(image, plane.config.api.hashing_algorithm);
         // Stays true only if every location could be read and its data was rejected, as mismatching or unsafe.
@@ -117,6 +120,7 @@ impl ManifestPass {
                 let stat = location.store.stat(url).await;
                 is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
             }
+
             let failure = match read.map_err(|error| error.to_string()) {
                 Ok(Ok(digests))
                     if digests_match_record(image, *reference, length, &digests, algorithm) =>
@@ -165,6 +169,7 @@ impl ManifestPass {
                 "cannot compute the manifest from this location"
             );
         }
+
         Err(match (differs, unavailable) {
             (true, _) => ManifestError::Differs,
             (false, true) => ManifestError::Away,
@@ -240,17 +245,20 @@ impl ManifestPass {
                 Inspector::new(rules)
             }
         });
+
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
         let needs_hashes =
             image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
         let hashes = needs_hashes
             .then(|| ImageHashers::start(algorithm))
             .transpose()?;
+
         let mut manifest = Manifest::default();
         let mut writes = FuturesOrdered::new();
         let mut buffer = ChunkBuffer::default();
         let mut ended = false;
         let mut last_log = Instant::now();
+
         loop {
             tokio::select! {
                 Some(chunk) = writes.next() => {
@@ -266,6 +274,7 @@ impl ManifestPass {
                         }
                         continue;
                     };
+
                     let mut piece = piece?;
                     if let Some(Err(refused)) = inspector.as_mut().map(|inspector| inspector.update(&piece)) {
                         return Ok(Err(refused));
@@ -284,6 +293,7 @@ impl ManifestPass {
                 else => break,
             }
         }
+
         match inspector.map(Inspector::finish) {
             Some(Ok(inspection)) => upload::warn_if_mislabeled(image, &inspection),
             Some(Err(refused)) => return Ok(Err(refused)),

@@ -33,6 +33,7 @@ impl Rebuilds {
         let key = (reference.map(|reference| reference.name), image.id);
         let cluster = plane.cluster.as_ref();
         let peers = cluster.map_or_else(Vec::new, |cluster| cluster.others(None));
+
         let mut table = self.table.lock();
         let is_in_backoff = |failed: Instant| failed.elapsed() < pause;
         // Share a computation only if the image's locations and size are unchanged, or the data may differ.
@@ -48,6 +49,7 @@ impl Rebuilds {
         {
             return Ok(Arc::clone(&rebuild.progress));
         }
+
         table.retain(|_, rebuild| rebuild.failed_at.is_none_or(is_in_backoff));
         if table.len() >= max_queued {
             // The table is full, so drop the failed computations, which ends their backoff early.
@@ -56,6 +58,7 @@ impl Rebuilds {
                 return Err(ManifestError::Busy);
             }
         }
+
         // A first read usually goes to a user's URL, which can be as slow as the user likes.
         let is_own_first_read = |rebuild: &&Rebuild| {
             rebuild.failed_at.is_none()
@@ -68,6 +71,7 @@ impl Rebuilds {
         {
             return Err(ManifestError::Busy);
         }
+
         let reading = Arc::new(PassProgress::new(length));
         let rebuild = Rebuild {
             progress: Arc::clone(&reading),
@@ -76,6 +80,7 @@ impl Rebuilds {
             failed_at: None,
         };
         table.insert(key, rebuild);
+
         let pass = ManifestPass {
             plane: Arc::clone(plane),
             image: Arc::clone(image),

@@ -154,6 +154,7 @@ pub(crate) async fn fetch_from_chunk_owners(
                 };
                 result
             };
+
             let (node, result) = result?;
             let slow_peer = hedge.record_response(node);
             match result {
@@ -171,6 +172,7 @@ pub(crate) async fn fetch_from_chunk_owners(
             }
         }
     });
+
     let from_holders = pin!(async {
         sleep(cluster.peer_timeout() / HEDGE_DIVISOR).await;
         fetch_from_peer_caches(plane, wanted, false, hedge).await

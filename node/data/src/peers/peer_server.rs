@@ -39,6 +39,7 @@ async fn route_peer_request(
         let part = percent_decode_str(parts.next()?).decode_utf8().ok()?;
         Some(part.into_owned())
     };
+
     let kind = next().ok_or_else(unsupported_request_error)?;
     if kind == "chunks" {
         let wanted = ChunkRequest::parse(std::iter::from_fn(next));
@@ -55,6 +56,7 @@ async fn route_peer_request(
             &reports::local_import_progress_report(plane),
         ));
     }
+
     let name = next().ok_or_else(unsupported_request_error)?;
     match kind.as_str() {
         "image-reports" => {
@@ -73,6 +75,7 @@ async fn route_peer_request(
         }
         _ => {}
     }
+
     let named = plane.stores.get(&name).ok_or(StoreError::NotFound)?;
     let what = next().ok_or_else(unsupported_request_error)?;
     if let ("keys", Ok(id)) = (kind.as_str(), what.parse())

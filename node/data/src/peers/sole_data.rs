@@ -76,11 +76,13 @@ pub async fn find_images_only_on_node(
         found: BTreeSet::new(),
         unknown: BTreeMap::new(),
     };
+
     for page in view.pages(PAGE) {
         check.find_sole_copies(page?).await;
         tokio::task::yield_now().await;
     }
     drop(view);
+
     for _ in 0..MAX_RECHECKS {
         let view = registry.read().await?;
         if cluster_member_names(&view)? != check.members {
@@ -93,6 +95,7 @@ pub async fn find_images_only_on_node(
         checked_until = view.time();
         check.find_sole_copies(changed).await;
     }
+
     log_image_ids(node, &check.found, "only one node has these images");
     log_image_ids(
         node,

@@ -102,6 +102,7 @@ pub async fn queue_key_deletion(
         remove_pending_deletion(services, image.id).await?;
         return Ok(None);
     };
+
     let mut to_delete = KeyToDelete {
         image: image.id,
         secret,
@@ -111,6 +112,7 @@ pub async fn queue_key_deletion(
         remove_pending_deletion(services, image.id).await?;
         return Ok(Some(to_delete));
     }
+
     let registry = &services.registry;
     let tokens = &services.key_manager.tokens;
     let pending = PendingKeyDeletion {
@@ -123,6 +125,7 @@ pub async fn queue_key_deletion(
     let mut token = token.cloned();
     token.iter_mut().for_each(|token| token.set_sensitive(true));
     let token = to_delete.token.insert(Arc::new(token));
+
     let _guard = tokens.record_lock.lock().await;
     if key_deletion_queue_has_room(services, image)? {
         let note = serde_json::to_string(&pending).ok();
@@ -164,6 +167,7 @@ impl KeyToDelete {
             services.metrics.purger_left_keys.inc();
             return;
         };
+
         let defer = || {
             let key = key_deletion_note_key(image);
             if !matches!(services.registry.has_note(&key), Ok(true)) {
@@ -175,6 +179,7 @@ impl KeyToDelete {
                 services.metrics.purger_unremembered_keys.inc();
             }
         };
+
         if !matches!(services.registry.image_local(image), Ok(None)) {
             return defer();
         }
@@ -186,6 +191,7 @@ impl KeyToDelete {
             }
             services.metrics.purger_left_keys.inc();
         }
+
         if let Err(error) = remove_pending_deletion(services, image).await {
             tracing::debug!(
                 image.id = %image,

@@ -58,6 +58,7 @@ pub async fn finish(
     let kept = kept
         .map_err(|error| TransferError::Fault(format!("cannot save the manifest: {error}")))
         .and_then(|kept| kept.map_err(manifest_write_error));
+
     let Stored { url, size: written } = stored.map_err(|error| CommitFailure {
         // `Exists` means that this upload did not write the object. After any other error, it may have done so anyway.
         left: if matches!(error, StoreError::Exists) {
@@ -76,6 +77,7 @@ pub async fn finish(
         let text = format!("the store wrote {written} of {size} bytes");
         return Err(failure(TransferError::Fault(text)));
     }
+
     let data = UploadedData {
         size,
         // Empty data has a null virtual size, as in Glance.

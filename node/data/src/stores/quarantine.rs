@@ -61,6 +61,7 @@ pub async fn quarantine_object(
     if period.is_zero() || deleted_at.map_err(StoreError::unavailable)?.is_some() {
         return Ok(true);
     }
+
     named.health.check()?;
     let store = named.own().as_ref();
     for url in store.urls(&id.to_string())? {
@@ -71,6 +72,7 @@ pub async fn quarantine_object(
             Err(StoreError::Denied(_)) if store.projects().is_some() => continue,
             Err(error) => return Err(error),
         };
+
         match copy_to_quarantine(store, &url, size, id, registry.clock()).await {
             Ok(key) => {
                 tracing::warn!(
@@ -109,6 +111,7 @@ async fn copy_to_quarantine(
             "a multi-tenant store holds only images",
         ));
     }
+
     let mut hasher = blake3::Hasher::new();
     let mut pieces = store.get(url, 0..size).await?;
     while let Some(piece) = pieces.try_next().await? {
@@ -118,6 +121,7 @@ async fn copy_to_quarantine(
     let date = Offset::UTC.to_datetime(now).date();
     let hash = hasher.finalize();
     let key = format!("{id}{INFIX}{date}-{}", hex::encode(&hash.as_bytes()[..8]));
+
     if store.link(url, &key).await.is_ok() {
         return Ok(key);
     }
@@ -129,6 +133,7 @@ async fn copy_to_quarantine(
         }
         writer.finish().await
     };
+
     match copied.await {
         Ok(_) => Ok(key),
         Err(StoreError::Exists) if has_object_of_size(store, &key, size).await => Ok(key),

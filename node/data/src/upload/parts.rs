@@ -183,6 +183,7 @@ impl ResumableUploads {
         let with_path = |cause: io::Error| anyhow!("{}: {cause}", dir.display());
         make_folder(&dir, 0o700).map_err(with_path)?;
         let files = FileStore::open(file::Config::new(&dir))?;
+
         let mut open = HashMap::new();
         for entry in fs::read_dir(&dir).map_err(with_path)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -192,6 +193,7 @@ impl ResumableUploads {
                 let file = dir.join(upload_state_file_name(image));
                 tracing::warn!(image.id = %image, file = %file.display(), "the state of a resumable upload is missing: the client must start again");
             }
+
             let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
@@ -210,6 +212,7 @@ impl ResumableUploads {
                 tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
             }
         }
+
         Ok(Self {
             dir,
             files,

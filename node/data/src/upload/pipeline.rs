@@ -213,6 +213,7 @@ where
         .map_err(|error| TransferError::Fault(format!("cannot start hash threads: {error}")))?;
     let buffers = create_upload_buffers(&limits);
     let (pieces, mut queue) = mpsc::channel::<Bytes>(capacity);
+
     // Returning closes the queue, which stops the reading of the request body.
     let writing = async move {
         while let Some(piece) = queue.recv().await
@@ -222,6 +223,7 @@ where
         }
         Ok::<_, StoreError>(())
     };
+
     // Cancellation also interrupts waits for the store or the registry.
     let reading = lost.run_until_cancelled(async {
         let mut out = PipelineSink {
@@ -236,13 +238,16 @@ where
         out.flush().await?;
         Ok::<_, TransferError>((size, out.hashers))
     });
+
     let (read, written) = tokio::join!(reading, writing);
     // Check for cancellation first: the read or the write may have failed only because cancellation stopped the other.
     if lost.is_cancelled() {
         return Err(TransferError::Lost);
     }
+    // A store error comes before the read's error, because a failed write closes the queue and so fails the read too.
     written?;
     let (size, hashers) = read.unwrap_or(Err(TransferError::Lost))?;
+
     let verdict = inspector.finish()?;
     let digests = hashers
         .finish()

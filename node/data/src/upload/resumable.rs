@@ -303,6 +303,7 @@ impl AppendTask {
         if let Some(refused) = self.rejection_reason(&state) {
             return refused;
         }
+
         let lost = CancellationToken::new();
         let _running = RunningUploadGuard::new(plane, part.image, part.upload, lost.clone());
         state.length = state.length.or(self.request.length);
@@ -312,6 +313,7 @@ impl AppendTask {
             Ok(None) => return AppendOutcome::Gone,
             Err(error) => return self.handle_append_error(&mut state, error).await,
         };
+
         match self.append_body(body, &mut state, &lease).await {
             Err(broken) => return self.handle_append_error(&mut state, broken.into()).await,
             Ok(BodyEnd::Interrupted) => return AppendOutcome::Busy,
@@ -324,12 +326,14 @@ impl AppendTask {
             }
             Ok(BodyEnd::Complete) => state.length = Some(state.offset),
         }
+
         part.moving.send_replace(state.length);
         let stored = self.copy_to_store(image, &state, slot).await;
         part.moving.send_replace(None);
         if let Err(error) = stored {
             return self.handle_append_error(&mut state, error).await;
         }
+
         state.ended = Some(FinalResponse::done());
         let parts = &plane.staging.parts;
         let ended = match parts.end(part, &state).await {
@@ -401,6 +405,7 @@ impl AppendTask {
         let limits = &plane.config.limits;
         // Hashes and signature are checked later, when the complete data is copied to its store.
         let bounds = UploadLimits::from_config(&plane.config, state.length);
+
         let begun = state.offset;
         let mut file = parts.writer(image, begun).await?;
         let mut rate_meter = MinRateMeter::default();
@@ -409,6 +414,7 @@ impl AppendTask {
         let mut saved = (begun, state.crc32);
         let mut reserved_bytes = begun;
         let mut reclaimed_until = begun;
+
         let copied = async {
             loop {
                 let received = state.offset.saturating_sub(begun);
@@ -420,12 +426,14 @@ impl AppendTask {
                 let Some(data) = next? else {
                     return Ok(BodyEnd::Complete);
                 };
+
                 let bytes = data.len() as u64;
                 if received.saturating_add(bytes) > limits.resumable_max_append {
                     return Ok(BodyEnd::TooLarge);
                 }
                 let end = state.offset.saturating_add(bytes);
                 bounds.check(end)?;
+
                 if end > reserved_bytes {
                     reserved_bytes = state
                         .length
@@ -442,16 +450,19 @@ impl AppendTask {
                     let ahead = parts.reclaim_cache_space(bytes).await?;
                     reclaimed_until = state.offset.saturating_add(ahead);
                 }
+
                 let written = file.write_all(&data).await;
                 written.map_err(|error| StoreError::from_io(&error))?;
                 state.advance(&data);
             }
         };
+
         let copied = copied.await;
         if let Err(error) = parts.save(image, &mut file, state).await {
             (state.offset, state.crc32) = saved;
             return Err(error.into());
         }
+
         // Release the staging space reserved beyond the data. Ignore errors: shrinking never fails for lack of room.
         let reserved_bytes = state.length.unwrap_or(state.offset);
         drop(parts.reserve(image, reserved_bytes, reserved_bytes).await);
@@ -471,6 +482,7 @@ impl AppendTask {
             let text = format!("store {:?} is not configured", state.store);
             TransferError::Store(StoreError::Unavailable(text))
         })?;
+
         let is_intact = plane
             .staging
             .parts
@@ -480,6 +492,7 @@ impl AppendTask {
             let text = "the received parts are damaged on the node's disk: cancel the upload and start it again";
             return Err(TransferError::Store(StoreError::Unavailable(text.to_owned())).into());
         }
+
         // A killed process may have left an object under the image's key, so quarantine and remove it first.
         let may_remove = plane.quarantine(named, image.id).await;
         if !may_remove.map_err(TransferError::from)? {
@@ -487,6 +500,7 @@ impl AppendTask {
         }
         let removed = objects::remove_key(named, &key).await;
         removed.map_err(TransferError::from)?;
+
         let data = plane.staging.parts.read(image.id, state.offset).await;
         let job = UploadJob {
             image,
@@ -503,6 +517,7 @@ impl AppendTask {
         UploadTask::new(Arc::clone(plane), job, sender)
             .run(slot)
             .await;
+
         match outcome.await.unwrap_or(Err(UploadError::Unknown)) {
             // The body is read from staging, so a short or slow body is not the client's fault.
             Err(UploadError::Broken(

@@ -64,10 +64,12 @@ impl Staging {
             store: STAGING.to_owned(),
         };
         owner.claim(dir, false).map_err(|cause| cause.to_string())?;
+
         let mut config = file::Config::new(dir);
         config.owner = Some(owner);
         config.keep_free = keep_free;
         let files = FileStore::open(config).map_err(|cause| cause.to_string())?;
+
         let space = Arc::new(StagingSpace::new(size));
         let read = std::fs::read_dir(dir).map_err(|cause| cause.to_string())?;
         for entry in read.flatten() {
@@ -78,6 +80,7 @@ impl Staging {
                 space.count(&name, length);
             }
         }
+
         let parts = ResumableUploads::open(dir, Arc::clone(&space), keep_free)
             .map_err(|cause| cause.to_string())?;
         let store = SizeLimitedStore {

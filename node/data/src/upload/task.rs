@@ -147,11 +147,13 @@ impl UploadTask {
                 return Err(UploadError::Quota(error));
             }
         };
+
         if self.job.in_parts {
             let image = &self.job.image;
             self.lease = Arc::new(self.lease.with_owner_limits(image, allowed.bytes, None));
             return Ok(self.lease.renew().await?);
         }
+
         let begun = self
             .job
             .registry
@@ -178,6 +180,7 @@ impl UploadTask {
                 let staged = bounds.staged.filter(|_| is_staged);
                 self.lease = Arc::new(self.lease.with_owner_limits(&image, bytes, staged));
                 self.job.image = Arc::new(image);
+
                 if let Err(error) = of_owner {
                     self.discard_body();
                     self.abort_upload().await;
@@ -235,6 +238,7 @@ impl UploadTask {
     ) -> Result<(UploadedData, Manifest), TransferError> {
         self.key_lock = writer::lock(&self.plane, &self.job.store, self.lease.id).await?;
         let key = self.job.image.id.to_string();
+
         let config = &self.plane.config;
         // Staged data is inspected and hashed later, during the import.
         let staging = self.job.store.name == STAGING;
@@ -248,6 +252,7 @@ impl UploadTask {
         } else {
             inspection::inspector(&self.job.image, config)
         };
+
         let store = &self.job.store;
         let image = &self.job.image;
         let size = self.job.declared;
@@ -260,6 +265,7 @@ impl UploadTask {
             // Reading the body sends `100 Continue`, so from here on a refused client must be drained like any other.
             self.job.expects_continue = false;
         }
+
         let received = pipeline::receive(
             &mut self.job.body,
             writer.as_mut(),
@@ -286,8 +292,10 @@ impl UploadTask {
                 return Err(broken);
             }
         };
+
         inspection::warn_if_mislabeled(&self.job.image, &received.verdict);
         self.plane.data.counters.upload_bytes.add(received.size);
+
         let finished = writer::finish(&self.plane, &self.job.store, writer, copies, received).await;
         if let Err(CommitFailure { left, .. }) = &finished {
             match left {
@@ -311,6 +319,7 @@ impl UploadTask {
         let since = tokio::time::Instant::now();
         let mut delays = retry_delays();
         let mut renewed = false;
+
         loop {
             let finished = self
                 .lease
@@ -334,6 +343,7 @@ impl UploadTask {
                 // The node is stopping, so remove nothing. The next process finds the upload or the active image.
                 Err(RegistryError::Fault(_)) => return Err(UploadError::Unknown),
             };
+
             if let Some(rejection) = rejection
                 && let Some(settled) = self.resolve_rejected_commit(rejection, &data).await
             {
@@ -351,6 +361,7 @@ impl UploadTask {
                     }
                 }
             }
+
             if self.plane.registry.status().stopped.is_some() {
                 return Err(UploadError::Unknown);
             }
@@ -359,6 +370,7 @@ impl UploadTask {
             }
             tokio::time::sleep(delays.next().unwrap_or(MAX_RETRY_DELAY)).await;
         }
+
         let name = ManifestName(data.manifest.name);
         if let Some(warm) = warm {
             warm.publish_cached_chunks(&self.plane, id, name, &manifest)

@@ -31,6 +31,7 @@ pub(crate) fn compress_md5_and_sha512(
     if blocks.is_empty() {
         return;
     }
+
     let mut md5 = *md5_state;
     let mut sha512 = Sha512Rounds::new(*sha512_state);
     let mut current = &mut MessageSchedule::new();
@@ -39,6 +40,7 @@ pub(crate) fn compress_md5_and_sha512(
     for round in 16..ROUNDS {
         next.expand(round);
     }
+
     let mut groups = blocks.chunks(LANES).peekable();
     while let Some(group) = groups.next() {
         std::mem::swap(&mut current, &mut next);
@@ -51,6 +53,7 @@ pub(crate) fn compress_md5_and_sha512(
                 let words = md5_steps::add_md5_round_constants(bytes);
                 let words = black_box(&words);
                 let md5_before = md5;
+
                 macro_rules! rounds {
                     ($($tens:literal)*) => {$( rounds!($tens: 0 1 2 3 4 5 6 7 8 9); )*};
                     ($tens:literal: $($ones:literal)*) => {$(
@@ -66,6 +69,7 @@ pub(crate) fn compress_md5_and_sha512(
                     )*};
                 }
                 rounds!(0 10 20 30);
+
                 for (word, before) in md5.iter_mut().zip(md5_before) {
                     *word = md5_steps::optimization_barrier(word.wrapping_add(before));
                 }
@@ -73,6 +77,7 @@ pub(crate) fn compress_md5_and_sha512(
             sha512.finish_block(sha512_before);
         }
     }
+
     *md5_state = md5;
     *sha512_state = sha512.state();
 }

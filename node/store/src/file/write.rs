@@ -167,6 +167,7 @@ impl FileWrite {
         let mode = config.file_mode;
         let object = key.to_owned();
         let path = config.path.join(key);
+
         let create = store.limiter.run(move || {
             // Fail early if the key exists. The authoritative check is the final rename.
             match disk.open(&object, false) {
@@ -182,11 +183,13 @@ impl FileWrite {
                 }
                 Err(error) => return Err(error),
             }
+
             // Fail early if the data cannot fit. This reserves nothing, so other uploads can still use the space.
             let dense_size = declared.filter(|_| !thin || space.has_reserve());
             if dense_size.is_some() || space.has_reserve() {
                 space.warn_if_full(space.check_declared_size_fits(dense_size.unwrap_or(0)))?;
             }
+
             let direct = declared.is_none_or(|size| size >= BLOCK as u64);
             let (file, name) = create_temp_file(&*disk, &object, direct)?;
             let name = Some(name);
@@ -195,6 +198,7 @@ impl FileWrite {
             Ok((file, temporary.remove_on_error(prepared)?))
         });
         let (file, temporary) = create.await.map_err(not_found_as_unavailable)?;
+
         Ok(Self {
             limiter: store.limiter.clone(),
             file,
@@ -313,11 +317,13 @@ impl Write for FileWrite {
             let _ = self.abort().await;
             return Err(error);
         }
+
         let mut this = *self;
         let plan = this.plan_write(this.block.as_slice().len());
         let (file, block, space) = (this.file, this.block, this.free_space);
         let (key, size, thin) = (this.key, this.count.written, this.thin);
         let mut object = this.temporary;
+
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
@@ -329,6 +335,7 @@ impl Write for FileWrite {
                     file.set_size(size)?;
                 }
                 file.sync()?;
+
                 // Do not publish if the caller timed out or was cancelled, because another upload may own the key by
                 // now.
                 if caller.strong_count() == 0 {
@@ -337,9 +344,11 @@ impl Write for FileWrite {
                 object.rename_to_final_name(&key)?;
                 object.disk.sync()
             };
+
             let published = publish(&mut object);
             object.remove_on_error(published).map(drop)
         });
+
         let finished = finish.await.map_err(not_found_as_unavailable);
         drop(waiting);
         finished?;

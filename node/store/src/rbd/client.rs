@@ -117,6 +117,7 @@ impl Client {
             (c"log_to_stderr", "false"),
             (c"err_to_stderr", "false"),
         ];
+
         // Never return `NotFound` here, because callers would take it to mean that an image is missing.
         let connect_error = |(step, error): (&str, io::Error)| {
             let reason = format!("{step}: {error}");
@@ -126,8 +127,10 @@ impl Client {
                 StoreError::Unavailable(reason)
             }
         };
+
         let pool = Pool::connect(Ceph::load().ok_or_else(missing)?, &self.config, &options);
         let pool = Arc::new(pool.map_err(connect_error)?);
+
         let fsid = pool.fsid().map_err(StoreError::unavailable)?;
         if *self.fsid.get_or_init(|| fsid.clone()) != fsid {
             return Err(StoreError::unavailable(

@@ -219,6 +219,7 @@ impl Pool {
         };
         let (user, file) = (text(&config.user)?, text(&config.ceph_conf)?);
         let name = text(&config.pool)?;
+
         let mut cluster = NONE;
         // SAFETY: all strings outlive their calls, and the output pointers are valid. From the second statement on,
         // `pool` owns every handle that has been created.
@@ -230,6 +231,7 @@ impl Pool {
                 cluster,
                 io: NONE,
             };
+
             let read = (ceph.rados_conf_read_file)(cluster, c_string_ptr_or_null(&file));
             check("reading ceph_conf", read)?;
             for (option, value) in options {
@@ -237,10 +239,12 @@ impl Pool {
                 let set = (ceph.rados_conf_set)(cluster, option.as_ptr(), value.as_ptr());
                 check("applying the Ceph settings", set)?;
             }
+
             let connected = (ceph.rados_connect)(cluster);
             skip_library_destructors_at_exit();
             check_errno(connected)
                 .map_err(|error| (keyring::describe_connect_failure(&pool), error))?;
+
             let opened = (ceph.rados_ioctx_create)(cluster, name.as_ptr(), &raw mut pool.io);
             check("opening the Ceph pool", opened)?;
             // Make writes to a full pool fail instead of waiting. This also allows removing images from a full pool.

@@ -40,6 +40,7 @@ impl RbdStore {
                 Ok(Arc::new(Reader { image, size, id }))
             })
         };
+
         let is_replaced = |reader: &Arc<Reader>| id.is_some_and(|id| id != reader.id);
         // The cached handle may refer to an earlier image with this name. If its ID differs, reopen before failing.
         let mut cached = session.readers.get_or_default(url);
@@ -51,10 +52,12 @@ impl RbdStore {
         if is_replaced(&reader) {
             return Err(StoreError::changed());
         }
+
         let end = range.end;
         if end > reader.size {
             return Err(StoreError::too_short(reader.size, end));
         }
+
         let pieces = stream::iter(range.step_by(BLOCK)).map(move |offset| {
             let len = usize::try_from(end - offset).map_or(BLOCK, |left| left.min(BLOCK));
             let session = Arc::clone(&session);

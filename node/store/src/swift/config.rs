@@ -84,6 +84,7 @@ impl Config {
         let is_application = !self.application_credential_id.is_empty();
         let has_user = self.user.contains(':') || self.auth_version == 1 && !self.user.is_empty();
         let is_interface = matches!(self.interface.as_str(), "public" | "internal" | "admin");
+
         let mut problems = Vec::new();
         if !is_safe_path_segment(&self.reference) {
             problems.push(("reference", name));
@@ -97,6 +98,7 @@ impl Config {
         if !self.endpoint.is_empty() && !is_valid_endpoint_url(&self.endpoint) {
             problems.push(("endpoint", url));
         }
+
         if !(1..=3).contains(&self.auth_version) {
             problems.push(("auth_version", "must be 1, 2 or 3"));
         }
@@ -112,6 +114,7 @@ impl Config {
         if has_file && std::fs::File::open(&self.key_file).is_err() {
             problems.push(("key_file", "cannot be read"));
         }
+
         if !is_interface {
             problems.push(("interface", "must be public, internal or admin"));
         }

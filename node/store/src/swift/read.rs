@@ -123,6 +123,7 @@ impl SwiftStore {
         if self.config.multi_tenant {
             return self.read_tenant_object(&object, range, etag).await;
         }
+
         let cached = self.layouts.get_or_default(&object.path());
         if let Some(layout) = cached.layout.get()
             && etag.is_none_or(|etag| etag == layout.etag)
@@ -136,6 +137,7 @@ impl SwiftStore {
                 read => return read,
             }
         }
+
         let response = self.request_range(&object, &range).await?;
         let manifest = Manifest::from_response(&response);
         let current_etag = http_client::etag(&response).map(str::to_owned);
@@ -143,6 +145,7 @@ impl SwiftStore {
         let Some((manifest, etag)) = manifest.zip(current_etag) else {
             return Ok(pieces);
         };
+
         let is_long =
             (range.end - range.start) / UNTHROTTLED_SEGMENTS > self.uploads.settings.part_size;
         if is_long
@@ -151,6 +154,7 @@ impl SwiftStore {
         {
             return Ok(self.read_each_segment(layout, &range));
         }
+
         if !cached.fetch_started.swap(true, Ordering::Relaxed) {
             let store = self.clone();
             // Fetch the segment list in the background. If that fails, later reads just keep requesting the large

@@ -98,6 +98,7 @@ impl SwiftStore {
         if size < range.end {
             return Err(StoreError::too_short(size, range.end));
         }
+
         let mut reads = Vec::new();
         for segment in &layout.segments {
             if let Some(within) = segment.overlap(range) {
@@ -107,6 +108,7 @@ impl SwiftStore {
                 reads.push((request, within, segment.etag.clone()));
             }
         }
+
         let account = self.account.clone();
         let reads = stream::iter(reads).then(move |(request, within, etag)| {
             let account = account.clone();
@@ -122,6 +124,7 @@ impl SwiftStore {
             }
         });
         let mut reads = reads.boxed();
+
         // Send the first request now, so that the caller can still refetch the segment list if it is stale.
         let first = stream::iter(reads.try_next().await?).flatten();
         Ok(first.chain(reads.try_flatten()).boxed())
