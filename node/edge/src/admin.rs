@@ -139,6 +139,7 @@ impl Admin {
             .map(|endpoint| json!({"url": endpoint.url, "up": endpoint.is_up(), "cause": endpoint.down_reason()}));
         let peers = self.edge.site.iter().flat_map(|site| site.other_peers());
         let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
+
         let images = self.edge.images.all();
         let sets = boots::list_boot_sets(&self.edge);
         // The image table and the local `images` list each hold one reference. A third one means that the image is in
@@ -147,6 +148,7 @@ impl Admin {
             let held = self.edge.count_cached_chunks(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
             json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})
         });
+
         json!({
             "name": self.edge.config.node.name,
             "version": build::VERSION,

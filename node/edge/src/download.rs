@@ -60,6 +60,7 @@ pub(crate) async fn serve_image_data(
         Method::HEAD => reader.image.check_not_corrupt()?,
         _ => reader.wait_until_servable().await?,
     }
+
     let image = Arc::clone(&reader.image);
     let (verified_by, etag) = image.verification_and_etag().unzip();
     let delivery = Delivery {
@@ -67,6 +68,7 @@ pub(crate) async fn serve_image_data(
         etag,
         checksum: image.attributes.checksum.as_deref(),
     };
+
     let mut response = match delivery.requested_range(head) {
         Err(error) => return Ok(error.render(headers.get(header::ACCEPT))),
         Ok(None) => delivery.not_modified(),
@@ -97,9 +99,11 @@ pub(crate) async fn serve_image_data(
             response
         }
     };
+
     let out = response.headers_mut();
     out.insert(VERIFIED, VerifiedBy::header_value(verified_by));
     offline::add_offline_headers(plane, out, granted.age, granted.offline_seconds);
+
     if headers.contains_key(TICKET) {
         out.insert(header::AGE, granted.age.as_secs().into());
         if let Some(hides) = granted.hides_properties {
@@ -187,6 +191,7 @@ async fn build_range_stream_body(
         0 => "edge; fwd=miss",
         _ => "edge; fwd=partial",
     };
+
     let verifier = is_unverified_full_download(&reader, &part)
         .then(|| DownloadVerifier::new(&reader))
         .transpose()?;
@@ -196,6 +201,7 @@ async fn build_range_stream_body(
         cached < indexes.len() && indexes.len() > 1 && reader.priority != Priority::Boot;
     let chunks = ChunkStream::new(reader.clone(), indexes);
     let state = (chunks, reader.clone(), part, verifier, Duration::ZERO);
+
     let pieces = stream::try_unfold(
         state,
         move |(mut chunks, reader, part, mut verifier, retry_timeout)| async move {
@@ -217,6 +223,7 @@ async fn build_range_stream_body(
             )))
         },
     );
+
     let continuation = async {
         if may_outlive_token {
             reader.request_continuation_token().await
@@ -225,6 +232,7 @@ async fn build_range_stream_body(
         }
     };
     let (pieces, ()) = tokio::try_join!(await_first_item(pieces.boxed()), continuation)?;
+
     let body = DownloadBody {
         pieces,
         remaining,

@@ -50,6 +50,7 @@ pub(crate) async fn serve_metadata_offline(
     if head.method != Method::GET {
         return Err(EdgeError::Offline);
     }
+
     let path = head.uri.path();
     let mut status = StatusCode::OK;
     let mut age = Duration::ZERO;
@@ -93,6 +94,7 @@ pub(crate) async fn serve_metadata_offline(
             document
         }
     };
+
     let json = [(header::CONTENT_TYPE, "application/json")];
     let mut response = (status, json, body).into_response();
     add_offline_headers(edge, response.headers_mut(), age, None);

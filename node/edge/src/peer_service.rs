@@ -89,6 +89,7 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     let index = index.parse().ok()?;
     let len: u32 = head.uri.query()?.parse().ok()?;
     let name = digest(name).map(ChunkName);
+
     let known = || {
         let image = edge.images.get(id, &tag);
         image
@@ -108,6 +109,7 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
         }
         None => {}
     }
+
     let cache_control = head.headers.get(header::CACHE_CONTROL);
     if cache_control.is_some_and(|value| value == ONLY_IF_CACHED) {
         return None;
@@ -117,6 +119,7 @@ async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
     if image.tag != tag || index >= image.chunk_count() {
         return None;
     }
+
     let priority = Priority::Boot.lower_if_requested(&head.headers);
     let mut reader = Reader::new(&edge.plane, &caller, image, priority);
     reader.for_peer = true;

@@ -48,6 +48,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
             }
         }
     }
+
     let slot = reader.acquire_download_slot()?;
     reader.request_continuation_token().await?;
     reader.image.touch();
@@ -60,6 +61,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
         .iter()
         .map(|index| u64::from(reader.image.chunk_len(*index)))
         .sum();
+
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
     let work = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(async move {
@@ -80,6 +82,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
             ))
         }
     })));
+
     let lines = stream::unfold(Some(work), move |work| {
         let done = Arc::clone(&done);
         async move {
@@ -95,6 +98,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
             Some((Ok::<_, Infallible>(format!("{line}\n")), work))
         }
     });
+
     let headers = [(header::CONTENT_TYPE, "application/jsonl")];
     Ok((headers, Body::from_stream(lines)).into_response())
 }

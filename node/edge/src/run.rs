@@ -76,6 +76,7 @@ impl RunningEdge {
                  directory"
             )));
         }
+
         let metrics = Arc::new(Metrics::new());
         metrics.node_start.set(clock::unix_seconds().cast_signed());
         let mut api = bind_api(&config, &metrics)?;
@@ -85,11 +86,13 @@ impl RunningEdge {
             .transpose();
         let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
         let site = keys.map(|keys| Site::new(data_dir.identity().raft_id, keys));
+
         let built = tokio::task::spawn_blocking(move || {
             build_edge(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
         let ((edge, state_saver), data_dir) = built.await??;
         let config = &edge.config;
+
         let stopping = CancellationToken::new();
         let tls = &config.api.tls;
         let mut tasks = JoinSet::new();
@@ -101,10 +104,12 @@ impl RunningEdge {
             let certificate = Arc::new(Certificate::fixed(site.tls.server.clone()));
             site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
         }
+
         if let Some(certificate) = edge.certificate.clone() {
             api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
             tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
         }
+
         if let Some(path) = &config.edge.socket {
             let bound = api.with_socket(path, config.edge.socket_mode);
             api = bound.map_err(|cause| ListenError {
@@ -124,6 +129,7 @@ impl RunningEdge {
                 cause,
             })?);
         }
+
         let token = glimpse_http::admin::listener_token(config, &data_dir)?;
         let admin = glimpse_http::admin::bind(config, token)?.map(|server| {
             glimpse_http::admin::spawn(
@@ -131,6 +137,7 @@ impl RunningEdge {
                 admin::admin_router(Arc::clone(&edge), stopping.clone()),
             )
         });
+
         spawn_background_tasks(&mut tasks, &edge, &state_saver, &stopping);
         tracing::info!(
             api = %api.address(),
@@ -143,6 +150,7 @@ impl RunningEdge {
         for warning in config.warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
+
         let listeners = spawn_listeners(&edge, api, site_server, &stopping);
         Ok(Self {
             edge,
@@ -256,6 +264,7 @@ fn build_edge(
         Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
         None => None,
     };
+
     let plane = Arc::new(EdgePlane {
         upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
             .map_err(|cause| StartError::Settings(cause.to_string()))?,
@@ -273,6 +282,7 @@ fn build_edge(
         metrics,
         config: LiveConfig::new(config),
     });
+
     let audit_settings = plane.config.cache.audit_settings();
     let audit = CacheAudit::new(Arc::clone(&plane.cache), audit_settings, clock::now());
     let authorizer = Authorizer::new(Arc::clone(&plane), offline);

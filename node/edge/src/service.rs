@@ -136,6 +136,7 @@ async fn handle_request(
             "The request looped back to this edge. Check edge.upstream on each edge in the chain.",
         ));
     }
+
     fields::remove_hop_by_hop(&mut head.headers);
     let passes_identity = edge.config.auth.mode == AuthMode::TrustedHeaders;
     fields::remove_spoofable_headers(&mut head.headers, passes_identity);
@@ -144,6 +145,7 @@ async fn handle_request(
     {
         return Err(refusal);
     }
+
     let client = line.client.as_ref();
     let address = client.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Client::address);
     let temp_url_config = &edge.config.api.temp_urls;
@@ -161,12 +163,14 @@ async fn handle_request(
         };
         return temp_urls::adapt_temp_url_response(response);
     }
+
     let local = LocalRoute::from_request(&head, &body);
     line.route = local.map_or("proxied", |(local, _)| local.template());
     let Some((local, id)) = local else {
         let response = Box::pin(proxy_and_invalidate(edge, &head, body, address)).await?;
         return mark_or_reject_unverified_download(edge, &head, response);
     };
+
     line.image = Some(id);
     check_overload(edge, local, &head)?;
     let caller = edge.identify_caller(&head.headers, address);
@@ -174,6 +178,7 @@ async fn handle_request(
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
     }
+
     let mut response = Box::pin(proxy::proxy_request(edge, &head, body, None)).await?;
     // A request that succeeds with a continuation token does not show that its auth token is valid.
     if response.status().is_success() && !head.headers.contains_key(CONTINUATION) {

@@ -274,6 +274,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         if range.is_empty() {
             return reply.data(&[]);
         }
+
         let length = (range.end - range.start) as usize;
         BUFFER.with_borrow_mut(|buffer| {
             buffer.resize(length.max(buffer.len()), 0);

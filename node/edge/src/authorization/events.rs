@@ -84,6 +84,7 @@ async fn apply_invalidation_events(
         caller::with_json_body(request, &body)
     };
     let mut events = plane.upstream.request_ok(request).await?.into_body();
+
     let mut line = String::new();
     let mut has_reported = false;
     let mut outdated = std::pin::pin!(wait_for_invalidation_token_change(plane));
@@ -103,6 +104,7 @@ async fn apply_invalidation_events(
                 ));
             }
         };
+
         for byte in piece {
             if byte != b'\n' && line.len() < MAX_LINE_BYTES {
                 line.push(byte.into());
@@ -112,6 +114,7 @@ async fn apply_invalidation_events(
                 refresh_grants_of_unchanged_images(plane, tickets);
                 continue;
             }
+
             let current = |id| plane.authorizations.table.lock().invalidation_token(id);
             if let (Ok(id), Some(subscribed)) = (line.parse(), by_id.get(&line))
                 // Ignore the event if the image was authorized again since the subscription and has a newer token.

@@ -151,6 +151,7 @@ impl Authorizer {
             let (failure, at) = table.denial(id, &caller.key)?;
             return (at.elapsed() < ttl && reach.offline_since.is_none()).then_some(Err(failure));
         };
+
         let is_valid = match reach.offline_since {
             Some(_) => grant.is_valid(plane.max_authorization_age()),
             None => grant.is_valid(ttl) && Some(grant.requested_at) >= reach.recovered_at,
@@ -161,6 +162,7 @@ impl Authorizer {
         let (tag, age) = (grant.tag, grant.requested_at.elapsed());
         let project = grant.project.clone();
         let hides_properties = grant.hides_properties;
+
         // Renew in the background before expiry, so that a running boot never waits for the upstream.
         let renews = reach.offline_since.is_none()
             && age > ttl / 4 * 3
@@ -172,6 +174,7 @@ impl Authorizer {
             let caller = Arc::clone(caller);
             tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
         }
+
         Some(Ok(Authorization {
             image: plane.images.get(id, &tag)?,
             age,

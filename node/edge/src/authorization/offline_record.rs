@@ -52,18 +52,21 @@ pub(super) fn derive_image_record_for_user(
             views.push((grant, record));
         }
     }
+
     // Different views of one image show that the upstream has protections.
     let views_agree = views.iter().all(|(_, record)| {
         protectable_property_names(record).eq(protectable_property_names(latest))
     });
     let own_roles = effective_roles(user);
     views.sort_by_key(|(grant, _)| grant.roles.as_deref() != Some(&*own_roles));
+
     let sees_locations = policy.allows("get_image_location", user, target);
     let is_owner =
         user.is_admin || (target.owner.is_some() && target.owner == user.project_id.as_deref());
     let hides_here = policy.rules().hides_properties();
     // An upstream that does not tell, such as Glance, may hide properties unless the edge's own file rules that out.
     let hides_by_default = hides_here || !policy.has_protections();
+
     views.into_iter().find_map(|(grant, mut record)| {
         let roles = grant.roles.as_deref();
         let hides_upstream = !views_agree || grant.hides_properties.unwrap_or(hides_by_default);
@@ -79,6 +82,7 @@ pub(super) fn derive_image_record_for_user(
         if !sees_locations && let Some(Value::Array(locations)) = record.get_mut("locations") {
             locations.clear();
         }
+
         let lacks_locations =
             sees_locations && record.contains_key("locations") && !has_locations(&record);
         let is_whole = roles.is_some_and(|roles| roles.is_superset(&own_roles))

@@ -89,6 +89,7 @@ async fn request_download_authorization(
     let previous = previous
         .filter(|grant| !grant.invalidated && authorizer.offline.is_none() && !caller.is_temp_url)
         .and_then(|grant| Some((plane.images.get(id, &grant.tag)?, grant)));
+
     let (download, mut record, image) = match previous {
         Some((image, grant)) => {
             match probe_download(plane, caller, id, image.fetch_method()).await? {
@@ -121,6 +122,7 @@ async fn request_download_authorization(
             (download, record, None)
         }
     };
+
     let ticket = header_text(&download.headers, TICKET.as_str())
         .filter(|ticket| ticket.len() <= MAX_TICKET_BYTES);
     // Other clients are authorized from the record while the invalidation token is current, so it must not be older.
@@ -128,6 +130,7 @@ async fn request_download_authorization(
         record = fetch_upstream_image_record(plane, caller, id).await?;
     }
     caller.reject_temp_url_if_deactivated(&record)?;
+
     let image = match image {
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
@@ -136,6 +139,7 @@ async fn request_download_authorization(
     if download.has_ranges && image.fetch_method() == FetchMethod::Whole {
         image.set_fetch_method(FetchMethod::Ranges);
     }
+
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
     let age = Duration::from_secs(age.unwrap_or(0));
@@ -143,6 +147,7 @@ async fn request_download_authorization(
         .checked_sub(age)
         .filter(|_| age < plane.max_authorization_age());
     let requested_at = requested_at.ok_or(EdgeError::Offline)?;
+
     // Prefer the project that the upstream names. It changes if the upstream treats an expired token as anonymous.
     let named = header_text(&download.headers, PROJECT.as_str()).map(Project::from);
     let context = match known_roles {
@@ -158,12 +163,14 @@ async fn request_download_authorization(
     if let Some(project) = &project {
         image.project.get_or_init(|| Arc::clone(project));
     }
+
     let subscriber_key = download.headers.get(SUBSCRIBER);
     if let Some(key) = subscriber_key
         .and_then(|key| copy_sensitive_header_value(key, MAX_TICKET_BYTES + MAX_PROJECT_BYTES))
     {
         plane.authorizations.subscriber_keys.insert(key);
     }
+
     let hides_properties = download
         .headers
         .get(HIDES_PROPERTIES)
@@ -185,6 +192,7 @@ async fn request_download_authorization(
         .documents
         .fetch_schemas(&plane.upstream, caller, max_bytes)
         .await;
+
     let authorization = Authorization {
         image,
         age: requested_at.elapsed(),
@@ -260,12 +268,14 @@ async fn probe_download(
             }
             request
         };
+
         let (head, body) = plane.upstream.request(make).await?.into_parts();
         let is_part = head.status == StatusCode::PARTIAL_CONTENT;
         if head.status != StatusCode::OK {
             // Read the body to its end so that the connection can be reused.
             drop(body.read_all(4 << 10).await);
         }
+
         match head.status {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 let field = |name| header_text(&head.headers, name);

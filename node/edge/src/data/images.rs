@@ -173,6 +173,7 @@ pub(crate) async fn get_or_add_image(
     attributes.etag = etag
         .filter(|_| attributes.strongest_checksum().is_none())
         .map(str::to_owned);
+
     let max_bytes = chunk_offset(u32::MAX).min(plane.config.limits.image_size_cap);
     let size = attributes
         .size
@@ -185,10 +186,12 @@ pub(crate) async fn get_or_add_image(
             "the data length differs from the size in the image record",
         ));
     }
+
     if let Some(known) = plane.images.get(id, &attributes.identity_hash(id)) {
         known.update_lineage(record);
         return Ok(known);
     }
+
     let method = if download.has_ranges {
         FetchMethod::Ranges
     } else {
@@ -196,6 +199,7 @@ pub(crate) async fn get_or_add_image(
     };
     let image = Image::new(id, attributes, method);
     image.update_lineage(record);
+
     if let Some(name) = etag.and_then(parse_manifest_name)
         && let Some(manifest) = fetch_manifest(plane, caller, &image, name).await?
     {
@@ -214,6 +218,7 @@ pub(crate) async fn get_or_add_image(
     } else if image.fetch_method() == FetchMethod::Whole {
         super::sweep::check_fits_in_cache(plane, &image)?;
     }
+
     Ok(plane.images.insert_evicting_oldest(image))
 }
 

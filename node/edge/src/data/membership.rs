@@ -127,6 +127,7 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
     let peers = site.peers.load_full();
     let watched = neighbour_peer_indexes(site.id, &peers);
     let (peers, checked) = (&peers, &choose_peers_to_check(site.id, &peers));
+
     // Store each result as soon as it arrives, without waiting for peers that are down to time out.
     let checks = checked.iter().copied().map(|at| async move {
         let peer = &peers[at];
@@ -135,6 +136,7 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
         let id = probe.and_then(|probe| parse_number(probe.body()));
         let digest = probe.and_then(|probe| probe.headers().get(MEMBERS_DIGEST));
         let digest = digest.and_then(|digest| parse_number(digest.as_bytes()));
+
         let lacks_member_list = id.map_or(peer.lacks_member_list, |_| digest.is_none());
         if peer.is_disputed
             || lacks_member_list != peer.lacks_member_list
@@ -147,6 +149,7 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
                 peers[at].is_disputed = peer.is_disputed && probe.is_none() && peer.is_up();
             });
         }
+
         if digest.is_some()
             && digest != peer.merged_digest
             && let Ok(Some(list)) = timeout(list_timeout, fetch_member_list(&peer.endpoint)).await
@@ -158,6 +161,7 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
         }
     });
     join_all(Vec::from_iter(checks)).await;
+
     // An edge that has lost all of its neighbours at once may be cut off from many more, and nobody would tell it.
     if !watched.is_empty() && watched.iter().all(|&at| !peers[at].is_up()) {
         update_peers(site, |peers| {
@@ -166,6 +170,7 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
             }
         });
     }
+
     let list = MemberList::new(&site.peers.load());
     site.member_list.store(Arc::new(list));
 }

@@ -77,6 +77,7 @@ async fn fetch_chunk_by_range(
     let start = chunk_offset(index);
     let len = image.chunk_len(index);
     let part = start..start + u64::from(len);
+
     let path = format!("/v2/images/{}/file", image.id);
     let make = || {
         let mut request = reader.build_get_request(&path);
@@ -90,6 +91,7 @@ async fn fetch_chunk_by_range(
         .send_upstream(make, || *permit = None)
         .await?
         .into_parts();
+
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
@@ -101,6 +103,7 @@ async fn fetch_chunk_by_range(
         ));
     }
     check_checksum_and_encoding_headers(reader, &head.headers)?;
+
     let bytes = body.read_all(len as usize).await?;
     if bytes.len() == len as usize {
         Ok(Some(bytes))

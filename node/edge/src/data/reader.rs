@@ -175,6 +175,7 @@ impl Reader {
                 Ok(bytes) => return Ok(bytes),
                 Err(failure) => failure,
             };
+
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + retry_timeout);
             tries += 1;
             let should_retry = match &failure {
@@ -191,6 +192,7 @@ impl Reader {
                     tries < MIN_ATTEMPTS || Instant::now() < deadline
                 }
             };
+
             if !should_retry {
                 let authorizations = &self.plane.authorizations;
                 if failure.is_denial() {
@@ -221,6 +223,7 @@ impl Reader {
         if let Some(bytes) = self.refetch_at_higher_priority(index).await {
             return Ok(bytes);
         }
+
         let known = || {
             digest
                 .map(ChunkRef::Data)
@@ -243,6 +246,7 @@ impl Reader {
         };
         self.expedite_batched_chunk(index);
         let permit = permit.filter(|_| needs_link());
+
         match known() {
             Some(ChunkRef::Zero) => Ok(Cache::zeros(self.image.chunk_len(index) as usize)),
             Some(ChunkRef::Data(name)) => self.get_or_fetch_by_digest(name, index, permit).await,

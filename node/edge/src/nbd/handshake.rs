@@ -104,6 +104,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
         if flags & !u32::from(offered) != 0 {
             return Err(protocol_error("unknown flags"));
         }
+
         for _ in 0..MAX_OPTIONS {
             let (option, data) = read_nbd_option(stream).await?;
             self.option = option;
@@ -117,6 +118,7 @@ impl<'a, D: Disk> Handshake<'a, D> {
                 stream.write_all(&info).await?;
                 return Ok(Some(export));
             }
+
             let chosen = self.handle_option(&data).await;
             match &chosen {
                 Ok(_) => self.queue_reply(REP_ACK, &[]),

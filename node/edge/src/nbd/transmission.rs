@@ -45,11 +45,13 @@ pub(super) async fn serve_nbd_requests(
             });
         (reply, request.buffered_chunk_count())
     };
+
     let mut requests = RequestParser::new();
     let mut answers = FuturesUnordered::new();
     let mut outbox = ReplyQueue::default();
     let mut buffered = 0;
     let mut is_closing = false;
+
     poll_fn(|context| {
         loop {
             while !is_closing
@@ -66,9 +68,11 @@ pub(super) async fn serve_nbd_requests(
                     }
                 }
             }
+
             while let Poll::Ready(Some((reply, weight))) = answers.poll_next_unpin(context) {
                 outbox.push(reply, weight);
             }
+
             match (outbox.0.is_empty(), is_closing && answers.is_empty()) {
                 (true, true) => return Poll::Ready(Ok(())),
                 (true, false) => return Poll::Pending,

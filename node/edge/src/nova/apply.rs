@@ -37,6 +37,7 @@ pub(super) fn apply_file_action(
     let file = &found.file;
     let interval = nova.config.poll_interval;
     let waiting = withdrawals.remove(&file.path);
+
     match action {
         FileAction::Keep => {}
         FileAction::Refresh => file.touch_if_old(interval)?,
@@ -103,6 +104,7 @@ pub(super) fn image_state_after_file_action(
         Some(time) if time.is_zero() => "; the upstream does not hold it".to_owned(),
         Some(time) => format!("; the upstream holds it for {} min", time.as_secs() / 60),
     };
+
     if facts.is_wanted == Some(false) {
         let user = match (facts.has_disks, facts.is_open) {
             (true, _) => "; an instance's disk still uses it",
@@ -125,6 +127,7 @@ pub(super) fn image_state_after_file_action(
             None => (State::Waiting, None),
         };
     }
+
     let is_link = attachment == Attachment::Link || action == FileAction::InstallLink;
     match (&found.status, is_link) {
         (None, false) if found.file.seeded_as.is_some() => (State::Seeded, None),

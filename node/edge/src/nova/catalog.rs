@@ -131,6 +131,7 @@ async fn list_images_matching_rules(
         [] => default.as_slice(),
         rules => rules,
     };
+
     let mut visibilities = BTreeSet::new();
     for rule in rules.iter().filter(|rule| rule.mode != NovaMode::Skip) {
         visibilities.extend(rule.visibility.clone());
@@ -142,6 +143,7 @@ async fn list_images_matching_rules(
     for id in &settings.rescue_kernel_and_ramdisk {
         found.copied.extend(id.parse::<ImageId>().ok());
     }
+
     let fallback = fallback_for_lazy_mode(settings, &nova.config);
     let mut catalog = Catalog::new();
     for (id, (record, mode)) in found.selected {
@@ -187,6 +189,7 @@ async fn list_images_with_visibility(
         let records = page["images"]
             .as_array()
             .context("the response is not a list of images")?;
+
         for record in records {
             let Ok(id) = text_field(record, "id").parse::<ImageId>() else {
                 continue;
@@ -204,6 +207,7 @@ async fn list_images_with_visibility(
         if found.selected.len() > plane.config.edge.max_images {
             bail!("the rules select more images than edge.max_images");
         }
+
         // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
         let Some(next) = page["next"].as_str() else {
             return Ok(());
@@ -253,6 +257,7 @@ fn check_nova_cache_eligibility(
     if text_field(record, "container_format") != "bare" {
         return Err("its container_format is not bare");
     }
+
     let disk_format = text_field(record, "disk_format");
     let source_format =
         format::qemu_format(disk_format).ok_or("the edge does not support its disk_format")?;
@@ -264,6 +269,7 @@ fn check_nova_cache_eligibility(
     if is_lazy && ![RAW, QCOW2].contains(&disk_format) {
         return Err("only raw and qcow2 images can be lazy");
     }
+
     let size = record["size"]
         .as_u64()
         .filter(|size| (1..=nova.plane.config.limits.image_size_cap).contains(size));
@@ -272,6 +278,7 @@ fn check_nova_cache_eligibility(
     let tag = attributes
         .and_then(|attributes| attributes.identity_hash_if_checksummed(id))
         .ok_or("it has no hash")?;
+
     Ok(Offer {
         name: ImageName::new(id, &tag),
         size,

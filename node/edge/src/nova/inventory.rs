@@ -133,6 +133,7 @@ pub(super) fn scan_files_and_remove_partials(
             else {
                 continue;
             };
+
             let text = file_name.to_str().unwrap_or_default();
             let (stem, seeded_as) = match text.rsplit_once('.') {
                 Some((_, PARTIAL)) if is_seed => {
@@ -150,6 +151,7 @@ pub(super) fn scan_files_and_remove_partials(
                 Some((stem, format)) if is_seed => (stem, qemu_format(format)),
                 Some(_) | None => (text, None),
             };
+
             if let Ok(name) = stem.parse::<ImageName>()
                 && seeded_as.is_some() == is_seed
             {
@@ -164,6 +166,7 @@ pub(super) fn scan_files_and_remove_partials(
             }
         }
     }
+
     let used = partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
     Ok((files, used))
 }

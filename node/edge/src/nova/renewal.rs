@@ -21,6 +21,7 @@ pub(super) async fn renew_authorizations_loop(
         let (Some(catalog), None) = (listing.catalog, listing.failure) else {
             continue;
         };
+
         let mut known: BTreeSet<ImageId> = catalog.keys().copied().collect();
         known.extend(nova.plane.images.all().iter().map(|image| image.id));
         let shared = Arc::clone(&nova);
@@ -28,6 +29,7 @@ pub(super) async fn renew_authorizations_loop(
         else {
             continue;
         };
+
         // An image that has left the cache is checked once more, because it may have been deleted.
         for id in &cached | &authorized {
             let max_age = 2 * nova.config.poll_interval;
@@ -39,6 +41,7 @@ pub(super) async fn renew_authorizations_loop(
                 authorized.remove(&id);
                 continue;
             }
+
             let authorizer = &nova.authorizer;
             let renew = |caller: Arc<Caller>| async move {
                 authorizer.authorize_upstream(&caller, id).await

@@ -83,6 +83,7 @@ pub(super) fn collect_cache_file_facts<'a>(
     let statuses = Vec::from_iter(files.iter().map(status));
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
     let offered: HashSet<_> = lazy.offered_image_names().into_iter().collect();
+
     let mut scanned = Vec::new();
     for (file, status) in files.into_iter().zip(statuses) {
         let is_seed = file.seeded_as.is_some();
@@ -96,6 +97,7 @@ pub(super) fn collect_cache_file_facts<'a>(
                 .clone()
                 .or(is_removed.then(|| "its file is being removed".to_owned()))
         });
+
         let mut found = ScannedFile {
             facts: FileFacts {
                 is_wanted: catalog.map(|_| offer.is_ok()),
@@ -115,6 +117,7 @@ pub(super) fn collect_cache_file_facts<'a>(
             status,
             reason: offer.err().unwrap_or_default().to_owned(),
         };
+
         if let Some(refusal) = refusal.filter(|_| found.facts.is_wanted != Some(false)) {
             found.mark_unwanted(refusal);
         }

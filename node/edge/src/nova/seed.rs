@@ -67,10 +67,12 @@ pub(super) async fn download_image_for_nova_cache(
     if needed > free_space {
         return Err(SeedError::NoSpace(needed));
     }
+
     let seeds = nova.base.seeds_directory();
     let mut path = inventory::new_temporary_seed_path(&nova);
     let mut file = create_file(path.clone()).await?;
     download_and_verify(&nova, &offer, reader, &file).await?;
+
     if offer.needs_conversion() {
         let source = std::mem::replace(&mut path, inventory::new_temporary_seed_path(&nova));
         let config = &nova.plane.config;
@@ -80,6 +82,7 @@ pub(super) async fn download_image_for_nova_cache(
             .inspect(&source, offer.source_format, vmdk_types)
             .await;
         let image = image.map_err(conversion_failed)?;
+
         let needed = qemu_img
             .measure(&image)
             .await
@@ -88,6 +91,7 @@ pub(super) async fn download_image_for_nova_cache(
         if needed > free_space {
             return Err(SeedError::NoSpace(needed));
         }
+
         file = create_file(path.clone()).await?;
         qemu_img
             .convert(&image, offer.format, &path)
@@ -96,6 +100,7 @@ pub(super) async fn download_image_for_nova_cache(
         blocking(move || fs::remove_file(source)).await?;
         check_converted_is_raw(&nova, path.clone()).await?;
     }
+
     let finish = move || {
         file.sync_all()?;
         fs::rename(
@@ -141,6 +146,7 @@ async fn download_and_verify(
         .ok_or(EdgeError::Uncacheable("it has no hash"))?;
     let hashers = Hashers::start(None, Some(algorithm)).or(Err(EdgeError::Busy))?;
     let mut check = FormatCheck::new(config, &offer.disk_format);
+
     let mut chunks = ChunkStream::new(reader.clone(), 0..image.chunk_count());
     let mut next = 0;
     let mut resumed_at = None;
@@ -163,14 +169,17 @@ async fn download_and_verify(
             Err(cause @ EdgeError::Mismatch(_)) => return Err(refusal_error(cause)),
             Err(failure) => return Err(failure.into()),
         };
+
         check.update(&bytes).map_err(refusal_error)?;
         hashers.update(&bytes).await.or(Err(EdgeError::Busy))?;
+
         let nova = Arc::clone(nova);
         let file = Arc::clone(file);
         let offset = chunk_offset(next);
         blocking(move || append_sparse_chunk(&nova, &file, offset, &bytes)).await?;
         next += 1;
     }
+
     let digests = hashers.finish().await.or(Err(EdgeError::Busy))?;
     if !hex::encode(digests.signed).eq_ignore_ascii_case(expected) {
         // The edge's own verification evicts the chunks, so that no other client gets them.

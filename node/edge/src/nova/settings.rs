@@ -97,6 +97,7 @@ fn report_setting_conflicts(
     {
         add(format!("has instances_path = {path}"), SAME_VALUE);
     }
+
     let base = &settings.base_directory;
     // Only the text before an unresolved reference can be compared.
     let is_same_base = match base.split_once('$') {
@@ -109,12 +110,14 @@ fn report_setting_conflicts(
             SAME_VALUE,
         );
     }
+
     if settings.force_raw_images != config.force_raw_images {
         add(
             format!("has force_raw_images = {}", settings.force_raw_images),
             SAME_VALUE,
         );
     }
+
     if let Some(Fallback { mode, reason }) = fallback_for_lazy_mode(settings, config) {
         if mode == NovaMode::Seed {
             add(
@@ -128,6 +131,7 @@ fn report_setting_conflicts(
             );
         }
     }
+
     if let Some(age) = settings.max_unused_seconds
         && age < config.poll_interval.as_secs().saturating_mul(2)
     {
@@ -137,6 +141,7 @@ fn report_setting_conflicts(
             "raise it to at least twice edge.nova.poll_interval",
         );
     }
+
     if settings.verifies_signatures && !config.images.is_empty() {
         let problem = "has [glance] verify_glance_signatures = true, but Nova does not verify the edge's files";
         add(

@@ -120,11 +120,13 @@ impl Updater {
             inventory::scan_files_and_remove_partials(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
         let free_space = inventory::remaining_disk_budget(&nova, used)?;
+
         let disks = Disks::scan(&nova);
         if let Err(cause) = &disks.0 {
             let problem = Finding::new("the instances' disks", cause.to_string(), GRANT_ACCESS);
             outcome.report.problems.push(problem);
         }
+
         let mut files =
             collect_cache_file_facts(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.prune_stale_state(&files, catalog);
@@ -136,6 +138,7 @@ impl Updater {
             free_space: at_least_zero(free_space),
             free_after_eviction: at_least_zero(free_space + i128::from(evictable)),
         };
+
         let mut handled = HashSet::new();
         for found in &mut files {
             self.recheck_lazy_image_eligibility(found, &host, &mut outcome);
@@ -143,6 +146,7 @@ impl Updater {
                 handled.insert(found.file.name.id);
             }
         }
+
         self.wanted_space = 0;
         for (id, selected) in catalog.into_iter().flatten() {
             if !handled.contains(id) {
@@ -156,6 +160,7 @@ impl Updater {
                 image.title.clone_from(&selected.title);
             }
         }
+
         // A round of offers ends when the upstream fails, so images that keep failing go last.
         let offers = &mut outcome.offers;
         let failed = &self.failed_offers;

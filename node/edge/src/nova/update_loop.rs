@@ -161,6 +161,7 @@ impl NovaCache {
         // There is one round of offers for each poll, or the space checks would be repeated without a pause.
         let mut may_offer = true;
         let mut mount_check = None;
+
         loop {
             let unusable = if is_on_network {
                 Some(ON_NETWORK)
@@ -178,6 +179,7 @@ impl NovaCache {
             let no_links = no_view
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
+
             let shared = Arc::clone(&updater);
             let updated = blocking(move || {
                 shared
@@ -191,6 +193,7 @@ impl NovaCache {
             let no_view = no_view.filter(|_| !listed.has_fallback);
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
+
             // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
             let state = running
@@ -200,8 +203,10 @@ impl NovaCache {
                 seeding.shutdown().await;
                 updater.lock().seeding = None;
             }
+
             self.publish_report(outcome.report);
             nova.plane.metrics.nova_updates.inc();
+
             if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
                 seeding.spawn(seed::download_image_for_nova_cache(
@@ -213,12 +218,14 @@ impl NovaCache {
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
                 offering.spawn(create_backing_files(Arc::clone(lazy), outcome.offers));
             }
+
             if outcome.has_removed {
                 continue;
             }
             if is_stopping {
                 self.links_removed.cancel();
             }
+
             tokio::select! {
                 () = stopping.cancelled(), if !is_stopping => {}
                 Ok(()) = reachability.changed() => {}

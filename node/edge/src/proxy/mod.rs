@@ -39,6 +39,7 @@ pub(crate) async fn proxy_request(
     let outgoing = (!body.is_end_stream())
         .then(|| OutgoingBody::new(body, expects, tee, progress.clone(), &plane.config.limits));
     let is_document = head.method == Method::GET && Documents::is_cacheable(head.uri.path());
+
     let (sender, mut interims) = mpsc::channel(MAX_QUEUED_INTERIMS);
     let make = || {
         let body = outgoing.as_ref().map(OutgoingBody::body);
@@ -57,6 +58,7 @@ pub(crate) async fn proxy_request(
         }
         request
     };
+
     let mut sending = pin!(
         plane
             .upstream
@@ -77,6 +79,7 @@ pub(crate) async fn proxy_request(
             response = &mut sending => break response?,
         }
     };
+
     let unsent = outgoing.as_ref().and_then(OutgoingBody::on_final_response);
     let response = response.map(|body| body.with_guard(unsent));
     relay_response(plane, head, response, is_document).await

@@ -231,6 +231,7 @@ impl Endpoint {
         *request.uri_mut() = self
             .absolute_uri(request.uri())
             .map_err(|error| sent(EdgeError::unreachable(&error)))?;
+
         let connections = self.connections.load_full();
         let [health, own, proxied] = &connections.clients;
         let (client, progress) = match pool {
@@ -238,6 +239,7 @@ impl Endpoint {
             PoolKind::Own => (own, None),
             PoolKind::Proxied(progress) => (proxied, Some(progress)),
         };
+
         let silence = async {
             let mut last_progress = Instant::now();
             while last_progress.elapsed() < self.response_timeout {
@@ -253,6 +255,7 @@ impl Endpoint {
                 }
             }
         };
+
         let response = tokio::select! {
             biased;
             result = client.request(request) => result.map_err(|error| SendError {
@@ -262,6 +265,7 @@ impl Endpoint {
             () = connections.aborted.cancelled() => return Err(sent(aborted_error())),
             () = silence => return Err(sent(EdgeError::Timeout)),
         };
+
         span.set_status_code(response.status().as_u16());
         let endpoint = Arc::clone(self);
         let aborted = connections.aborted.clone();
@@ -310,6 +314,7 @@ impl Endpoint {
         if last_check.is_some_and(|ended| ended > requested_at) {
             return None;
         }
+
         let probe = async {
             // Retry once, because a pooled connection may just have been closed.
             match self.probe(via.clone()).await {
@@ -323,6 +328,7 @@ impl Endpoint {
             .await
             .unwrap_or(Err(EdgeError::Timeout));
         *last_check = Some(Instant::now());
+
         if result.is_ok() {
             self.update_last_response_time();
         }
@@ -337,6 +343,7 @@ impl Endpoint {
             }
             Err(_) => self.set_down_reason(Some("the health check timed out".to_owned())),
         }
+
         if is_silent {
             let new = Connections::new(&self.connector, self.http2_only);
             self.connections.swap(new).aborted.cancel();

@@ -121,6 +121,7 @@ impl ConnectionTask {
         for subject in self.waiting.keys() {
             append_chunk_request(&mut output, *subject);
         }
+
         let mut input = [0; MESSAGE_LEN];
         let mut filled = 0;
         let mut is_open = false;
@@ -143,6 +144,7 @@ impl ConnectionTask {
                     }
                 }
             }
+
             if filled == MESSAGE_LEN {
                 filled = 0;
                 match Answer::decode(input).map_err(io::Error::other)? {
@@ -157,6 +159,7 @@ impl ConnectionTask {
                     }
                 }
             }
+
             if is_open {
                 self.notify_waiters(Subject::Open, true);
                 if std::mem::take(&mut self.is_unreachable) {

@@ -167,9 +167,11 @@ async fn answer_chunk_requests(
             Some((message, input))
         }
     ));
+
     let mut needed = JoinSet::<Answer>::new();
     let mut read_ahead = ReadAhead::default();
     let mut waiting_since = Instant::now();
+
     loop {
         tokio::select! {
             message = requests.next(), if needed.len() < MAX_NEEDED_CHUNKS => {
@@ -181,6 +183,7 @@ async fn answer_chunk_requests(
                 if chunk_len(size, index) == 0 {
                     return Err(invalid_data_error("the mount asked for a chunk past the end of the image"));
                 }
+
                 if request == Request::Need(index) {
                     if needed.is_empty() {
                         waiting_since = Instant::now();

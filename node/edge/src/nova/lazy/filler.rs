@@ -102,6 +102,7 @@ impl Filler {
             }
         };
         image.touch();
+
         let mut filler = Self {
             nova: Arc::clone(nova),
             pacer: Arc::clone(pacer),
@@ -117,6 +118,7 @@ impl Filler {
             needs_hold: false.into(),
             held_chunks: Mutex::default(),
         };
+
         if let Some(file) = translation_file {
             let loaded = filler.load_translation(file).await;
             match loaded {

@@ -260,6 +260,7 @@ impl LazyImage {
             saved.hold,
         )
         .await?;
+
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
             if is_resumed {
@@ -271,6 +272,7 @@ impl LazyImage {
         let (first_chunk, renewal) =
             tokio::join!(filler.check_format(&saved.disk_format), first_hold);
         let first_chunk = first_chunk?;
+
         if !is_resumed {
             let filler = Arc::clone(&filler);
             self.retry_disk_io(move |image| image.reserve_disk_space(&filler))
@@ -278,11 +280,13 @@ impl LazyImage {
         }
         filler.store_first_and_zero_chunks(first_chunk).await;
         self.phase.send_replace(Phase::Filling(Arc::clone(&filler)));
+
         tokio::select! {
             completed = filler.fill_and_verify() => completed?,
             cause = filler.bad_data.wait() => return Err(cause.clone()),
             never = self.renew_hold_periodically(&filler, renewal) => match never {},
         }
+
         self.retry_disk_io(|image| image.save_stage(Stage::Complete))
             .await;
         self.retry_disk_io(Self::remove_translation_file).await;

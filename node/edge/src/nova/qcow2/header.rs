@@ -86,6 +86,7 @@ impl Header {
         ] {
             require(read_header_field(start, field)? == 0, Unsupported(feature))?;
         }
+
         let cluster_bits = read_header_field(start, field::CLUSTER_BITS)?;
         require(
             SUPPORTED_CLUSTER_BITS.contains(&cluster_bits),
@@ -100,6 +101,7 @@ impl Header {
             size.is_multiple_of(SECTOR_BYTES),
             Unsupported("a virtual size that is not a multiple of 512"),
         )?;
+
         let cluster = start
             .get(..1_usize << cluster_bits)
             .ok_or(Invalid("header"))?;
@@ -108,6 +110,7 @@ impl Header {
             _ => parse_v3_header_fields(cluster)?,
         };
         check_qcow2_header_extensions(cluster, length)?;
+
         let mut header = Self {
             file_size,
             version,

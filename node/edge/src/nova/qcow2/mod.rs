@@ -263,6 +263,7 @@ where
         indexes.extend(overlapping_chunks(range));
     }
     let mut missing: usize = buffers.iter().map(Vec::len).sum();
+
     let mut running = FuturesUnordered::new();
     loop {
         while running.len() < MAX_PARALLEL_FETCHES
@@ -275,6 +276,7 @@ where
             break;
         };
         let chunk = chunk?;
+
         for (range, buffer) in ranges.iter().zip(&mut buffers) {
             let part = &chunk[range_in_chunk(range, index, chunk.len())];
             if !part.is_empty() {
@@ -284,6 +286,7 @@ where
             }
         }
     }
+
     if missing > 0 {
         return Err(Qcow2Error::Invalid("length").into());
     }

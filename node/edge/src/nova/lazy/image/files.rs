@@ -237,16 +237,19 @@ impl LazyImage {
             }
             return Ok(false);
         }
+
         let mut is_removed = self.is_removed.lock();
         if *is_removed {
             return Ok(true);
         }
+
         if nova.base.entry(name.id)? == link {
             let locked = nova.base.lock_image_entry(name.id)?;
             if locked.entry()? == link {
                 locked.remove()?;
             }
         }
+
         let Some(_unused) = chunk_map::lock_if_unused(&nova.layout, name)? else {
             return Ok(false);
         };
@@ -255,6 +258,7 @@ impl LazyImage {
             self.phase
                 .send_replace(Phase::Refused(LazyError::Withdrawn));
         }
+
         // The state file goes last, so that the next run finds what a crash has left.
         let state = nova.layout.images().join(self.state_file_name());
         for path in [
