@@ -196,6 +196,7 @@ pub(crate) async fn handle_admin_request(
     if !known.nodes.is_empty() && !known.live().any(|node| identity.may_act_as(&node.name)) {
         bail!("the certificate does not belong to a cluster member");
     }
+
     let status = registry.status();
     // Status reports, leadership transfers and promotions go to the leader. Any member can handle other requests.
     let is_for_leader = matches!(
@@ -221,6 +222,7 @@ pub(crate) async fn handle_admin_request(
             return reply;
         }
     }
+
     let named = |name: &str| -> Result<&Node> {
         let mut live = known.live();
         live.find(|node| node.name == name)
@@ -425,6 +427,7 @@ fn build_cluster_status(
     });
     let mut nodes: Vec<NodeStatus> = nodes.collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
+
     let name = |raft_id: u64| {
         let node = known.nodes.iter().find(|node| node.raft_id == raft_id);
         node.map(|node| node.name.clone())

@@ -191,6 +191,7 @@ impl Cluster {
             };
             peers.insert(node.name.clone(), report);
         }
+
         let status = registry.status();
         let mut voters = 0;
         let mut reachable = 0;

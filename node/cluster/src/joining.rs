@@ -80,11 +80,13 @@ pub(crate) async fn handle_join(
     } else if !identity.may_act_as(&node.name) {
         bail!("the node's certificate does not match its node.name");
     }
+
     let known = founders::list_nodes_including_unregistered_founders(&cluster.members, registry)?;
     let is_taken = |one: &Node| one.raft_id == node.raft_id;
     if has_token && known.nodes.iter().any(is_taken) {
         bail!(TOKEN_USED);
     }
+
     let mut members = cluster.members.all();
     if has_token {
         // The registry accepts an id with one disk marker only. Each request gets a marker of its own here, so only one
@@ -97,6 +99,7 @@ pub(crate) async fn handle_join(
         members,
         ca,
     };
+
     // After a registry is imported from an SQL database, the nodes that used that database are already registered. They
     // only lack a Raft log, so accept them without registering them again.
     let is_same_node = |one: &Node| {
@@ -106,12 +109,14 @@ pub(crate) async fn handle_join(
     if known.live().any(is_same_node) && !registry.status().members.iter().any(votes) {
         return Ok(joined);
     }
+
     if node.raft_id == 0 || known.nodes.iter().any(is_taken) {
         bail!("the node's ID is already used by another node");
     }
     if replaces && known.live().all(|other| other.name != node.name) {
         bail!("there is no node {:?} to replace", node.name);
     }
+
     for other in known.live() {
         let name = &other.name;
         if *name != node.name {
@@ -136,6 +141,7 @@ pub(crate) async fn handle_join(
         }
         founders::register_absent_founder(registry, other).await?;
     }
+
     let known = Node {
         raft_id: node.raft_id,
         name: node.name.clone(),
@@ -152,6 +158,7 @@ pub(crate) async fn handle_join(
         }
         registered => registered?,
     }
+
     tracing::info!(
         peer.name = node.name,
         peer.id = node.raft_id,
@@ -245,6 +252,7 @@ async fn join_through_member(
             cluster"
         );
     }
+
     let root = &config.node.data_dir;
     let existing = DataDir::inspect(root)?;
     // A node that used a database backend keeps its data directory, including its cache, when the registry moves to
@@ -256,6 +264,7 @@ async fn join_through_member(
             root.display()
         );
     }
+
     let now = SystemClock::default().wall();
     let existing = existing.map(|_| DataDir::open(root, now)).transpose()?;
     let mut raft_id = token.map_or_else(new_raft_id, |token| token.raft_id);
@@ -272,6 +281,7 @@ async fn join_through_member(
         disk: Some(own_disk.unwrap_or_else(generate_disk_id)),
         ..Member::new(raft_id, &config.node.name, config.cluster.advertised())
     };
+
     let wants = ConnectionPurpose::Join {
         node: own.clone(),
         version: build::join_version_and_commit(build::VERSION, build::commit()),
@@ -291,6 +301,7 @@ async fn join_through_member(
     else {
         bail!(UNEXPECTED_REPLY);
     };
+
     if token.is_some() {
         // The member has chosen this node's disk marker.
         let registered = members.iter().rfind(|member| member.raft_id == raft_id);
@@ -298,6 +309,7 @@ async fn join_through_member(
             .clone_from(&registered.context(UNEXPECTED_REPLY)?.disk);
     }
     members.retain(|member| member.raft_id != own.raft_id && member.name != own.name);
+
     let founder = InitialIdentity {
         cluster_id: cluster_id.clone(),
         raft_id: own.raft_id,
@@ -315,6 +327,7 @@ async fn join_through_member(
         joins: true,
         members,
     };
+
     let new_token = token.map_or("", |_| " and a new token from `glimpse cluster token`");
     let incomplete = |error: anyhow::Error| {
         anyhow!(
@@ -339,6 +352,7 @@ async fn join_through_member(
         }
     };
     made.map_err(|error| incomplete(error.into()))?;
+
     if replaces {
         let wants = ConnectionPurpose::Ask {
             question: AdminRequest::SoleData(config.node.name.clone()),

@@ -62,6 +62,7 @@ impl Listener {
                     continue;
                 }
             };
+
             while connections.try_join_next().is_some() {}
             unidentified.retain(|one| one.unidentified.strong_count() > 0);
             let max_connections =
@@ -79,11 +80,13 @@ impl Listener {
             if let Some(oldest) = evicted.and_then(|index| unidentified.remove(index)) {
                 oldest.connection.abort();
             }
+
             let known = connections.len().saturating_sub(unidentified.len());
             if known >= max_connections {
                 tracing::warn!("dropped a connection to the cluster port: too many connections");
                 continue;
             }
+
             let cluster = Arc::clone(&cluster);
             let registry = registry.clone();
             let served = Arc::clone(&served);
@@ -137,11 +140,13 @@ async fn serve_connection(
         io::Result::Ok((stream, identity, hello))
     };
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
+
     let ca = match joining::require_certificate_or_join_token(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
         Err(cause) => return timeout(limit, send_final_reply(stream, Err(anyhow!(cause)))).await?,
     };
     drop(pending);
+
     // Only older versions are rejected. A newer peer knows how to talk to this node.
     if hello.version < MIN_VERSION {
         let cause = format!(
@@ -151,6 +156,7 @@ async fn serve_connection(
         );
         return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
+
     let handler = served.get();
     let is_database = handler.is_some_and(|handler| handler.uses_database());
     let (greeting, calls) = match (hello.wants, handler) {
@@ -190,6 +196,7 @@ async fn serve_connection(
             return send_final_reply(stream, handled.await).await;
         }
     };
+
     let from = greeting.from.raft_id;
     if cluster.members.get(from).is_none() {
         // The peer may have joined a moment ago, so refresh the member list.
@@ -199,6 +206,7 @@ async fn serve_connection(
         let known = membership_controller::sync_members_from_registry(cluster, registry).await;
         known.map_err(io::Error::other)?;
     }
+
     let status = registry.status();
     let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
         && cluster.is_known_to_peers(from).await;
@@ -221,8 +229,10 @@ async fn serve_connection(
         }
         return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
+
     let welcome = Reply::Welcome(cluster.build_handshake_message(from));
     wire::write_json_line(&mut stream, &welcome).await?;
+
     if calls {
         // With TLS, read cached chunks from their files, since a disk error in mapped memory would crash the process.
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
@@ -233,6 +243,7 @@ async fn serve_connection(
         let stream = FileReads { stream, mappings };
         return handler::serve_peer_http(stream, from, cluster, registry, served).await;
     }
+
     let messages = async {
         while let Some(body) =
             wire::read_length_prefixed_message(&mut stream, cluster.config.max_message).await?
@@ -252,6 +263,7 @@ async fn serve_connection(
         // The peer was removed from the cluster, so close the connection. It is told why when it reconnects.
         () = cluster.members.wait_until_removed(from) => return Ok(()),
     };
+
     if let Some(peer) = cluster.members.get(from)
         && is_peer_port_closed(&peer.address, limit).await
     {

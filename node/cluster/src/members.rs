@@ -242,6 +242,7 @@ impl Members {
                 persisted
             }
         };
+
         let members = Self {
             initial_id: identity.cluster_id.clone(),
             agreed_id: if identity.is_founding {
@@ -434,6 +435,7 @@ impl Members {
     ) -> Result<()> {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
+
         self.modify_and_persist(|members| {
             let Some(member) = find_member_by_id(members, from.raft_id) else {
                 if !is_new {
@@ -445,6 +447,7 @@ impl Members {
             if !identity.may_act_as(&member.name) {
                 bail!("the node's certificate is not valid for {:?}", member.name);
             }
+
             let other_disk = member.disk.is_some() && member.disk != from.disk;
             let older = match (&member.start, &from.start) {
                 (Some(last), Some(start)) => {
@@ -462,6 +465,7 @@ impl Members {
                     member.name
                 );
             }
+
             member.address.clone_from(&from.address);
             member.disk.clone_from(&from.disk);
             // If this node uses Raft, ignore a start at which the peer used a database backend and had no log. The

@@ -96,18 +96,21 @@ pub async fn reconcile(
     if status.leader == 0 || !status.members.iter().any(|member| member.raft_id == own) {
         return Ok(());
     }
+
     // This comes first, because registering may raise the feature level, which hides that the cluster was upgraded.
     match mark_upgraded_if_legacy_cluster(registry, known).await {
         Ok(()) | Err(Error::Rejected(_)) => {}
         Err(Error::Unavailable(_)) => return Ok(()),
         Err(error @ Error::Fault(_)) => return Err(error.to_string()),
     }
+
     if let Some(node) = myself.filter(|node| is_node_record_outdated(node, &known.nodes)) {
         match registry.put_node(node, false).await {
             Ok(()) | Err(Error::Unavailable(_)) => {}
             Err(error) => return Err(format!("this node cannot register itself: {error}")),
         }
     }
+
     match plan::next_membership_step(own, known, &status, timeout) {
         MembershipStep::Nothing => Ok(()),
         MembershipStep::TransferLeadership => {

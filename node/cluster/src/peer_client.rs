@@ -131,6 +131,7 @@ impl Cluster {
         {
             span.set_text("peer.name", &peer.name);
         }
+
         let max_requests = if purpose == RequestPurpose::Copy {
             self.max_copies
         } else {
@@ -141,6 +142,7 @@ impl Cluster {
         let permit = timeout(self.config.timeout, permit).await;
         let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;
         let permit = permit.map_err(io::Error::other)?;
+
         let limit = if purpose.expects_immediate_response_headers() {
             self.peer_timeout
         } else {
@@ -158,6 +160,7 @@ impl Cluster {
             if !matches!(ready, Ok(Ok(()))) && !is_new {
                 continue;
             }
+
             let sent = sender.try_send_request(request);
             let response = if purpose.expects_immediate_response_headers() {
                 timeout(limit, sent).await?

@@ -34,6 +34,7 @@ pub(crate) fn next_membership_step(
     if !status.leads || status.changing {
         return MembershipStep::Nothing;
     }
+
     let alive = |peer: &&Peer| peer.silent.is_some_and(|silent| silent <= timeout);
     let voters: Vec<&Peer> = status.members.iter().filter(|peer| peer.votes).collect();
     let removed = |peer: &&Peer| {
@@ -41,6 +42,7 @@ pub(crate) fn next_membership_step(
         nodes.any(|node| node.raft_id == peer.raft_id && node.removed)
     };
     let staying = voters.iter().filter(|peer| !removed(peer)).count();
+
     // Remove a voter only if another voter remains. Otherwise a learner must be promoted first.
     let leaves = status.members.iter().find(removed);
     if let Some(peer) = leaves.filter(|peer| !peer.votes || staying > 0) {
@@ -59,6 +61,7 @@ pub(crate) fn next_membership_step(
             });
         }
     }
+
     let is_member = |id: u64| status.members.iter().any(|peer| peer.raft_id == id);
     let learners = cluster.live().map(|node| node.raft_id);
     let learners: Vec<u64> = learners.filter(|id| !is_member(*id)).collect();
@@ -68,6 +71,7 @@ pub(crate) fn next_membership_step(
             ..MemberChange::default()
         });
     }
+
     let ready = status.members.iter().filter(|peer| {
         // A learner with an empty log has not caught up, even if the leader's log is short.
         let near = peer.matched > 0 && peer.matched + MAX_CAUGHT_UP_LAG >= status.committed;

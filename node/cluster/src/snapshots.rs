@@ -122,10 +122,12 @@ async fn send_snapshot(
         let request = Request::builder().method(method).uri(uri).body(body);
         request.map_err(io::Error::other)
     };
+
     let probe = request(Method::HEAD, &path, Body::empty())?;
     let head = cluster.call(node, RequestPurpose::Snapshot, probe);
     let head = timeout(cluster.config.timeout, head).await??;
     let offset = fields::integer(head.headers(), &OFFSET).unwrap_or(0);
+
     let (pieces, mut waiting) = mpsc::channel(MAX_QUEUED_BLOCKS);
     let message = message.clone();
     let rate = cluster.config.snapshot_rate;
@@ -135,12 +137,14 @@ async fn send_snapshot(
             drop(pieces.blocking_send(Err(error)));
         }
     });
+
     let moved = Arc::new(Notify::new());
     let progress = Arc::clone(&moved);
     let rest = stream::poll_fn(move |context| waiting.poll_recv(context));
     let rest = rest.inspect(move |_| progress.notify_one());
     let uri = format!("{path}?{offset}");
     let rest = request(Method::PUT, &uri, Body::from_stream(rest))?;
+
     let stalled = async { while timeout(STALL_TIMEOUT, moved.notified()).await.is_ok() {} };
     let response = tokio::select! {
         response = cluster.call(node, RequestPurpose::Snapshot, rest) => response?,
@@ -217,6 +221,7 @@ impl Cluster {
         if request.method() == Method::HEAD {
             return [(OFFSET, HeaderValue::from(received))].into_response();
         }
+
         let offset = request.uri().query().and_then(|query| query.parse().ok());
         let is_deposed = || {
             let leader = registry.status().leader;
@@ -225,6 +230,7 @@ impl Cluster {
         if offset != Some(received) || is_deposed() {
             return StatusCode::CONFLICT.into_response();
         }
+
         let deposed = async {
             while !is_deposed() {
                 tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
@@ -251,6 +257,7 @@ impl Cluster {
             }
             Err(error) => Err(error),
         };
+
         match result {
             Ok((message, installed)) => {
                 registry.receive(message);
@@ -287,6 +294,7 @@ impl SnapshotReceiver {
             0 => options.truncate(true).open(&self.path).await?,
             _ => options.append(true).open(&self.path).await?,
         };
+
         let mut pieces = body.into_data_stream();
         // Reset the progress until the writes have been flushed, so that a failed write restarts the transfer from
         // zero.
@@ -294,6 +302,7 @@ impl SnapshotReceiver {
         let mut synced = written;
         let mut deposed = pin!(deposed);
         let mut limit = block_timeout.saturating_mul(FIRST_BLOCK_TIMEOUT_FACTOR);
+
         let ended = loop {
             // Only the wait for data is cancellable. A cancelled file write would continue in the background.
             let next = tokio::select! {
@@ -315,6 +324,7 @@ impl SnapshotReceiver {
                 Err(late) => break Err(late.into()),
             }
         };
+
         file.flush().await?;
         partial.bytes = written;
         ended

@@ -131,6 +131,7 @@ impl Reaper {
         if belong_to_glance || self.store().is_some() || !self.purges.is_interval_over() {
             return Ok(());
         }
+
         let registry = &self.services.registry;
         let until = registry.clock().minus(self.config.keep_deleted);
         loop {
@@ -141,6 +142,7 @@ impl Reaper {
             if !due.is_empty() && self.collector.storage.any_node_has_torn_write().await? {
                 break;
             }
+
             for image in &due {
                 if !self.collector.may_remove_more() {
                     return Ok(());
@@ -161,6 +163,7 @@ impl Reaper {
                 break;
             }
         }
+
         self.purges.start_pass();
         Ok(())
     }
@@ -215,6 +218,7 @@ impl Reaper {
             return Ok((Vec::new(), false));
         }
         drop(local);
+
         let me = self.own_id_if_leader();
         let view = self.services.registry.read().await?;
         let now = view.time();
@@ -222,6 +226,7 @@ impl Reaper {
         let mut overdue = false;
         let mut dead = Vec::new();
         let mut after = None;
+
         loop {
             let rows = view.uploads(after, self.config.batch)?;
             let Some(last) = rows.last() else {
@@ -232,6 +237,7 @@ impl Reaper {
                 if !self.collector.handles_store(&row.upload.store) {
                     continue;
                 }
+
                 let image = if row.image_exists {
                     view.image(row.image_id)?
                 } else {
@@ -251,6 +257,7 @@ impl Reaper {
                     lease_expired: now > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
                 });
+
                 match state {
                     UploadState::Alive => overdue |= !live && clock > upload.lease_until,
                     UploadState::Dead(removal) => {
@@ -331,6 +338,7 @@ impl Worker for Reaper {
             ]);
         }
         results.push(self.collector.sweep_orphans(SweepScope::PerNode).await);
+
         match self
             .collector
             .lease
@@ -347,6 +355,7 @@ impl Worker for Reaper {
             ]),
             Err(error) => results.push(Err(error)),
         }
+
         let is_cut_short = !self.collector.may_remove_more();
         let progress = self.collector.take_removal_progress();
         match results.into_iter().collect::<Result<(), _>>() {

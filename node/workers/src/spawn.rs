@@ -142,6 +142,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
             controls: Vec::new(),
         },
     };
+
     spawner.spawn_each(reaper::Reaper::all(services).map(|it| it.with_shutdown(shutdown)));
     spawner.spawn(policy::PolicyReader::from_services(shared()));
     spawner.spawn(prefetcher::Prefetcher::from_services(shared()));
@@ -150,6 +151,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     spawner.spawn_task(services.registry.clone().write_reports());
     spawner.spawn(cleaner::Cleaner::from_services(shared()));
     spawner.spawn_each(cache_auditor::CacheAuditor::from_services(shared()));
+
     let storage = storage_context::StorageContext::from_services(services);
     spawner.spawn(store_auditor::StoreAuditor::new(Arc::clone(&storage)));
     spawner.spawn(store_auditor::StoreScanner::new(Arc::clone(&storage)));
@@ -159,6 +161,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
         .copy_test
         .get_or_init(|| short_of_copies_predicate);
     spawner.spawn_each(heartbeat::HeartbeatWorker::new(storage));
+
     spawner.spawn(importer::Importer::from_services(shared()));
     spawner.spawn(registry_auditor::RegistryAuditor::from_services(shared()));
     spawner.spawn(updater::Updater::from_services(shared()));
@@ -170,6 +173,7 @@ pub fn spawn_all(services: &Arc<Services>, shutdown: &CancellationToken) -> Work
     if !services.config.notifications.is_on() {
         spawner.spawn_task(notifier::stop_recording_events(shared()));
     }
+
     // Store health probes are plain tasks, not workers: a probe may be cancelled at any point, and must not wait for
     // another store's probe.
     let stores = services.stores.by_name.values();

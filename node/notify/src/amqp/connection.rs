@@ -47,6 +47,7 @@ pub(super) async fn connect_to_broker(
     tcp.set_nodelay(true)?;
     let duplicate = std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?);
     let guard = SocketGuard(Arc::new(duplicate));
+
     let socket: Socket = Compat::new(match tls {
         None => Either::Left(tcp),
         Some(tls) => {
@@ -55,6 +56,7 @@ pub(super) async fn connect_to_broker(
             Either::Right(connector.connect(name, tcp).await?)
         }
     });
+
     let uri = AMQPUri {
         scheme: AMQPScheme::AMQP,
         authority: AMQPAuthority {
@@ -76,6 +78,7 @@ pub(super) async fn connect_to_broker(
         SocketReactor(Tokio::current()),
     ));
     let properties = ConnectionProperties::default().with_connection_name("glimpse".into());
+
     // lapin's own reconnection is off, so it asks for a socket only once.
     let socket = Mutex::new(Some(socket));
     let connecting = Connection::connector(

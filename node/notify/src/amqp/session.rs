@@ -101,6 +101,7 @@ impl Session {
                 self.declared.insert(key);
             }
         }
+
         let mut rest = events;
         while let Some(first) = rest.first() {
             confirmed.retain(|(sequence, _)| *sequence >= first.sequence);
@@ -143,6 +144,7 @@ impl Session {
             .with_headers(FieldTable::default())
             .with_delivery_mode(PERSISTENT)
             .with_priority(0);
+
         let mut messages = Vec::new();
         let mut oversized = Vec::new();
         for event in events {
@@ -157,6 +159,7 @@ impl Session {
                 }
             }
         }
+
         let mut sending = Vec::new();
         for (_, key, body) in &messages {
             sending.push(self.channel.basic_publish(
@@ -169,6 +172,7 @@ impl Session {
         }
         // Publish concurrently, so that lapin can write many messages to the socket with one system call.
         let confirms = with_timeout(config.timeout, try_join_all(sending)).await?;
+
         let mut is_rejected = false;
         let mut accepted = Vec::new();
         for (confirm, (sequence, key, _)) in confirms.into_iter().zip(&messages) {
@@ -185,6 +189,7 @@ impl Session {
             confirmed.extend(accepted);
             return Err(Error::Rejected);
         }
+
         delivery.sent += (events.len() - oversized.len()) as u64;
         delivery.position = events.last().map_or(delivery.position, |it| it.sequence);
         for event in oversized {
@@ -202,6 +207,7 @@ impl Session {
         let exchange = ShortString::truncated(config.exchange.as_str());
         let durable = config.durable_queues || config.quorum_queues;
         let auto_delete = config.auto_delete;
+
         // The queue comes first. If the broker refuses it as transient, no transient exchange is left behind that
         // would conflict with the consumers' durable one.
         let options = QueueDeclareOptions {
@@ -214,6 +220,7 @@ impl Session {
             .queue_declare(key.clone(), options, amqp_queue_arguments(config))
             .await;
         self.ignore_declare_conflict(declared.map(drop)).await?;
+
         let options = ExchangeDeclareOptions {
             durable,
             auto_delete,
@@ -229,6 +236,7 @@ impl Session {
             )
             .await;
         self.ignore_declare_conflict(declared).await?;
+
         let options = QueueBindOptions::default();
         let arguments = FieldTable::default();
         self.channel

@@ -46,6 +46,7 @@ pub(crate) async fn run_worker<W: Worker>(
     let mut ignores_window = false;
     let mut pace = control.pace.clone();
     let mut next_step = Instant::now();
+
     while !shutdown.is_cancelled() {
         let current = conditions();
         let wanted = control.pace.with(&current.settings);
@@ -53,6 +54,7 @@ pub(crate) async fn run_worker<W: Worker>(
             // The limits have changed, so discard any delay accrued under the old ones.
             (pace, next_step) = (wanted, Instant::now());
         }
+
         ignores_window |= *control.run_requested.borrow();
         let blocked_as = match W::CAN_PAUSE {
             _ if current.is_closed => Some(Activity::Paused),
@@ -73,6 +75,7 @@ pub(crate) async fn run_worker<W: Worker>(
             shutdown.run_until_cancelled(sleep_until(until)).await;
             continue;
         }
+
         if control.run_requested.send_replace(false) {
             ignores_window = true;
             worker.hurry();
@@ -84,6 +87,7 @@ pub(crate) async fn run_worker<W: Worker>(
             stepped = throttle.run_throttled(worker.step()) => stepped,
             () = shutdown.cancelled(), if W::CAN_BE_BROKEN_OFF => break,
         };
+
         let work = match result {
             Ok(Progress::Did(work)) => work,
             Ok(Progress::Busy | Progress::Idle) | Err(_) => Work::default(),
@@ -94,12 +98,14 @@ pub(crate) async fn run_worker<W: Worker>(
         // A worker that an operator cannot pause is not slowed down for clients either, so treat the load as zero.
         let load = if W::CAN_PAUSE { current.load } else { 0.0 };
         let load_delay = config.throttle_delay(begun.elapsed().saturating_sub(paused_for), load);
+
         control.status.lock().report = report_with_capped_findings(&worker);
         let pause =
             record_step_and_compute_delay(&mut control.status.lock(), &result, load_delay, config);
         if let Err(error) = &result {
             tracing::warn!(worker = W::NAME, %error, "a worker step failed and will be retried");
         }
+
         let wait = async {
             match (pause, result) {
                 (None, _) => worker.wait().await,
@@ -119,6 +125,7 @@ pub(crate) async fn run_worker<W: Worker>(
                 }
             }
         };
+
         // An operator's `run` command ends the wait, but not before the throttle delay, because clients take priority.
         let load_delay_over = sleep(load_delay);
         let run_request = async {

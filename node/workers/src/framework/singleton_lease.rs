@@ -131,6 +131,7 @@ impl SingletonLease {
         if self.deadline.is_some_and(|until| begun + lease / 4 < until) {
             return Ok(true);
         }
+
         let known = registry.read_local().cluster()?;
         let is_held_by_other = |duty: &cluster::Duty| {
             duty.name == self.name && duty.incarnation != registry.incarnation()
@@ -149,6 +150,7 @@ impl SingletonLease {
                 return Ok(false);
             }
         }
+
         match registry.take_duty(&self.name, lease, stood_still).await {
             Ok(()) => {
                 // Set this node's deadline a quarter before the lease expires, to allow for clock drift between nodes.

@@ -40,6 +40,7 @@ pub(super) async fn convert_staged_file(
     let vmdk_allowed = &services.config.image_format.vmdk_allowed_types;
     let cap = services.config.limits.image_size_cap;
     let staging = &services.staging;
+
     // The staged file's name begins with the image's ID, which tells whose share of staging the output uses.
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let folder = tempfile::Builder::new()
@@ -55,6 +56,7 @@ pub(super) async fn convert_staged_file(
     let key = folder.path().display().to_string();
     staging.space.take(&key, 0);
     let held = StagingReservation(Arc::clone(&staging.space), key.clone());
+
     let qemu_img = config.qemu_img(folder.path());
     let image = qemu_img.inspect(file, source, vmdk_allowed).await;
     let image = image.map_err(job_failure)?;
@@ -66,9 +68,11 @@ pub(super) async fn convert_staged_file(
     if !staging.space.take(&key, image.max_output()) {
         return Err(job_failure(STAGING_FULL));
     }
+
     let out = folder.path().join("out");
     let converted = qemu_img.convert(&image, &config.output_format, &out).await;
     converted.map_err(job_failure)?;
+
     let metadata = tokio::fs::metadata(&out).await;
     let metadata = metadata.map_err(|_| job_failure("The conversion produced no output."))?;
     Ok(Converted {

@@ -203,6 +203,7 @@ impl DecompressThread {
         let head = read_at_most(&mut input, MAGIC_BYTES)?;
         let content = Content::from_magic(&head);
         let mut input = Cursor::new(head).chain(input);
+
         match content {
             Content::Plain | Content::BootFile => self.send_all(&mut input),
             Content::Unsupported(name) => Err(user_facing_io_error(format!(

@@ -59,6 +59,7 @@ impl ImportJob {
                 (sources, image.size.unwrap_or(0), image.manifest)
             }
         };
+
         let mut failure = job_failure("no store configured on this node has the data");
         let to = self.require_store(store)?;
         let config = &self.services.config;

@@ -53,6 +53,7 @@ impl ImportJob {
         let size = external::size_at(&self.services, store, &location.url)
             .await
             .ok_or_else(invalid)?;
+
         // An image that stays `importing` is inspected in full before it becomes active.
         let image = self.image()?;
         if status == Status::Active
@@ -63,6 +64,7 @@ impl ImportJob {
                 .await
                 .map_err(job_failure)?;
         }
+
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
         let config = &self.services.config;
@@ -77,6 +79,7 @@ impl ImportJob {
             locations: vec![location.clone()],
             manifest: None,
         });
+
         let allowed = self.quota_limits(task).await?;
         let quota = allowed.bytes;
         let step = Step::Located { data, quota };

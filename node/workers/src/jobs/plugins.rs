@@ -54,6 +54,7 @@ impl ImportJob {
             let image = self.image()?;
             let allowed = self.quota_limits(&task).await?;
             let quota = QuotaCheck::new(self, &task, allowed);
+
             let mut change = ImageChange::default();
             let new_data = match plugin.as_str() {
                 "inject_image_metadata" if task.made.plan.inject => {
@@ -68,6 +69,7 @@ impl ImportJob {
                 // The plugin has nothing to do; unknown names were rejected when the configuration was validated.
                 _ => None,
             };
+
             let next = new_data.map(|data| Staged {
                 node: self.services.registry.node(),
                 location: data.location,
@@ -80,6 +82,7 @@ impl ImportJob {
                 quota: allowed.bytes,
             };
             task = self.record_step_within_quota(allowed.bounds, step).await?;
+
             if let Some(next) = next {
                 let old = std::mem::replace(&mut staged, next);
                 let store = &self.services.staging.named.store;
@@ -88,6 +91,7 @@ impl ImportJob {
                 }
             }
         }
+
         if is_disk_image(&*self.image()?) {
             reject_compressed_or_archived(self.classify_staged_data(&staged).await?)?;
         }

@@ -61,6 +61,7 @@ impl ImportJob {
             return Err(StoreError::Exists.into());
         }
         objects::remove_key(to, key).await?;
+
         let (mut writer, copies) = if to.name == STAGING {
             (to.store.put(key, size).await?, None)
         } else {
@@ -69,6 +70,7 @@ impl ImportJob {
             let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
             writer::open(&self.services, to, &image, id, size).await?
         };
+
         let limits = UploadLimits {
             declared: size,
             cap: spec.max_size,
@@ -97,6 +99,7 @@ impl ImportJob {
                 return Err(failure);
             }
         };
+
         if to.name != STAGING
             && let Ok(image) = self.image()
         {

@@ -30,6 +30,7 @@ impl ImportJob {
                  tokens are not kept across restarts. Request the import again.",
             ));
         };
+
         let kind = &self.services.config.auth.keystone.service_type;
         let lookup = tokens.keystone().endpoint(&token, kind, interface, region);
         let endpoint = lookup.await;
@@ -37,6 +38,7 @@ impl ImportJob {
         let endpoint = endpoint.ok_or_else(|| {
             job_failure("The catalog has no image service with this region and interface.")
         })?;
+
         let url = format!("{}/v2/images/{image}", endpoint.trim_end_matches('/'));
         let record = self.fetch_remote_record(&url, &token).await?;
         if record.get("status").and_then(Value::as_str) != Some("active") {
@@ -44,6 +46,7 @@ impl ImportJob {
         }
         let size = record.get("size").and_then(Value::as_u64);
         let size = size.ok_or_else(|| job_failure("The image in the other region has no size."))?;
+
         let local = self.image()?;
         let change =
             remote_image::metadata_to_copy_from_remote(&self.services, &context, &local, &record);
@@ -52,6 +55,7 @@ impl ImportJob {
             hash: hash_from_image_record(&record),
             change: change.map_err(job_failure)?,
         };
+
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
         let fetch = self.services.outbound.get_with_token(&file, &token, cap);

@@ -41,6 +41,7 @@ impl ImportJob {
         let Some(task) = task.filter(|task| self.owns_task(task)) else {
             return Ok(());
         };
+
         let key = self.image.to_string();
         for store in &task.made.plan.stores {
             if image.as_ref().is_some_and(|image| image.is_in(store)) {
@@ -62,6 +63,7 @@ impl ImportJob {
                     Ok(false) | Err(_) => continue,
                 }
             }
+
             if is_on_server {
                 match self.remove_from_shared_store(named, &key).await {
                     // Another process has taken over the task, so leave the rest of the cleanup to it.
@@ -72,6 +74,7 @@ impl ImportJob {
                 objects::remove_key_everywhere(named, &key).await?;
             }
         }
+
         for number in 0..=self.services.config.import.plugins.len() {
             let key = super::work::staged_file_key(self.image, number);
             objects::remove_key(&self.services.staging.named, &key).await?;

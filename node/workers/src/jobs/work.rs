@@ -163,6 +163,7 @@ impl ImportJob {
         };
         let expected = size.saturating_mul(stores.len() as u64);
         self.expected_bytes.store(expected, Ordering::Relaxed);
+
         let has_hashes = matches!(origin, DataOrigin::Image(_)) || !task.run.done.is_empty();
         let hashed = &AtomicBool::new(has_hashes);
         let mut filled = stream::iter(stores)
@@ -176,6 +177,7 @@ impl ImportJob {
                 (store, filled)
             })
             .buffer_unordered(concurrency);
+
         while let Some((store, filled)) = filled.next().await {
             task = match filled {
                 Ok(data) => {

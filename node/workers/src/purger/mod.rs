@@ -148,6 +148,7 @@ impl Purger {
         let Some(image) = due.copied().filter(|_| !self.is_dry_run()) else {
             return Ok(false);
         };
+
         let services = Arc::clone(&self.services);
         let (view, now) = (services.registry.read().await?, services.registry.clock());
         let Some(deletion) = key_deletion::pending_key_deletion(&view, image)? else {
@@ -158,6 +159,7 @@ impl Purger {
         }
         let state = ImageState::load(&view, image, &deletion)?;
         drop(view);
+
         let outcome = match decide_key_deletion(state, now, &self.config) {
             KeyAction::Wait => Err("the image is not deleted yet".to_owned()),
             KeyAction::Cancel => Ok(()),
@@ -176,6 +178,7 @@ impl Purger {
                 Ok(())
             }
         };
+
         if let Err(cause) = outcome {
             let is_deferred = self.retries.record_failure(image, &cause);
             self.causes.insert(image, cause);

@@ -173,6 +173,7 @@ impl Collector {
         if image.is_none_or(|image| image.status != Status::Queued) {
             return Ok(false);
         }
+
         // Quarantine the object before starting the upload that locks the key, because copying the object may take
         // longer than that upload's lease.
         let saved =
@@ -180,6 +181,7 @@ impl Collector {
         if !saved.map_err(|error| StepError::store(name, error))? {
             return Ok(false);
         }
+
         // Derive a unique upload ID without randomness, so that simulation runs are repeatable.
         let upload = UploadId(registry.incarnation() ^ u128::from(registry.time().0));
         // Allow the removal only half of the upload's lease. Once the lease has expired, the object under the key may
@@ -198,6 +200,7 @@ impl Collector {
             Err(Error::Rejected(_)) => return Ok(false),
             Err(error) => return Err(error.into()),
         }
+
         let removed = timeout_at(until, objects::remove_key(named, &id.to_string())).await;
         let removed = match removed.unwrap_or_else(|_| Err(StoreError::silent(time))) {
             Ok(removed) => removed,
@@ -213,6 +216,7 @@ impl Collector {
             self.storage.counters.orphans_reaped.add(1);
             tracing::warn!(image.id = %id, store = name, "removed an object that blocked an upload");
         }
+
         match registry.abort_upload(id, upload).await {
             Ok(()) | Err(Error::Rejected(_)) => Ok(removed),
             Err(error) => Err(error.into()),

@@ -112,6 +112,7 @@ impl Collector {
         let storage = Arc::clone(&self.storage);
         let registry = &storage.registry;
         self.warn_of_overdue_deletion();
+
         let mut after = std::mem::take(&mut self.resume);
         let mut untracked_failures = 0;
         // The (store, node) pairs that were found unreachable. Their entries are skipped for the rest of this pass.
@@ -126,10 +127,12 @@ impl Collector {
                 let first = queue.first().map_or(u64::MAX, |first| first.sequence);
                 self.failed.retain(|(sequence, _)| *sequence >= first);
             }
+
             let Some(last) = queue.last() else {
                 return self.acknowledge_removals().await;
             };
             after = last.sequence;
+
             // Clients can add a location on a server at any time. Only an import from Glance brings a shared file, so
             // the scan of all records for a file store stays valid for longer.
             self.references.retain(|store, (scanned_at, _)| {
@@ -137,6 +140,7 @@ impl Collector {
                 storage.store_or_staging(store).is_some_and(is_file)
                     && scanned_at.elapsed() < self.config.sweep_interval
             });
+
             for pending in &removable {
                 let entry = (pending.sequence, pending.image_id);
                 let waiting = !self.failed.is_due(&entry);
@@ -148,6 +152,7 @@ impl Collector {
                 {
                     continue;
                 }
+
                 let action = DeleteAction::decide(&storage, pending)?;
                 let store = match action {
                     DeleteAction::Remove(named) => &named.name,
@@ -159,6 +164,7 @@ impl Collector {
                 if !self.may_remove_more() {
                     return self.acknowledge_removals().await;
                 }
+
                 let action = action
                     .cancel_if_shared(&storage, pending, &mut self.references)
                     .await?;
@@ -166,6 +172,7 @@ impl Collector {
                 // it must not mark the whole store as down.
                 let has_one_account = (storage.store_or_staging(store))
                     .is_none_or(|named| named.store.projects().is_none());
+
                 // The removal must not outlast the reaper's lease. Once another node has taken over and processed this
                 // queue entry, the location may hold a new copy.
                 let removing = Self::remove_queued_object(&storage, pending, action);
@@ -177,6 +184,7 @@ impl Collector {
                 let Some(removed) = removed else {
                     return self.acknowledge_removals().await;
                 };
+
                 match removed {
                     Ok(()) => {
                         let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
@@ -210,6 +218,7 @@ impl Collector {
                     }
                 }
             }
+
             self.acknowledge_removals().await?;
         }
         Ok(())

@@ -35,6 +35,7 @@ pub(super) async fn allow_deletion_unless_last_copy(
     if !has_data || is_defective || !named.store.capabilities().writable {
         return Ok(true);
     }
+
     // The replicator has read the other copies in the same store. A client that deletes from a store has read none.
     let is_verified = image.is_in(&queued.store);
     let check =
@@ -45,6 +46,7 @@ pub(super) async fn allow_deletion_unless_last_copy(
     else {
         return Ok(true);
     };
+
     match check_stored_copy_size(image.size, queued.clone(), named.driver_for(queued)).await {
         Ok(()) => {}
         Err(StoreError::NotFound | StoreError::BadLocation | StoreError::Damaged(_)) => {
@@ -52,6 +54,7 @@ pub(super) async fn allow_deletion_unless_last_copy(
         }
         Err(error) => return Err(error),
     }
+
     // An image has one copy in each store, or on each node.
     let is_in_another_place = |copy: Location| {
         copy.store != queued.store
@@ -70,6 +73,7 @@ pub(super) async fn allow_deletion_unless_last_copy(
         // This error keeps the object queued, without counting as an outage of its store.
         return Err(StoreError::InUse);
     }
+
     let locations = image.locations_with(None, Some(queued.clone()));
     let restored = storage.registry.set_copies(&image, locations, None).await;
     restored.map_err(StoreError::unavailable)?;

@@ -24,6 +24,7 @@ impl Reaper {
             return Ok(());
         }
         self.manifest_sweeps.start_pass();
+
         let after = self.manifests_after;
         let limit = self.config.max_suspects;
         let list = self.with_manifest_store(move |store| store.list(after, limit));
@@ -31,6 +32,7 @@ impl Reaper {
         // Wrap around to the first page after the last.
         let last = page.last().map(|(name, _)| *name);
         self.manifests_after = last.filter(|_| page.len() == limit);
+
         let grace = self.config.orphan_grace;
         let old = page.into_iter().filter(|(_, age)| *age >= grace);
         let mut unreferenced = BTreeSet::from_iter(old.map(|(name, _)| name));
@@ -39,6 +41,7 @@ impl Reaper {
                 unreferenced.remove(&ManifestName(name));
             }
         }
+
         // Read the registry only after listing the manifests. The upload that wrote an old manifest had ended by then,
         // so this view includes its image.
         let view = self.services.registry.read().await?;
@@ -55,6 +58,7 @@ impl Reaper {
             tokio::task::yield_now().await;
         }
         drop(view);
+
         for name in unreferenced {
             let remove = self.with_manifest_store(move |store| store.remove_older(name, grace));
             if remove.await? {

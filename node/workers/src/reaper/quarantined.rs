@@ -62,11 +62,13 @@ impl Collector {
             if !self.may_remove_more() || self.storage.any_node_has_torn_write().await? {
                 break;
             }
+
             // Keep the object if an admin has added it as a location of its image.
             let image = self.storage.registry.read().await?.image(expired.image)?;
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;
             }
+
             self.step_removals += 1;
             let failed = |error| StepError::store(&named.name, error);
             match named.own().stat(url).await {

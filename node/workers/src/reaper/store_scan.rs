@@ -62,12 +62,14 @@ impl StoreItem {
         let Ok(id) = self.key().parse::<ImageId>() else {
             return Ok(ObjectClass::Unknown);
         };
+
         let uploading = || {
             let before = ImageId((u128::from_be_bytes(id.0).wrapping_sub(1)).to_be_bytes());
             let after = (id.0 != [0; 16]).then_some(before);
             view.uploads(after, 1)
                 .map(|rows| rows.first().is_some_and(|row| row.image_id == id))
         };
+
         Ok(match view.image(id)? {
             // A running import may have written objects that the image does not list yet.
             Some(image) if image.import.as_ref().is_some_and(|i| i.task.is_some()) => {
@@ -175,6 +177,7 @@ impl StoreScan {
     ) -> Result<Self, StepError> {
         let failed = |error| StepError::store(&named.name, error);
         let roster = storage.roster(&storage.registry.read_local())?;
+
         let mut scan = Self::default();
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
             // Do not fail the scan, because the permission to list unfinished uploads may be missing permanently.
@@ -186,6 +189,7 @@ impl StoreScan {
         });
         scan.unfinished = attempts.len() as u64;
         let attempts = stream::iter(attempts).map(|attempt| Ok(StoreItem::Attempt(attempt)));
+
         let objects = named.own().list().await.map_err(failed)?;
         let mut quarantined = Vec::new();
         let objects = objects.try_filter(|object| {
@@ -196,6 +200,7 @@ impl StoreScan {
             std::future::ready(!is_quarantined)
         });
         let objects = objects.map_ok(|Listed { key, url, .. }| StoreItem::Object { key, url });
+
         let mut items = attempts.chain(objects);
         while let Some(item) = items.try_next().await.map_err(failed)? {
             if item.key().is_empty() {
@@ -210,6 +215,7 @@ impl StoreScan {
         }
         drop(items);
         scan.quarantined = quarantined;
+
         // If the last scan found suspiciously many orphans and this one does not, the store's listing may be
         // incomplete. Restart the grace period, so that nothing is removed on the strength of it.
         if before.is_some_and(|before| before.exceeds_orphan_limit(config))
@@ -235,6 +241,7 @@ impl StoreScan {
     ) {
         self.objects += 1;
         let seen = since.map(|since| since.elapsed());
+
         match decide::decide_orphan_removal(&class, seen, config.orphan_grace) {
             OrphanAction::Keep if class == ObjectClass::Unknown => {
                 self.unknown += 1;
@@ -312,6 +319,7 @@ impl StoreScan {
             remove it";
         let mut surplus_remedy =
             "after workers.reaper.orphan_grace, the replicator verifies the others and removes it";
+
         if self.exceeds_orphan_limit(config) {
             findings.push(Finding::new(
                 &subject,
@@ -322,6 +330,7 @@ impl StoreScan {
             remedy = "it is kept until you run `glimpse worker confirm reaper`";
             surplus_remedy = remedy;
         }
+
         if let ObjectCount(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
                 &subject,
@@ -348,6 +357,7 @@ impl StoreScan {
                     FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
+
         let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
             if suspect.is_surplus {
                 return Finding::new(

@@ -152,6 +152,7 @@ impl Collector {
         let name = &named.name;
         let store = named.own();
         let key = item.key();
+
         // The final check uses a linearizable read instead of this node's local state.
         let view = self.storage.registry.read().await?;
         let now = self.storage.registry.clock();
@@ -163,6 +164,7 @@ impl Collector {
         else {
             return Ok(false);
         };
+
         let url = match item {
             StoreItem::Object { url, .. } => url,
             StoreItem::Attempt(attempt) => {
@@ -177,6 +179,7 @@ impl Collector {
                 return Ok(discarded.is_ok());
             }
         };
+
         if class == ObjectClass::Stray {
             // This is an unrecorded copy of an existing image. Hand it to the replicator, which verifies the recorded
             // copies before removing it.
@@ -185,11 +188,13 @@ impl Collector {
             unrecorded.extend(has_capacity.then(|| ((id, name.clone()), url.clone())));
             return Ok(has_capacity);
         }
+
         let references = References::scan(&view, named).await?;
         if let Some(other) = references.other_image(&view, named, url, id)? {
             tracing::warn!(image.id = key, %other, store = name, "kept an object because another image uses it");
             return Ok(false);
         }
+
         // The image still exists, so it may receive data at any moment, and another node may be removing the same
         // orphan. `quarantine_and_remove_orphan` prevents both races by starting an upload of its own, since an image can
         // have only one.
@@ -204,6 +209,7 @@ impl Collector {
             return Ok(blocks_upload && self.quarantine_and_remove_orphan(name, id).await?);
         }
         drop(view);
+
         // Delete by the URL that the scan listed. The URL for a key may depend on the owner of the image, which is
         // gone.
         match objects::remove_uploaded(named, url).await {
@@ -228,6 +234,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
     let config = &services.config.workers.reaper;
     let mut findings = Vec::new();
     drop(services.registry.read().await?);
+
     for (name, named) in &storage.stores.by_name {
         if named.store.capabilities().writable && named.health.check().is_ok() {
             let scan = StoreScan::scan_for_orphans(&storage, named, None, config).await?;
@@ -241,9 +248,11 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
             }
         }
     }
+
     for collector in Collector::for_all_stores(&storage) {
         findings.extend(collector.describe_stalled_deletions(&collector.next_pending_deletes()?));
     }
+
     let named = &storage.staging;
     match list_quarantined_in_staging(named).await {
         Ok(objects) => {
@@ -256,6 +265,7 @@ pub async fn diagnose_stores(services: &Arc<Services>) -> Result<Vec<Finding>, S
             "make the directory readable",
         )),
     }
+
     let staged = staging::unneeded_files(named.store.as_ref(), || services.registry.read_local());
     for Listed { key, .. } in staged.await? {
         let subject = format!("staged file {key}");

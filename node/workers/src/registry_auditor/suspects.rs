@@ -121,6 +121,7 @@ impl InconsistencyTracker {
         let now = (Instant::now(), registry.clock());
         // Make no repairs if the tables are damaged, because anything derived from them is unreliable too.
         let may_repair = !dry_run && !flaws.iter().any(|it| it.remedy == Remedy::OtherTables);
+
         let mut earlier = std::mem::take(&mut self.all);
         for flaw in flaws {
             let known = earlier
@@ -131,6 +132,7 @@ impl InconsistencyTracker {
                 known.map_or((SuspectStage::Suspected, now), |it| (it.stage, it.since));
             let is_old = since.0 + self.confirmation_delay(&flaw) <= self.started_at;
             let mut stage = next_inconsistency_state(before, is_old, may_repair);
+
             let (subject, wrong) = (&flaw.subject, &flaw.wrong);
             if before == SuspectStage::Suspected && is_old {
                 self.found += 1;
@@ -140,6 +142,7 @@ impl InconsistencyTracker {
                     tracing::error!(subject, wrong, "found an inconsistency in the registry")
                 }
             }
+
             if stage == SuspectStage::Repaired {
                 let repaired = repair_registry_inconsistency(registry, &flaw.remedy).await;
                 stage = repaired.unwrap_or_else(|error| {
@@ -149,6 +152,7 @@ impl InconsistencyTracker {
             }
             self.all.push(SuspectedInconsistency { flaw, stage, since });
         }
+
         earlier.retain(|it| it.stage == SuspectStage::Repaired);
         for gone in &earlier {
             self.healed += 1;
@@ -157,6 +161,7 @@ impl InconsistencyTracker {
                 "repaired an inconsistency in the registry"
             );
         }
+
         self.schedule.finish_pass(now.1);
         self.schedule.restart_interval();
         let mut stages = self.all.iter().map(|it| it.stage);

@@ -105,11 +105,13 @@ fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<Replicati
             (needs_holder && copy.defect().is_none()).then(|| ReplicationJob::Claim(copy.clone()));
         return claim.or_else(|| plan_shared_store_replication(facts));
     }
+
     let held_by = |node: &str| copies.iter().find(|copy| copy.holder() == Some(node));
     let healthy_copy_on = |node: &&str| held_by(node).filter(|copy| copy.defect().is_none());
     let me = roster.me.as_deref()?;
     let HolderChoice { holders, missing } = choose_replica_nodes(facts);
     let mine = held_by(me);
+
     if holders.contains(&me) {
         if healthy_copy_on(&me).is_none() {
             return Some(ReplicationJob::MakeCopy(mine.cloned()));
@@ -119,6 +121,7 @@ fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<Replicati
         let gone = copies.iter().find(has_left).filter(|_| is_first);
         return gone.cloned().map(ReplicationJob::Forget);
     }
+
     // All holders have left the cluster. This node may have the directory of one of them, for example after a restore
     // under another name. Other nodes fetch only from recorded copies, so check whether the image is here.
     if let Some(copy) = copies.first()
@@ -127,6 +130,7 @@ fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<Replicati
     {
         return Some(ReplicationJob::Claim(copy.clone()));
     }
+
     // No node that should hold the image has a healthy copy, so this node's object may be the last intact one. Other
     // nodes fetch only from recorded copies, so verify and record it.
     let is_recorded_correctly = mine.map_or(facts.unrecorded_copy.is_none(), |own| {
@@ -137,6 +141,7 @@ fn plan_per_node_store_replication(facts: &ReplicationFacts) -> Option<Replicati
     if is_needed && (!is_recorded_correctly || facts.is_spooled && mine.is_none()) {
         return Some(ReplicationJob::MakeCopy(mine.cloned()));
     }
+
     let own = mine.or(facts.unrecorded_copy.as_ref())?.clone().exact();
     let kept = holders.iter().filter_map(healthy_copy_on).cloned();
     let kept = Vec::from_iter(kept.map(Location::exact));

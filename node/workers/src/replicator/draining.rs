@@ -37,11 +37,13 @@ async fn count_data_left_to_drain(
             && !roster.is_shared(&copy.store)
             && (copy.holder() == Some(node) || roster.is_unclaimed(copy))
     };
+
     let mut left = DrainBacklog::default();
     let is_suspended = notes::is_paused_or_dry_run(&storage.registry, Replicator::NAME);
     let unreachable = storage.machine.unreachable_nodes();
     let is_reachable = |name: &str| roster.is_up(name) && unreachable.iter().all(|it| it != name);
     let mut can_ask = is_reachable(node);
+
     for page in view.pages(PAGE) {
         for image in &page? {
             let Some(copy) = image.copies().find(may_be_here) else {
@@ -59,15 +61,18 @@ async fn count_data_left_to_drain(
                     }
                 }
             }
+
             let store = copy.store;
             left.images += 1;
             left.bytes += image.size.unwrap_or(0);
+
             let id = image.id;
             let mut by_store = storage.placement_requirements(&roster, image);
             let requirements = by_store.remove(store.as_str()).unwrap_or_default();
             let candidates = roster.candidates(id, &store);
             let choice = choose_holders(&requirements, &candidates);
             let (available, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
+
             let obstacle = if !is_reachable(node) {
                 "the node is unreachable, and it must be running to release its copies. If it is lost, use `glimpse cluster remove`".to_owned()
             } else if is_suspended {
@@ -98,6 +103,7 @@ async fn count_data_left_to_drain(
         }
         tokio::task::yield_now().await;
     }
+
     if let Some(member) = roster.member(node).filter(|_| left.images == 0) {
         left.images = read_heartbeat(&view, member.raft_id)?.spooled as u64;
         left.obstacle = Some(

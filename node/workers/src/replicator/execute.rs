@@ -165,6 +165,7 @@ impl JobExecution {
                 None => {}
             }
         }
+
         // Check for an object that an earlier attempt wrote or that was moved here.
         let own = &Arc::clone(self.store.own());
         let key = self.image.id.to_string();
@@ -191,6 +192,7 @@ impl JobExecution {
                 self.queue_defective_copy_for_deletion(found).await
             };
         }
+
         let attempts = match own.attempts(Some(&key)).await {
             // The permission to list unfinished uploads may be missing permanently.
             Err(StoreError::Denied(_)) => Vec::new(),
@@ -205,6 +207,7 @@ impl JobExecution {
         for attempt in &attempts {
             own.discard(attempt).await?;
         }
+
         let made = self
             .store
             .location(self.copy_image_to_store(own.as_ref()).await?);

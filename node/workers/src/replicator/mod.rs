@@ -243,6 +243,7 @@ impl Replicator {
             self.forget_work_item(&item);
             return Ok(());
         };
+
         if let Some(planned) = &mut self.dry_run_findings {
             if planned.len() < Report::MOST_FINDINGS {
                 let subject = Finding::format_image_in_store(item.0, &item.1);
@@ -254,6 +255,7 @@ impl Replicator {
             self.forget_work_item(&item);
             return Ok(());
         }
+
         // Wait while a deletion is queued where this job would write, or the reaper would delete the new copy.
         let is_per_node = self.roster.is_per_node_store(&item.1);
         let is_deletion_queued = view.copies_pending_deletion(image.id)?.iter().any(|copy| {
@@ -264,6 +266,7 @@ impl Replicator {
             self.defer_item(item, since);
             return Ok(());
         }
+
         let storage = Arc::clone(&self.storage);
         let roster = self.roster.clone();
         let writes_for_all =

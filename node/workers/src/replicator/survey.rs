@@ -45,9 +45,11 @@ pub(super) fn gather_replication_facts<'a>(
     if !may_change || !locations.iter().any(is_known) || locations.iter().any(is_renamed) {
         return Vec::new();
     }
+
     let wanted = storage.placement_requirements(roster, image);
     let stores = image.locations.iter().map(|at| at.store.as_str());
     let stores = BTreeSet::from_iter(stores.chain(wanted.keys().copied()));
+
     let of_store = |store: &'a str| {
         let named = storage.writable(store)?;
         // Skip a file store until the nodes have reported their disks, because they might share a directory.
@@ -116,6 +118,7 @@ pub(super) fn describe_missing_copies(
     let want = requirements::or_default_requirement(&facts.requirements)
         .iter()
         .find(|want| count(want) < want.copies)?;
+
     let healthy = count(want);
     let wanted = want.copies;
     let holders = copies.iter().filter_map(Location::holder);
@@ -132,6 +135,7 @@ pub(super) fn describe_missing_copies(
     } else {
         "the replicator creates the missing copies from any reachable copy or cache"
     };
+
     let place = match want.nodes {
         [] => String::new(),
         nodes => format!(" on {}", nodes.join(", ")),
@@ -177,6 +181,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let outages = Outages::current(&storage);
     let view = services.registry.read().await?;
     let roster = storage.roster(&view)?;
+
     let mut lost = report_partly_shared_stores(&roster);
     let mut short = Vec::new();
     for node in &roster.members {
@@ -197,6 +202,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             "start the node, and wait for its store-scanner to finish a pass",
         ));
     }
+
     for (index, rule) in storage.placement.rules.iter().enumerate() {
         for node in &rule.nodes {
             if storage.node.is_some() && roster.member(node).is_none() {
@@ -208,6 +214,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
             }
         }
     }
+
     let mut single = 0;
     for page in view.pages(PAGE) {
         for image in page? {
@@ -244,6 +251,7 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
         }
         tokio::task::yield_now().await;
     }
+
     lost.extend(describe_single_copy_risk(
         &storage.placement,
         &roster,

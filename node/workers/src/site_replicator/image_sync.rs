@@ -91,6 +91,7 @@ impl ImageSync<'_> {
         let target = &self.copier.target;
         let wanted = build_image_record(image, members);
         let remote = target.show(id).await?;
+
         let has_its_data = remote
             .as_ref()
             .is_some_and(|remote| remote.has_data_of(&wanted));
@@ -104,6 +105,7 @@ impl ImageSync<'_> {
                 copied again";
             return Err(site_error(cause));
         }
+
         let mut entry = Entry {
             is_ours: before.is_ours || remote.is_none() || self.site.adopt && has_its_data,
             size: image.size,
@@ -136,6 +138,7 @@ impl ImageSync<'_> {
                 "the image was created at the site by someone else and has no data",
             ));
         }
+
         entry.agreed = Some(state);
         self.save_replication_record(id, Some(entry)).await?;
         Ok(has_changed)

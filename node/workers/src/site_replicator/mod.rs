@@ -183,6 +183,7 @@ impl SiteReplicator {
         copier.meter.rate = rate;
         let at_once = self.services.config.workers.site_replicator.at_once;
         let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
+
         let before = copier.meter.transferred();
         let mut items = 0;
         let syncer = ImageSync {
@@ -194,6 +195,7 @@ impl SiteReplicator {
         let syncing = join_all(Vec::from_iter(ids.iter().map(|id| syncer.sync_image(*id))));
         let registry = &self.services.registry;
         let results = self.lease.run_with_renewal(registry, syncing).await;
+
         for (id, result) in ids.iter().zip(results.unwrap_or_default()) {
             items += 1;
             match result {
@@ -214,6 +216,7 @@ impl SiteReplicator {
                 }
             }
         }
+
         let bytes = copier.meter.transferred() - before;
         self.copier = Some(copier);
         self.update_backlog_age();

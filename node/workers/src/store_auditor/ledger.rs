@@ -117,6 +117,7 @@ impl AuditLedger {
             }
             return;
         };
+
         let known = before.as_ref().map(|one| (one.defect, one.certainty));
         let is_apart = before
             .as_ref()
@@ -132,6 +133,7 @@ impl AuditLedger {
                 tracing::error!(image.id = %image, store, cause, "a stored copy is defective");
             }
         }
+
         let is_new = before.as_ref().is_none_or(|one| one.is_new && !is_apart);
         let same = before.filter(|one| one.defect == defect);
         self.findings.push(DefectRecord {
@@ -147,6 +149,7 @@ impl AuditLedger {
             is_new,
             version: verifier.image.version,
         });
+
         if self.findings.len() > config.max_findings {
             // There are too many findings. Drop those for unreadable copies first, since an outage produces many, and
             // then those for defects that are already marked in the image records.
@@ -178,6 +181,7 @@ impl AuditLedger {
             value["since"] = json!(timestamp::text(finding.since));
             value
         };
+
         let describe = |one: &DefectRecord| {
             let certainty = match one.certainty {
                 Certainty::Suspected => "seen once",
@@ -195,6 +199,7 @@ impl AuditLedger {
                 remedy,
             )
         };
+
         Report {
             passes: self.passes,
             found: self.found,

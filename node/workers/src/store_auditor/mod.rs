@@ -270,6 +270,7 @@ impl<const READS: bool> Auditor<READS> {
         let Some(mut pass) = pass.filter(|_| !self.is_recheck_queue_full()) else {
             return Ok(());
         };
+
         let images = view.images_from(pass.cursor, PAGE)?;
         if images.is_empty() {
             tracing::info!(
@@ -285,6 +286,7 @@ impl<const READS: bool> Auditor<READS> {
             self.ledger.passes += 1;
             return Ok(());
         }
+
         let roster = self.storage.roster(view)?;
         for image in &images {
             let mine = self.copies_to_audit(&roster, image);
@@ -305,6 +307,7 @@ impl<const READS: bool> Auditor<READS> {
             }
             pass.cursor = image.row.saturating_add(1);
         }
+
         self.ledger.pass = Some(pass);
         Ok(())
     }
@@ -346,6 +349,7 @@ impl<const READS: bool> Auditor<READS> {
         };
         let latest = latest.filter(|now| now.copies().any(|one| one.is_same_copy(&check.copy)));
         let counts = *outcome == VerifyOutcome::Healthy || latest.is_some();
+
         let is_replacement_scan =
             latest.is_some() && self.needs_scan_after_node_replacement(&registry.read_local())?;
         let is_marked = match &latest {
@@ -354,6 +358,7 @@ impl<const READS: bool> Auditor<READS> {
             }
             Some(_) | None => false,
         };
+
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
         let is_unchecked = self.ledger.find_defect(id, &check.copy).is_none()
@@ -365,6 +370,7 @@ impl<const READS: bool> Auditor<READS> {
                 .record_check(check, outcome, registry.clock(), &self.config);
             self.update_defect_mark(check, outcome).await?;
         }
+
         if let Some(pass) = self.ledger.pass.as_mut().filter(|_| self.is_regular_pass) {
             pass.bytes += check.offset;
             match outcome {
@@ -523,6 +529,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
     if let Some(cluster) = &services.cluster {
         cluster.probe_peers().await;
     }
+
     let scanner = StoreScanner::new(StorageContext::from_services(services));
     let mut row = 0;
     let mut findings = Vec::new();
@@ -536,6 +543,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
             break;
         };
         row = last.row.saturating_add(1);
+
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)

@@ -174,6 +174,7 @@ impl Updater {
                 None => return Ok(Work::default()),
             },
         };
+
         self.record_pending_update(image.id, update);
         let mut work = Work { bytes: 0, items: 1 };
         if notes::settings(&services.registry, Self::NAME).dry_run {
@@ -181,12 +182,14 @@ impl Updater {
             self.advance_cursor(&image);
             return Ok(Work::default());
         }
+
         let job = async {
             if update == RecordUpdate::RepairLocations {
                 let healed = location_repair::repair_and_save(&services, Arc::clone(&image)).await;
                 let is_saved = healed.version != image.version;
                 return is_saved.then_some(None).ok_or(backfill::Error::Changed);
             }
+
             let mut reading = match reading {
                 Some(reading) => reading,
                 None => HashBackfill::begin(&services, Arc::clone(&image)).await?,
@@ -200,6 +203,7 @@ impl Updater {
                 Ok(Some(reading))
             }
         };
+
         match self.lease.run_with_renewal(&services.registry, job).await {
             None => {}
             Some(Ok(Some(reading))) => self.backfill = Some(reading),
