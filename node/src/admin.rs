@@ -232,6 +232,7 @@ impl Admin {
         let cache = self.app.cache.stats();
         let images = self.app.registry.read_local().image_count();
         let limits = &config.limits;
+
         let status = Status {
             name: config.node.name.clone(),
             version: build::VERSION,

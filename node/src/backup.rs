@@ -192,15 +192,18 @@ pub async fn restore(
     if existing_id.is_some() && database.is_none() {
         return Err(BackupError::There { path: root.clone() });
     }
+
     // Verify the backup before creating anything.
     inspect(path)?;
     let (head, mut from) = open_backup(path)?;
+
     let mut directories = Vec::new();
     for store in &config.stores {
         for (directory, _) in store.weighted_directories() {
             directories.push((&store.name, directory));
         }
     }
+
     let owner = |cluster: &str, store: &str| Owner {
         cluster: cluster.to_owned(),
         store: store.to_owned(),
@@ -219,6 +222,7 @@ pub async fn restore(
     if existing_id.is_some_and(|cluster_id| cluster_id != founder.cluster_id) {
         return Err(BackupError::There { path: root.clone() });
     }
+
     directories.retain(|(store, directory)| {
         let claimable = owner(&founder.cluster_id, store).claimable(directory, true);
         !matches!(claimable, Ok(false))
@@ -230,9 +234,11 @@ pub async fn restore(
             Err(problem) => return Err(problem.into()),
         }
     }
+
     let raft_id = founder.raft_id;
     let cluster_id = founder.cluster_id.clone();
     let servers = open_remote_stores(config, &head.cluster_id, &cluster_id).await?;
+
     // Each node may have used different store directories, so also collect directories from the images' `file://` URLs.
     let mut roots = head.stores.clone();
     let mut collect_root = |location: &Location| {
@@ -245,6 +251,7 @@ pub async fn restore(
             }
         }
     };
+
     let mut restore =
         |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut collect_root);
     let failed = |error: migration::Error| BackupError::Database(error.format_with_findings());
@@ -270,11 +277,13 @@ pub async fn restore(
         }
     };
     made.save_store_roots(&roots)?;
+
     // Fence the stores last, because from then on the old cluster cannot write to them.
     let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
     for (store, directory) in &directories {
         owner(&head.cluster_id, store).transfer_to(directory, &owner(&cluster_id, store))?;
     }
+
     let mut left_out = Vec::new();
     if let Some((export, _scratch)) = filled {
         left_out = export.left_out().to_vec();

@@ -56,6 +56,7 @@ fn find_needed_unconfigured_stores(
     if !config_lacks_known_store(config, known) {
         return Ok(BTreeMap::new());
     }
+
     let has_store = |location: &Location| {
         let mut stores = config.stores.iter();
         stores.any(|store| {
@@ -77,6 +78,7 @@ fn find_needed_unconfigured_stores(
             }
         }
     }
+
     let problem = |(name, count): (String, u64)| {
         let images = if count == 1 { "image" } else { "images" };
         let settings = match known.get(&name).and_then(|roots| roots.last()) {

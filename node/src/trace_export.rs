@@ -48,6 +48,7 @@ impl TraceExport {
         let Some(url) = settings.url() else {
             return Ok(None);
         };
+
         let mut exporter = SpanExporter::builder()
             .with_http()
             .with_protocol(Protocol::HttpBinary)
@@ -64,6 +65,7 @@ impl TraceExport {
                 config.node.name.clone(),
             ));
         exporter.set_resource(&resource.build());
+
         let no_thread = |cause: std::io::Error| anyhow!("tracing: cannot start a thread: {cause}");
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -76,6 +78,7 @@ impl TraceExport {
             max_queued_spans: settings.max_queued_spans,
             scheme: config.api.tls.files().map_or("http", |_| "https"),
         });
+
         let stop = CancellationToken::new();
         let (running, finished) = mpsc::channel();
         let stopping = stop.clone();
@@ -88,6 +91,7 @@ impl TraceExport {
             drop(running);
         });
         thread.map_err(no_thread)?;
+
         Ok(Some(Self {
             stop,
             finished,

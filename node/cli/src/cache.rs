@@ -99,6 +99,7 @@ pub fn run(command: &CacheCommand) -> CommandResult {
             local_only: command.local,
             incomplete: Cell::new(false),
         };
+
         let done = match &command.task {
             CacheAction::List => {
                 let state = caches.request(Method::GET, "?detail=true").await?;
@@ -137,6 +138,7 @@ pub fn run(command: &CacheCommand) -> CommandResult {
                 Ok(ExitCode::SUCCESS)
             }
         };
+
         if caches.incomplete.get() {
             done.map(|_| ExitCode::FAILURE)
         } else {

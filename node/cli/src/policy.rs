@@ -184,6 +184,7 @@ fn explain_policy_decision(
 ) -> CommandResult {
     let rules = load_policy_rules(&common.config, None)?;
     let output = common.output();
+
     let lower = |roles: &[String]| roles.iter().map(|role| role.to_lowercase()).collect();
     let mut context = Context {
         user_id: args.user.clone(),
@@ -199,6 +200,7 @@ fn explain_policy_decision(
         ..Target::default()
     };
     context.is_admin = rules.allows("context_is_admin", &context, &own, None);
+
     let target = Target {
         owner: args.image_owner.as_deref().or(args.project.as_deref()),
         visibility: Some(&args.visibility),
@@ -214,6 +216,7 @@ fn explain_policy_decision(
         let message = format!("there is no rule {name:?}{suggestion}");
         return Err(CommandError::Usage(message));
     };
+
     let allowed = checks.holds == Some(true);
     let verdict = match checks.holds {
         Some(true) => "allowed",

@@ -52,6 +52,7 @@ fn format_usage_report(report: &Value) -> String {
             ));
         }
     }
+
     let projects = items(&report["projects"])
         .take(MAX_PROJECTS)
         .map(|project| {
@@ -70,6 +71,7 @@ fn format_usage_report(report: &Value) -> String {
             "These are the {MAX_PROJECTS} largest of {count} projects; `-o json` lists more.\n"
         ));
     }
+
     let missing = Vec::from_iter(items(&report["missing_nodes"]).map(text)).join(", ");
     if !missing.is_empty() {
         sections.push(format!(

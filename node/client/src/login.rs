@@ -95,6 +95,7 @@ impl Login {
                 "finding Nova needs a Keystone login".to_owned(),
             ));
         };
+
         let (token, catalog) = keystone.fetch_token_and_catalog().await?;
         let filter = EndpointFilter {
             service_type: "compute",
@@ -115,6 +116,7 @@ impl Login {
                 urls.extend(endpoint["url"].as_str());
             }
         }
+
         let missing = |place: &str| {
             let interfaces = keystone.interfaces.join(" or ");
             ClientSetupError::Login(format!(
@@ -124,6 +126,7 @@ impl Login {
         if regions.is_empty() {
             return Err(missing("any region"));
         }
+
         let mut clients = Vec::new();
         for (region, urls) in regions {
             if urls.is_empty() {
@@ -171,6 +174,7 @@ impl Keystone {
         } else if let Some(token) = &self.supplied_token {
             request = request.header("x-auth-token", token.clone());
         }
+
         let failed = ClientSetupError::Login;
         let response = request.timeout(RESPONSE_TIMEOUT).send().await;
         let response = response.map_err(format_request_error).map_err(failed)?;
@@ -181,6 +185,7 @@ impl Keystone {
             let cause = format!("the login at {} failed: {reason}", self.url);
             return Err(failed(cause));
         }
+
         let issued = response.headers.get("x-subject-token").cloned();
         let token = match (response.status, issued, &self.supplied_token) {
             (StatusCode::CREATED, Some(mut issued), _) => {

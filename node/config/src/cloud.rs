@@ -100,9 +100,11 @@ pub fn find(
     if nonempty_environment_variable(environment, "OS_PROFILE").is_some() {
         warnings.push("OS_PROFILE is not supported and has no effect".to_owned());
     }
+
     let entry = cloud_entry_from_environment(environment);
     let from_variables = settings::resolve_cloud_settings(&entry, &Value::Null, region);
     let from_variables = from_variables.map_err(|cause| format!("OS_* variables: {cause}"))?;
+
     let variables_name =
         nonempty_environment_variable(environment, "OS_CLOUD_NAME").unwrap_or("envvars");
     let is_defined_by_variables = from_variables
@@ -116,6 +118,7 @@ pub fn find(
     } else {
         find_cloud_in_files(name, region, &from_variables, environment, &mut warnings)
     };
+
     match found {
         Ok(cloud) => {
             let mut cloud = cloud.unwrap_or(from_variables);
@@ -142,6 +145,7 @@ fn find_cloud_in_files(
     let is_named = name.is_some();
     let (sources, clouds) = read_merged_clouds_yaml(is_named, environment, warnings)?;
     let names = Vec::from_iter(clouds.keys().map(String::as_str)).join(", ");
+
     let (name, entry) = match name {
         Some(name) if sources.is_empty() => {
             bail!("cloud {name}: no clouds.yaml was found");
@@ -158,6 +162,7 @@ fn find_cloud_in_files(
             None => return Ok(None),
         },
     };
+
     let public = match settings::cloud_vendor_profile_name(entry) {
         Some(_) => files::find_and_parse_cloud_yaml("clouds-public", None, environment)?
             .map(|(_, file)| file),
@@ -174,6 +179,7 @@ fn find_cloud_in_files(
             "OS_REGION_NAME={wanted} overrides region_name {regions} of cloud {name}"
         ));
     }
+
     variables::fill_cloud_settings_from_environment(&mut cloud, from_variables);
     let ignored =
         variables::list_ignored_openstack_variables(&cloud, from_variables, environment).join(", ");
@@ -245,10 +251,12 @@ fn read_merged_clouds_yaml(
         paths.push(path);
         Ok(clouds.as_object().cloned().into())
     };
+
     let listed = read("clouds", "OS_CLIENT_CONFIG_FILE")?;
     let mut merged = listed.clone();
     settings::merge_yaml(&mut merged, read("secure", "OS_CLIENT_SECURE_FILE")?);
     let mut clouds = merged.as_object().cloned().unwrap_or_default();
+
     if !is_named && clouds.len() > 1 {
         clouds.retain(|name, _| {
             let is_listed = listed.get(name.as_str()).is_some();

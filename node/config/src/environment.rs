@@ -114,11 +114,13 @@ fn apply_environment_override(
     let mut known = all;
     let mut section = String::new();
     let mut parts = path.split("__").peekable();
+
     while let Some(part) = parts.next() {
         let current = renamed::resolve_renamed_key(&section, part);
         let Some(default) = known.get(current) else {
             bail!(unknown_env_variable_message(all, &path));
         };
+
         if parts.peek().is_none() {
             let mut given =
                 Table::from_iter([(part.to_owned(), parse_as_type_of_default(default, text)?)]);
@@ -137,6 +139,7 @@ fn apply_environment_override(
             table.extend(given);
             return Ok((join_dotted_key(&section, current), spellings));
         }
+
         let Value::Table(inner) = default else {
             bail!("{part:?} has no keys below it");
         };

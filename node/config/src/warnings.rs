@@ -68,6 +68,7 @@ impl Config {
                 ),
             ),
         }
+
         if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
             let message = "other hosts connect over plain HTTP; set api.tls or use a TLS proxy";
             found.add("api.listen", message);
@@ -77,6 +78,7 @@ impl Config {
             found.add("admin.listen", message);
         }
         self.warn_notifications(&mut found);
+
         let tls = &self.cluster.tls;
         if !self.cluster.listen.is_empty() && tls.is_empty() && !self.has_cluster_ca() {
             let message = "is not set, so any process on this machine can join the cluster and remove its nodes";
@@ -85,6 +87,7 @@ impl Config {
         if let Some(cause) = certificate_warning(tls, &self.node.name) {
             found.add("cluster.tls", cause);
         }
+
         for (index, store) in self.stores.iter().enumerate() {
             if store.cache == StoreCache::Trust {
                 let name = &store.name;
@@ -94,6 +97,7 @@ impl Config {
                 found.add(format!("stores[{index}].cache"), message);
             }
         }
+
         if self.api.show_multiple_locations || self.api.show_image_direct_url {
             let message =
                 "show_multiple_locations and show_image_direct_url show users where data is stored";
@@ -104,6 +108,7 @@ impl Config {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
         }
+
         self.warn_admin_auth(&mut found);
         self.warn_limits_keystone(&mut found);
         self.warn_key_manager(&mut found);
@@ -179,6 +184,7 @@ impl Config {
                 found.add(key, message);
             }
         }
+
         // An unparsable level is reported as an error elsewhere.
         let targets = telemetry::parse_level(&self.log.level).unwrap_or_default();
         for (target, _) in &targets {
@@ -197,6 +203,7 @@ impl Config {
                 found.add("log.level", message);
             }
         }
+
         for (key, bytes) in [
             ("limits.image_size_cap", Some(self.limits.image_size_cap)),
             ("limits.user_storage_quota", self.limits.user_storage_quota),

@@ -146,6 +146,7 @@ impl DataDir {
             reject_unexpected_directory_entries(root)?;
             create_private_directory(root)?;
         }
+
         let lock = lock(root)?;
         // Another process may have initialized the directory between the first check and the lock.
         let identity = match read_data_dir_identity(root)? {
@@ -156,6 +157,7 @@ impl DataDir {
                 created
             }
         };
+
         let has_registry = detect_and_verify_registry(root)?;
         // Recreate missing subdirectories, with access for the owner only.
         for folder in ["registry", "manifests"] {
@@ -163,6 +165,7 @@ impl DataDir {
         }
         // Ignore errors here: the cache reports them when it opens, and can run without its disk tier.
         let _ = create_private_directory(&root.join("cache"));
+
         Ok(Self {
             root: root.to_owned(),
             identity,

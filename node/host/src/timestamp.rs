@@ -35,6 +35,7 @@ pub fn parse(text: &str) -> Option<i128> {
         let dashed = rest.consume_byte(b'-');
         day = rest.parse_digits(if dashed { 1 } else { 2 }, 2)?;
     }
+
     let mut hour = 0;
     let mut minute = 0;
     let mut second = 0;
@@ -53,6 +54,7 @@ pub fn parse(text: &str) -> Option<i128> {
         }
         offset_minutes = rest.parse_utc_offset_minutes()?;
     }
+
     if !rest.is_empty() || year == 0 {
         return None;
     }

@@ -29,6 +29,7 @@ impl MetricsSource for App {
         let unsaved = self.data.cached.unsaved_since().unwrap_or(now);
         let seconds = now.since(unsaved).as_secs();
         metrics.cache_unsaved_reads_age.set(seconds.cast_signed());
+
         for (counter, value) in [
             (&metrics.cache_from_nodes, data.bytes_from_nodes.get()),
             (&metrics.cache_to_nodes, data.bytes_to_nodes.get()),
@@ -49,6 +50,7 @@ impl MetricsSource for App {
         ] {
             counter.inner().store(value, Ordering::Relaxed);
         }
+
         let status = self.registry.status();
         let own = self.registry.node();
         let mut members = status.members.iter();
@@ -96,6 +98,7 @@ impl MetricsSource for App {
         ] {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
         }
+
         let expiry = self
             .cluster
             .as_ref()
@@ -103,11 +106,13 @@ impl MetricsSource for App {
         metrics
             .cluster_certificate_expiry
             .set(expiry.unwrap_or(0).cast_signed());
+
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         update_store_metrics(metrics, &self.stores);
         super::cluster::update_cluster_metrics(self);
         glimpse_workers::notifier::observe_backlog(self);
+
         let label = BuildLabel {
             version: glimpse_host::build::VERSION,
             name: self.config.node.name.clone(),
@@ -176,6 +181,7 @@ pub(super) fn update_worker_metrics(
             let counter = family.get_or_create(&labels);
             counter.inner().store(value, Ordering::Relaxed);
         }
+
         let is_paused = notes::is_paused(registry, worker.name);
         let is_dry = notes::settings(registry, worker.name).dry_run;
         let age = report.backlog_age(registry.clock());
@@ -184,6 +190,7 @@ pub(super) fn update_worker_metrics(
             let seconds = registry.clock().since(last_pass).as_secs();
             metrics.snapshot_age.set(seconds.cast_signed());
         }
+
         for (family, value) in [
             (&metrics.worker_backlog, report.backlog),
             (&metrics.worker_backlog_age, age.as_secs()),

@@ -53,10 +53,12 @@ pub(super) async fn handle_worker_command(
         let message = "workers can be controlled only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
+
     let workers = workers_named(&admin, &name);
     let Some(worker) = workers.first() else {
         return unknown_worker_response(&admin, &name);
     };
+
     let registry = &admin.app.registry;
     let conflict = |message: &str| error_response(StatusCode::CONFLICT, message);
     let done = match order.as_str() {
@@ -103,6 +105,7 @@ pub(super) async fn handle_worker_command(
             return error_response(StatusCode::NOT_FOUND, message);
         }
     };
+
     match done {
         Ok(()) => {
             tracing::info!(worker = name, order, "a worker received a command");
@@ -128,6 +131,7 @@ fn update_worker_settings_from_query(
         ("dry_run", worker.can_dry_run),
     ];
     let supported = Vec::from_iter(keys.iter().filter(|(_, is)| *is).map(|(key, _)| *key));
+
     // Decode each pair before splitting it, because `glimpse worker set` also escapes the `=`. `+` is not a space.
     for pair in query.split('&') {
         let pair = percent_decode_str(pair).decode_utf8_lossy();
@@ -136,6 +140,7 @@ fn update_worker_settings_from_query(
             .ok_or_else(|| anyhow!("{pair:?} is not key=value"))?;
         let value = Some(value).filter(|value| !value.is_empty());
         let invalid = |why: String| anyhow!("{key}: {why}");
+
         match supported.iter().copied().find(|name| *name == key) {
             Some("rate") => settings.rate = value.map(parse_size).transpose().map_err(invalid)?,
             Some("items_per_second") => {

@@ -117,6 +117,7 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             if *skip_damaged {
                 return back_up_skipping_damaged_rows(&config, file, now, common.output());
             }
+
             let text = if *salvage {
                 backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
                 format!("saved the salvaged snapshot to {}\n", file.display())
@@ -133,6 +134,7 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
                 let message = "registry.type is a database; use `glimpse registry restore` instead";
                 return Err(message.into());
             }
+
             let runtime = runtime().map_err(|cause| cause.to_string())?;
             let (report, text) = runtime.block_on(restore_backup(&config, None, file))?;
             Ok(common.output().print(&report, 0, || text))
@@ -197,6 +199,7 @@ fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), Comman
     {
         return Err(format!("{} is not a directory", folder.display()).into());
     }
+
     let admin = AdminListener::from_config(config);
     let _notice = glimpse_cli::progress::WaitNotice::start(format!(
         "the node at {admin} to write the snapshot, which in a cluster needs a quorum"
@@ -206,6 +209,7 @@ fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), Comman
         let cause = response["error"].as_str();
         return Err(cause.unwrap_or("the node did not write a snapshot").into());
     }
+
     let path = response["path"].as_str();
     let snapshot_path = Path::new(path.ok_or("the node did not return the snapshot's path")?);
     // Check the path in the response. Otherwise any process on the admin address could make this command move an
@@ -219,6 +223,7 @@ fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), Comman
             snapshot_path.display()
         ).into());
     }
+
     let moved = fs::rename(snapshot_path, file).or_else(|cause| {
         if cause.kind() != io::ErrorKind::CrossesDevices {
             return Err(cause);

@@ -34,6 +34,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             (vec![Problem::new("--config", error.to_string())], None)
         }
     };
+
     let mut warnings = Vec::new();
     if let Some(config) = &config {
         warnings = config.warnings();
@@ -54,6 +55,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             )),
         }
     }
+
     let report = CheckReport {
         ok: problems.is_empty(),
         warnings,

@@ -336,6 +336,7 @@ fn format_status_table(status: &ClusterStatus) -> String {
             ]),
         ]
     });
+
     let leader = status.leader.as_deref().unwrap_or("unknown");
     format!(
         "{}\nleader {leader}, term {}, committed {}, reported by {}\n",

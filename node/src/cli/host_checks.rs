@@ -22,6 +22,7 @@ pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
     let mut warn = |key: &str, problem: Option<String>| {
         found.extend(problem.map(|message| Problem::new(key, message)));
     };
+
     let data_dir = &config.node.data_dir;
     let data = DataDir::inspect(data_dir);
     let invalid = data.as_ref().err().map(ToString::to_string);
@@ -29,6 +30,7 @@ pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
         "node.data_dir",
         check_directory_writable_or_creatable(data_dir, false).or(invalid),
     );
+
     for (index, store) in config.stores.iter().enumerate() {
         let key = |name: &str| format!("stores[{index}].{name}");
         warn(&key("metadata_file"), stores::metadata_problem(store));
@@ -44,12 +46,15 @@ pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
             warn(&key("path"), message);
         }
     }
+
     check_configured_paths(config, &mut warn);
     let log_file = config.log.file.as_deref();
     warn("log.file", log_file.and_then(check_log_file_writable));
+
     let cache = &config.cache;
     warn("cache.size", check_cache_fits_disk(data_dir, cache.size));
     warn("cache.memory", check_cache_fits_memory(cache.memory));
+
     for (key, listen) in [
         ("api.listen", &config.api.listen),
         ("admin.listen", &config.admin.listen),
@@ -84,6 +89,7 @@ fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<Str
             warn(&format!("stores[{index}].rbd.ceph_conf"), problem);
         }
     }
+
     if let Some(path) = &config.edge.socket {
         warn("edge.socket", missing(parent_dir(path)));
     }
@@ -93,6 +99,7 @@ fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<Str
             warn(&format!("edge.nbd[{index}].socket"), problem);
         }
     }
+
     if let Some(path) = &config.workers.snapshotter.directory {
         let problem = missing(path).or_else(|| check_directory_writable_or_creatable(path, false));
         warn("workers.snapshotter.directory", problem);
@@ -102,6 +109,7 @@ fn check_configured_paths(config: &Config, warn: &mut dyn FnMut(&str, Option<Str
         let problem = check_directory_writable_or_creatable(&import.staging_dir, true);
         warn("import.staging_dir", problem);
     }
+
     if import.plugins.iter().any(|name| name == "image_conversion") {
         let problem = check_program_is_installed(&import.conversion.program);
         warn("import.conversion.program", problem);

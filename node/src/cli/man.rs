@@ -134,6 +134,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
         .source(concat!("glimpse ", env!("CARGO_PKG_VERSION")))
         .manual("Glimpse")
         .render(out)?;
+
     let name = command.get_display_name().unwrap_or_default();
     let uses_cloud = [
         "image",
@@ -156,6 +157,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
         }
         _ => &[EXIT_STATUS],
     };
+
     let mut text = Roff::new();
     text.control("SH", ["EXAMPLES"]);
     text.control("nf", []);
@@ -163,6 +165,7 @@ fn render_manual_page(command: &Command, out: &mut impl io::Write) -> io::Result
         text.text([roman(line)]);
     }
     text.control("fi", []);
+
     for (name, entries) in sections {
         text.control("SH", [*name]);
         for (term, meaning) in *entries {

@@ -77,6 +77,7 @@ impl MountCommand {
                 drop(tokio::task::spawn_blocking(telemetry::reopen_file).await);
             }
         });
+
         let mut mount = tokio::select! {
             mount = self.mount(config) => mount?,
             _ = terminate.recv(), if !is_standby_mount_process() => return Ok(ExitCode::SUCCESS),
@@ -90,6 +91,7 @@ impl MountCommand {
             .output()
             .print(&report, 0, || format!("Mounted {directory}\n"));
         systemd::notify_systemd_ready("Mounted").await;
+
         let mut is_detached = is_standby_mount_process();
         loop {
             tokio::select! {
@@ -103,6 +105,7 @@ impl MountCommand {
                     return Err("stopped while files were still open".into());
                 },
             }
+
             systemd::notify_systemd_stopping("Serving open files until the last one is closed")
                 .await;
             match mount.detach() {

@@ -54,6 +54,7 @@ pub(crate) async fn export_registry_to_database(
     node.start_recording_changes()?;
     let (cluster_id, copy) = node.fetch_registry_snapshot(scratch)?;
     let source = copy.view();
+
     // Do not reword this text. It is stored in the registry as the reason for closing it, and a repeated export
     // recognizes its earlier attempt, perhaps made by an older version, by comparing the text.
     let why = format!(
@@ -66,6 +67,7 @@ pub(crate) async fn export_registry_to_database(
             "{other}; see `glimpse registry reopen --help`"
         )));
     }
+
     let readiness = Export::check_readiness(to, &cluster_id, &source).await?;
     let mut done = Exported {
         counts: glimpse_sql::counts(&source)?,
@@ -78,9 +80,11 @@ pub(crate) async fn export_registry_to_database(
     if done.is_cut_over || (until == ExportStage::Checked && readiness != Readiness::Open) {
         return Ok(done);
     }
+
     let mut export = export_and_verify_registry(to, &cluster_id, &source, scratch, REFUSED).await?;
     done.times
         .push(("copying_and_comparing", started.elapsed()));
+
     for _ in 0..MAX_CATCH_UP_ROUNDS {
         let started = Instant::now();
         export_remaining_changes(&mut node, &mut export).await?;
@@ -88,6 +92,7 @@ pub(crate) async fn export_registry_to_database(
             break;
         }
     }
+
     done.is_cut_over = until == ExportStage::CutOver || closed.is_some();
     done.written = export.written();
     done.left_out = export.left_out().to_vec();

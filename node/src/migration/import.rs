@@ -68,6 +68,7 @@ pub(crate) async fn import_registry_from_database(
     let started = Instant::now();
     let mut done = Imported::default();
     let (data_dir, mut state) = prepare_registry_import(config, from).await?;
+
     // Use only two thirds of `registry.table_cache`, to leave memory for the buffer of unwritten changes. That buffer
     // is always full, because the disk never keeps up with an import.
     let name = state.name.to_string();
@@ -79,6 +80,7 @@ pub(crate) async fn import_registry_from_database(
         .as_ref()
         .and_then(membership_controller::own_record);
     let [mirror, tables] = [MIRROR, TABLES].map(|file| data_dir.registry().join(file));
+
     let has_closed = Import::has_closed(from, &name).await?;
     if has_closed && tables.exists() {
         // An earlier import closed the database but was interrupted in its final step, so finish that step.
@@ -89,17 +91,20 @@ pub(crate) async fn import_registry_from_database(
         done.is_cut_over = true;
         return Ok(done);
     }
+
     data_dir.mark_database_backed()?;
     if tables.exists() {
         // Remove the stale tables, which must never be mistaken for the result of this import.
         fs::remove_file(&tables)?;
         fs::File::open(data_dir.registry())?.sync_all()?;
     }
+
     let clock = Arc::new(SystemClock::default());
     let mut import = Import::begin(from, &name, (&mirror, memory), clock).await?;
     import.catch_up().await?;
     done.times.push(("copying", started.elapsed()));
     done.flaws = import.flaws()?;
+
     if !state.is_compared {
         let started = Instant::now();
         let [differences, flaws] = import.compare().await?;
@@ -113,6 +118,7 @@ pub(crate) async fn import_registry_from_database(
         done.flaws = flaws;
         done.times.push(("comparing", started.elapsed()));
     }
+
     let unreached = find_stores_missing_files(config, &import.view())?;
     done.flaws.extend(unreached.clone());
     done.counts = import.counts()?;
@@ -121,6 +127,7 @@ pub(crate) async fn import_registry_from_database(
             reach them";
         return Err(Error::Refused(why.to_owned()));
     }
+
     if !options.cut_over && !has_closed {
         return Ok(done);
     }
@@ -131,6 +138,7 @@ pub(crate) async fn import_registry_from_database(
     if let Some(own_record) = own_record.filter(|_| !has_closed) {
         import.introduce(own_record).await?;
     }
+
     let why = format!(
         "the registry has moved from the database to node {:?}: set registry.type to \"replicated\" on this node \
          and join that node (docs/migrate.md)",
@@ -189,6 +197,7 @@ async fn prepare_registry_import(
             root.display()
         ))
     };
+
     let existing = DataDir::inspect(root)?
         .map(|_| DataDir::open(root, now))
         .transpose()?;
@@ -199,6 +208,7 @@ async fn prepare_registry_import(
             "an existing replicated registry; if an import created it, that import has finished. To run another import",
         ));
     }
+
     glimpse_sql::require_glance(from).await?;
     glimpse_sql::migrate(from, false).await?;
     let cluster_id = glimpse_sql::identify(from).await?;
@@ -207,6 +217,7 @@ async fn prepare_registry_import(
     {
         return Err(refused("a cluster that does not use this database"));
     }
+
     for store in &config.stores {
         let owner = Owner {
             cluster: cluster_id.clone(),
@@ -216,6 +227,7 @@ async fn prepare_registry_import(
             owner.claimable(directory, false)?;
         }
     }
+
     let state = state.unwrap_or_else(|| ImportState {
         name: rand::random(),
         is_compared: false,

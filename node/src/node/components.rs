@@ -48,16 +48,19 @@ pub(super) fn build_app(
     let limits_client = Keystone::for_limits(&config)?.map(Arc::new);
     let auth_client = auth.tokens().map(TokenValidator::keystone);
     let quotas = Quotas::new(&config, limits_client.as_ref().or(auth_client));
+
     // Check the disk cache's format before opening the Raft log, so that a start that fails here leaves the log
     // unchanged.
     glimpse_cache::check_pool(&data_dir.cache())?;
     let manifests = Arc::new(glimpse_cache::Manifests::open(data_dir.manifests())?);
+
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
     let (stores, mut roots) = run_and_log_if_slow("the stores", || {
         glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging_directory(&config, data_dir)?;
+
     let pool = cache_config(&config, data_dir);
     // Open both in parallel: they are independent, and a large cache takes as long to open as a large registry.
     let (cache, registry) = std::thread::scope(|scope| {
@@ -77,11 +80,13 @@ pub(super) fn build_app(
     if roots != known_roots {
         data_dir.save_store_roots(&roots)?;
     }
+
     stores.attach(&registry);
     if config.auth.enables_per_project_resource_limits() {
         staging.space.enable_per_project_limits(registry.clone());
     }
     registry_slot.get_or_init(|| registry.clone());
+
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth_client);
     let mut plane = DataPlane {

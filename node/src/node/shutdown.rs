@@ -59,12 +59,14 @@ impl Node {
         self.transfer_leadership().await;
         let leaderless =
             AbortOnDropHandle::new(tokio::spawn(stop_registry_if_leaderless(self.app.clone())));
+
         let mut first_error = None;
         let mut record = |part: &'static str, cause: &dyn Display| {
             tracing::error!(part, %cause, "a component did not stop cleanly");
             let cause = cause.to_string();
             first_error.get_or_insert(RunError::Stop { part, cause });
         };
+
         if let Err(cause) = self.api.drain().await {
             record("the API listener", &cause);
         }
@@ -78,6 +80,7 @@ impl Node {
         if !settled {
             tracing::warn!("some uploads are still being aborted; the reaper will clean them up");
         }
+
         let registry = self.app.registry.status();
         // Release the workers' leases only if another node could take them and the registry can be written. An
         // aborted worker's request may still take effect in a store, so its lease must expire instead.
@@ -91,11 +94,13 @@ impl Node {
             tracing::debug!(%late, "cannot release this node's singleton leases; they will expire");
         }
         drop(leaderless);
+
         match timeout_at(deadline, self.app.registry.stop()).await {
             Ok(Ok(())) => {}
             Ok(Err(cause)) => record("the registry", &cause),
             Err(late) => record("the registry", &late),
         }
+
         let app = Arc::clone(&self.app);
         let checkpoint = tokio::task::spawn_blocking(move || {
             app.data.last_use.save();
@@ -113,6 +118,7 @@ impl Node {
             Ok(Err(cause)) => record("the cache", &cause),
             Err(late) => record("the cache", &late),
         }
+
         if let Some(admin) = self.admin
             && let Err(cause) = admin.stop().await
         {

@@ -25,6 +25,7 @@ pub async fn serve(
     let hangup = signal(SignalKind::hangup())?;
     open_files::fit_connection_limits(&mut config);
     systemd::notify_systemd_status("Starting").await;
+
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
     tokio::spawn(async move {
@@ -42,6 +43,7 @@ pub async fn serve(
             on_signal.cancel();
         }
     });
+
     if config.edge.is_on() {
         let edge = glimpse_edge::RunningEdge::start(config)
             .await
@@ -54,6 +56,7 @@ pub async fn serve(
         let stopped = edge.run(stop.cancelled()).await;
         return Ok(stopped.map_err(|cause| RunError::Stop { part, cause })?);
     }
+
     tokio::select! {
         biased;
         () = migration::import::wait_for_registry_import(&config) => {}
@@ -65,6 +68,7 @@ pub async fn serve(
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?
         }
     };
+
     let registry = node.app.registry.clone();
     let until = stop.clone();
     let _reports = AbortOnDropHandle::new(tokio::spawn(async move {

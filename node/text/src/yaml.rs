@@ -125,6 +125,7 @@ impl<'t> Reader<'t> {
     fn read_node(&mut self, first: Event<'t>, depth: usize) -> Result<Node, Error> {
         self.check_depth(depth)?;
         let line = self.line;
+
         let (anchor, tag, kind) = match first {
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned();
@@ -154,6 +155,7 @@ impl<'t> Reader<'t> {
             | Event::SequenceEnd
             | Event::MappingEnd => return Err(self.error("a value is missing")),
         };
+
         let mut node = Node { line, kind };
         if !is_supported_yaml_tag(tag.as_deref()) {
             node.kind = Kind::Tagged;
@@ -185,6 +187,7 @@ impl<'t> Reader<'t> {
             if event == Event::MappingEnd {
                 break;
             }
+
             let is_merge =
                 matches!(&event, Event::Scalar(key, ScalarStyle::Plain, ..) if key == "<<");
             let Node { line, kind } = self.read_node(event, depth)?;
@@ -197,6 +200,7 @@ impl<'t> Reader<'t> {
                 own.push(Member { line, key, value });
                 continue;
             }
+
             let sources = if let Kind::List(items) = value.kind {
                 items
             } else {
@@ -212,6 +216,7 @@ impl<'t> Reader<'t> {
                 merged.extend(members);
             }
         }
+
         let mut keys: HashSet<String> = own.iter().map(|member| member.key.clone()).collect();
         merged.reverse();
         merged.retain(|member| keys.insert(member.key.clone()));

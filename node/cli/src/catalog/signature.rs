@@ -39,6 +39,7 @@ async fn verify_with_gpgv(
         !glimpse_text::read(keyring).is_ok_and(|text| text.contains("-----BEGIN PGP")),
         "gpgv cannot read the armored keyring {shown}; convert it with `gpg --dearmor`"
     );
+
     let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
     let home = directory.path();
     let mut gpgv = Command::new("gpgv");
@@ -64,6 +65,7 @@ async fn verify_with_gpgv(
         )?;
         gpgv.args(["--output", "-", "file"]);
     }
+
     let mut child = gpgv
         .current_dir(home)
         .stdin(Stdio::null())
@@ -80,6 +82,7 @@ async fn verify_with_gpgv(
             bail!("the signed text is larger than {MAX_BYTES} bytes");
         }
     }
+
     let has_succeeded = child.wait().await?.success();
     let status = fs::read(home.join("status"))?;
     let status = String::from_utf8_lossy(&status);
@@ -88,6 +91,7 @@ async fn verify_with_gpgv(
         let line = status.lines().find_map(|line| line.strip_prefix(&prefix));
         line?.split(' ').nth(index)
     };
+
     if let Some(key) = field("NO_PUBKEY", 0) {
         bail!("the signature is from the key {key}, which is not in {shown}");
     }
@@ -98,6 +102,7 @@ async fn verify_with_gpgv(
         has_succeeded && field("GOODSIG", 0).is_some(),
         "the signature of the checksum file is bad or missing"
     );
+
     let signed_at = field("VALIDSIG", 2)
         .and_then(|seconds| Timestamp::from_second(seconds.parse().ok()?).ok())
         .context("gpgv did not report the time of the signature")?;

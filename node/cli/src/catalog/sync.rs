@@ -137,6 +137,7 @@ impl CatalogRun<'_> {
             self.add_report_line(current, "current", &reason);
             return Ok(());
         }
+
         self.reject_conflicting_public_images(entry, versions)
             .await?;
         // A dry run uses this placeholder.
@@ -148,6 +149,7 @@ impl CatalogRun<'_> {
                 return Err("another run has changed the current version during the import".into());
             }
         }
+
         let mut fields = versions.fields_to_publish("import");
         let bytes = u64_or_zero(&candidate["virtual_size"]).max(u64_or_zero(&candidate["size"]));
         fields["min_disk"] = bytes
@@ -163,6 +165,7 @@ impl CatalogRun<'_> {
         if let Some(time) = build.signed_at {
             fields[SIGNED_AT] = time.to_string().into();
         }
+
         let image = self.update_image_fields(&candidate, &fields).await?;
         self.add_report_line(&image, "import", &build.describe());
         versions.published.insert(0, image);

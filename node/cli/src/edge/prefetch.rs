@@ -174,12 +174,14 @@ impl Prefetch {
             .into_iter()
             .map(|it| PrefetchOutcome::failed(edge, it.name_or_id, it.cause));
         let mut outcomes: Vec<_> = failed_lookups.collect();
+
         for image in &images {
             let id = id(image).to_owned();
             let name = text(&image["name"]).to_owned();
             if done.contains(&id) {
                 continue;
             }
+
             let bar = bars.add(progress::byte_progress_bar(Some(u64_or_zero(
                 &image["size"],
             ))));
@@ -195,6 +197,7 @@ impl Prefetch {
                 };
             bar.finish_and_clear();
             bars.remove(&bar);
+
             outcomes.push(PrefetchOutcome {
                 edge: edge.to_owned(),
                 image: id,
@@ -240,6 +243,7 @@ async fn prefetch_image(
             _ => cause,
         }));
     }
+
     let mut unread = Vec::new();
     while unread.len() <= MAX_LINE_BYTES
         && let Some(piece) = response.chunk().await.map_err(format_request_error)?

@@ -30,6 +30,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
     let site = &edge["site"];
     let mut rows = Vec::new();
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
+
     row("name", text(&status["name"]).to_owned());
     row("version", text(&status["version"]).to_owned());
     // Release a56125f0 and earlier report neither.
@@ -43,6 +44,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
     for cause in items(&status["not_ready"]) {
         row("not ready", text(cause).to_owned());
     }
+
     for upstream in items(&edge["upstream"]) {
         row("upstream", format_server_health(upstream));
     }
@@ -58,6 +60,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         "link",
         format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
     );
+
     for peer in items(&site["peers"]) {
         row("peer", format_server_health(peer));
     }
@@ -66,6 +69,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         let sent = human_readable_byte_size(&site["sent_bytes"]);
         row("site", format!("{received} received, {sent} sent"));
     }
+
     let mut served = human_readable_byte_size(&edge["served_bytes"]).to_string();
     if edge["nova"].is_object() {
         // Guests read Nova's files without going through the edge.
@@ -79,6 +83,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         "saved",
         human_readable_byte_size(&edge["saved_bytes"]).to_string(),
     );
+
     row("images", u64_or_zero(&edge["images"]).to_string());
     row("authorizations", u64_or_zero(&edge["rights"]).to_string());
     let held = u64_or_zero(&edge["boot_sets_held"]);
@@ -89,6 +94,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
         "corrupt chunks",
         format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
     );
+
     for transfer in items(&edge["transfers"]) {
         let held = human_readable_byte_size(&transfer["held_bytes"]);
         let size = human_readable_byte_size(&transfer["size"]);
@@ -98,6 +104,7 @@ pub(crate) fn format_edge_status(status: &Value) -> String {
     for (name, value) in nova_status_rows(&edge["nova"]) {
         row(name, value);
     }
+
     for warning in items(&status["warnings"]) {
         let key = text(&warning["key"]);
         let message = text(&warning["message"]);
@@ -111,6 +118,7 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
     if !nova.is_object() {
         return Vec::new();
     }
+
     let used = human_readable_byte_size(&nova["disk_bytes"]);
     let budget = human_readable_byte_size(&nova["budget_bytes"]);
     let mount = if nova["mounted"] == true {
@@ -123,6 +131,7 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
         format!("{used} of {budget} used; the view is {mount}"),
     )];
     rows.extend(items(&nova["problems"]).map(|problem| ("nova problem", text(problem).to_owned())));
+
     for image in items(&nova["images"]) {
         let [id, name, state, reason] =
             ["id", "name", "state", "reason"].map(|key| text(&image[key]));
@@ -137,6 +146,7 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
         );
         rows.push(("nova image", append_cause(&line, reason)));
     }
+
     for boot in items(&nova["boots"]) {
         let started = jiff::Timestamp::from_second(u64_or_zero(&boot["started_at"]).cast_signed())
             .unwrap_or_default();

@@ -48,6 +48,7 @@ pub(super) fn convert_limits_account(options: &Options, draft: &mut Draft) {
         let has_project = options.get_non_empty(&group, "system_scope").is_none();
         convert_keystone_credentials(options, &group, "limits.keystone", has_project, draft);
     }
+
     for name in options.names_in_group(LIMITS_GROUP) {
         let Some(value) = options.get_non_empty(LIMITS_GROUP, &name) else {
             continue;
@@ -116,12 +117,14 @@ fn convert_keystone_credentials(
             draft.report_lost_option(format_group_and_option(group, "auth_type"), why);
         }
     }
+
     for name in names {
         if let Some(value) = get(name) {
             let key = format!("{table}.{name}");
             draft.set(&key, value, &format_group_and_option(group, name));
         }
     }
+
     for owner in ["user", "project"] {
         for field in ["id", "name"] {
             let key = format!("{owner}_domain_{field}");
@@ -135,6 +138,7 @@ fn convert_keystone_credentials(
             }
         }
     }
+
     for name in ["domain_id", "domain_name", "trust_id"] {
         if get(name).is_some() {
             let why = "tokens scoped to a domain or a trust are not supported";

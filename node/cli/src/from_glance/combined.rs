@@ -166,6 +166,7 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
             &format_group_and_option(DEFAULT, "use_journal"),
         );
     }
+
     let [directory, file] =
         ["log_dir", "log_file"].map(|name| options.get_non_empty(DEFAULT, name));
     let source = match (&directory, &file) {
@@ -180,6 +181,7 @@ fn convert_logging(options: &Options, draft: &mut Draft) {
         );
         return;
     }
+
     let path = PathBuf::from(directory.unwrap_or_default())
         .join(file.as_deref().unwrap_or("glance-api.log"));
     draft.set("log.file", path.display().to_string(), &source);
@@ -210,6 +212,7 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
             }
         }
     }
+
     let mut folders = options.values(group, "policy_dirs");
     if folders
         .iter()
@@ -226,6 +229,7 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
         .filter_map(|folder| files.find_referenced_file(folder))
         .map(|folder| folder.to_string_lossy().into_owned())
         .collect();
+
     let sources = Sources {
         file: found,
         dirs: folders.iter().map(PathBuf::from).collect(),
@@ -242,6 +246,7 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
         let source = format_group_and_option(group, "policy_dirs");
         draft.set("auth.policy_dirs", folders, &source);
     }
+
     let name = "property_protection_file";
     if let Some(file) = options.get_non_empty(DEFAULT, name) {
         let path = files.find_referenced_file(&file);
@@ -322,6 +327,7 @@ fn convert_healthcheck(
     let source = |name: &str| format_group_and_option(group, name);
     let shipped = |value: &str| (!pipeline.is_from_file).then(|| value.to_owned());
     let list = |name: &str| types::parse_list(&options.get(group, name).unwrap_or_default());
+
     let backends = options
         .get(group, "backends")
         .or_else(|| shipped("disable_by_file"));

@@ -170,6 +170,7 @@ impl Draft {
                 format!("{key}: {message}")
             }
         };
+
         if let Some((index, below)) = split_store_index_and_key(key)
             && let Some(store) = self.stores.get_mut(index)
         {
@@ -187,6 +188,7 @@ impl Draft {
             }
             return true;
         }
+
         if key == "stores" {
             // The default store was removed, so make the first writable store the default.
             let Some(StoreDraft { keys, .. }) =
@@ -206,6 +208,7 @@ impl Draft {
             }
             return previous.is_none();
         }
+
         if let Some((Value::Array(items), option)) = self.keys.get_mut(key) {
             // If only some items of a list are rejected, keep the others.
             let is_rejected = |item: &Value| {
@@ -220,6 +223,7 @@ impl Draft {
                 return true;
             }
         }
+
         let overlaps = |set: &str| {
             let below = |long: &str, short: &str| {
                 let rest = long.strip_prefix(short);

@@ -78,6 +78,7 @@ pub(super) fn read_config_files(
         bail!("there are more than {MAX_FILES} files to read");
     }
     report_unread_config_files(&paths, draft);
+
     let mut texts = Vec::new();
     let mut referred: Vec<PathBuf> = Vec::new();
     for path in paths {
@@ -86,6 +87,7 @@ pub(super) fn read_config_files(
         referred.extend(files_named_in_config(&text));
         texts.push((path, text));
     }
+
     let mut options = Options::default();
     let mut files = FileLocator::default();
     for (path, text) in texts {
@@ -101,6 +103,7 @@ pub(super) fn read_config_files(
             files.folders.extend(path.parent().map(Path::to_owned));
         }
     }
+
     // Search the last file's directory first, but drop-in directories last, so that they do not shadow files next to
     // `glance-api.conf`.
     files.folders.dedup();
@@ -120,6 +123,7 @@ pub(super) fn read_config_files(
 fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Result<Vec<PathBuf>> {
     let mut arguments = arguments.to_vec();
     arguments.sort_by_key(|path| !READ_FIRST.contains(&file_name(path)));
+
     let mut paths: Vec<PathBuf> = Vec::new();
     for argument in &arguments {
         let path = std::path::absolute(argument).with_context(|| argument.display().to_string())?;
@@ -134,6 +138,7 @@ fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Res
         }
         paths.extend(found);
     }
+
     let Some(main) = paths.iter().find(|path| file_name(path) == MAIN).cloned() else {
         return Ok(paths);
     };
@@ -145,16 +150,19 @@ fn ordered_config_files(arguments: &[PathBuf], draft: &mut Draft) -> anyhow::Res
     }
     let has_import = paths.iter().any(|path| file_name(path) == IMPORT);
     let import = Some(main.with_file_name(IMPORT)).filter(|path| !has_import && path.exists());
+
     for path in import.iter().chain(&drop_ins) {
         if !paths.contains(path) {
             let why = "is read too, because Glance reads it";
             draft.report_note(path.display().to_string(), why);
         }
     }
+
     // A drop-in file that follows `glance-api.conf` on the command line keeps that position, as with `--config-dir`.
     let later = Vec::from_iter(paths.iter().skip_while(|path| **path != main).cloned());
     drop_ins.retain(|path| !later.contains(path));
     paths.retain(|path| !drop_ins.contains(path));
+
     let mut ordered = Vec::from_iter(import);
     for path in paths {
         let is_main = path == main;

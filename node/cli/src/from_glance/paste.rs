@@ -97,11 +97,13 @@ pub(super) fn read_paste_pipeline(
         manages_cache: flavor.contains("cachemanagement"),
         is_from_file: false,
     };
+
     let mut give_up = |source: String, why: &str, draft: &mut Draft| {
         assumed.needs_tokens = true;
         let why = format!("{why}, so the pipeline is not converted and tokens are required");
         draft.report_lost_option(source, why);
     };
+
     if let Some(path) = files
         .find_referenced_file(wanted)
         .or_else(|| files.find_referenced_file(base_name))
@@ -137,6 +139,7 @@ fn reachable_paste_sections(
 ) -> anyhow::Result<Vec<String>> {
     const APP: &[&str] = &["app", "composite", "pipeline"];
     const FILTER: &[&str] = &["filter"];
+
     let (root, flavor) = match flavor {
         "" => ("glance-api".to_owned(), "default".to_owned()),
         _ => (format!("glance-api-{flavor}"), flavor.to_lowercase()),
@@ -144,6 +147,7 @@ fn reachable_paste_sections(
     let mut pending = vec![(APP, root)];
     let mut seen = BTreeSet::new();
     let mut reached = Vec::new();
+
     while let Some((kinds, name)) = pending.pop() {
         let mut candidates = kinds.iter().map(|kind| format!("{kind}:{name}"));
         let section = candidates.find(|section| file.has_section(section));
@@ -151,6 +155,7 @@ fn reachable_paste_sections(
         if !seen.insert(section.clone()) {
             continue;
         }
+
         pending.extend(file.get(&section, "filter-with").map(|name| (FILTER, name)));
         let factory = paste_factory_name(file, &section);
         let is_pipeline = section.starts_with("pipeline:");
@@ -225,6 +230,7 @@ fn convert_paste_middleware(
         }
         roles.push(role);
     }
+
     let has = |role: Role| roles.contains(&Some(role));
     for group in ["cors", "healthcheck", "oslo_middleware"] {
         if !has(Role::Configured(group)) {
@@ -235,11 +241,13 @@ fn convert_paste_middleware(
             }
         }
     }
+
     let checks_tokens = has(Role::Configured(AUTHTOKEN_GROUP));
     if !checks_tokens && !has(Role::NoTokens) {
         let why = "the pipeline has neither authtoken nor unauthenticated-context, so tokens are required";
         draft.report_lost_option(format_group_and_option(GROUP, "flavor"), why);
     }
+
     Pipeline {
         needs_tokens: checks_tokens || !has(Role::NoTokens) || roles.contains(&None),
         manages_cache: has(Role::CacheManagement),

@@ -170,6 +170,7 @@ pub(super) fn convert_stores(
             draft.report_lost_option(format!("[{}]", store.group), why);
             continue;
         }
+
         options.inherit_from_group(&store.group, BACKEND_DEFAULTS_GROUP, |name| {
             store.uses_option(BACKEND_DEFAULTS_GROUP, name)
         });
@@ -179,6 +180,7 @@ pub(super) fn convert_stores(
         if store.is_default {
             draft.set_store_key("default", true, "[glance_store] default_backend");
         }
+
         match store.kind.as_str() {
             "file" => convert_store_directories(options, &store.group, draft),
             "http" => convert_http_store_options(options, &store.group, draft),

@@ -111,6 +111,7 @@ fn convert_swift_credentials(
         let version = version.parse().unwrap_or(0_u8);
         draft.set_store_key("swift.auth_version", version, &source);
     }
+
     draft.set_store_key(
         "swift.auth_url",
         add_scheme_if_missing("https", &address),
@@ -127,6 +128,7 @@ fn convert_swift_credentials(
     };
     copy(identity, identity);
     copy(secret, "key");
+
     for [id, name] in [
         ["user_domain_id", "user_domain_name"],
         ["project_domain_id", "project_domain_name"],

@@ -64,6 +64,7 @@ impl OptionRow {
         let is_boolean = matches!(self.default, "true" | "false");
         let is_default = value == self.default
             || is_boolean && types::boolean(value) == types::boolean(self.default);
+
         match self.conversion {
             Combined if is_boolean => {
                 if let Err(why) = boolean(value) {

@@ -53,12 +53,14 @@ impl Download {
             verify_hashes(hashes, &image).await?;
             return Ok(ExitCode::SUCCESS);
         }
+
         self.check_output_file()?;
         let image = find(client, &self.image).await?;
         let part = partial_download_path(&self.file, id(&image));
         let partial_file_error = |cause: std::io::Error| format!("{}: {cause}", part.display());
         let mut file = tokio::fs::File::from_std(open_and_lock_partial_file(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
+
         let fetched = self
             .fetch_with_retries(client, &image, &mut file, &mut hashes)
             .await;
@@ -72,13 +74,17 @@ impl Download {
                 format!("the partial download is in {part}; run the command again to resume");
             return Err(format!("{cause} ({hint})").into());
         }
+
         if let Err(cause) = verify_hashes(hashes, &image).await {
             drop(std::fs::remove_file(&part));
             return Err(cause);
         }
+
         file.sync_all().await.map_err(partial_file_error)?;
+        // Check again, because the output file may have been created during the download.
         self.check_output_file()?;
         std::fs::rename(&part, &self.file).map_err(partial_file_error)?;
+
         let path = self.file.display().to_string();
         let report = json!({"image": id(&image), "file": path, "size": image["size"]});
         let line = || format!("written  {}\n", escape_inline(&path));

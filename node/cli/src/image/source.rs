@@ -70,12 +70,14 @@ impl UploadSource {
         if self.size.is_some() {
             request = request.header(header::CONTENT_LENGTH, range.end - range.start);
         }
+
         let (pieces, receiver) = mpsc::channel(1);
         let body = futures_util::stream::unfold(receiver, |mut receiver| async {
             let piece: std::io::Result<Bytes> = receiver.recv().await?;
             Some((piece, receiver))
         });
         let mut response = std::pin::pin!(request.body(Body::wrap_stream(body)).send());
+
         let bar = self.bar.clone();
         let stop = CancellationToken::new();
         let mut pump = std::pin::pin!(self.feed_request_body(range, pieces, &stop));
@@ -96,6 +98,7 @@ impl UploadSource {
                 }
             }
         };
+
         if pumping {
             // Ask `pump` to stop and wait for it. Dropping it could leave a buffer partly hashed.
             stop.cancel();

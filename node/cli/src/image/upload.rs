@@ -42,6 +42,7 @@ impl Upload {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         // Open the input first, so that an unreadable file leaves no image behind.
         let (file, size) = open_file_or_stdin(&self.file).await?;
+
         let mut state_file = None;
         let image = if let Some(image) = &self.image {
             find(client, image).await?
@@ -53,11 +54,13 @@ impl Upload {
                 None => self.create_image(client).await?,
             }
         };
+
         let mut source = UploadSource::new(file, size, &image)?;
         let sent = self
             .send_data(client, &image, &mut source, &mut state_file)
             .await;
         source.bar.finish_and_clear();
+
         let path = image_api_path(&image);
         let verified = match sent {
             Ok(()) => {
@@ -72,6 +75,7 @@ impl Upload {
             }
             Err(error) => Err(CommandError::from(error)),
         };
+
         if verified.is_err() && self.image.is_none() {
             // The image was created only for this upload, so delete it.
             drop(client.change(Method::DELETE, &path, None).await);

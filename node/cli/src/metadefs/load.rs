@@ -165,6 +165,7 @@ async fn merge_namespace(
         }
         post_json(client, &namespace_path(name, &["resource_types"]), new).await?;
     }
+
     for new in objects_in_json_array(&new["objects"]) {
         let item = text(&new["name"]);
         match find_json_object_by_name(&current["objects"], item) {
@@ -175,6 +176,7 @@ async fn merge_namespace(
             None => post_json(client, &namespace_path(name, &["objects"]), new).await?,
         }
     }
+
     for (item, definition) in new["properties"].as_object().into_iter().flatten() {
         let item = item.as_str();
         let mut new = Value::Object(definition.as_object().cloned().unwrap_or_default());
@@ -187,6 +189,7 @@ async fn merge_namespace(
             None => post_json(client, &namespace_path(name, &["properties"]), &new).await?,
         }
     }
+
     let missing: Value = objects_in_json_array(&new["tags"])
         .map(|tag| text(&tag["name"]))
         .filter(|tag| find_json_object_by_name(&current["tags"], tag).is_none())
@@ -198,6 +201,7 @@ async fn merge_namespace(
         request.header("x-openstack-append", "true").json(&body)
     });
     response.await?.json()?;
+
     if prefer_new {
         let attributes = namespace_attributes_keeping_owner(new, current);
         put_json(client, &namespace_path(name, &[]), &attributes).await?;

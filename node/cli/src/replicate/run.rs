@@ -188,6 +188,7 @@ async fn sync_images_concurrently(
         detail: "the source has no such image, or the filters exclude it".to_owned(),
     };
     let mut lines = Vec::from_iter(common.filter.missing_ids(&images).map(unknown));
+
     images.sort_by(|a, b| a.text("created_at").cmp(&b.text("created_at")));
     let process_image = async |mut image: Record| {
         if !image.is_settled() {
@@ -206,6 +207,7 @@ async fn sync_images_concurrently(
         }
         sync(image).await
     };
+
     let bar = progress::byte_progress_bar(None);
     let all = lines.len() + images.len();
     let running = stream::iter(images).map(&process_image);

@@ -13,6 +13,7 @@ use crate::{
 pub(super) fn format_node_status(status: &Value) -> String {
     let mut rows = Vec::new();
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
+
     row("name", text(&status["name"]).to_owned());
     row("version", text(&status["version"]).to_owned());
     if let Some(commit) = status["commit"].as_str() {
@@ -30,6 +31,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
     row("uptime", HumanDuration(uptime).to_string());
     row("api", text(&status["api"]).to_owned());
     row("data directory", text(&status["data_dir"]).to_owned());
+
     row(
         "images",
         format_count_or_unknown(&status["registry"]["images"]),
@@ -54,6 +56,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
             "unknown: the replicator has no current count".to_owned(),
         );
     }
+
     let cluster = &status["cluster"];
     if cluster["quorum"].is_object() {
         row("cluster", format_quorum(status));
@@ -64,6 +67,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
     for name in items(&cluster["draining"]) {
         row("draining", text(name).to_owned());
     }
+
     row("cache", format_cache_stats(&status["cache"]));
     for name in ["connections", "uploads", "downloads"] {
         let limit = format_count_or_unknown(&status["load"][format!("max_{name}")]);
@@ -75,6 +79,7 @@ pub(super) fn format_node_status(status: &Value) -> String {
             ),
         );
     }
+
     for warning in items(&status["warnings"]) {
         row(
             "warning",

@@ -91,6 +91,7 @@ impl Copier {
             options,
             base: Mutex::new(BaseUse::Unused),
         };
+
         loop {
             let was_rejected = transfer.block_delta_state() == BaseUse::Rejected;
             let attempt =
@@ -110,6 +111,7 @@ impl Copier {
                 return ImageReport::new(wanted, Outcome::Failed, error.cause());
             }
         }
+
         let is_copy = done
             .iter()
             .any(|step| matches!(step, Step::Create(_) | Step::Data));
@@ -140,6 +142,7 @@ impl Copier {
             if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
                 existing.members = self.target.members(existing).await?;
             }
+
             let upload_offset = self
                 .fetch_resume_offset(transfer, existing.as_ref())
                 .await?;
@@ -147,6 +150,7 @@ impl Copier {
                 retries.record_offset(at);
                 existing = existing.as_ref().map(Record::as_queued);
             }
+
             let steps = match plan_copy_steps(wanted, existing.as_ref(), &self.options) {
                 Ok(steps) => steps,
                 Err(transient @ CopyConflict::InTransition(_)) if !options.is_dry_run => {
@@ -158,6 +162,7 @@ impl Copier {
                 *done = steps;
                 return Ok(None);
             }
+
             let Some(step) = steps.into_iter().next() else {
                 return Ok(None);
             };
@@ -224,6 +229,7 @@ impl Copier {
         if !extensions.has_chunks {
             return transfer.send_whole().await;
         }
+
         let manifest = transfer.source.manifest(image).await?;
         let Some(manifest) = manifest.filter(|manifest| Some(manifest.length()) == image.size())
         else {
@@ -231,6 +237,7 @@ impl Copier {
                 .upload_to_glimpse_target(transfer, None, upload_offset)
                 .await;
         };
+
         let delta = self.catalog.plan_delta(target, image.id, &manifest).await?;
         if self.uses_block_deltas
             && extensions.has_block_deltas
@@ -239,6 +246,7 @@ impl Copier {
             let base = self.choose_delta_base_image(transfer, &delta.entries).await;
             *transfer.base.lock() = base.map_or(BaseUse::Unused, BaseUse::Against);
         }
+
         let entries = Some(delta.entries.as_slice());
         let sent = self
             .upload_to_glimpse_target(transfer, entries, upload_offset)

@@ -129,12 +129,14 @@ impl Dump {
             let conflict = CopyConflict::DataDiffers.to_string();
             return ImageReport::new(wanted, Outcome::Conflict, conflict);
         }
+
         let synced = async {
             let is_damaged = had_data.is_some() && !self.has_intact_data(wanted, mode).await?;
             let lacks_data = is_damaged || wanted.has_data() && had_data.is_none();
             if !lacks_data && existing.as_ref() == Some(wanted) {
                 return Ok((Outcome::Equal, ""));
             }
+
             if !options.is_dry_run {
                 let damaged = self.path(wanted.id, "damaged");
                 if is_damaged {
@@ -146,11 +148,13 @@ impl Dump {
                     .await?;
                 drop(fs::remove_file(&damaged).await);
             }
+
             let outcome =
                 Outcome::for_copy_or_update(lacks_data || existing.is_none(), options.is_dry_run);
             let detail = is_damaged.then_some("its data in the dump was missing or corrupt");
             Ok::<_, TransferError>((outcome, detail.unwrap_or_default()))
         };
+
         match synced.await {
             Ok((outcome, detail)) => ImageReport::new(wanted, outcome, detail),
             Err(error) => ImageReport::new(wanted, Outcome::Failed, error.cause()),
@@ -213,6 +217,7 @@ impl Dump {
         let data = self.path(image.id, "data");
         // Treat a data file without a record as a partial download, so that it is verified.
         drop(fs::rename(&data, &part).await);
+
         let mut options = File::options();
         options.read(true).append(true).create(true);
         let failed = io_error_with_path(&part);
@@ -221,6 +226,7 @@ impl Dump {
             // Without a known size there is no way to tell whether the file is complete, so start over.
             file.set_len(0).await.map_err(failed)?;
         }
+
         let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
         let resume_offset = hashes.offset;
         if image.size().is_none_or(|size| resume_offset < size) {
@@ -238,6 +244,7 @@ impl Dump {
                 }
             }
         }
+
         let verified = match image.size().filter(|size| *size != hashes.offset) {
             Some(size) => Err(format!("the data has {} bytes, not {size}", hashes.offset)),
             None => hashes.verify(&image.image).await,
@@ -252,6 +259,7 @@ impl Dump {
                 TransferError::Refused(cause)
             });
         }
+
         self.rename_durably(file, &part, &data).await
     }
 

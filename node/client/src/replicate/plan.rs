@@ -56,6 +56,7 @@ pub(crate) fn plan_copy_steps(
     if let Some(owner) = &options.owner {
         attributes.insert("owner".to_owned(), owner.as_str().into());
     }
+
     let present = existing.map(Record::attributes);
     if let Some((existing, present)) = existing.zip(present.as_ref()) {
         if !existing.is_settled() {
@@ -66,9 +67,11 @@ pub(crate) fn plan_copy_steps(
             return Err(CopyConflict::OwnerDiffers);
         }
     }
+
     let lacks_data = wanted.has_data() && !existing.is_some_and(Record::has_data);
     let is_deactivated = wanted.status() == "deactivated";
     let was_deactivated = existing.is_some_and(|existing| existing.status() == "deactivated");
+
     let mut steps = Vec::new();
     let mut interim = attributes.clone();
     if lacks_data && is_deactivated {
@@ -90,6 +93,7 @@ pub(crate) fn plan_copy_steps(
         }
         Some(present) => present,
     };
+
     let mut is_shared = wanted.is_shared();
     if lacks_data && options.without_data {
         is_shared &= !is_deactivated;
@@ -98,11 +102,14 @@ pub(crate) fn plan_copy_steps(
         steps.extend((is_deactivated && !was_deactivated).then_some(Step::Deactivate));
         steps.extend(diff_attributes_to_patch(&present, &attributes));
     }
+
     if let Some(members) = wanted.members.as_ref().filter(|_| is_shared) {
         let present = existing.and_then(|existing| existing.members.as_ref());
         let are_equal = present.map_or(members.is_empty(), |present| present == members);
         steps.extend((!are_equal).then_some(Step::Members));
     }
+
+    // Reactivate last, so that the image cannot be downloaded under its old visibility or by its old members.
     steps.extend((was_deactivated && !is_deactivated).then_some(Step::Reactivate));
     Ok(steps)
 }

@@ -173,6 +173,7 @@ impl Transfer<'_> {
         let offset = |index: u32| (u64::from(index) * chunk).min(size);
         let mut index = u32::try_from(from.div_ceil(chunk)).unwrap_or(u32::MAX);
         let entries = entries.get(index as usize..).unwrap_or_default();
+
         let raw_end = (!entries.is_empty()).then(|| offset(index));
         let raw_bytes = raw_end.unwrap_or(size).saturating_sub(from);
         if raw_bytes > 0 {
@@ -182,6 +183,7 @@ impl Transfer<'_> {
             self.forward_source_bytes(&mut pieces, out, raw_bytes)
                 .await?;
         }
+
         for run in Vec::from_iter(entries.chunk_by(|a, b| is_sent(a) == is_sent(b))) {
             let end = index + run.len() as u32;
             let is_missing = run.iter().any(is_sent);
@@ -200,6 +202,7 @@ impl Transfer<'_> {
             }
             index = end;
         }
+
         self.enqueue_piece(out, None).await
     }
 

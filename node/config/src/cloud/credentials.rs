@@ -132,6 +132,7 @@ impl Credentials {
             None => "none",
         };
         let given = token.map(token_header).transpose()?;
+
         let need = |name: &str| {
             let value = cloud.text(&[name]);
             value.ok_or_else(|| anyhow!("{name} is not set, but auth_type {kind} requires it"))
@@ -168,6 +169,7 @@ impl Credentials {
                 );
             }
         };
+
         let url = need("auth_url")?;
         let url = url.trim_end_matches('/');
         let url = url.strip_suffix("/v2.0").unwrap_or(url);

@@ -85,6 +85,7 @@ pub(super) fn resolve_cloud_settings(
     if !entry.is_object() {
         bail!("the entry is not a mapping of settings");
     }
+
     let (region, values) = choose_cloud_region(entry, profile, wanted)?;
     let mut top = BTreeMap::new();
     let mut auth = BTreeMap::new();
@@ -92,6 +93,7 @@ pub(super) fn resolve_cloud_settings(
         overlay_json_onto_settings(&mut top, layer);
         overlay_json_onto_settings(&mut auth, &layer["auth"]);
     }
+
     let mut cloud = Cloud::default();
     cloud.settings.extend(top.clone());
     let is_set = |(_, value): &(String, String)| !value.is_empty();
@@ -106,10 +108,12 @@ pub(super) fn resolve_cloud_settings(
             cloud.set(current, value);
         }
     }
+
     if !region.is_empty() {
         cloud.set("region_name", &region);
     }
     resolve_tls_verification(&mut cloud);
+
     for name in TEMPLATES {
         if let Some(template) = cloud.text(&[name]) {
             let is_path = matches!(name, "cacert" | "cert" | "key");
@@ -118,6 +122,7 @@ pub(super) fn resolve_cloud_settings(
             cloud.set(name, &text);
         }
     }
+
     cloud.warnings = ignored_setting_warnings(&cloud, &top, &auth, wanted);
     Ok(cloud)
 }
@@ -156,6 +161,7 @@ fn ignored_setting_warnings(
             ));
         }
     }
+
     for (name, inside) in auth.iter().filter(|(_, value)| !value.is_empty()) {
         if let Some(outside) = top.get(name)
             && !outside.is_empty()
@@ -171,6 +177,7 @@ fn ignored_setting_warnings(
             ));
         }
     }
+
     if let Some(insecure) = cloud.text(&["insecure"])
         && ini::boolean(insecure).is_none()
     {

@@ -27,6 +27,7 @@ impl Config {
                 found.add(key.path(), bound_violation_message(bound));
             }
         });
+
         let limits = &self.limits;
         let registry = &self.registry;
         let min_append = limits.resumable_min_append.max(1 << 20);
@@ -34,16 +35,19 @@ impl Config {
             let message = bound_violation_message(Bound::MinSize(min_append));
             found.add("limits.resumable_max_append", message);
         }
+
         // The store auditor saves all its findings in one registry command, so they must fit in `max_command_size`.
         let max_findings = (registry.max_command_size / FINDING_BYTES).clamp(256, MAX_FINDINGS);
         if !(1..=max_findings).contains(&self.workers.store_auditor.max_findings) {
             let message = format!("must be between 1 and {max_findings}");
             found.add("workers.store_auditor.max_findings", message);
         }
+
         if limits.limit_param_default > limits.api_limit_max {
             let message = "must not exceed limits.api_limit_max";
             found.add("limits.limit_param_default", message);
         }
+
         // `limits.json_memory` must hold the largest possible response. JSON escaping can turn one byte into six.
         let largest = limits
             .page_bytes
@@ -57,6 +61,7 @@ impl Config {
             );
             found.add("limits.json_memory", message);
         }
+
         if registry.election_ticks <= registry.heartbeat_ticks {
             let message = "must exceed registry.heartbeat_ticks";
             found.add("registry.election_ticks", message);

@@ -37,10 +37,12 @@ impl Config {
                 found.add("node.name", message);
             }
         }
+
         if (1..cluster.min_copies).contains(&cluster.copies) {
             let message = "must not be greater than cluster.copies";
             found.add("cluster.min_copies", message);
         }
+
         if cluster.listen.is_empty() {
             return;
         }
@@ -67,6 +69,7 @@ impl Config {
         {
             found.add("cluster.advertise", message);
         }
+
         let mut names = HashSet::new();
         for entry in &cluster.bootstrap {
             let problem = match member(entry) {

@@ -18,6 +18,7 @@ impl Config {
             }
             return;
         }
+
         for (key, urls) in [
             ("edge.upstream", std::slice::from_ref(&edge.upstream)),
             ("edge.fallbacks", &edge.fallbacks),
@@ -40,10 +41,12 @@ impl Config {
             }
         }
         found.add_if_error("edge.ca_file", upstream_tls_config(edge));
+
         if !self.cluster.listen.is_empty() {
             let message = "must be empty on an edge; use [edge.site] to share chunks between edges";
             found.add("cluster.listen", message);
         }
+
         for (key, count) in [
             ("edge.max_authorizations", edge.max_rights),
             ("edge.max_images", edge.max_images),
@@ -54,6 +57,7 @@ impl Config {
                 found.add(key, "must be from 1 to 16777216");
             }
         }
+
         let site = &edge.site;
         if site.listen.is_empty() {
             if !site.peers.is_empty() {
@@ -74,6 +78,7 @@ impl Config {
                 "each entry must be a host and a port, such as \"edges.example.org:9394\"";
             found.add("edge.site.peers", message);
         }
+
         if site.tls.is_empty() {
             let message = "must be set: edges authenticate each other with certificates (`glimpse edge up --site-ca`)";
             found.add("edge.site.tls", message);

@@ -28,6 +28,7 @@ impl Config {
             }
             Ok(_) => {}
         }
+
         let tls = &self.api.tls;
         match (&tls.cert, &tls.key) {
             (Some(cert), Some(key)) => {
@@ -37,6 +38,7 @@ impl Config {
             (None, Some(_)) => found.add("api.tls.cert", "must be set together with api.tls.key"),
             (None, None) => {}
         }
+
         if !self.admin.listen.is_empty() {
             match self.admin.listen.parse::<SocketAddr>() {
                 Err(_) => found.add("admin.listen", form),

@@ -29,6 +29,7 @@ impl Config {
             }
             return;
         };
+
         if !self.edge.is_on() {
             refuse("instances_path", "needs edge.upstream");
         } else if !instances.is_absolute() {

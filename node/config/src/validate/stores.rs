@@ -94,6 +94,7 @@ fn check_store_driver_settings(
             &format!("{other:?} is not a store type; use file, http, rbd, s3 or swift"),
         ),
     }
+
     for (table, is_set, problems) in [
         (
             "rbd",
@@ -118,6 +119,7 @@ fn check_store_driver_settings(
             );
         }
     }
+
     let proxy = store.proxy.reveal();
     if !proxy.is_empty() {
         if !matches!(kind, "s3" | "swift") {
@@ -127,6 +129,7 @@ fn check_store_driver_settings(
             refuse("proxy", message);
         }
     }
+
     let ca_file = store.https_ca_certificates_file.as_deref();
     found.add_if_file_unreadable(&key("https_ca_certificates_file"), ca_file);
 }

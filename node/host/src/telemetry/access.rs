@@ -136,10 +136,12 @@ fn write_json_access_line(
         out.extend_from_slice(before.as_bytes());
         out.extend_from_slice(text.as_bytes());
     }
+
     fn append_number(out: &mut Vec<u8>, before: &str, number: u64) -> serde_json::Result<()> {
         out.extend_from_slice(before.as_bytes());
         serde_json::to_writer(out, &number)
     }
+
     out.extend_from_slice(b"{\"timestamp\":\"");
     write_log_timestamp(out, now)?;
     out.extend_from_slice(b"\",\"level\":\"INFO\",\"message\":\"request\",\"request.id\":");
@@ -153,6 +155,7 @@ fn write_json_access_line(
     append_number(out, ",\"duration_us\":", micros)?;
     append_text(out, ",\"outcome\":\"", access.outcome);
     out.push(b'"');
+
     if let Some(client) = access.client {
         append_text(out, ",\"client.address\":\"", client);
         out.push(b'"');
@@ -171,6 +174,7 @@ fn write_json_access_line(
     if let Some(trace) = access.trace {
         write!(out, ",\"trace.id\":\"{trace:032x}\"")?;
     }
+
     append_text(out, ",\"target\":\"", ACCESS);
     out.extend_from_slice(b"\"}\n");
     Ok(())

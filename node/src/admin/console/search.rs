@@ -84,6 +84,7 @@ impl Search {
         if text.chars().count() > MAX_TEXT_CHARACTERS {
             return Err(SearchError::TooLong);
         }
+
         let status_filter = |text: &str| Status::parse(text).map(|it| Filter::Status(vec![it]));
         let mut filters = Vec::from_iter(parse_optional_query_parameter(
             uri,
@@ -104,6 +105,7 @@ impl Search {
             }
             _ => return Err(SearchError::Invalid("by")),
         }
+
         let sort = parameter(uri, "sort").unwrap_or_else(|| "-created".to_owned());
         let (column, direction) = match sort.strip_prefix('-') {
             Some(column) => (column, Direction::Descending),
@@ -115,9 +117,11 @@ impl Search {
             "size" => SortKey::Size,
             _ => return Err(SearchError::Invalid("sort")),
         };
+
         let visibility = parse_optional_query_parameter(uri, "visibility", Visibility::parse)?;
         let short =
             parse_optional_query_parameter(uri, "copies", |text| (text == "short").then_some(()))?;
+
         Ok(Self {
             query: ListQuery {
                 scope: Scope::Admin { project: None },
@@ -216,6 +220,7 @@ impl Search {
                 (used.map(|time| (time, image.id)), image)
             }));
         }
+
         let (key, direction) = self.query.sort[0];
         merged.sort_by(|a, b| {
             a.0.cmp(&b.0)
@@ -224,6 +229,7 @@ impl Search {
         if direction == Direction::Descending {
             merged.reverse();
         }
+
         let mut batch = SearchPage::default();
         for (_, image) in merged {
             batch.next = ends.contains(&image.id).then_some(image.id);

@@ -98,11 +98,13 @@ impl Up {
     async fn validate_and_write_edge_config(&self) -> Result<Value, CommandError> {
         let _notice = glimpse_cli::progress::WaitNotice::start("the upstream to respond");
         let (upstream, ca_file) = self.build_upstream_client().await?;
+
         let file = expand_to_absolute_path(&self.config)?;
         let [cert, key, ca] = ["cert.pem", "key.pem", "ca.pem"].map(|end| file.with_extension(end));
         let site = ClusterTls { cert, key, ca };
         let settings = self.build_config_table(upstream.base(), ca_file, &site)?;
         let is_known = existing_config_file_matches(&file, &settings)?;
+
         // For an edge that is already set up, failed checks are only warnings: it must be able to start while offline,
         // and it may already be running.
         let warn_or_fail = |cause: String| {
@@ -117,6 +119,7 @@ impl Up {
             Ok(kind) => print_message(&format!("{} is {kind}", upstream.base())),
             Err(cause) => warn_or_fail(format!("upstream {}: {cause}", upstream.base()))?,
         }
+
         if let Some(dir) = &self.site_ca {
             let site = EdgeSiteConfig {
                 tls: site,
@@ -124,17 +127,20 @@ impl Up {
             };
             authority::ensure_edge_site_certificate(&expand_to_absolute_path(dir)?, &site)?;
         }
+
         let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
         let config = Config::load(Some(written.path()), std::env::vars_os())?;
         let problems = edge_startup_problems(&config);
         if !problems.is_empty() {
             warn_or_fail(problems.join("\n"))?;
         }
+
         if !is_known {
             let kept = written.persist_noclobber(&file);
             kept.map_err(|cause| path_error(&file, cause.error))?;
             print_message(&format!("wrote {}", file.display()));
         }
+
         Ok(json!({
             "config": file.to_string_lossy(),
             "written": !is_known,
@@ -154,6 +160,7 @@ impl Up {
             None => Cloud::default(),
         };
         print_cloud_warnings(&cloud);
+
         let cafile = self.cafile.as_ref().map(|path| path.to_string_lossy());
         for (key, value) in [
             ("region_name", region),
@@ -164,6 +171,7 @@ impl Up {
                 cloud.set(key, value);
             }
         }
+
         let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
         let url = match self.upstream.as_deref().or_else(|| login.endpoint(&cloud)) {
             Some(url) => url.to_owned(),
@@ -177,6 +185,7 @@ impl Up {
             let cause = "the upstream must be a URL such as https://images.example.org, without credentials";
             return Err(CommandError::Usage(cause.to_owned()));
         }
+
         // Connect the way the edge will, using none of the cloud's settings except its CA file.
         let mut trust = Cloud::default();
         let ca_file = cloud

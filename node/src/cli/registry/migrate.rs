@@ -76,15 +76,18 @@ pub(super) async fn run_registry_import(
             json!({"carried": Value::from_iter(glimpse_sql::counts(&copy.view())?), "flaws": format_findings(&flaws), "next": next}),
         ));
     }
+
     if !context.config.cluster.bootstrap.is_empty() {
         let why = "cluster.bootstrap must be empty: this node starts alone, and the others join it";
         return Err(Error::Refused(why.to_owned()));
     }
+
     let options = ImportOptions {
         cut_over: args.cut_over,
         accept_flaws: args.accept_problems,
     };
     let done = import::import_registry_from_database(&context.config, &from, options).await?;
+
     let next = if done.is_cut_over {
         "the database is closed and this node has the registry. Start this node if it is not already running, then \
              join the other nodes to it"

@@ -231,6 +231,7 @@ fn load_and_run_registry_action(
         ensure_ca_for_restore(file)?;
     }
     let config = file.load_node()?;
+
     let mismatch = match (action, config.registry.is_database()) {
         (Action::Migrate { .. } | Action::Unmigrate { .. }, false) => {
             "\"replicated\", but this command needs a database"
@@ -243,6 +244,7 @@ fn load_and_run_registry_action(
     if !mismatch.is_empty() {
         return Err(CommandError::Usage(format!("registry.type is {mismatch}")));
     }
+
     let context = CommandContext {
         config,
         timeout: options.timeout,
@@ -252,6 +254,7 @@ fn load_and_run_registry_action(
         .map_err(Error::from)
         .and_then(|it| it.block_on(run_registry_action(action, &context)));
     context.bar.finish_and_clear();
+
     let output = options.common.output();
     let message = match result {
         Ok(CommandOutput::Record(record)) => return Ok(show(&record, output)),

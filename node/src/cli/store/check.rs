@@ -113,6 +113,7 @@ impl<'a> StoreCheck<'a> {
         let mut probes = [data.slice(..SMALL_OBJECT_BYTES), data.clone(), data]
             .map(|data| ProbeObject::new(store, data));
         let [small, large, unfinished] = &mut probes;
+
         if self.run_step(Step::Write, small.write()).await {
             let has_parts = self.run_step(Step::WriteParts, large.write()).await;
             let probe = if has_parts { &*large } else { &*small };
@@ -134,6 +135,7 @@ impl<'a> StoreCheck<'a> {
                 self.check_unfinished_upload_cleanup(store, unfinished)
                     .await;
             }
+
             let delete = async {
                 small.delete().await?;
                 if has_parts {
@@ -143,6 +145,7 @@ impl<'a> StoreCheck<'a> {
             };
             self.run_step(Step::Delete, delete).await;
         }
+
         for probe in probes {
             if let Err(error) = probe.clean_up().await {
                 let key = probe.key;
