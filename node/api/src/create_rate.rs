@@ -4,7 +4,8 @@
 //! Each project has a token bucket, represented by the time at which it will be full again.
 
 use std::{
-    sync::Arc,
+    fmt,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -15,20 +16,38 @@ use http::StatusCode;
 use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
-use crate::{ApiResult, state::ApiState};
+use crate::{
+    ApiResult,
+    state::{ApiState, ApiStateExtension},
+};
 
 /// Maximum number of projects whose token bucket is tracked. Beyond this, the least recently used bucket is dropped,
 /// and its project starts again with a full one.
 const MAX_BUCKETS: u64 = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.
-#[derive(Debug)]
-pub struct CreateRateLimiter(Cache<String, Arc<Mutex<Instant>>>);
+pub struct CreateRateLimiter {
+    buckets: Cache<String, Arc<Mutex<Instant>>>,
+    /// Stored here for [`ApiState::extension`], because this field of `ApiState` has a type that can grow.
+    pub(crate) api_state_extension: OnceLock<ApiStateExtension>,
+}
+
+impl fmt::Debug for CreateRateLimiter {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_tuple("CreateRateLimiter")
+            .field(&self.buckets)
+            .finish()
+    }
+}
 
 impl Default for CreateRateLimiter {
     fn default() -> Self {
         let buckets = Cache::builder().max_capacity(MAX_BUCKETS);
-        Self(buckets.eviction_policy(EvictionPolicy::lru()).build())
+        Self {
+            buckets: buckets.eviction_policy(EvictionPolicy::lru()).build(),
+            api_state_extension: OnceLock::new(),
+        }
     }
 }
 
@@ -66,7 +85,7 @@ impl CreateRateLimiter {
         };
         let empty = now + interval.saturating_mul(limits.create_burst);
         let full_bucket = || Arc::new(Mutex::new(now));
-        let bucket = self.0.get_with_by_ref(project, full_bucket);
+        let bucket = self.buckets.get_with_by_ref(project, full_bucket);
         let mut stored = bucket.lock();
         // If a configuration reload shrank the bucket, treat it as empty rather than overdrawn.
         let full_at = Instant::clamp(*stored, now, empty) + interval;
@@ -129,7 +148,7 @@ mod tests {
         for number in 0..MAX_BUCKETS + 10 {
             assert_eq!(rate.take_token(&number.to_string(), &limits, now), Ok(()));
         }
-        rate.0.run_pending_tasks();
-        assert_eq!(rate.0.entry_count(), MAX_BUCKETS);
+        rate.buckets.run_pending_tasks();
+        assert_eq!(rate.buckets.entry_count(), MAX_BUCKETS);
     }
 }

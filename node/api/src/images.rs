@@ -172,8 +172,13 @@ pub(crate) async fn list_images(
         )?));
     }
     // Take the permit before building the page, so that waiting requests use little memory.
-    let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
-    let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
+    let share =
+        shares::acquire_project_permit(app, &app.extension().shares.pages, &context).await?;
+    let permit = acquire_with_timeout(
+        app,
+        Arc::clone(&app.extension().page_limiter).acquire_owned(),
+    )
+    .await?;
     let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {
@@ -350,7 +355,7 @@ pub(crate) async fn update_image(
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    let lock = app.retry_locks.lock_for(image.id).lock();
+                    let lock = app.extension().retry_locks.lock_for(image.id).lock();
                     queued = Some(acquire_with_timeout(app, lock).await?);
                 }
             }

@@ -89,7 +89,8 @@ pub(crate) async fn route_request(
     let result = match write {
         Some(write) => {
             Box::pin(
-                app.shares
+                app.extension()
+                    .shares
                     .run_write_within_project_limits(app, write, handler),
             )
             .await

@@ -22,6 +22,10 @@ pub struct ApiState {
     pub creates: CreateRateLimiter,
     /// Limits the memory held by JSON bodies that are still being received or sent (`limits.json_memory`).
     pub memory: Arc<MemoryBudget>,
+}
+
+/// The state that was added after [`ApiState`] was released, which cannot gain fields.
+pub(crate) struct ApiStateExtension {
     /// Serializes the retries of conflicting image updates.
     pub(crate) retry_locks: RetryLocks,
     /// Limits how many pages of expensive image list queries are built at once.
@@ -38,15 +42,23 @@ impl ApiState {
         } else {
             memory
         };
-        let pages = services.config.limits.concurrent_pages;
         Self {
             creates: CreateRateLimiter::default(),
             memory: MemoryBudget::with_project_limit(memory, per_project),
-            retry_locks: RetryLocks::new(),
-            page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
-            shares: Shares::new(&services.config),
             services,
         }
+    }
+
+    /// Returns the rest of the state. It is built on first use, because a caller may write `ApiState` as a literal.
+    pub(crate) fn extension(&self) -> &ApiStateExtension {
+        self.creates.api_state_extension.get_or_init(|| {
+            let pages = self.config.limits.concurrent_pages;
+            ApiStateExtension {
+                retry_locks: RetryLocks::new(),
+                page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
+                shares: Shares::new(&self.config),
+            }
+        })
     }
 
     /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and

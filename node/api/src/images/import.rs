@@ -200,7 +200,9 @@ pub(crate) async fn create_import_task(
     let region = matches!(task.plan.origin(), Source::Region { .. });
 
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
+    let _permit =
+        shares::acquire_project_permit(app, &app.extension().shares.task_creations, context)
+            .await?;
     let max_jobs = open_task_limit_for_caller(app, context)?;
 
     // Keep the caller's token before the task exists, because a worker may start the task at once.
