@@ -128,7 +128,7 @@ def a_new_edge_starts_first_unless_it_shares_a_directory(packages: Packages) -> 
 
 def the_stop_hook_does_not_shorten_the_grace_period(packages: Packages) -> None:
     key = "terminationGracePeriodSeconds"
-    cases: list[tuple[dict[str, Any], int]] = [({}, 100), ({key: 60}, 70), ({key: None}, 40)]
+    cases: list[tuple[dict[str, Any], int]] = [({}, 110), ({key: 60}, 70), ({key: None}, 40)]
     for values, seconds in cases:
         manifests = render(packages, {"edges": {"enabled": True}, **values})
         for workload in (("StatefulSet", "glimpse"), ("DaemonSet", "glimpse-edge")):

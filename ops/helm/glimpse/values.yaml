@@ -64,7 +64,7 @@ edges:
   tolerations: []
 
 # Twice limits.drain_timeout, plus a margin. The chart adds the 10 seconds for which a terminating pod keeps serving.
-terminationGracePeriodSeconds: 90
+terminationGracePeriodSeconds: 100
 
 podAnnotations: {}
 
