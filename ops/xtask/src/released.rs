@@ -16,7 +16,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let mut libraries = workspace.cargo();
     command::run(libraries.args(["test", "--workspace", "--lib", "--no-run"]))?;
     workspace.build()?;
-    for script in ["check_data.py", "check_surface.py"] {
+    for script in ["check_data.py", "check_surface.py", "check_behavior.py"] {
         let mut check = Command::new("python3");
         check.arg(workspace.path("tests/released").join(script));
         command::run(check.arg("--binary").arg(workspace.binary()))?;
