@@ -15,7 +15,7 @@ def tour(lab: Lab) -> None:
     machine = lab.add_machine("laptop")
     # `pip install` finds its package in the client environment, and asks no index.
     machine.environment |= {"PATH": f"{lab.clients}:{PATH}", "PIP_NO_INDEX": "1"}
-    # This is what `cargo run` starts.
+    # This is what `cargo xtask run` starts.
     with machine.running("target/dist/glimpse"):
         wait_until_ready(machine)
 

@@ -27,7 +27,7 @@ def rolling_upgrade(lab: Lab) -> None:
     images = [upload(nodes[0], "before")]
 
     nodes[0].follow(UPGRADE.block("Upgrade a binary", 0))
-    nodes[0].run("glimpse cluster snapshot inspect /backup/before-upgrade.snapshot")
+    nodes[0].run("glimpse cluster snapshot inspect /backup/before-upgrade-*.snapshot")
     expect(nodes[0].run("sha256sum < /backup/glimpse.old") == running_binary(nodes[0]), "the old binary is kept")
     new_binary = nodes[0].run("sha256sum < target/dist/glimpse")
     for node in nodes:

@@ -29,7 +29,7 @@ PAGES = ("README.md", "docs/cluster.md", "docs/backup.md", "docs/upgrade.md", "d
 
 # The blocks that are not run, by their commands without comments, each with the reason.
 NOT_RUN = {
-    ("cargo run --release", "cargo xtask test"): "stage install builds this profile; stages unit and api are the tests",
+    ("cargo xtask run", "cargo xtask test"): "`.ci/run` runs both commands",
     (
         "apt install ./glimpse_*.deb",
         "until glimpse status --config /etc/glimpse/glimpse.toml > /dev/null; do sleep 1; done",
