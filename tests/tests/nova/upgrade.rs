@@ -218,10 +218,10 @@ async fn since_8cb8618e_half_filled_images_survive_upgrade_and_rollback() {
             disks.push((entry, disk));
         }
 
-        assert!(edge.stop().await.success());
         for (entry, _) in &disks {
             assert!(entry.is_symlink(), "the image is already complete");
         }
+        assert!(edge.stop().await.success());
         edge.set_binary(binary);
         edge.restart().await;
 
