@@ -14,9 +14,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+
+import manual
+import notices
 
 HERE = Path(__file__).resolve().parent
 OPS = HERE.parent
@@ -52,6 +55,11 @@ class Build:
     image_base: Path | None
     is_fast: bool
 
+    @classmethod
+    def from_options(cls, options: argparse.Namespace, output: Path) -> "Build":
+        version = run(options.binary, "-V").split()[-1]
+        return cls(version, options.revision, options.maintainer, output, options.image_base, options.fast)
+
     def fill(self, template: str, **more: str) -> str:
         """Returns the text of a template in this directory, with each @NAME@ replaced."""
         values = {"VERSION": self.version, "REVISION": str(self.revision), "MAINTAINER": self.maintainer, **more}
@@ -73,6 +81,7 @@ def install_files(binary: Path, tree: Path) -> None:
     glimpse.parent.mkdir(parents=True)
     run("strip", "--remove-section=.comment", "-o", glimpse, binary)
     glimpse.chmod(0o755)
+
     for pattern, directory in FILES.items():
         sources = [path for path in OPS.glob(pattern) if "test" not in path.stem]
         if not sources:
@@ -80,6 +89,12 @@ def install_files(binary: Path, tree: Path) -> None:
         for source in sources:
             # A configuration may come to hold passwords.
             write(tree / directory / source.name, source.read_bytes(), 0o640 if directory == "etc/glimpse" else 0o644)
+
+    # These are not in /usr/share/doc, which minimal systems leave out when they install a package.
+    write(tree / "usr/share/glimpse" / notices.FILE_NAME, notices.render())
+    for source in manual.files():
+        write(tree / manual.DIRECTORY / source.relative_to(OPS.parent), source.read_bytes())
+
     for shell, path in COMPLETIONS.items():
         write(tree / path, run(glimpse, "completions", shell) + "\n")
     pages = tree / "usr/share/man/man1"
@@ -134,7 +149,11 @@ def build_rpm(build: Build, tree: Path) -> Path:
 
 
 def build_tarball(build: Build, tree: Path) -> Path:
-    name = f"glimpse-{build.version}-linux-{platform.machine()}"
+    return create_archive(build, tree, f"glimpse-{build.version}-linux-{platform.machine()}")
+
+
+def create_archive(build: Build, tree: Path, name: str) -> Path:
+    """Renames `tree` to `name`, and packs it into a tarball of that name."""
     tarball = build.output / f"{name}.tar.gz"
     tree.rename(tree.parent / name)
     options = ["--sort=name", "--owner=root:0", "--group=root:0", "-I", "gzip -1" if build.is_fast else "gzip -9"]
@@ -185,34 +204,42 @@ FORMATS: dict[str, Callable[[Build, Path], Path]] = {
 }
 
 
+def build_formats(build: Build, files: Path, formats: Iterable[str]) -> list[Path]:
+    """Builds each format from its own copy of `files`, which it makes next to that directory."""
+    return [FORMATS[name](build, shutil.copytree(files, files.parent / name / "tree")) for name in formats]
+
+
 def absolute(path: str) -> Path:
     return Path(path).absolute()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def argument_parser(description: str | None) -> argparse.ArgumentParser:
+    """Returns a parser for the options that this script shares with release.py."""
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--binary", type=absolute, required=True, help="the glimpse binary; a stripped copy is packed")
     parser.add_argument("--output", type=absolute, required=True, help="the directory for the packages")
-    parser.add_argument("--format", choices=FORMATS, action="append", help="build only this (can be repeated)")
     parser.add_argument("--revision", type=int, default=1, help="the revision of the deb and the rpm")
     parser.add_argument("--maintainer", default="Glimpse maintainers <maintainers@glimpse.invalid>")
     parser.add_argument("--image-base", type=absolute, help="keep the image's Debian packages here, and reuse them")
     parser.add_argument("--fast", action="store_true", help="compress quickly rather than well")
+    return parser
+
+
+def main() -> None:
+    parser = argument_parser(__doc__)
+    parser.add_argument("--format", choices=FORMATS, action="append", help="build only this (can be repeated)")
     options = parser.parse_args()
     formats = options.format or list(FORMATS)
     if "image" in formats and os.geteuid() != 0:
         sys.exit("error: building the image needs root; select other formats with --format")
+
     os.umask(0o022)
     options.output.mkdir(parents=True, exist_ok=True)
-    version = run(options.binary, "-V").split()[-1]
-    build = Build(version, options.revision, options.maintainer, options.output, options.image_base, options.fast)
+    build = Build.from_options(options, options.output)
     with tempfile.TemporaryDirectory(dir=build.output) as directory:
         files = Path(directory, "files")
         install_files(options.binary, files)
-        for name in dict.fromkeys(formats):
-            tree = Path(directory, name, "tree")
-            shutil.copytree(files, tree)
-            print(FORMATS[name](build, tree), flush=True)
+        print(*build_formats(build, files, dict.fromkeys(formats)), sep="\n")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from common import Packages, overlay, run
+from common import TARBALL, Packages, overlay, run
 from machine import expect
 
 CONFIGURATION = ["/etc/glimpse/edge.toml", "/etc/glimpse/glimpse.toml"]
@@ -66,7 +66,7 @@ def the_rpm_is_complete_and_installs(packages: Packages) -> None:
 
 
 def the_tarball_is_complete_and_its_binary_runs(packages: Packages) -> None:
-    tarball, tree = packages.find("*.tar.gz"), packages.directory / "tarball"
+    tarball, tree = packages.find(TARBALL), packages.directory / "tarball"
     tree.mkdir()
     expect_contents(tarball, run("tar", "-xvf", tarball, "--strip-components=1", "-C", tree))
     glimpse = tree / "usr/bin/glimpse"

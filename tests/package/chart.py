@@ -14,9 +14,8 @@ import yaml
 from common import Packages, run
 from container import USER, Container
 from machine import expect, wait_until
-from markdown import ROOT
 
-CHART = ROOT / "ops/helm/glimpse"
+CHART = "glimpse-*.tgz"
 CONFIG = "/etc/glimpse/config/glimpse.toml"
 SMALL_CACHE = '[cache]\nsize = "64MiB"\nmemory = "16MiB"\n'
 OPERATORS_SECRET = {"data": {"keystone-password": base64.b64encode(b"password")}}
@@ -27,8 +26,8 @@ Manifests = dict[tuple[str, str], Any]
 def render(packages: Packages, values: dict[str, Any]) -> Manifests:
     file = packages.directory / "values.json"
     file.write_text(json.dumps(values))
-    run(packages.helm, "lint", "--strict", CHART, "--values", file)
-    documents = yaml.safe_load_all(run(packages.helm, "template", "glimpse", CHART, "--values", file))
+    run(packages.helm, "lint", "--strict", packages.find(CHART), "--values", file)
+    documents = yaml.safe_load_all(run(packages.helm, "template", "glimpse", packages.find(CHART), "--values", file))
     manifests = {(document["kind"], document["metadata"]["name"]): document for document in documents}
     return manifests | {("Secret", "glimpse-secrets"): OPERATORS_SECRET}
 
@@ -103,7 +102,7 @@ def the_charts_default_configurations_are_valid(packages: Packages) -> None:
     expect(("StatefulSet", "glimpse") not in only_edges, "the nodes can be left out")
     own = render(packages, {"nodes": {"clusterTlsSecret": "own"}})
     expect(("Secret", "glimpse-ca") not in own, "no CA is generated beside the operator's")
-    refusal = run(packages.helm, "template", CHART, "--set", "nodes.replicas=2", code=1)
+    refusal = run(packages.helm, "template", packages.find(CHART), "--set", "nodes.replicas=2", code=1)
     expect("nodes.founders" in refusal, "fewer pods than founders are refused")
 
 

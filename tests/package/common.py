@@ -8,11 +8,14 @@ from pathlib import Path
 from machine import TIMEOUT, Failure
 from markdown import ROOT
 
+TARBALL = "*-linux-*.tar.gz"
+UNCHECKED = "advisories: their database could not be fetched"
+
 
 def run(*command: str | Path, code: int = 0, cwd: Path | None = None) -> str:
     """Returns a command's standard output, and also its standard error if the expected exit `code` is not 0."""
     done = subprocess.run(
-        command, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3 * TIMEOUT
+        command, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=6 * TIMEOUT
     )
     if done.returncode != code:
         raise Failure(f"exit code {done.returncode} of {command}:\n{done.stdout[-3000:]}{done.stderr[-3000:]}")
@@ -27,16 +30,23 @@ class Packages:
     # The directory of this run.
     directory: Path
     helm: Path
+    syft: Path
+    # The directory of the OpenStack client.
+    clients: Path
 
-    def build(self, *options: str | Path, output: str = "packages") -> None:
+    def build(self, *options: str | Path, output: str, script: str = "build.py", code: int = 0) -> str:
         paths = ["--binary", self.binary, "--output", self.directory / output, "--image-base", self.cache / "base"]
-        run(sys.executable, ROOT / "ops/package/build.py", "--fast", *paths, *options)
+        return run(sys.executable, ROOT / "ops/package" / script, "--fast", *paths, *options, code=code)
 
-    def build_release(self, commit: str, binary: Path) -> None:
+    def release(self, *options: str, output: str = "packages", code: int = 0) -> str:
+        tools = ["--helm", self.helm, "--syft", self.syft]
+        return self.build(*tools, "--unchecked", UNCHECKED, *options, output=output, script="release.py", code=code)
+
+    def build_released_deb(self, commit: str, binary: Path) -> None:
         """Builds the deb of a release, with that release's own scripts, units and configuration files."""
         source, archive = self.directory / "release-source", self.directory / "release-source.tar"
         source.mkdir()
-        run("git", "archive", "--output", archive, commit, "ops", "LICENSE", cwd=ROOT)
+        run("git", "archive", "--output", archive, commit, cwd=ROOT)
         run("tar", "-xf", archive, cwd=source)
         options = ["--fast", "--format", "deb", "--binary", binary, "--output", self.directory / "release"]
         run(sys.executable, source / "ops/package/build.py", *options)

@@ -1,4 +1,4 @@
-"""Stage `package`: builds the packages, and tests them and the Helm chart. Needs root, and tests/manual in PYTHONPATH.
+"""Stage `package`: writes the files of a release and tests them. Needs root, and tests/manual in PYTHONPATH.
 
 The tests run as the first process of new PID, mount and network namespaces, so they reach no other host, and their
 processes, mounts and links disappear when they end.
@@ -17,8 +17,10 @@ from pathlib import Path
 
 import archives
 import chart
+import contents
 import image
 import service
+import tour
 from common import Packages, run
 from markdown import ROOT
 
@@ -26,11 +28,21 @@ Test = Callable[[Packages], None]
 
 # The groups run in parallel, and the tests of a group in order.
 GROUPS: list[list[Test]] = [
-    [service.the_deb_installs_serves_upgrades_and_keeps_its_data],
-    [archives.the_deb_is_complete_and_passes_lintian],
+    [
+        service.the_deb_installs_serves_upgrades_and_keeps_its_data,
+        tour.the_tour_works_with_the_deb,
+        tour.the_tour_works_with_the_tarball_without_root,
+    ],
+    [
+        archives.the_deb_is_complete_and_passes_lintian,
+        contents.the_release_has_every_file_with_its_checksum,
+        contents.the_sbom_and_the_notices_cover_what_the_binary_links,
+        contents.a_failed_release_leaves_nothing_and_replaces_nothing,
+    ],
     [
         archives.the_rpm_is_complete_and_installs,
         archives.the_tarball_is_complete_and_its_binary_runs,
+        contents.every_package_has_the_manual_and_the_notices,
         image.the_image_starts_without_kolla_and_converts,
         image.the_image_follows_kollas_convention,
         image.kolla_files_and_cas_last_as_long_as_their_entries,
@@ -72,6 +84,8 @@ def main() -> int:
     for option, meaning in (
         ("--binary", "the glimpse binary"),
         ("--helm", "the helm binary"),
+        ("--syft", "the syft binary"),
+        ("--clients", "the bin directory of a virtual environment with the OpenStack client"),
         ("--dir", "a directory on a disk, in which the Debian trees are kept"),
     ):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
@@ -80,20 +94,21 @@ def main() -> int:
     parser.add_argument("--only", default="", help="run only the tests whose names contain this")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    tools = options.helm, options.syft, options.clients
     os.umask(0o022)
     if options.release:
         GROUPS[0].append(service.the_deb_upgrades_the_last_release)
     if options.inside:
-        return run_inside(Packages(options.binary, options.dir, options.inside, options.helm), options.only)
+        return run_inside(Packages(options.binary, options.dir, options.inside, *tools), options.only)
 
     with ThreadPoolExecutor() as pool:
         trees = {"debian": "tests/package/root.sh", "base": "ops/package/image/base.sh"}
         list(pool.map(lambda tree: subprocess.run([ROOT / trees[tree], options.dir / tree], check=True), trees))
     with tempfile.TemporaryDirectory(dir=options.dir) as directory:
-        packages = Packages(options.binary, options.dir, Path(directory), options.helm)
-        packages.build()
+        packages = Packages(options.binary, options.dir, Path(directory), *tools)
+        packages.release()
         if options.release:
-            packages.build_release(options.release, options.release_binary)
+            packages.build_released_deb(options.release, options.release_binary)
         command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--pid", "--kill-child", "--mount-proc", "--net"]
         return subprocess.run([*command, sys.executable, "-B", *sys.argv, "--inside", directory]).returncode
 

@@ -23,6 +23,7 @@ mod openapi;
 mod package;
 mod pgo;
 mod public_api;
+mod release;
 mod released;
 mod runner;
 mod rust_tests;
@@ -110,6 +111,8 @@ enum Task {
     Bench(Bench),
     /// Build the deb, the rpm, the tarball and the container image
     Package(package::Package),
+    /// Build all files of a release, if every stage has passed at this commit
+    Release(release::Release),
     /// Build the binary with profile-guided optimization, and print its path
     ///
     /// The measured gain over `dist` is under 10 %. Code that the workload does not run is optimized for size and may
@@ -206,6 +209,7 @@ fn main() -> ExitCode {
             .map(|()| true),
         Task::Bench(options) => bench(&options),
         Task::Package(options) => package::build(&options).map(|()| true),
+        Task::Release(options) => release::build(&options).map(|()| true),
         Task::Pgo(options) => pgo::build(&options).map(|()| true),
         Task::PublicApi(options) => public_api::write(&options).map(|()| true),
     };

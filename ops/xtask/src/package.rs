@@ -28,16 +28,21 @@ const BUILD_PROGRAMS: [(&str, &str, &str); 6] = [
     ("image", "umoci", "umoci"),
 ];
 
+/// The further programs that a release needs, each with its conda-forge package.
+const CONDA_PROGRAMS: [(&str, &str); 2] =
+    [("helm", "kubernetes-helm=4.2.0"), ("syft", "syft=1.44.0")];
+
 /// The further programs that the stage needs, each with its Debian package.
-const TEST_PROGRAMS: [(&str, &str); 8] = [
+const TEST_PROGRAMS: [(&str, &str); 9] = [
+    ("curl", "curl"),
     ("debootstrap", "debootstrap"),
     ("eatmydata", "eatmydata"),
     ("ip", "iproute2"),
     ("lintian", "lintian"),
     ("pgrep", "procps"),
-    ("qemu-img", "qemu-utils"),
     ("runc", "runc"),
     ("systemd-nspawn", "systemd-container"),
+    ("xxd", "xxd"),
 ];
 
 #[derive(Args)]
@@ -89,30 +94,48 @@ pub(crate) fn build(options: &Package) -> Result<()> {
     command::run(&mut script)
 }
 
-/// Packs the debug binary in every format, and tests the packages and the Helm chart.
+/// Installs the tools that a release needs, and passes those that are not on the `PATH` to `script` as options.
+pub(crate) fn add_release_tools(workspace: &Workspace, script: &mut Command) -> Result<()> {
+    for (_, program, package) in BUILD_PROGRAMS {
+        tools::ensure_program(program, package)?;
+    }
+    for (program, package) in CONDA_PROGRAMS {
+        let conda =
+            consumers::install_conda_packages(workspace, &format!("conda-{program}"), &[package])?;
+        script.arg(format!("--{program}"));
+        script.arg(conda.join("bin").join(program));
+    }
+    Ok(())
+}
+
+/// Writes the files of a release from the debug binary, and tests them.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    if !tools::can_mount_fuse() || !command::succeeds(Command::new("micromamba").arg("--version")) {
+    if !tools::can_mount_fuse() || !tools::has_micromamba() {
         let reason = "it needs root, FUSE, and micromamba on the PATH";
         return Ok(Outcome::gap("package", reason));
     }
-    let for_building = BUILD_PROGRAMS.map(|(_, program, package)| (program, package));
-    for (program, package) in for_building.into_iter().chain(TEST_PROGRAMS) {
+
+    for (program, package) in TEST_PROGRAMS {
         tools::ensure_program(program, package)?;
     }
-    let helm =
-        consumers::install_conda_packages(workspace, "conda-helm", &["kubernetes-helm=4.2.0"])?;
     let venv = tools::venv_from(
         workspace,
         Path::new("python3"),
         "venv-package",
         &["pyyaml==6.0.3"],
     )?;
+
     let mut tests = Command::new(venv.join("bin/python"));
     tests.arg("-B").arg(workspace.path("tests/package/run.py"));
     tests.arg("--binary").arg(workspace.binary());
-    tests.arg("--helm").arg(helm.join("bin/helm"));
+    add_release_tools(workspace, &mut tests)?;
+    tests
+        .arg("--clients")
+        .arg(tools::ensure_clients(workspace)?);
     tests.arg("--dir").arg(workspace.folder("tools/package")?);
     tests.env("PYTHONPATH", workspace.path("tests/manual"));
+    tests.env("PATH", tools::ensure_qemu(workspace)?);
+
     // Without the release's commit, only the upgrade is left out.
     let outcome = upgrade::with_binary(workspace, upgrade::LAST_RELEASE, |before| {
         tests.args(["--release", upgrade::LAST_RELEASE]);
