@@ -277,8 +277,8 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "package",
         description: "the deb under systemd, the rpm, the tarball, the container image and the Helm chart",
         kind: Kind::Servers,
-        seconds: 240,
-        setup_seconds: 740,
+        seconds: 360,
+        setup_seconds: 620,
         run: crate::package::run,
     },
     Stage {
