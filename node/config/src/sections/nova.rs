@@ -91,16 +91,21 @@ impl NovaConfig {
     /// Takes the keys that the operator has not set from Nova's configuration. A login, a rule or `nova_config` thereby
     /// turns the section on. Files that cannot be read change nothing here: the warnings and the edge report them.
     pub(crate) fn fill_defaults_from_nova_conf(&mut self, is_set: impl Fn(&str) -> bool) {
-        // Release a56125f0 ignores a section without a path or rules, so its invalid keys must not stop the edge.
-        let is_implied = self.credentials.is_some() || is_set("nova_config");
-        let is_wanted = self.instances_path.is_some()
-            || !self.images.is_empty()
-            || (is_implied && self.problems().is_empty());
+        let is_explicit = self.instances_path.is_some() || !self.images.is_empty();
+        let is_wanted = is_explicit || self.credentials.is_some() || is_set("nova_config");
         let file = self.nova_config.as_deref().filter(|_| is_wanted);
         let Some(Ok(nova)) = file.map(NovaSettings::read) else {
             return;
         };
+
+        // Release a56125f0 ignores a section without a path or rules, so its invalid keys must not stop the edge. Once
+        // an edge has used Nova's directory, guests may depend on the section, and they are errors.
         let path = nova.instances_path;
+        let is_unused = matches!(std::fs::exists(format!("{path}/.glimpse")), Ok(false));
+        if !is_explicit && is_unused && !self.problems().is_empty() {
+            return;
+        }
+
         if !is_set("instances_path") && path.starts_with('/') && !path.contains('$') {
             self.instances_path = Some(path.into());
         }

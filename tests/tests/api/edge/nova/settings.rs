@@ -163,5 +163,10 @@ async fn invalid_section_without_path_or_rules_stays_off() {
         assert!(check.contains(&format!("warning  {key}")), "{check}");
         assert!(!check.contains("fills Nova's image cache"), "{check}");
         assert!(!nova.path("instances/.glimpse").exists());
+
+        // Guests may depend on a section that has been in use.
+        std::fs::create_dir_all(nova.path("instances/.glimpse")).unwrap();
+        let check = edge.command(&["check"]).await.stdout;
+        assert!(check.contains(&format!("error    {key}")), "{check}");
     }
 }
