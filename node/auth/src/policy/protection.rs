@@ -180,7 +180,6 @@ fn parse_property_protection_sections(
 /// Makes each indented line that only lists names continue the value above it, as release a56125f0 reads it. The parser
 /// would reject such a line unless it is indented further than its key.
 fn indent_continued_names(text: &str) -> String {
-    // A name may contain a colon, as in `key-manager:creator`, but a misspelled entry must stay an error.
     let is_name = |name: &str| {
         let is_entry = name
             .split_once(':')
@@ -189,12 +188,19 @@ fn indent_continued_names(text: &str) -> String {
     };
     let mut indented = String::new();
     let mut last_indent = 0;
+    let mut follows_comma = false;
     for line in text.lines() {
         let content = line.trim_start();
         let indent = line.len() - content.len();
-        if indent > 0 && content.split(',').map(str::trim).all(is_name) {
+        // A name may contain a colon, as in `key-manager:creator`, but a misspelled entry must stay an error.
+        let may_continue = indent > 0 && (follows_comma || !content.contains(':'));
+        let is_blank_or_comment = content.is_empty() || content.starts_with(['#', ';']);
+        if !is_blank_or_comment {
+            follows_comma = content.trim_end().ends_with(',');
+        }
+        if may_continue && content.split(',').map(str::trim).all(is_name) {
             indented.push_str(&" ".repeat(last_indent));
-        } else if !content.is_empty() && !content.starts_with(['#', ';']) {
+        } else if !is_blank_or_comment {
             last_indent = indent;
         }
         indented.extend([line, "\n"]);

@@ -190,7 +190,7 @@ fn indented_entries_are_not_taken_for_names() {
     let (_dir, policy) = protected_policy(&format!("{start}  Read:x\n"), RuleFormat::Roles);
     let member = caller("p", &["member"]);
     assert!(!policy.unwrap().may(Action::Read, "x", &member));
-    for mistake in ["raed=x", "raed: x", "read x"] {
+    for mistake in ["raed=x", "raed:x", "raed: x", "read x"] {
         let (_dir, policy) = protected_policy(&format!("{start}  {mistake}\n"), RuleFormat::Roles);
         assert!(policy.is_err(), "{mistake}");
     }
