@@ -44,8 +44,10 @@ const RATIO_FREE_BYTES: u64 = 64 << 20;
 /// Maximum nesting of compression and archives. This is enough for a compressed disk in a compressed tar archive.
 const MAX_LAYERS: usize = 3;
 
-/// Lets one import at a time have several large decoders. Every other import has at most one, and two small ones.
+/// Lets one file at a time have several large decoders. Every other file has at most one, and two small ones.
 static SEVERAL_LARGE_DECODERS: Semaphore = Semaphore::const_new(1);
+/// The same for the content codings of downloads. It is separate, so that no file waits for a slow server.
+static SEVERAL_LARGE_CODINGS: Semaphore = Semaphore::const_new(1);
 
 /// Receives data piece by piece from the thread that reads or decompresses it. An error is the last item, and is a
 /// message for the user.
@@ -95,7 +97,7 @@ pub(super) fn decode_content_encoding<'a>(
 
     // A body cannot be read again, so the limits are chosen before it is known what the data needs.
     let is_nested = codecs.iter().filter(|it| it.has_large_window()).count() > 1;
-    let permit = is_nested.then(|| SEVERAL_LARGE_DECODERS.try_acquire());
+    let permit = is_nested.then(|| SEVERAL_LARGE_CODINGS.try_acquire());
     let memory = match &permit {
         None | Some(Ok(_)) => Memory::Large,
         Some(Err(_)) => Memory::Small,

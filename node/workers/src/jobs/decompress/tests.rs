@@ -235,17 +235,22 @@ async fn nested_large_windows_are_expanded_one_at_a_time() {
     let codecs = [Codec::Zstd; 2];
     assert_eq!(decode_bytes(&nested, &codecs).await.unwrap(), b"disk");
 
-    // While a download has the permit, only data that needs it is held up.
+    // A slow download limits other downloads, but holds up no file.
     let download = decode_content_encoding(stream::pending().boxed(), &codecs, 1100);
     let error = decode_bytes(&nested, &codecs).await.unwrap_err();
     assert!(error.contains("at most --long=26"), "{error}");
+    assert_eq!(expand_bytes(&nested).await.unwrap(), b"disk");
+    drop(download);
+
+    // While a file has the permit, only files that need it wait.
+    let permit = super::SEVERAL_LARGE_DECODERS.acquire().await.unwrap();
     for data in [zst(&zstd_with_window(26)), gzip(&zstd_with_window(28))] {
         assert_eq!(expand_bytes(&data).await.unwrap(), b"disk");
     }
     let mut waiting = Box::pin(expand_bytes(&nested));
     let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
     assert!(early.is_err());
-    drop(download);
+    drop(permit);
     assert_eq!(waiting.await.unwrap(), b"disk");
 
     // The large window comes after the first piece has been sent.
