@@ -37,6 +37,8 @@ pub(super) struct Client {
     pub(super) settings: Settings,
     /// Allows one free-space query at a time, so that unresponsive Ceph monitors block only one thread.
     pub(super) measuring: Arc<Semaphore>,
+    /// Allows one task at a time to free the images in the trash.
+    pub(super) emptying_trash: Arc<Semaphore>,
     limiter: BlockingLimiter,
     connected: Mutex<Arc<ConnectAttempt>>,
     /// The cluster's ID, set by the first connection.
@@ -51,13 +53,14 @@ pub(super) struct Session {
     limiter: BlockingLimiter,
     timeout: Duration,
     /// Set once this connection has to be replaced.
-    failed: OnceLock<()>,
+    pub(super) failed: OnceLock<()>,
 }
 
 impl Client {
     pub(super) fn new(config: Config, settings: Settings) -> Self {
         Self {
             limiter: BlockingLimiter::new(settings.threads, None),
+            emptying_trash: Arc::new(Semaphore::new(1)),
             config,
             settings,
             measuring: Arc::new(Semaphore::new(1)),

@@ -208,13 +208,20 @@ impl Store for RbdStore {
     /// Finishes the removal of images whose clones are gone. Ceph does that itself only if the client that removes the
     /// last clone may write to this pool. No upload is removed, so the result is 0.
     async fn remove_unfinished(&self) -> Result<u64> {
+        let Ok(permit) = Arc::clone(&self.0.emptying_trash).try_acquire_owned() else {
+            return Ok(0);
+        };
         let session = self.0.get_or_connect().await?;
         let ids = session
             .run_blocking(|pool| pool.list_removed_parents())
             .await?;
         // Continue in the background, because a full trash takes longer than the store's timeout.
         tokio::spawn(async move {
+            let _permit = permit;
             for id in ids {
+                if session.failed.get().is_some() {
+                    return;
+                }
                 let freed = session.run_blocking(move |pool| images::free_if_unused(pool, &id));
                 if let Err(error) = freed.await {
                     tracing::warn!(%error, "cannot free a deleted image in the RBD trash");
