@@ -82,6 +82,13 @@ fn format_config_check_report(report: &CheckReport<'_>) -> String {
             path.display()
         );
     }
+    if report
+        .config
+        .is_some_and(glimpse_data::upload::waives_new_data_checks)
+    {
+        text +=
+            "note     image_format: both waivers are set, so the node accepts truncated disks\n";
+    }
     for problem in &report.problems {
         text += &format!("error    {problem}\n");
     }

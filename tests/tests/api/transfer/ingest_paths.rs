@@ -258,6 +258,8 @@ async fn every_ingest_path_rejects_truncated_files() {
 #[tokio::test]
 async fn both_waivers_admit_truncated_files_but_no_backing_file() {
     let node = start(Setup::with_both_waivers).await;
+    let check = node.command_ok(&["check"]).await;
+    assert!(check.contains("accepts truncated disks"), "{check}");
     let client = node.client();
     let cut = Bytes::from(samples::iso()).slice(..60_000);
     for method in INGEST_PATHS {
