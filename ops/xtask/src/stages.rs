@@ -274,12 +274,20 @@ pub(crate) const STAGES: &[Stage] = &[
         run: manual::run,
     },
     Stage {
-        name: "package",
+        name: "package-files",
         description: "the deb under systemd, the rpm, the tarball, the container image and the Helm chart",
         kind: Kind::Servers,
         seconds: 360,
-        setup_seconds: 620,
-        run: crate::package::run,
+        setup_seconds: 400,
+        run: crate::package::run_files_stage,
+    },
+    Stage {
+        name: "package-upgrade",
+        description: "an upgrade of the last release's deb under systemd",
+        kind: Kind::Servers,
+        seconds: 100,
+        setup_seconds: 740,
+        run: crate::package::run_upgrade_stage,
     },
     Stage {
         name: "monitoring",
