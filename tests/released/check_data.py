@@ -3,20 +3,33 @@
 import argparse
 import shutil
 import sys
-import time
 
 import dataset
 import ports
 from dataset import DATA, ID, IMAGE, UPLOAD_OFFSET
-from expectations import expect_data, expect_durable_write, expect_new_image, expect_responses, is_download
+from expectations import (
+    expect_data,
+    expect_durable_write,
+    expect_new_image,
+    expect_responses,
+    is_download,
+    require_later_clock,
+)
 from fixture_backups import check_restored, check_scheduled
+from fixture_catalog import check_catalog
+from fixture_checksums import check_checksums
 from fixture_joined import check_joined
 from fixture_notifications import check_notifications
 from fixture_nova import check_nova, check_nova_rebooted
-from fixture_retained import check_held, check_quarantine
+from fixture_qcow2 import check_qcow2
+from fixture_retained import check_held, check_project_holds, check_quarantine
+from fixture_rights import check_rights
+from fixture_swift import check_swift
+from fixture_temp_urls import check_temp_urls
+from fixture_usage import check_usage
 from nodes import Node, poll, send, start_cluster, wait_until
 from queries import EDGE_QUERIES, observe
-from releases import all_releases
+from releases import Release, all_releases
 from results import Results
 from sandbox import open_sandbox
 
@@ -105,14 +118,7 @@ def check_cluster(results, sandbox, fixture):
     expect_data(results, third, *expect_new_image(results, second))
 
 
-def expect_offline_service(results, edge, recorded_at):
-    if time.time() <= recorded_at:
-        date = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(recorded_at))
-        results.fail(
-            f"the offline checks cannot run: the system clock is earlier than the fixture ({date}), "
-            "and an edge discards its cached authorizations when the clock goes back. Correct the clock."
-        )
-        return
+def expect_offline_service(results, edge):
     edge.wait_for("the edge reports that it is offline", lambda: b"\nedge_offline 1" in edge.admin("/metrics").body)
     expect_responses(results, edge, "edge")
     refused = edge.request("GET", IMAGE["plain"] + "/file", user="bob")
@@ -121,12 +127,13 @@ def expect_offline_service(results, edge, recorded_at):
 
 def check_edge(results, sandbox, fixture):
     sandbox.release.unpack(fixture)
-    recorded_at = (sandbox.root / "edge/data/edge/RIGHTS").stat().st_mtime
+    edge = Node(sandbox, fixture, "edge.toml")
+    require_later_clock(edge)
     with ports.bind(ports.UPSTREAM_PORT):
-        edge = Node(sandbox, fixture, "edge.toml").start()
+        edge.start()
         shown = edge.run("edge", "bootset", "show", ID["plain"], "--config", edge.config, check=False)
         results.expect(f"the exit code of `edge bootset show` {shown.stderr.strip()}", 0, shown.returncode)
-        expect_offline_service(results, edge, recorded_at)
+        expect_offline_service(results, edge)
         edge.stop()
     sandbox.release.unpack("stopped")
     Node(sandbox, "stopped", port=ports.UPSTREAM_PORT).start()
@@ -156,7 +163,7 @@ FIRST_CHECKS = {
     "edge": check_edge,
     "dump": check_dump,
 }
-CHECKS = FIRST_CHECKS | {
+SECOND_CHECKS = FIRST_CHECKS | {
     "admin-token": check_admin_token,
     "joined": check_joined,
     "held": check_held,
@@ -167,19 +174,31 @@ CHECKS = FIRST_CHECKS | {
     "nova": check_nova,
     "nova-rebooted": check_nova_rebooted,
 }
+CHECKS = SECOND_CHECKS | {
+    "usage": check_usage,
+    "project-holds": check_project_holds,
+    "catalog": check_catalog,
+    "checksums": check_checksums,
+    "temp-urls": check_temp_urls,
+    "rights": check_rights,
+    "qcow2": check_qcow2,
+    "qcow2-rebooted": check_qcow2,
+    "swift": check_swift,
+}
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
-OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS}
+OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS, "a56125f0": SECOND_CHECKS}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--binary", required=True, metavar="PATH", help="the glimpse binary to check")
+    parser.add_argument("--release", choices=[one.name for one in all_releases()], help="default: all")
     parser.add_argument("fixtures", nargs="*", metavar="FIXTURE", help=f"any of {', '.join(CHECKS)}; default: all")
     arguments = parser.parse_args()
     if unknown := [fixture for fixture in arguments.fixtures if fixture not in CHECKS]:
         parser.error(f"unknown fixture {unknown[0]}; choose from {', '.join(CHECKS)}")
     results = Results()
-    for release in all_releases():
+    for release in [Release(arguments.release)] if arguments.release else all_releases():
         available = OLDER_RELEASES.get(release.name, CHECKS)
         for fixture in arguments.fixtures or available:
             if fixture not in available:

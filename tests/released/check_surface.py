@@ -8,6 +8,7 @@ from functools import partial
 import surface_cli
 import surface_cluster
 import surface_config
+import surface_daily
 import surface_edge
 import surface_http
 import surface_logs
@@ -38,10 +39,16 @@ SHARED_COLLECTORS = {
         surface_registry.collect_migration,
         surface_edge.collect_site,
         surface_edge.collect_nova,
+        surface_daily.collect_daily_commands,
+        surface_daily.collect_catalog,
     ],
     "hidden-flags.json": [surface_cli.collect_hidden_flags],
     "config-values.json": [surface_config.collect_values, surface_renamed.collect_renamed_keys],
-    "admin-routes.json": [surface_http.collect_admin_routes, surface_http.collect_token_errors],
+    "admin-routes.json": [
+        surface_http.collect_admin_routes,
+        surface_http.collect_token_errors,
+        surface_http.collect_hold_routes,
+    ],
     "log-targets.json": [
         surface_logs.verify_controls,
         surface_logs.collect_known_targets,

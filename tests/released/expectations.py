@@ -1,5 +1,7 @@
 """Checks that several fixtures share: recorded responses, image data and new writes."""
 
+import time
+
 import dataset
 from queries import observe, sha256
 from results import StepError
@@ -7,6 +9,17 @@ from results import StepError
 
 def is_download(query):
     return "/file" in query
+
+
+def require_later_clock(edge):
+    """Call this before an unpacked edge starts."""
+    recorded_at = (edge.folder / "data/edge/RIGHTS").stat().st_mtime
+    if time.time() <= recorded_at:
+        date = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(recorded_at))
+        raise StepError(
+            f"the system clock is earlier than the fixture ({date}), "
+            "and an edge discards its cached authorizations when the clock goes back. Correct the clock."
+        )
 
 
 def expect_responses(results, node, fixture, selected=lambda query: True):

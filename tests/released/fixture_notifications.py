@@ -3,9 +3,7 @@
 import base64
 import contextlib
 import hmac
-import http.server
 import json
-import threading
 import tomllib
 from pathlib import Path
 
@@ -13,33 +11,24 @@ import dataset
 import ports
 from dataset import IMAGE
 from expectations import expect_new_image
+from mock_http import serve
 from nodes import Node, poll
 from results import StepError
 
 WEBHOOKS = ("all", "some")
 
 
-class Receiver(http.server.BaseHTTPRequestHandler):
-    def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        self.server.requests[self.path.removeprefix("/")].append((self.headers, body))
-        self.send_response(204)
-        self.end_headers()
-
-    def log_message(self, *_):
-        """Keeps the requests out of the output."""
-
-
 @contextlib.contextmanager
 def receive():
     """Runs the webhooks, and yields the growing list of headers and bodies that each has received."""
-    with http.server.ThreadingHTTPServer(("127.0.0.1", ports.WEBHOOK_PORT), Receiver) as server:
-        server.requests = {name: [] for name in WEBHOOKS}
-        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
-        try:
-            yield server.requests
-        finally:
-            server.shutdown()
+    requests = {name: [] for name in WEBHOOKS}
+
+    def respond(request):
+        requests[request.path.removeprefix("/")].append((request.headers, request.body))
+        return 204, {}, b""
+
+    with serve(respond, ports.WEBHOOK_PORT):
+        yield requests
 
 
 def backlogs(node):

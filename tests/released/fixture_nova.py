@@ -74,6 +74,15 @@ def expect_entry(results, host, name):
     results.expect(f"the file of image {name} in Nova's cache", sha256(DATA[name]), sha256(data))
 
 
+def expect_present_chunks(results, host, image_id, data):
+    expected = [sha256(data[index * MIB :][:MIB]) for index in PRESENT_CHUNKS]
+    chunks = host.read_chunks(image_id, PRESENT_CHUNKS)
+    results.expect(f"the present chunks of image {image_id}", expected, [sha256(chunk) for chunk in chunks])
+    results.expect(f"the chunk map of image {image_id}", PRESENT_CHUNKS, host.listed_chunks(image_id))
+    target = f"../.glimpse/view/{host.backing_file(image_id).name}"
+    results.expect(f"the link to image {image_id}", target, str(host.entry(image_id).readlink()))
+
+
 def expect_offline_reads(results, host):
     """Without the upstream and the chunk cache, only the recorded files can supply the data."""
     host.edge.wait_for("the edge has looked at its files", host.states)
@@ -84,12 +93,7 @@ def expect_offline_reads(results, host):
     last = host.read_chunks(ID["completed"], [5])
     results.expect("a guest can still read the completed image", [DATA["completed"][5 * MIB :]], last)
     for name in HALF_FILLED:
-        expected = [sha256(DATA[name][index * MIB :][:MIB]) for index in PRESENT_CHUNKS]
-        chunks = host.read_chunks(ID[name], PRESENT_CHUNKS)
-        results.expect(f"the present chunks of image {name}", expected, [sha256(chunk) for chunk in chunks])
-        results.expect(f"the chunk map of image {name}", PRESENT_CHUNKS, host.listed_chunks(ID[name]))
-        target = f"../.glimpse/view/{host.backing_file(ID[name]).name}"
-        results.expect(f"the link to image {name}", target, str(host.entry(ID[name]).readlink()))
+        expect_present_chunks(results, host, ID[name], DATA[name])
 
 
 def check_host(results, sandbox, boot_id):

@@ -1,4 +1,4 @@
-"""Records and checks data that no image refers to, but that the reaper must keep: `held` and `quarantine`."""
+"""Records and checks data that no image refers to, but that the reaper must keep: holds and the quarantine."""
 
 import hashlib
 import re
@@ -14,6 +14,7 @@ from queries import sha256
 # One chunk that does not compress, because Python cannot decode a compressed frame.
 HELD_DATA = hashlib.shake_256(b"held").digest(20_000)
 PLAIN_FRAME = 0
+HELD_RESPONSE = {"status": 200, "sha256": sha256(struct.pack("<IBI", 0, PLAIN_FRAME, len(HELD_DATA)) + HELD_DATA)}
 # The folder of the data directory in which each image has a quarantined object.
 QUARANTINED = {"plain": "images", "staged": "staging"}
 
@@ -34,11 +35,11 @@ def record_held(sandbox):
     node = Node(sandbox, "held", "retained.toml").start()
     dataset.add_image(node, "deleted", "admin", upload=False, visibility="public")
     node.call("PUT", IMAGE["deleted"] + "/file", HELD_DATA, headers=dataset.OCTET_STREAM)
-    hold = node.call("POST", IMAGE["deleted"] + "/glimpse/v1/hold", user="bob")
+    token = take_hold(node, "bob")
     node.call("DELETE", IMAGE["deleted"])
     wait_for_reaper(node)
     node.stop()
-    sandbox.release.save("expected/held.json", {"token": hold["token"]})
+    sandbox.release.save("expected/held.json", {"token": token})
     sandbox.release.pack("held")
 
 
@@ -57,8 +58,7 @@ def check_held(results, sandbox, fixture):
     shutil.rmtree(node.folder / "data/cache")
     wait_for_reaper(node.start())
     results.expect("the image is deleted", 404, node.request("GET", IMAGE["deleted"]).status)
-    frame = struct.pack("<IBI", 0, PLAIN_FRAME, len(HELD_DATA)) + HELD_DATA
-    results.expect("the held data", {"status": 200, "sha256": sha256(frame)}, read_held_chunk(node, token))
+    results.expect("the held data", HELD_RESPONSE, read_held_chunk(node, token))
     results.expect("another token is refused", {"status": 403}, read_held_chunk(node, token[::-1]))
     expect_new_image(results, node)
     node.stop()
@@ -67,6 +67,36 @@ def check_held(results, sandbox, fixture):
     Node(sandbox, fixture, "retained.toml", API__HOLD_TTL="0s", WORKERS__REAPER__ORPHAN_GRACE="1h").start()
     file = node.folder / "data/images" / ID["deleted"]
     results.expect("the data is deleted when the hold ends", True, poll(lambda: not file.exists()))
+
+
+def take_hold(node, user):
+    return node.call("POST", IMAGE["deleted"] + "/glimpse/v1/hold", user=user)["token"]
+
+
+def record_project_holds(sandbox):
+    node = Node(sandbox, "project-holds", "retained.toml", WORKERS__REAPER__ORPHAN_GRACE="1h").start()
+    dataset.add_image(node, "deleted", "admin", upload=False, visibility="public")
+    node.call("PUT", IMAGE["deleted"] + "/file", HELD_DATA, headers=dataset.OCTET_STREAM)
+    tokens = {user: take_hold(node, user) for user in ("alice", "bob")}
+    sandbox.release.save("expected/project-holds.json", {"tokens": tokens, "list": node.run_json("hold", "list")})
+    node.stop()
+    sandbox.release.pack("project-holds")
+
+
+def check_project_holds(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    recorded = sandbox.release.load("expected/project-holds.json")
+    tokens = recorded["tokens"]
+    node = Node(sandbox, fixture, "retained.toml").start()
+    results.expect("the list of holds", recorded["list"], node.run_json("hold", "list"))
+    results.expect("each project keeps its token", tokens, {user: take_hold(node, user) for user in tokens})
+    results.expect("another project gets its own", False, take_hold(node, "carol") in tokens.values())
+
+    node.call("DELETE", IMAGE["deleted"])
+    for user, token in tokens.items():
+        results.expect(f"the data that {user} holds", HELD_RESPONSE, read_held_chunk(node, token))
+    results.expect("`hold end`", {"ended": 3}, node.run_json("hold", "end", ID["deleted"]))
+    results.expect("an ended hold is refused", {"status": 403}, read_held_chunk(node, tokens["bob"]))
 
 
 def list_quarantined(node):

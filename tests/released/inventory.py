@@ -49,7 +49,9 @@ def json_paths(value, path=""):
         for key, item in value.items():
             child = path + "." + re.sub(r"^[0-9a-f-]{36}$", "ID", key)
             yield child
-            yield from json_paths(item, child)
+            # The commit is null in a build without git.
+            if not (key == "commit" and isinstance(item, str)):
+                yield from json_paths(item, child)
     elif isinstance(value, list):
         for item in value:
             yield from json_paths(item, path + "[]")

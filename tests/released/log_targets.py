@@ -45,6 +45,7 @@ TRIGGERS = {
     "glimpse_data::peers": None,
     "glimpse_data::stores": basic.use_unreachable_store,
     "glimpse_data::upload": basic.use_unreachable_store,
+    "glimpse_data::usage": features.start_with_damaged_usage,
     "glimpse_edge": basic.start_offline_edge,
     "glimpse_edge::account": peers.log_in_for_nova,
     "glimpse_edge::authorization": peers.break_event_stream,

@@ -66,6 +66,12 @@ def block_admin_token(sandbox, **settings):
     return Node(sandbox, "stopped", **settings).start()
 
 
+def start_with_damaged_usage(sandbox, **settings):
+    sandbox.release.unpack("stopped")
+    (sandbox.root / "stopped/data/USAGE").write_text("damaged")
+    return Node(sandbox, "stopped", **settings).start()
+
+
 def use_missing_notify_socket(sandbox, **settings):
     node = Node(sandbox, "node", **settings)
     node.env["NOTIFY_SOCKET"] = str(sandbox.root / "missing.socket")

@@ -128,8 +128,8 @@ class Node:
     def kill(self):
         kill(self.process)
 
-    def admin(self, path, method="GET"):
-        token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if method == "POST" else None
+    def admin(self, path, method="GET", with_token=False):
+        token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if with_token or method == "POST" else None
         headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
         return send(self.admin_port, method, path, headers=headers)
 

@@ -9,6 +9,9 @@ from results import StepError
 CLUSTER_PORTS = (28841, 28842, 28843)
 UPSTREAM_PORT = 28844
 WEBHOOK_PORT = 28845
+MIRROR_PORT = 28846
+# The first of five ports of the real Swift, which only a recording starts.
+SWIFT_PORT = 28847
 
 
 def bind(port):

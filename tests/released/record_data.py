@@ -3,10 +3,17 @@
 import dataset
 from dataset import DATA, ID
 from fixture_backups import record_restored, record_scheduled
+from fixture_catalog import record_catalog
+from fixture_checksums import record_checksums
 from fixture_joined import record_joined
 from fixture_notifications import record_notifications
 from fixture_nova import record_nova
-from fixture_retained import record_held, record_quarantine
+from fixture_qcow2 import record_qcow2
+from fixture_retained import record_held, record_project_holds, record_quarantine
+from fixture_rights import record_rights
+from fixture_swift import record_swift
+from fixture_temp_urls import record_temp_urls
+from fixture_usage import record_usage
 from nodes import Node, start_cluster, wait_until
 from ports import UPSTREAM_PORT
 from queries import EDGE_QUERIES, observe, observe_all
@@ -89,9 +96,12 @@ def record_cluster(sandbox):
     sandbox.release.pack("cluster")
 
 
-# The fixture for Nova comes first, so that a machine without FUSE fails early.
+# The fixtures that need FUSE or other programs come first, so that a machine without them fails early.
 RECORDERS = (
     record_nova,
+    record_qcow2,
+    record_swift,
+    record_catalog,
     record_killed,
     record_stopped,
     record_sqlite,
@@ -102,6 +112,11 @@ RECORDERS = (
     record_notifications,
     record_scheduled,
     record_restored,
+    record_usage,
+    record_project_holds,
+    record_checksums,
+    record_temp_urls,
+    record_rights,
 )
 
 

@@ -49,7 +49,8 @@ def collect_membership(sandbox, inventory):
     add_output(inventory, first, "cluster promote node-2" + CONFIG)
     add_labelled_metrics(inventory, "a node", first, PEER_METRICS)
     add_worker_names(inventory, first)
-    add_output(inventory, first, "status" + CONFIG, "of a cluster member ")
+    for command in ("status", "usage"):
+        add_output(inventory, first, command + CONFIG, "of a cluster member ")
     for command in ("drain node-2 --no-wait", "drain node-2 --cancel", "transfer node-2"):
         wait_until_caught_up(first)
         add_output(inventory, first, "cluster " + command + CONFIG)

@@ -18,6 +18,7 @@ HASHES = (
     "md5 sha1 sha224 sha256 sha384 sha512 sha512_224 sha512_256 sha3_224 sha3_256 sha3_384 sha3_512 blake2b blake2s"
 ).split()
 VISIBILITIES = ["public", "community", "shared", "private"]
+DURATIONS = ["0", "1h30m", "1.5h", "1w", "7 days", "1mo", "1y"]
 NOVA_RULE = '[edge]\nupstream = "URL"\n[edge.nova]\ninstances_path = "/no/instances"\n[[edge.nova.images]]\n'
 EVENT_GROUPS = {
     "image": "create update delete prepare upload activate send",
@@ -88,6 +89,9 @@ VALUES = [
         "[image_format]\nvmdk_allowed_types = [VALUE]",
     ),
     ("image_format.gpt_safety_checks_nonfatal", ["mbr"], "[image_format]\ngpt_safety_checks_nonfatal = [VALUE]"),
+    ("limits.image_size_cap", ["1.5 TB", "10Gi", "20gib", "1P"], "[limits]\nimage_size_cap = VALUE"),
+    ("workers.replicator.rate", ["64MiB/s"], "[workers.replicator]\nrate = VALUE"),
+    ("workers.reaper.keep_deleted", DURATIONS, "[workers.reaper]\nkeep_deleted = VALUE"),
 ]
 
 

@@ -81,6 +81,6 @@ def start_nova_edge(sandbox):
 def collect_nova(sandbox, inventory):
     start_upstream(sandbox)
     edge = start_nova_edge(sandbox)
-    add_labelled_metrics(inventory, "an edge", edge, ["edge_nova_images"])
+    add_labelled_metrics(inventory, "an edge", edge, ["edge_nova_images", "edge_nova_longest_read_wait_seconds"])
     for command in ("edge status", "doctor"):
         add_output(inventory, edge, command + " --config {config}", "with Nova ")

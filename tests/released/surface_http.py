@@ -3,7 +3,7 @@
 import re
 from functools import partial
 
-from dataset import add_image, simulate_boot
+from dataset import ID, IMAGE, add_image, simulate_boot
 from inventory import json_paths
 from nodes import Node, s3_store, send
 from ports import UPSTREAM_PORT
@@ -14,6 +14,7 @@ NOTIFICATION_METRICS = (
     "notifications_backlog",
     "notifications_backlog_age_seconds",
     "notifications_dropped_total",
+    "notifications_oversized_total",
     "notifications_sent_total",
     "notifications_failures_total",
 )
@@ -25,6 +26,7 @@ NODE_ADMIN_REQUESTS = (
     "POST /reload",
     "POST /snapshot",
     "GET /doctor",
+    "GET /usage",
     "GET /workers",
     "GET /workers/cleaner",
     "POST /workers/cleaner/run",
@@ -72,10 +74,10 @@ def add_api_routes(inventory, node):
     inventory.add("api versions", (version["id"] for version in node.request("GET", "/versions").body["versions"]))
 
 
-def read_metrics(node):
+def read_metrics(node, with_token=False):
     """Maps the name of each metric to its type and label names."""
     metrics, name = {}, ""
-    for line in node.admin("/metrics").body.decode().splitlines():
+    for line in node.admin("/metrics", with_token=with_token).body.decode().splitlines():
         if header := re.match(r"# TYPE (\S+) (\S+)", line):
             name = header[1] + ("_total" if header[2] == "counter" else "")
             metrics[name] = {header[2]}
@@ -90,11 +92,12 @@ def add_metrics(inventory, role, node):
         inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read_metrics(node).get(name, ()))
 
 
-def add_labelled_metrics(inventory, role, node, names):
+def add_labelled_metrics(inventory, role, node, names, with_token=False):
     """Adds metrics that a node lists only when it has a sample for them."""
-    node.wait_for(f"the metrics {', '.join(names)} appear", lambda: read_metrics(node).keys() >= set(names))
+    read = partial(read_metrics, node, with_token)
+    node.wait_for(f"the metrics {', '.join(names)} appear", lambda: read().keys() >= set(names))
     for name in names:
-        inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read_metrics(node).get(name, ()))
+        inventory.add_eventually(f"metric of {role} {name}", lambda name=name: read().get(name, ()))
 
 
 def add_worker_names(inventory, node):
@@ -140,9 +143,15 @@ def admin_facts(node, request):
     return response_facts(node.admin(path, method))
 
 
-def collect_admin_routes(sandbox, inventory):
+def start_stopped_fixture(sandbox):
     sandbox.release.unpack("stopped")
-    node = Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none").start()
+    # `doctor` has a finding until the first audit, which would be due once the fixture is 30 days old.
+    no_audit = {"WORKERS__STORE_AUDITOR__INTERVAL": "36500d"}
+    return Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none", **no_audit).start()
+
+
+def collect_admin_routes(sandbox, inventory):
+    node = start_stopped_fixture(sandbox)
     doctor_requests = [f"POST /doctor/{check}" for check in node.admin("/doctor").body]
     for request in (*doctor_requests, *NODE_ADMIN_REQUESTS):
         if request == "POST /workers/cleaner/pause":
@@ -153,6 +162,14 @@ def collect_admin_routes(sandbox, inventory):
     doctor_requests = [f"POST /doctor/{check}" for check in edge.admin("/doctor").body]
     for request in (*EDGE_ADMIN_REQUESTS, *doctor_requests):
         inventory.add_eventually(f"admin route of an edge {request}", partial(admin_facts, edge, request))
+
+
+def collect_hold_routes(sandbox, inventory):
+    node = Node(sandbox, "node").start()
+    add_image(node, "shared", "admin", visibility="public")
+    node.call("POST", IMAGE["shared"] + "/glimpse/v1/hold", user="bob")
+    for request in ("GET /holds", "POST /holds/{shared}/end"):
+        inventory.add(f"admin route of a node {request}", admin_facts(node, request.format(**ID)))
 
 
 def collect_token_errors(sandbox, inventory):

@@ -7,8 +7,14 @@ import dataset
 from dataset import ID
 from inventory import json_paths, output_facts
 from nodes import Node, start_cluster, wait_until
-from ports import UPSTREAM_PORT
-from surface_http import add_api_routes, add_metrics, add_worker_names, unreachable_webhook, wait_for_cleaner_pass
+from surface_http import (
+    add_api_routes,
+    add_metrics,
+    add_worker_names,
+    start_stopped_fixture,
+    unreachable_webhook,
+    wait_for_cleaner_pass,
+)
 
 # The order matters: later commands use what earlier ones created.
 CLIENT_COMMANDS = (
@@ -79,7 +85,16 @@ OTHER_COMMANDS = (
 # These report the error in their JSON document if the node is down.
 STOPPED_COMMANDS = ("status", "reload", "edge status")
 # The output of these commands depends on background work, and they are safe to repeat.
-POLLED_COMMANDS = ("status", "doctor", "worker", "cache list", "cache explain", "edge status", "cluster status")
+POLLED_COMMANDS = (
+    "status",
+    "usage",
+    "doctor",
+    "worker",
+    "cache list",
+    "cache explain",
+    "edge status",
+    "cluster status",
+)
 
 
 def add_output(inventory, node, command, variant="", **values):
@@ -126,8 +141,7 @@ def add_operator_output(inventory, node):
 
 def collect_node_and_edge(sandbox, inventory):
     """Uses the `stopped` fixture, so that lists are not empty. Reads metrics last, when they have samples."""
-    sandbox.release.unpack("stopped")
-    node = Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none").start()
+    node = start_stopped_fixture(sandbox)
     add_api_routes(inventory, node)
     add_client_output(sandbox, inventory, node)
     add_operator_output(inventory, node)
