@@ -2,6 +2,8 @@
 
 #[path = "8c8fe7e/public_api/lib.rs"]
 mod release_8c8fe7e;
+#[path = "8cb8618e/public_api/mod.rs"]
+mod release_8cb8618e;
 #[path = "a56125f0/public_api/mod.rs"]
 mod release_a56125f0;
 

@@ -8,6 +8,7 @@ use anyhow::Result;
 use crate::{
     command, public_api,
     stage::{Budget, Outcome},
+    tools,
     workspace::Workspace,
 };
 
@@ -16,6 +17,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let mut libraries = workspace.cargo();
     command::run(libraries.args(["test", "--workspace", "--lib", "--no-run"]))?;
     workspace.build()?;
+    tools::ensure_program("gpgv", "gpgv")?;
     for script in ["check_data.py", "check_surface.py", "check_behavior.py"] {
         let mut check = Command::new("python3");
         check.arg(workspace.path("tests/released").join(script));
@@ -30,7 +32,7 @@ mod tests {
     use std::{collections::BTreeMap, fs, path::Path};
 
     /// The number of library checks that each release was recorded with.
-    const CHECKS: [(&str, usize); 2] = [("8c8fe7e", 4215), ("a56125f0", 7024)];
+    const CHECKS: [(&str, usize); 3] = [("8c8fe7e", 4215), ("a56125f0", 7024), ("8cb8618e", 8014)];
 
     /// Counts the checks in the modules that the root file of a release declares.
     fn count_checks(root_file: &Path) -> usize {
