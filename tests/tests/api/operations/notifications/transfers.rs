@@ -102,6 +102,10 @@ async fn download_events_never_displace_change_events() {
     client.remove(&id).await.expect(204);
     assert_eq!(node.metric("notifications_dropped_total").await, 13.0);
 
+    // A delivery that is under way may have read events that were dropped since, so it must still be refused.
+    receiver
+        .wait_for_requests(receiver.requests().len() + 1)
+        .await;
     receiver.set_reply(ACCEPT);
     let (kinds, payloads) = wait_for_event_summaries(&receiver, 14).await;
     let actions = kinds.join(" ").replace("INFO image.", "");
