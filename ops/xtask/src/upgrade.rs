@@ -22,6 +22,10 @@ const RELEASE_8CB8618E: &str = "8cb8618e8c6a4ce8f9918b40b725dd16936d59f4";
 /// The release from which stage `package` upgrades.
 pub(crate) const LAST_RELEASE: &str = RELEASE_8CB8618E;
 
+/// Replaces the profiles of an earlier commit. At level 0, jemalloc's build script would choose level 3.
+const QUICK_PROFILE: &str =
+    "[profile.dev]\ndebug = false\npackage.tikv-jemalloc-sys.opt-level = 1\n";
+
 /// A commit with a lower feature level. In a cluster with that version, this build must refuse newer commands.
 const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
@@ -116,7 +120,7 @@ fn build(workspace: &Workspace, commit: &str) -> Result<PathBuf> {
     let mut cargo = workspace.cargo();
     cargo
         .current_dir(&source)
-        .args(["build", "--locked", "--quiet", "--bin", "glimpse"])
+        .args(["build", "--quiet", "--bin", "glimpse"])
         .arg("--target-dir")
         .arg(folder.join("build"))
         .env("CARGO_INCREMENTAL", "0");
@@ -145,10 +149,7 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<()> {
     let manifest = source.join("Cargo.toml");
     let changed = fs::read_to_string(&manifest).and_then(|text| {
         let without_profiles = text.split("[profile.").next().unwrap_or_default();
-        fs::write(
-            &manifest,
-            format!("{without_profiles}[profile.dev]\ndebug = false\n"),
-        )
+        fs::write(&manifest, format!("{without_profiles}{QUICK_PROFILE}"))
     });
     changed.with_context(|| manifest.display().to_string())
 }

@@ -198,6 +198,23 @@ mod tests {
     }
 
     #[test]
+    fn xtask_shares_its_dependencies_with_the_workspace() {
+        let tree = |selection: &[&str]| {
+            let mut cargo = super::cargo();
+            cargo.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"]);
+            crate::command::output(cargo.args(selection)).unwrap()
+        };
+        let workspace = tree(&["--workspace"]);
+        for line in tree(&["--package=glimpse-xtask", "--edges=no-dev"]).lines() {
+            let unit = line.trim_end_matches(" (*)");
+            assert!(
+                workspace.contains(unit),
+                "{unit} is compiled twice; add the missing features to ops/xtask/Cargo.toml"
+            );
+        }
+    }
+
+    #[test]
     fn dist_profile_resets_every_release_override() {
         let lowered = manifest_keys("[profile.release.package]");
         assert!(!lowered.is_empty());
