@@ -7,6 +7,9 @@ from .check import Check, Strength, function, import_check
 from .rustdoc import Json, untag
 from .syntax import Generics, Renderer, angle_brackets
 
+# The variants that the feature `testing` adds, by enum. The checks are recorded without it, but compiled with it.
+TESTING_VARIANTS = {"UpkeepCommand": ["Miscount"]}
+
 
 def _is_exhaustive(item: Json) -> bool:
     return "non_exhaustive" not in item["attrs"]
@@ -54,7 +57,10 @@ class DataType:
             variants = [items[variant] for variant in self.inner["variants"]]
             yield from (self._variant_check(variant) for variant in variants)
             if _is_exhaustive(self.item):
-                yield self._match_check([self._pattern(f"{self.path}::{it['name']}", it) for it in variants])
+                patterns = [self._pattern(f"{self.path}::{it['name']}", it) for it in variants]
+                for name in TESTING_VARIANTS.get(self.item["name"], []):
+                    patterns.append(f'#[cfg(feature = "testing")] {self.path}::{name} {{ .. }}')
+                yield self._match_check(patterns)
 
     def _generics(self) -> Generics:
         return self.renderer.generics(self.inner["generics"])
