@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use clap::{Parser as _, error::ErrorKind};
 
 /// jemalloc is designed for threads that free each other's allocations, and it returns memory to the system promptly.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -13,6 +14,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// By default, jemalloc trims a thread's allocation cache after every 64 KiB that the thread allocates, which is about
 /// once per request. This raises the interval to 1 MiB.
 // SAFETY: jemalloc declares this symbol weakly, as a pointer to a C string, for the program to define.
+#[cfg(feature = "jemalloc")]
 #[allow(unsafe_code)]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]

@@ -68,7 +68,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Build the binary that the tests use, and run it; without arguments, a node with the default settings
+    /// Make a development build and run it; without arguments, a node with the default settings
     #[command(disable_help_flag = true)]
     Run {
         /// The arguments of `glimpse`
@@ -227,9 +227,11 @@ fn main() -> ExitCode {
 /// tests, so cargo would compile most crates twice.
 fn run_glimpse(arguments: &[OsString]) -> Result<bool> {
     let workspace = Workspace::find()?;
+    let mut build = workspace.debug_build_command("glimpse");
+    // jemalloc would take a tenth of the first build's time. The tests use it, because some of them check memory use.
+    build.arg("--no-default-features");
     // The command line is not printed, because the standard output belongs to `glimpse`.
-    let build = workspace.debug_build_command("glimpse").status();
-    if !build.context("cannot start cargo")?.success() {
+    if !build.status().context("cannot start cargo")?.success() {
         bail!("the build failed");
     }
     Err(Command::new(workspace.binary()).args(arguments).exec()).context("cannot start glimpse")
