@@ -318,7 +318,7 @@ mod tests {
         if rustix::process::geteuid().is_root() {
             assert_eq!(found, [""; 0])
         } else {
-            assert_eq!(found, ["node.data_dir"])
+            assert_eq!(found, ["node.data_dir", "stores[0].path"])
         }
         std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o700)).unwrap();
     }
