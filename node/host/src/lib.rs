@@ -17,6 +17,8 @@ pub mod telemetry;
 pub mod timestamp;
 pub mod tls;
 pub mod values;
+#[doc(hidden)]
+pub mod whole_file;
 
 // Released paths of modules in other crates.
 pub use glimpse_concurrency::{log_throttle, min_rate, priority_semaphore, single_flight};
