@@ -11,6 +11,8 @@ pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;
 pub mod disk_space;
+#[doc(hidden)]
+pub mod faults;
 pub mod metrics;
 pub mod overload;
 pub mod telemetry;
