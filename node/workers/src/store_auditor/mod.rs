@@ -354,7 +354,7 @@ impl<const READS: bool> Auditor<READS> {
             latest.is_some() && self.needs_scan_after_node_replacement(&registry.read_local())?;
         let is_marked = match &latest {
             Some(image) if is_replacement_scan && self.can_mark_defects(image)? => {
-                replacement::mark_lost_copy(&self.storage, check, image).await?
+                replacement::mark_lost_copy(&self.storage, check).await?
             }
             Some(_) | None => false,
         };

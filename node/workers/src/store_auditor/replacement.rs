@@ -4,7 +4,7 @@
 //! copies. Their absence is expected, so the first scan marks them without waiting for a recheck, and the replicator
 //! starts to fetch them.
 
-use glimpse_registry::{Error, Registry, View, cluster::Cluster, image::Image};
+use glimpse_registry::{Error, Registry, View, cluster::Cluster, outcome::Rejection};
 
 use super::{StoreScanner, ledger::AuditLedger};
 use crate::{
@@ -15,6 +15,10 @@ use crate::{
     },
     framework::{checkpoint::node_checkpoint_key, notes},
 };
+
+/// Maximum number of attempts to mark a copy while clients or other nodes change its record. After these, the copy waits
+/// for the usual recheck.
+const MARK_ATTEMPTS: usize = 16;
 
 /// Returns true if this node is in a cluster and `view` does not list it yet. Such a view may lack images, because the
 /// node has not caught up with the log.
@@ -53,33 +57,40 @@ pub(crate) fn unscanned_replacements(registry: &Registry) -> Result<Vec<String>,
     Ok(names)
 }
 
-/// Marks the verifier's copy as missing if `image` places it in this node's own directory, and it is not there. Returns
-/// true if the copy is marked.
-///
-/// `image` must be read before this call. The mark then applies only if the record has not changed since the check.
+/// Marks the verifier's copy as missing if its record places it in this node's own directory, and it is not there.
+/// Returns true if the copy is marked.
 pub(super) async fn mark_lost_copy(
     storage: &StorageContext,
     verifier: &CopyVerifier,
-    image: &Image,
 ) -> Result<bool, Error> {
     let roster = storage.roster(&storage.registry.read_local())?;
-    let Some(copy) = image.copies().find(|one| one.is_same_copy(&verifier.copy)) else {
-        return Ok(false);
-    };
-    if !roster.is_me(copy.holder()) || !roster.is_per_node_store(&copy.store) {
+    if !roster.is_me(verifier.copy.holder()) || !roster.is_per_node_store(&verifier.copy.store) {
         return Ok(false);
     }
-    let VerifyOutcome::Defect(defect @ Defect::Missing, _) = verifier.check_size().await else {
-        return Ok(false);
-    };
-    let marked = copy.clone().with_defect(Some(defect.as_str()));
-    let locations = image.locations_with(Some(&copy), Some(marked));
-    match storage.registry.set_copies(image, locations, None).await {
-        Ok(()) => {
-            tracing::info!(image.id = %image.id, store = copy.store, "a copy was lost with the replaced node");
-            Ok(true)
+
+    for _ in 0..MARK_ATTEMPTS {
+        // The record is read before the check, so that the mark applies only if the record has not changed since.
+        let Some(image) = storage.registry.read().await?.image(verifier.image.id)? else {
+            break;
+        };
+        let Some(copy) = image.copies().find(|one| one.is_same_copy(&verifier.copy)) else {
+            break;
+        };
+        let VerifyOutcome::Defect(defect @ Defect::Missing, _) = verifier.check_size().await else {
+            break;
+        };
+
+        let marked = copy.clone().with_defect(Some(defect.as_str()));
+        let locations = image.locations_with(Some(&copy), Some(marked));
+        match storage.registry.set_copies(&image, locations, None).await {
+            Ok(()) => {
+                tracing::info!(image.id = %image.id, store = copy.store, "a copy was lost with the replaced node");
+                return Ok(true);
+            }
+            Err(Error::Rejected(Rejection::VersionConflict { .. })) => {}
+            Err(Error::Rejected(_)) => break,
+            Err(error) => return Err(error),
         }
-        Err(Error::Rejected(_)) => Ok(false),
-        Err(error) => Err(error),
     }
+    Ok(false)
 }

@@ -137,3 +137,37 @@ async fn upload_survives_immediate_disk_erasure() {
     }
     println!("{rounds} disks erased: 0 images lost, 0 wrong bytes");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replacement_marks_lost_copies_while_their_records_change() {
+    let mut nodes = start_each(NODES, setup).await;
+    let member = member_address(&nodes[0], &node_name(0)).await;
+    let mut images = Vec::new();
+    for number in 1..=16 {
+        let data = Bytes::from(vec![number; 1024]);
+        images.push((upload(&nodes[2], &data).await, data));
+    }
+    nodes[2].kill();
+    fs::remove_dir_all(nodes[2].folder()).unwrap();
+
+    let client = nodes[0].client();
+    let change_records = async {
+        for method in ["PUT", "DELETE"].into_iter().cycle() {
+            // The scan goes the other way, so it meets these changes.
+            for (id, _) in images.iter().rev() {
+                let path = format!("/v2/images/{id}/tags/changed");
+                client.call(method, &path).send().await;
+            }
+        }
+    };
+    let replace = async {
+        let (replacement, _) = named_setup(setup(), &node_name(2));
+        nodes[2] = join(replacement, &member, &["--replace"]).await;
+        wait_for_recovery(&nodes, &nodes[2], &images).await;
+    };
+    tokio::select! {
+        () = change_records => {}
+        () = replace => {}
+    }
+    assert_serves(&nodes[2], &images).await;
+}
