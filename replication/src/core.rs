@@ -9,6 +9,7 @@
 mod batching;
 mod checkpoints;
 mod disk_space;
+mod leadership;
 mod membership;
 mod snapshots;
 mod startup;
@@ -65,6 +66,7 @@ pub struct Core<M: StateMachine> {
     now: u64,
     checkpoint: Checkpoint,
     disk: disk_space::DiskWatch,
+    speed: leadership::SpeedWatch,
     /// The snapshot that is ready to be sent: its log index, its data and the tick at which it was created.
     prepared_snapshot: Option<(LogIndex, Arc<dyn Snapshot>, u64)>,
     /// The snapshots recently sent, by peer.
@@ -212,6 +214,7 @@ impl<M: StateMachine> Core<M> {
         }
 
         self.last_heard.insert(message.from, self.now);
+        self.record_peer_speed(&parsed);
         if !self.admit_message_if_space_allows(&parsed, message.body.len()) {
             return;
         }
@@ -258,6 +261,7 @@ impl<M: StateMachine> Core<M> {
             .retry_or_expire_reads(self.now, timeout_ticks, &reason);
         self.expire_snapshots_and_transfers();
         self.refresh_members();
+        self.hand_over_if_impaired();
     }
 
     fn leader(&self) -> u64 {

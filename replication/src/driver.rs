@@ -4,7 +4,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{Clock, Fault, StateMachine, Unavailable, core::Core, handle::Shared, inbox::Input};
+use crate::{
+    Clock, Fault, StateMachine, Unavailable,
+    core::Core,
+    handle::Shared,
+    impairment::{DelaySampler, Speed},
+    inbox::Input,
+};
 
 /// The reason reported to callers after an orderly stop.
 pub(crate) const STOPPED: &str = "the node is stopping";
@@ -90,8 +96,20 @@ pub(crate) fn run_raft_loop<M: StateMachine>(
     mut driver: Driver<M>,
     shared: &Shared<M::Outcome>,
 ) -> Result<(), Fault> {
+    let mut delays = DelaySampler::default();
     let result = loop {
-        match driver.run_iteration(shared, driver.time_until_tick()) {
+        let now = driver.clock.monotonic();
+        let mut wait = driver.time_until_tick();
+        // Speed matters only where another member could take over.
+        if driver.core.is_sole_member() {
+            driver.core.set_speed(Speed::Fast);
+        } else {
+            driver.core.set_speed(delays.sample(now));
+            wait = wait.min(delays.time_until_sample(now));
+        }
+        shared.publish_progress(driver.core.impairment(), now.saturating_add(wait));
+
+        match driver.run_iteration(shared, wait) {
             Ok(true) => {}
             Ok(false) => break Ok(()),
             Err(fault) => break Err(fault),

@@ -16,10 +16,11 @@ use raft::eraftpb::Entry;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{
-    Config, Fault, Leader, LogIndex, MemberChange, Seams, StartError, StateMachine, Status,
-    Unavailable,
+    Clock, Config, Fault, Impairment, Leader, LogIndex, MemberChange, Seams, StartError,
+    StateMachine, Status, Unavailable,
     core::{Core, Parts},
     driver::{self, Driver, STOPPED},
+    impairment::STALL_TIMEOUT,
     inbox::Inbox,
     members,
     proposals::command_to_log_entry,
@@ -32,6 +33,10 @@ pub(crate) struct Shared<O> {
     /// The applied index while this node is the only member, or 0. See [`Core::standalone_applied`].
     standalone_applied: Arc<AtomicU64>,
     status: Mutex<Status>,
+    clock: Arc<dyn Clock>,
+    /// The core's impairment, and the monotonic time from which the Raft thread counts as stalled. `None` while no
+    /// thread runs.
+    progress: Mutex<Option<(Option<Impairment>, Duration)>>,
     leader: watch::Sender<Leader>,
     /// Signals a change of leader. Unlike a `watch`, it wakes waiters in order, which keeps simulations deterministic.
     leader_changed: Notify,
@@ -52,6 +57,11 @@ impl<O> Shared<O> {
         }
     }
 
+    /// Records that the Raft thread begins an iteration, in which it may sleep until the monotonic time `wakes_at`.
+    pub(crate) fn publish_progress(&self, impairment: Option<Impairment>, wakes_at: Duration) {
+        *self.progress.lock() = Some((impairment, wakes_at.saturating_add(STALL_TIMEOUT)));
+    }
+
     pub(crate) fn mark_stopped(&self, result: Result<(), Fault>) {
         let reason = match &result {
             Ok(()) => STOPPED.to_owned(),
@@ -63,6 +73,7 @@ impl<O> Shared<O> {
         self.standalone_applied.store(0, Ordering::Release);
         // Close the inbox here too, because after a panic the Raft loop has not done so.
         self.inbox.close(reason.as_str().into());
+        *self.progress.lock() = None;
         self.status.lock().stopped = Some(reason);
         self.ended.send_replace(Some(result));
     }
@@ -133,6 +144,8 @@ pub(crate) fn create_raft_group<M: StateMachine>(
         inbox,
         standalone_applied: Arc::clone(&core.standalone_applied),
         status: Mutex::new(Status::default()),
+        clock: Arc::clone(&seams.clock),
+        progress: Mutex::default(),
         leader: watch::Sender::default(),
         leader_changed: Notify::new(),
         ended: watch::Sender::new(None),
@@ -279,6 +292,18 @@ impl<O: Send + 'static> Handle<O> {
     /// Returns the status that the Raft thread last published.
     pub fn status(&self) -> Status {
         self.0.shared.status.lock().clone()
+    }
+
+    /// Returns what keeps this member from doing its work, if anything does. Never waits for the Raft thread.
+    #[doc(hidden)]
+    pub fn impairment(&self) -> Option<Impairment> {
+        let shared = &self.0.shared;
+        let now = shared.clock.monotonic();
+        let (impairment, stalled_at) = (*shared.progress.lock())?;
+        if now >= stalled_at {
+            return Some(Impairment::Stalled);
+        }
+        impairment
     }
 
     /// Waits until the group stops because of a fault, and returns the reason. Never returns after an orderly stop.

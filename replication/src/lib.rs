@@ -24,6 +24,7 @@ pub mod disk;
 mod driver;
 mod election;
 mod handle;
+mod impairment;
 mod inbox;
 mod log;
 mod logger;
@@ -45,6 +46,8 @@ pub use crate::{
     offline::salvage,
     syncs::Syncs,
 };
+#[doc(hidden)]
+pub use impairment::Impairment;
 #[doc(hidden)]
 pub use log::release_spare_segment;
 use transport::Snapshot;
@@ -332,8 +335,7 @@ pub struct Status {
     pub durable: LogIndex,
     /// The first index still in the log.
     pub first: LogIndex,
-    /// Whether the disk is almost full: the log's next segment file cannot be preallocated, or the free space is less
-    /// than a segment or a checkpoint needs. It is also true if the leader reports that other members cannot take more.
+    /// Whether this member's disk is full, or the voters whose disks have enough free space are no quorum.
     ///
     /// Callers should then propose only commands that free space. Once the current segment is nearly full, every
     /// command is rejected with [`Unavailable::Full`].

@@ -194,6 +194,7 @@ impl<M: StateMachine> Core<M> {
         let mut encoded = Vec::with_capacity(messages.len());
         for mut message in messages {
             self.add_disk_status_to_message(&mut message);
+            self.add_speed_to_message(&mut message);
             let snapshot = if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.attach_snapshot(&message)
             } else {

@@ -21,8 +21,7 @@ const CHECKPOINT_RETRY_TICKS: u64 = 50;
 pub(super) enum Space {
     #[default]
     Enough = 0,
-    /// The member can still follow the log. The whole group accepts only commands that free space, so that it can go
-    /// on.
+    /// The member can still follow the log. If the quorum needs it, the group accepts only commands that free space.
     Low = 1,
     /// The member may soon stop following the log. The group carries on without it if it can.
     Full = 2,
@@ -59,23 +58,34 @@ impl<M: StateMachine> Core<M> {
         self.disk.own != Space::Enough
     }
 
-    /// Returns true if the group should accept only commands that free space.
+    /// Returns the space of this member, or the one that a peer last reported.
+    pub(super) fn space_of(&self, raft_id: u64) -> Space {
+        if raft_id == self.config.raft_id {
+            return self.disk.own;
+        }
+        self.disk.peers.get(&raft_id).copied().unwrap_or_default()
+    }
+
+    /// Returns true if this member should accept only commands that free space.
     pub(super) fn is_group_low_on_space(&self) -> bool {
-        if self.is_disk_low() || !self.is_leader() {
-            return self.is_disk_low() || self.disk.peers.contains_key(&self.leader());
+        if self.disk.own == Space::Full {
+            return true;
         }
+        if !self.is_leader() {
+            return self.disk.peers.contains_key(&self.leader());
+        }
+
         let mut voters = 0;
-        let mut full_voters = 0;
-        for member in self.members.iter() {
-            let reported = self.disk.peers.get(&member.raft_id);
-            let space = reported.filter(|_| self.has_heard_from(member.raft_id, 2));
-            if space == Some(&Space::Low) {
-                return true;
+        let mut reachable = 0;
+        let mut with_space = 0;
+        for voter in self.members.iter().filter(|member| member.votes) {
+            voters += 1;
+            if voter.raft_id == self.config.raft_id || self.has_heard_from(voter.raft_id, 2) {
+                reachable += 1;
+                with_space += usize::from(self.space_of(voter.raft_id) == Space::Enough);
             }
-            voters += usize::from(member.votes);
-            full_voters += usize::from(member.votes && space.is_some());
         }
-        full_voters > 0 && voters - full_voters <= voters / 2
+        with_space < reachable && with_space <= voters / 2
     }
 
     /// Adds this member's report to an outgoing message.
@@ -163,16 +173,12 @@ impl<M: StateMachine> Core<M> {
         let has_changed = self.disk.own != before;
         if has_changed && before == Space::Enough {
             tracing::warn!(
-                "the registry's disk is full, so only writes that free space are accepted; free disk space"
+                "the registry's disk is full or nearly full, so writes that need space may be refused; free disk space"
             );
         } else if has_changed && !self.is_disk_low() {
             tracing::info!("the registry's disk has free space again");
         }
         let is_full = self.disk.own == Space::Full;
-        if has_changed && is_full {
-            // A leader with free space can accept the commands that this node could not write.
-            self.hand_over(None);
-        }
         if has_changed {
             self.disk.retry_tick = 0;
         }

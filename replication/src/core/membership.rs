@@ -6,7 +6,7 @@ use crate::{Peer, StateMachine};
 
 impl<M: StateMachine> Core<M> {
     /// Returns true if there is no other member, not even a learner.
-    pub(super) fn is_sole_member(&self) -> bool {
+    pub(crate) fn is_sole_member(&self) -> bool {
         let mut members = self.raw.raft.prs().iter();
         members.all(|(id, _)| *id == self.config.raft_id)
     }

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use raft::RawNode;
 
-use super::{Checkpoint, Core, MAX_APPEND_BYTES, Parts, disk_space::DiskWatch};
+use super::{
+    Checkpoint, Core, MAX_APPEND_BYTES, Parts, disk_space::DiskWatch, leadership::SpeedWatch,
+};
 use crate::{
     Config, LogIndex, StartError, StateMachine,
     election::ElectionTimeouts,
@@ -96,6 +98,7 @@ impl<M: StateMachine> Core<M> {
             timeouts: ElectionTimeouts::new(random.next_u64()),
             now: 0,
             disk: DiskWatch::default(),
+            speed: SpeedWatch::default(),
             prepared_snapshot: None,
             snapshots_sent: BTreeMap::new(),
             received_snapshot: None,
