@@ -24,6 +24,7 @@ use std::{
 
 use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 
+pub(crate) use self::cluster::add_or_update_cluster_node;
 pub use self::metadefs::{MetadefChange, MetadefView};
 use crate::{
     cluster::{Cluster, ClusterCommand},

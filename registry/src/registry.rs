@@ -6,6 +6,7 @@
 
 mod event_shares;
 mod events;
+pub(crate) mod membership;
 mod open;
 mod reads;
 pub(crate) mod reports;
@@ -93,6 +94,12 @@ impl Registry {
         let mut status = self.backend.status();
         status.away = self.closed().or(status.away).or(self.reader.damage());
         status
+    }
+
+    /// Returns what keeps this member of a Raft group from doing its work. Always `None` with a database.
+    #[doc(hidden)]
+    pub fn impairment(&self) -> Option<glimpse_replication::Impairment> {
+        self.group.as_ref()?.impairment()
     }
 
     /// Returns when the database last became unavailable, even if it has recovered since. `None` if it never did, or if

@@ -15,7 +15,9 @@ use crate::{
     member_counts::MemberCounts,
     outcome::Remembered,
     postings::Posting,
-    recount, repair,
+    recount,
+    registry::membership,
+    repair,
     state::State,
     tables::{self, CLOSED, Counters, UploadState, Usage},
     task::{Task, TaskId},
@@ -157,8 +159,10 @@ impl StateView for MachineState<'_> {
     }
 
     fn remembered(&self, id: CommandId) -> Result<Option<Remembered>, Fault> {
-        self.dedup
-            .map_or(Ok(None), |dedup| dedup.find_outcome(self.state, id))
+        match self.dedup {
+            Some(dedup) => dedup.find_outcome(self.state, id),
+            None => Ok(membership::is_outdated(id, self)?.then_some(Remembered::Done)),
+        }
     }
 
     fn image(&self, id: ImageId) -> Result<Option<Arc<Image>>, Fault> {

@@ -27,6 +27,7 @@ use crate::{
     founders,
     handler::PeerHandler,
     health::{CopyCounts, Quorum},
+    removal,
     wire::{ConnectionPurpose, DrainBacklog, Reply, SoleData, UNEXPECTED_REPLY},
 };
 
@@ -254,20 +255,8 @@ pub(crate) async fn handle_admin_request(
             backlog.map(Reply::Left).map_err(anyhow::Error::msg)
         }
         AdminRequest::Remove(ref name) | AdminRequest::Abandon(ref name) => {
-            let node = named(name)?;
-            if known.live().count() == 1 {
-                bail!("the last node of a cluster cannot be removed");
-            }
-            if matches!(question, AdminRequest::Remove(_))
-                && let Some(images) = handler.sole_data(name).await.map_err(anyhow::Error::msg)?
-            {
-                bail!(
-                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or pass \
-                     --lose-data"
-                );
-            }
-            founders::register_absent_founder(registry, node).await?;
-            registry.remove_node(node.raft_id).await?;
+            let may_lose_data = matches!(question, AdminRequest::Abandon(_));
+            removal::remove_member(cluster, registry, handler, named(name)?, may_lose_data).await?;
             Ok(Reply::Done)
         }
         AdminRequest::Promote(name) => {

@@ -64,7 +64,7 @@ pub(crate) async fn serve_peer_http(
 ) -> io::Result<()> {
     let service = service_fn(async |request: Request<Incoming>| {
         let request = request.map(Body::new);
-        let answer = if cluster.members.get(from).is_none() {
+        let answer = if !cluster.members.is_accepted(from) {
             tracing::debug!(
                 peer.id = from,
                 "received a request from a node that is no longer a member"

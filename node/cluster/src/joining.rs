@@ -13,7 +13,7 @@ use glimpse_host::{
     data_dir::{DataDir, InitialIdentity, new_raft_id},
 };
 use glimpse_registry::{
-    Error, Registry,
+    Registry,
     cluster::{FEATURES, Node},
     outcome::Rejection,
 };
@@ -28,6 +28,7 @@ use crate::{
     credentials::{ClusterCa, Credentials},
     founders, init,
     members::{Member, PersistedMembers, generate_disk_id},
+    removal,
     token::JoinToken,
     wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
@@ -117,6 +118,7 @@ pub(crate) async fn handle_join(
         bail!("there is no node {:?} to replace", node.name);
     }
 
+    let mut replaced = None;
     for other in known.live() {
         let name = &other.name;
         if *name != node.name {
@@ -131,18 +133,10 @@ pub(crate) async fn handle_join(
         if admin::is_peer_running(cluster, other).await {
             bail!("node {name:?} is still running: stop it first, or remove it");
         }
-        // The registry replaces a node by name, so make sure that no other node took the name during the wait.
-        let current = registry.read_local().cluster()?;
-        if current
-            .live()
-            .any(|one| one.name == *name && one.raft_id != other.raft_id)
-        {
-            bail!("another node has just replaced node {name:?}");
-        }
-        founders::register_absent_founder(registry, other).await?;
+        replaced = Some(other);
     }
 
-    let known = Node {
+    let record = Node {
         raft_id: node.raft_id,
         name: node.name.clone(),
         address: node.address,
@@ -151,13 +145,24 @@ pub(crate) async fn handle_join(
         removed: false,
         features,
     };
-    match registry.put_node(known, replaces).await {
-        // Another node has joined with the same token, and so with the same id, since the check above.
-        Err(Error::Rejected(Rejection::NodeHasOtherDisk | Rejection::NodeRemoved)) if has_token => {
+    let registered = match replaced {
+        Some(old) => removal::replace_member(registry, old, record.clone()).await,
+        None => registry
+            .put_node(record.clone(), false)
+            .await
+            .map_err(anyhow::Error::from),
+    };
+    if registered.is_err() && has_token {
+        // Another node may have joined with the same token, and so with the same id, since the check above.
+        let nodes = registry.read_local().cluster()?.nodes;
+        if nodes
+            .iter()
+            .any(|one| one.raft_id == record.raft_id && one.disk != record.disk)
+        {
             bail!(TOKEN_USED);
         }
-        registered => registered?,
     }
+    registered?;
 
     tracing::info!(
         peer.name = node.name,

@@ -30,6 +30,8 @@ mod peer_client;
 mod plan;
 mod probes;
 mod raft_sender;
+mod removal;
+mod rollback;
 mod snapshots;
 mod token;
 pub mod wire;

@@ -25,6 +25,7 @@ use crate::{
     handler::{self, HandlerSlot},
     joining, membership_controller,
     peer_client::RequestPurpose,
+    rollback,
     wire::{self, ConnectionPurpose, Hello, MIN_VERSION, Reply, VERSION},
 };
 
@@ -227,6 +228,14 @@ async fn serve_connection(
                 "rejected a connection from a node"
             );
         }
+        // Tell the other members at once. If that fails, the membership controller tries again.
+        drop(
+            timeout(
+                limit / 2,
+                rollback::share_findings(&cluster.members, registry),
+            )
+            .await,
+        );
         return send_final_reply(stream, Err(anyhow!(cause))).await;
     }
 
@@ -260,8 +269,8 @@ async fn serve_connection(
     };
     let ended = tokio::select! {
         ended = messages => ended,
-        // The peer was removed from the cluster, so close the connection. It is told why when it reconnects.
-        () = cluster.members.wait_until_removed(from) => return Ok(()),
+        // The peer was removed or rolled back, so close the connection. It is told why when it reconnects.
+        () = cluster.members.wait_until_excluded(from) => return Ok(()),
     };
 
     if let Some(peer) = cluster.members.get(from)

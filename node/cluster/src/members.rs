@@ -5,10 +5,10 @@
 //! lost its disk would come back with the same id and an empty log, and could undo writes that it had acknowledged. So
 //! could a node whose disk was restored to an older state. To prevent this, each data directory has a random marker and
 //! each process start has a sequence number. Members remember the last values they saw from each peer, and reject a
-//! peer that presents a different marker or an outdated sequence number.
+//! peer that presents a different marker or an outdated sequence number (see `rollback`).
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{Arc, OnceLock},
 };
 
@@ -24,7 +24,11 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::{connection::PeerIdentity, wire::Greeting};
+use crate::{
+    connection::PeerIdentity,
+    rollback::{LogPositions, Rollback},
+    wire::Greeting,
+};
 
 /// The reason why a node cannot start as a cluster member.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +89,9 @@ pub(crate) struct Member {
     /// The member's address as recorded in the registry.
     #[serde(default)]
     pub(crate) registered: Option<String>,
+    /// The evidence that the member's data directory was rolled back. Earlier releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rollback: Option<Rollback>,
 }
 
 impl Member {
@@ -97,6 +104,7 @@ impl Member {
             disk: None,
             start: None,
             registered: None,
+            rollback: None,
         }
     }
 }
@@ -133,6 +141,12 @@ pub(crate) struct Members {
     pub(crate) own_id: u64,
     data_dir: std::path::PathBuf,
     persisted: Mutex<PersistedMembers>,
+    /// Held while the list is changed and saved. Readers do not take it, so a hung disk does not block them.
+    saving: Mutex<()>,
+    /// The highest log index that each peer has reported as applied since this node started.
+    applied: Mutex<HashMap<u64, u64>>,
+    /// Raft ids of the nodes that the registry marks as removed, even if they are still in the Raft group.
+    leaving: Mutex<HashSet<u64>>,
     /// Raft ids of the nodes that this node knows to have been removed.
     removed: Mutex<HashSet<u64>>,
     /// The registry feature level that every member must support.
@@ -253,6 +267,9 @@ impl Members {
             own_id: identity.raft_id,
             data_dir: data_dir.root().to_owned(),
             persisted: Mutex::new(persisted),
+            saving: Mutex::default(),
+            applied: Mutex::default(),
+            leaving: Mutex::default(),
             removed: Mutex::default(),
             features: Mutex::default(),
             changes: watch::Sender::default(),
@@ -296,6 +313,7 @@ impl Members {
     /// Records this process's start, which peers check to detect a rolled-back disk. `run` is the start's sequence
     /// number, and `last` is the index of the last entry in this node's Raft log, if known.
     pub(crate) fn record_process_start(&self, run: u64, last: Option<u64>, incarnation: u128) {
+        let _saving = self.saving.lock();
         if let Some(own) = find_member_by_id(&mut self.persisted.lock().members, self.own_id) {
             own.start = Some(ProcessStart {
                 run,
@@ -310,10 +328,45 @@ impl Members {
         find_member_by_id(&mut self.persisted.lock().members, raft_id).cloned()
     }
 
-    /// Waits until the node with this Raft id is no longer a member.
-    pub(crate) async fn wait_until_removed(&self, raft_id: u64) {
+    /// Returns true if the registry marks the node as removed.
+    pub(crate) fn is_leaving(&self, raft_id: u64) -> bool {
+        self.leaving.lock().contains(&raft_id)
+    }
+
+    /// Returns true if the node is a member whose open connections may still be used.
+    pub(crate) fn is_accepted(&self, raft_id: u64) -> bool {
+        self.get(raft_id).is_some_and(|one| !one.is_rolled_back())
+    }
+
+    /// Waits until the node is no longer a member, or is found to be rolled back.
+    pub(crate) async fn wait_until_excluded(&self, raft_id: u64) {
         let mut changes = self.changes.subscribe();
-        while self.get(raft_id).is_some() && changes.changed().await.is_ok() {}
+        while self.is_accepted(raft_id) && changes.changed().await.is_ok() {}
+    }
+
+    /// Waits until the member is found to be rolled back.
+    pub(crate) async fn wait_until_rolled_back(&self, raft_id: u64) {
+        let mut changes = self.changes.subscribe();
+        while self.get(raft_id).is_none_or(|one| !one.is_rolled_back())
+            && changes.changed().await.is_ok()
+        {}
+    }
+
+    /// Records that a peer has applied the log up to `index`. Its log must reach that far at its next start.
+    pub(crate) fn record_applied(&self, raft_id: u64, index: u64) {
+        let mut applied = self.applied.lock();
+        let highest = applied.entry(raft_id).or_default();
+        *highest = index.max(*highest);
+    }
+
+    /// Saves another node's finding that a member was rolled back. Blocks on disk I/O.
+    pub(crate) fn record_rollback(&self, raft_id: u64, found: Option<Rollback>) -> Result<()> {
+        self.modify_and_persist(|members| {
+            if let Some(member) = find_member_by_id(members, raft_id) {
+                member.record_rollback(found);
+            }
+            Ok(())
+        })
     }
 
     /// Returns all members, including this node.
@@ -349,6 +402,8 @@ impl Members {
             let replaced = known.live().any(|one| one.address == node.address);
             !replaced && group.iter().any(|peer| peer.raft_id == node.raft_id)
         };
+        let leaving = known.nodes.iter().filter(|node| node.removed);
+        self.leaving.lock().extend(leaving.map(|node| node.raft_id));
         let left = known.nodes.iter();
         let left = left.filter(|node| node.removed && !remains(node));
         let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
@@ -415,28 +470,35 @@ impl Members {
         let members = Arc::clone(self);
         let identity = identity.clone();
         let from = greeting.from.clone();
-        // Find the last log index that the peer has acknowledged. Only the leader knows it, and only for its own term.
+        // Find the last log index that the peer has acknowledged. The leader knows it for its own term, and every
+        // node knows an earlier one from its probes.
         let mut peers = status.members.iter();
         let peer = peers.find(|one| one.raft_id == from.raft_id);
-        let acknowledged = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
-        let check =
-            move || members.verify_and_record_member(&from, &identity, is_new, acknowledged);
+        let matched = peer.filter(|_| status.leads).map_or(0, |peer| peer.matched);
+        let probed = self.applied.lock().get(&from.raft_id).copied().unwrap_or(0);
+        let log = LogPositions {
+            acknowledged: matched.max(probed),
+            committed: status.committed.max(probed),
+            applied: greeting.applied,
+        };
+        let check = move || members.verify_and_record_member(&from, &identity, is_new, log);
         tokio::task::spawn_blocking(check).await?
     }
 
-    /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back, and that its log
-    /// still reaches the index `acknowledged`. Blocks on disk I/O if the member's record changes.
+    /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back. Blocks on disk I/O
+    /// if the member's record changes.
     fn verify_and_record_member(
         &self,
         from: &Member,
         identity: &PeerIdentity,
         is_new: bool,
-        acknowledged: u64,
+        log: LogPositions,
     ) -> Result<()> {
         let has_log = |one: &Member| one.start.as_ref().is_some_and(|start| start.run > 0);
         let is_in_group = self.get(self.own_id).as_ref().is_some_and(has_log);
 
-        self.modify_and_persist(|members| {
+        let mut defect = None;
+        self.modify_and_persist::<anyhow::Error>(|members| {
             let Some(member) = find_member_by_id(members, from.raft_id) else {
                 if !is_new {
                     bail!("the node is not a member of the cluster; if it was removed, stop it");
@@ -448,22 +510,18 @@ impl Members {
                 bail!("the node's certificate is not valid for {:?}", member.name);
             }
 
-            let other_disk = member.disk.is_some() && member.disk != from.disk;
-            let older = match (&member.start, &from.start) {
-                (Some(last), Some(start)) => {
-                    let is_new = start.incarnation != last.incarnation;
-                    let lacks = start.last.is_some_and(|last| last < acknowledged);
-                    is_new && start.run > 0 && (start.run <= last.run || lacks)
-                }
-                (last, start) => last.is_some() && start.is_none(),
+            if member.disk.is_some() && member.disk != from.disk {
+                defect = Some("replaced");
+                return Ok(());
+            }
+            let is_older = match &from.start {
+                Some(start) => member.detect_rollback(start, log),
+                None => member.start.is_some(),
             };
-            if other_disk || older {
-                let how = if other_disk { "replaced" } else { "rolled back" };
-                bail!(
-                    "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not \
-                     vote; replace it (`glimpse cluster join --replace`)",
-                    member.name
-                );
+            if is_older {
+                // An error here would discard the evidence instead of saving it.
+                defect = Some("rolled back");
+                return Ok(());
             }
 
             member.address.clone_from(&from.address);
@@ -474,7 +532,16 @@ impl Members {
                 member.start.clone_from(&from.start);
             }
             Ok(())
-        })
+        })?;
+
+        if let Some(how) = defect {
+            bail!(
+                "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not vote; \
+                 replace it (`glimpse cluster join --replace`)",
+                from.name
+            );
+        }
+        Ok(())
     }
 
     /// Applies a change to the member list, and persists the list if it differs.
@@ -482,12 +549,12 @@ impl Members {
         &self,
         change: impl FnOnce(&mut Vec<Member>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut persisted = self.persisted.lock();
-        let mut changed = persisted.clone();
+        let _saving = self.saving.lock();
+        let mut changed = self.persisted.lock().clone();
         change(&mut changed.members)?;
-        if *persisted != changed {
+        if *self.persisted.lock() != changed {
             DataDir::save_members(&self.data_dir, &changed)?;
-            *persisted = changed;
+            *self.persisted.lock() = changed;
             self.changes.send_replace(());
         }
         Ok(())

@@ -15,6 +15,7 @@ use crate::{
     Cluster,
     leader_log::LeaderLog,
     plan::{self, MembershipStep},
+    rollback,
 };
 
 /// How often the controller checks the membership. A check reads only one row, and a joining node has to wait for the
@@ -32,7 +33,8 @@ pub(crate) async fn run_membership_controller(cluster: Arc<Cluster>, registry: R
     let mut leader_log = LeaderLog::new();
     loop {
         cluster.peers.sync_queues_with_members(&cluster);
-        let members = Vec::from_iter(cluster.members.all().iter().map(|member| member.raft_id));
+        let mut members = Vec::from_iter(cluster.members.all().iter().map(|member| member.raft_id));
+        members.retain(|raft_id| cluster.members.is_accepted(*raft_id));
         cluster.pools.retain_members(&members);
         cluster.unresponsive.retain_members(&members);
         interval.tick().await;
@@ -78,9 +80,10 @@ pub(crate) async fn reconcile_membership(
     registry: &Registry,
 ) -> Result<()> {
     let known = sync_members_from_registry(cluster, registry).await?;
+    let shared = rollback::share_findings(&cluster.members, registry).await;
     let myself = own_record(cluster);
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
-    reconciled.map_err(anyhow::Error::msg)
+    reconciled.map_err(anyhow::Error::msg).and(shared)
 }
 
 /// Registers this node if its record is missing or outdated. On the leader, also takes one step towards making the Raft

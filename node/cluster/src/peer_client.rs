@@ -100,7 +100,10 @@ impl Cluster {
             self.refresh_members();
             others = self.members.all();
         }
-        others.retain(|member| member.raft_id != self.members.own_id);
+        // A removed node stays in the list until it has left the Raft group, but its copies no longer count.
+        others.retain(|member| {
+            member.raft_id != self.members.own_id && !self.members.is_leaving(member.raft_id)
+        });
         others.sort_by_key(|member| Some(member.name.as_str()) != first);
         let peer = |Member { raft_id, name, .. }| Peer { raft_id, name };
         others.into_iter().map(peer).collect()

@@ -108,7 +108,13 @@ async fn send_queued_messages(
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
                 (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
-                let Err(mut error) = write_message_batches(stream, &mut queue).await else {
+                let sent = tokio::select! {
+                    sent = write_message_batches(stream, &mut queue) => sent,
+                    () = cluster.members.wait_until_rolled_back(raft_id) => {
+                        Err(io::Error::other("its data directory was rolled back"))
+                    }
+                };
+                let Err(mut error) = sent else {
                     return;
                 };
                 if error.kind() == io::ErrorKind::UnexpectedEof {

@@ -40,7 +40,7 @@ impl<V: StateView> CommandContext<'_, V> {
     }
 }
 
-fn add_or_update_cluster_node(
+pub(crate) fn add_or_update_cluster_node(
     cluster: &mut Cluster,
     node: &Node,
     replaces: bool,
