@@ -5,6 +5,7 @@
 //! The listener is separate from the API and binds to loopback by default. It has its own connections, so it keeps
 //! responding while the API is at its limits or draining.
 
+mod clock;
 mod cluster;
 mod console;
 pub(crate) mod doctor;
@@ -283,6 +284,7 @@ impl Admin {
             .route("/snapshot", post(handle_registry_backup_request))
             .route("/doctor", get(doctor::list_doctor_checks))
             .route("/doctor/{check}", post(doctor::run_doctor_check))
+            .route("/clock/reset", post(clock::reset_clock))
             .route("/holds", get(holds::list_held_images))
             .route("/holds/{image}/end", post(holds::release_image_holds))
             .route("/usage", get(usage::show_storage_usage))

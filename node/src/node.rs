@@ -5,6 +5,7 @@
 mod backend;
 mod bootstrap;
 mod cache_space;
+pub(crate) mod clocks;
 mod components;
 mod error;
 mod peers;
@@ -185,6 +186,8 @@ impl Node {
             };
             glimpse_http::admin::spawn(server, routes.router())
         });
+        let comparing = clocks::run(Arc::clone(&app));
+        tokio::spawn(stopping.clone().run_until_cancelled_owned(comparing));
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
         tokio::spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),

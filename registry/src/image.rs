@@ -58,7 +58,7 @@ impl FromStr for ImageId {
     }
 }
 
-/// Microseconds since the Unix epoch. Times in records come from the log and never go backwards.
+/// Microseconds since the Unix epoch. Times in records come from the log and go backwards only in a rewind.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]

@@ -22,6 +22,8 @@ mod base;
 mod changed_keys;
 mod changes;
 mod checkpoint;
+#[doc(hidden)]
+pub mod clock;
 pub mod cluster;
 pub mod collation;
 pub mod command;
@@ -55,6 +57,7 @@ mod registry;
 mod repair;
 mod replicated;
 mod rescue;
+mod rewind;
 #[doc(hidden)]
 pub mod shares;
 pub mod snapshot;

@@ -32,6 +32,7 @@ use crate::{
     encoding::fault,
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload, Version},
     outcome::{CountedThing, Outcome, Rejection, Remembered},
+    rewind,
     status::Status,
     tables::CLOSED,
     task::{Import, Task, TaskId},
@@ -88,6 +89,11 @@ pub trait StateView {
     /// Returns the value of an internal key-value record. Only a view with an event queue needs to implement this.
     fn note(&self, _key: &str) -> Result<Option<String>, Fault> {
         Ok(None)
+    }
+    /// Returns the next changes that set the registry's time back to `to`, and whether they are the last.
+    #[doc(hidden)]
+    fn rewind(&self, _to: Timestamp, _index: LogIndex) -> Result<(Vec<Change>, bool), Fault> {
+        Ok((Vec::new(), false))
     }
 }
 
@@ -304,6 +310,15 @@ impl<V: StateView> CommandContext<'_, V> {
         let outcome = self.run(envelope.id, &envelope.command)?;
         self.check_owner_usage_limits(envelope.bounds)?;
         self.record_events(envelope)?;
+
+        // This comes last, because redating a record is not an event.
+        if let Some(to) = rewind::target(envelope, self.now) {
+            let (changes, is_complete) = self.view.rewind(to, self.index)?;
+            self.changes.extend(changes);
+            if is_complete {
+                self.counters.time = envelope.time.max(to);
+            }
+        }
         Ok(outcome)
     }
 

@@ -10,11 +10,12 @@ pub(crate) mod membership;
 mod open;
 mod reads;
 pub(crate) mod reports;
+mod time;
 mod writes;
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -29,6 +30,7 @@ use tokio::time::Instant;
 
 use crate::{
     Result,
+    clock::TrustedClock,
     command::{Bounds, Command, CommandId, Envelope},
     home::Home,
     image::{ImageId, Timestamp, Version},
@@ -65,6 +67,10 @@ pub struct Confirmed {
 /// The identity, clock and sequence counter that this process puts in command envelopes.
 struct Proposer {
     clock: Arc<dyn Clock>,
+    /// The same clock, if this is the registry of a node.
+    trusted_clock: OnceLock<Arc<TrustedClock>>,
+    /// How long a write waits for a trusted time.
+    timeout: Duration,
     raft_id: u64,
     incarnation: u128,
     sequence: AtomicU64,
@@ -135,6 +141,7 @@ impl Registry {
         bounds: Bounds,
         only_at: Option<(ImageId, Version)>,
     ) -> Result<Outcome> {
+        let time = self.command_time(&command).await?;
         let proposer = &self.proposer;
         let envelope = Envelope {
             id: CommandId {
@@ -142,7 +149,7 @@ impl Registry {
                 sequence: proposer.sequence.fetch_add(1, Ordering::Relaxed),
             },
             proposer: proposer.raft_id,
-            time: proposer.now(),
+            time,
             command,
             bounds,
             only_at,
@@ -228,7 +235,7 @@ impl Registry {
     }
 
     /// Returns the wall-clock time that this node's next command would carry. State machine time, by contrast, does not
-    /// advance between commands.
+    /// advance between commands. To decide whether a period has ended, a node uses `expiry_clock`.
     pub fn clock(&self) -> Timestamp {
         self.proposer.now()
     }

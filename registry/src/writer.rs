@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
-use glimpse_replication::{Fault, planted::is_planted};
+use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 
 use crate::{
+    View,
     cluster::Cluster,
     command::CommandId,
     dedup::DedupIndex,
-    encoding::{append_checksum, encode_table_value},
+    encoding::{append_checksum, encode_table_value, fault},
     image::{Image, ImageId, Member, Timestamp},
     machine::{Change, MetadefView, Outbox, StateView},
     member_counts::MemberCounts,
@@ -17,7 +18,7 @@ use crate::{
     postings::Posting,
     recount,
     registry::membership,
-    repair,
+    repair, rewind,
     state::State,
     tables::{self, CLOSED, Counters, UploadState, Usage},
     task::{Task, TaskId},
@@ -152,6 +153,11 @@ pub(crate) struct MachineState<'s> {
 impl StateView for MachineState<'_> {
     fn counters(&self) -> Counters {
         self.state.meta.counters
+    }
+
+    fn rewind(&self, to: Timestamp, index: LogIndex) -> Result<(Vec<Change>, bool), Fault> {
+        let view = View::new(self.state.clone());
+        rewind::next_changes(&view, to, index).map_err(fault("rewinding the time"))
     }
 
     fn closed(&self) -> Option<&str> {

@@ -10,6 +10,8 @@ pub mod cache;
 #[doc(hidden)]
 pub mod catalog;
 pub mod client;
+#[doc(hidden)]
+pub mod clock;
 pub mod doctor;
 pub mod edge;
 pub mod from_glance;

@@ -71,7 +71,10 @@ pub(crate) async fn serve_peer_http(
             );
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path() == "/" {
-            probes::build_health_probe_response(registry)
+            crate::clocks::with_clock_headers(
+                probes::build_health_probe_response(registry),
+                registry,
+            )
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {

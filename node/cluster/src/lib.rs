@@ -12,6 +12,7 @@
 //! in any release.
 
 mod admin;
+mod clocks;
 mod connection;
 mod credentials;
 mod former_member;

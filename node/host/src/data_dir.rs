@@ -13,6 +13,7 @@
 //! STORES        every directory that each store has ever used, since image locations may still refer to them
 //! ADMIN_TOKEN   the admin listener's secret, for a POST and the console; written when the listener starts
 //! USAGE         when each image was last used, and the history of used space
+//! CLOCK         the node's trusted time, and the spans that it has skipped
 //! registry/     the Raft log and the metadata tables
 //! cache/        the disk cache
 //! manifests/    the manifests (lists of chunk digests) of images
@@ -25,6 +26,8 @@
 
 pub mod admin_token;
 mod checksum;
+#[doc(hidden)]
+pub mod clock_file;
 mod error;
 mod files;
 mod identity;

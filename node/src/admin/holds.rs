@@ -47,7 +47,8 @@ pub(super) async fn list_held_images(
             "expires_at": timestamp::text(held.until),
         })
     };
-    match view.and_then(|view| holds::held_images(&view, registry.clock())) {
+    let now = registry.expiry_clock(admin.app.config.api.hold_ttl);
+    match view.and_then(|view| holds::held_images(&view, now)) {
         Ok(images) => json(StatusCode::OK, &Vec::from_iter(images.iter().map(describe))),
         Err(error) => service_unavailable_response(error),
     }
@@ -78,8 +79,9 @@ pub(super) async fn release_image_holds(
 /// Returns a warning if holds still serve images that were deleted or deactivated.
 pub(crate) fn held_images_warning(plane: &DataPlane) -> Option<Problem> {
     let registry = &plane.registry;
+    let now = registry.expiry_clock(plane.config.api.hold_ttl);
     // The readiness checks report a registry that cannot be read.
-    let mut images = holds::held_images(&registry.read_local(), registry.clock()).ok()?;
+    let mut images = holds::held_images(&registry.read_local(), now).ok()?;
     images.retain(|held| held.status != Status::Active);
     let bytes = HumanBytes(images.iter().map(|held| held.size).sum());
     let mut ids = Vec::from_iter(

@@ -21,7 +21,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use glimpse_cli::{
     admin::AdminOptions,
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
-    cache, catalog, doctor, from_glance, hold, image, metadefs,
+    cache, catalog, clock, doctor, from_glance, hold, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
@@ -164,6 +164,9 @@ enum Command {
     /// List and end the holds with which edges keep reading deleted images
     #[command(after_help = "Example:\n  glimpse hold list -c glimpse.toml")]
     Hold(hold::HoldCommand),
+    /// Correct the time of a running node after its clock was wrong
+    #[command(after_help = "Example:\n  glimpse clock reset --yes -c glimpse.toml")]
+    Clock(clock::ClockCommand),
     /// Run health checks on a running node or edge; exit code 1 if there are problems
     ///
     /// Reports each problem with its remedy, and changes nothing. Run it on the node's own machine.
@@ -243,6 +246,7 @@ fn dispatch_subcommand(command: &Command) -> CommandResult {
         Command::Store(command) => store::run_store_subcommand(command),
         Command::Worker(command) => worker::run(command),
         Command::Usage(common) => glimpse_cli::usage::run(common),
+        Command::Clock(command) => clock::run(command),
         Command::Hold(command) => hold::run(command),
         Command::Doctor(command) => doctor::run(command),
         Command::Replicate(command) => replicate::run(command),

@@ -6,9 +6,9 @@ use glimpse_cluster::Cluster;
 use glimpse_config::Config;
 use glimpse_host::{
     clock::SystemClock,
-    data_dir::{DataDir, InitialIdentity},
+    data_dir::{DataDir, InitialIdentity, clock_file},
 };
-use glimpse_registry::Registry;
+use glimpse_registry::{Registry, clock::TrustedClock};
 use glimpse_replication::Beginning;
 
 use super::StartError;
@@ -105,13 +105,34 @@ impl MetadataBackend {
         cluster: Option<&Arc<Cluster>>,
         clock: SystemClock,
     ) -> Result<Registry, StartError> {
+        let clock = Arc::new(TrustedClock::new(
+            Arc::new(clock),
+            config.registry.is_database(),
+        ));
+        if let Err(error) = clock_file::load(data_dir.root(), &clock) {
+            tracing::warn!(%error, "cannot read this node's saved time; it continues from the registry's");
+        }
+        let registry = self.open_with_clock(config, data_dir, cluster, Arc::clone(&clock))?;
+        let registry = registry.with_trusted_clock(Arc::clone(&clock));
+        if cluster.is_none() {
+            clock.compare(&[], 1);
+        }
+        Ok(registry)
+    }
+
+    fn open_with_clock(
+        &self,
+        config: &Config,
+        data_dir: &DataDir,
+        cluster: Option<&Arc<Cluster>>,
+        clock: Arc<TrustedClock>,
+    ) -> Result<Registry, StartError> {
         let beginning = match (data_dir.has_registry(), cluster) {
             (true, _) => Beginning::Over,
             (false, Some(cluster)) => cluster.start_mode(),
             (false, None) => Beginning::Group(vec![data_dir.identity().raft_id]),
         };
         let settings = build_registry_config(config, data_dir, beginning);
-        let clock = Arc::new(clock);
         if let Self::Database(database, cluster_id) = self {
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
             return opened.map_err(map_database_start_error(database));

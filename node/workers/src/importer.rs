@@ -138,9 +138,10 @@ impl Importer {
 
     async fn delete_expired_tasks(&self) -> Result<(), StepError> {
         let registry = &self.services.registry;
+        let now = registry.expiry_clock(self.services.config.import.task_time_to_live);
         let expired = registry
             .read_local()
-            .expired_tasks(registry.clock(), MAX_EXPIRED_PER_STEP)?;
+            .expired_tasks(now, MAX_EXPIRED_PER_STEP)?;
         for task in expired {
             registry.expire_task(task.id).await?;
         }

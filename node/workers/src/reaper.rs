@@ -133,7 +133,8 @@ impl Reaper {
         }
 
         let registry = &self.services.registry;
-        let until = registry.clock().minus(self.config.keep_deleted);
+        let keep = self.config.keep_deleted;
+        let until = registry.expiry_clock(keep).minus(keep);
         loop {
             let due = registry.read_local();
             let due = due.pending_delete_images(until, self.config.batch)?;
@@ -222,7 +223,10 @@ impl Reaper {
         let me = self.own_id_if_leader();
         let view = self.services.registry.read().await?;
         let now = view.time();
-        let clock = self.services.registry.clock();
+        // A row does not say which kind of lease it has, so assume the longer one.
+        let limits = &self.services.config.limits;
+        let longest = limits.upload_lease.max(limits.resumable_max_age);
+        let clock = self.services.registry.expiry_clock(longest);
         let mut overdue = false;
         let mut dead = Vec::new();
         let mut after = None;
@@ -254,7 +258,7 @@ impl Reaper {
                     is_resumable: parts.is_some(),
                     // An upload whose image was deleted can never finish, even if its parts are still in staging.
                     has_ended: parts == Some(true) || of_this_node && !row.image_exists,
-                    lease_expired: now > upload.lease_until,
+                    lease_expired: now.min(clock) > upload.lease_until,
                     image_has_data: image.is_some_and(|image| !image.locations.is_empty()),
                 });
 

@@ -82,6 +82,8 @@ impl Draft {
             }
             self.apply_change(change)?;
         }
+        // Only a rewind lowers the time.
+        self.newest = self.newest.min(self.state.meta.counters.time);
         if !keys.is_empty() {
             let skipped = if matches!(envelope.command, Command::Events(_)) {
                 keys.len() as u64 / EVENT_RECORDS_PER_VERSION
@@ -197,10 +199,18 @@ impl Draft {
 
     /// Records that the draft has all records of the database state `mark`.
     pub fn advance_to(&mut self, mark: Mark) -> Result<(), Fault> {
+        // Commands that changed no record have advanced only this mirror's time. Keep that, except after a rewind.
+        let previous = self.state.mirrored_database_version()?.unwrap_or_default();
+        let time = if mark.time < previous.time {
+            mark.time
+        } else {
+            self.state.meta.counters.time.max(mark.time)
+        };
+
         let meta = &mut self.state.meta;
         meta.applied = mark.version;
         meta.counters = Counters {
-            time: meta.counters.time.max(mark.time),
+            time,
             next_row: mark.next_row,
             last_sequence: mark.last_sequence,
             ..meta.counters

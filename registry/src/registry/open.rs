@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::AtomicU64,
         mpsc::{self, RecvTimeoutError},
     },
@@ -133,6 +133,8 @@ impl Registry {
     ) -> Self {
         let proposer = Proposer {
             clock,
+            trusted_clock: OnceLock::new(),
+            timeout: config.replication.timeout,
             raft_id: config.replication.raft_id,
             incarnation: config.incarnation,
             sequence: AtomicU64::new(0),

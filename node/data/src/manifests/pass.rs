@@ -340,7 +340,8 @@ impl ManifestPass {
         match view.image(self.image.id) {
             Ok(Some(current)) => current.status != Status::Queued,
             Ok(None) => {
-                holds::keeps_deleted_data(&view, self.image.id, registry.clock()).unwrap_or(true)
+                let now = registry.expiry_clock(self.plane.config.api.hold_ttl);
+                holds::keeps_deleted_data(&view, self.image.id, now).unwrap_or(true)
             }
             Err(_) => true,
         }

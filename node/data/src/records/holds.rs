@@ -200,7 +200,8 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 /// Ends all holds on an image, and returns their number.
 #[doc(hidden)]
 pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usize> {
-    let holds = valid_at(&registry.read().await?, image, registry.clock())?;
+    // Include the holds that look expired, because a jump of the clock does not end them.
+    let holds = valid_at(&registry.read().await?, image, Timestamp(0))?;
     for hold in &holds {
         registry.put_note(&hold.registry_key(), None).await?;
     }
@@ -210,7 +211,7 @@ pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usiz
 /// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.
 pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
-    expired.retain(|hold| ttl.is_zero() || hold.until <= registry.clock());
+    expired.retain(|hold| ttl.is_zero() || hold.until <= registry.expiry_clock(ttl));
     for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
         registry.put_note(&hold.registry_key(), None).await?;
     }

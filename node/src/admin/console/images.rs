@@ -143,9 +143,13 @@ fn image_details_json(app: &App, view: &View, image: &Image) -> Result<Value> {
     });
     let members = view.members(image.id)?.into_iter();
     let members = members.map(|it| json!({"project": it.member_id, "status": it.status.as_str()}));
-    let holds = holds::valid_at(view, image.id, app.registry.clock())?
-        .into_iter()
-        .map(|it| json!({"project": it.project(), "expires_at": timestamp_to_unix_seconds(it.until)}));
+    let holds = holds::valid_at(
+        view,
+        image.id,
+        app.registry.expiry_clock(app.config.api.hold_ttl),
+    )?
+    .into_iter()
+    .map(|it| json!({"project": it.project(), "expires_at": timestamp_to_unix_seconds(it.until)}));
     let length = image.manifest.map_or(0, |manifest| manifest.length);
     let mut body = image_summary_json(app, &CopyCounter::new(app, view)?, image);
     body["virtual_size"] = json!(image.virtual_size);

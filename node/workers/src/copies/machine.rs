@@ -38,6 +38,7 @@ impl StorageContext {
             zone: config.node.zone.clone(),
             placement: CopyPolicy::from_config(config),
             upload_lease: config.limits.upload_lease,
+            hold_ttl: config.api.hold_ttl,
             counters: services.data.counters.clone(),
             metrics: Arc::clone(&services.metrics),
             worker_state: Arc::clone(&services.data.worker_state),

@@ -56,6 +56,8 @@ pub struct StorageContext {
     pub(crate) placement: CopyPolicy,
     /// The value of `limits.upload_lease`.
     pub upload_lease: Duration,
+    /// The value of `api.hold_ttl`.
+    pub(crate) hold_ttl: Duration,
     /// The data plane's counters.
     pub counters: Counters,
     /// The node's metrics.

@@ -150,7 +150,9 @@ impl Purger {
         };
 
         let services = Arc::clone(&self.services);
-        let (view, now) = (services.registry.read().await?, services.registry.clock());
+        let view = services.registry.read().await?;
+        let longest = self.config.secret_patience.max(self.config.delete_patience);
+        let now = services.registry.expiry_clock(longest);
         let Some(deletion) = key_deletion::pending_key_deletion(&view, image)? else {
             return Ok(true);
         };
@@ -196,7 +198,7 @@ impl Purger {
         if keep.is_zero() || !self.schedule.is_interval_over() {
             return Ok(false);
         }
-        let before = registry.clock().minus(keep);
+        let before = registry.expiry_clock(keep).minus(keep);
         let batch = self.services.config.workers.reaper.batch;
         let seen = registry
             .read_local()

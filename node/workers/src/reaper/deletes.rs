@@ -308,7 +308,7 @@ impl Collector {
         view: &View,
         queue: &[PendingDelete],
     ) -> Result<Vec<PendingDelete>, Error> {
-        let now = self.storage.registry.clock();
+        let now = self.storage.registry.expiry_clock(self.storage.hold_ttl);
         let mut removable = Vec::new();
         for pending in queue {
             if !holds::keeps_deleted_data(view, pending.image_id, now)? {

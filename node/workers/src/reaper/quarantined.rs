@@ -51,8 +51,8 @@ impl Collector {
         named: &NamedStore,
         objects: &mut Vec<Listed>,
     ) -> Result<(), StepError> {
-        let now = self.storage.registry.clock();
         let period = self.config.orphan_quarantine;
+        let now = self.storage.registry.expiry_clock(period);
         for at in (0..objects.len()).rev() {
             let Listed { key, url, .. } = &objects[at];
             let Some(expired) = Quarantined::from_key(key).filter(|it| it.expiry(period) < now)

@@ -207,7 +207,7 @@ impl StoreScan {
                 scan.temporary += 1;
                 continue;
             }
-            let now = storage.registry.clock();
+            let now = storage.registry.expiry_clock(storage.hold_ttl);
             let class = item.classify(&storage.registry.read_local(), &roster, &named.name, now)?;
             let since = before.and_then(|before| Some(before.suspects.get(&item)?.since));
             scan.count_item(item, class, since, config);

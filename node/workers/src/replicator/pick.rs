@@ -34,6 +34,8 @@ pub(super) struct ImagePicker {
     checkpoint: Checkpoint<PickerState>,
     /// Images updated up to this time have already been returned, or will be by a pass over all images.
     seen_until: Timestamp,
+    /// The registry's time when images were last picked.
+    registry_time: Timestamp,
     /// When the next pass over all images starts, unless one is still in progress then.
     pub(super) schedule: PassSchedule,
     /// The number of passes over all images that have been started.
@@ -49,6 +51,7 @@ impl ImagePicker {
         let checkpoint = Checkpoint::load_for_this_node(registry, worker, interval);
         Self {
             seen_until: registry.time(),
+            registry_time: registry.time(),
             schedule: PassSchedule::periodic_starting_now(storage.config.replicator.interval),
             storage,
             state: checkpoint.saved(),
@@ -59,6 +62,13 @@ impl ImagePicker {
 
     /// Returns the next images to examine. The list is empty if there are none for now.
     pub(super) fn next_images(&mut self, view: &View) -> Result<Vec<Arc<Image>>, Error> {
+        if view.time() < self.registry_time {
+            // The registry's time was set back, so changes can be dated before `seen_until`.
+            self.seen_until = view.time();
+            self.schedule.request_pass();
+        }
+        self.registry_time = view.time();
+
         let mut images = view.changed_after(self.seen_until, PAGE)?;
         if let Some(last) = images.last() {
             self.seen_until = last.updated_at;

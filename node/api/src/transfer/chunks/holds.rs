@@ -85,7 +85,11 @@ async fn find_image_by_hold_token(
         return Ok(None);
     };
     let view = app.registry.read().await?;
-    let holds = holds::valid_at(&view, id, app.registry.clock())?;
+    let holds = holds::valid_at(
+        &view,
+        id,
+        app.registry.expiry_clock(app.config.api.hold_ttl),
+    )?;
     match holds
         .into_iter()
         .find(|hold| hold.has_token(token.as_bytes()))

@@ -147,6 +147,7 @@ impl CopyNode {
             placement: CopyPolicy::default(),
             deployment: DeploymentKind::Cluster,
             upload_lease: LEASE,
+            hold_ttl: Duration::ZERO,
             counters: Default::default(),
             metrics: Arc::default(),
             worker_state: Arc::default(),

@@ -87,6 +87,7 @@ pub(crate) fn start(
         },
         deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
         upload_lease: LEASE,
+        hold_ttl: Duration::ZERO,
         counters: Default::default(),
         metrics: Arc::default(),
         worker_state: Arc::default(),

@@ -133,6 +133,13 @@ impl<'c> Writer<'c> {
         };
 
         let known = before.and_then(|before| before.image.as_ref());
+        if known.is_some_and(|known| known.created_at > image.created_at) {
+            // The registry's time was set back.
+            let created_at = self.db.timestamp_to_sql_value(image.created_at);
+            let values = cells![created_at, rows.id.as_str()];
+            let sql = "UPDATE images SET created_at = ? WHERE id = ?";
+            self.db.execute(sql, &values).await?;
+        }
         if let Some(known) = known.filter(|known| known.is_deleted() && image.is_deleted()) {
             // The image is pending deletion, so write only its locations. Workers still repair and move its copies, but
             // nothing else in its record changes.

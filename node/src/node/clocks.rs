@@ -1,0 +1,116 @@
+//! Compares the node's clock with its peers', reports wrong clocks as faults, and saves the trusted time.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use glimpse_host::{data_dir::clock_file, faults::FaultKind, timestamp};
+use glimpse_registry::clock::{MAX_SKEW, Reading, TrustedClock};
+use indicatif::HumanDuration;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use crate::app::App;
+
+/// The pause between two comparisons.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The pause while writes wait for the first comparison.
+const FIRST_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How often an unchanged trusted time is saved. A reboot of a single node delays expiries by up to this much more
+/// than its downtime.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+type PeerClocks = BTreeMap<String, Option<Reading>>;
+
+/// Returns the clocks of the peers by name, with `None` for those that do not answer.
+pub(crate) async fn read_peer_clocks(app: &App) -> PeerClocks {
+    match &app.cluster {
+        Some(cluster) => cluster.read_peer_clocks().await,
+        None => PeerClocks::new(),
+    }
+}
+
+/// Keeps the trusted time for as long as the future is polled.
+pub(super) async fn run(app: Arc<App>) {
+    let Some(clock) = app.registry.trusted_clock() else {
+        return;
+    };
+    let mut saved_at: Option<Instant> = None;
+    loop {
+        let has_leader = app.registry.status().leader != 0;
+        let peers = read_peer_clocks(&app).await;
+        let readings = Vec::from_iter(peers.values().flatten().copied());
+        // Wait for a second clock as long as the registry cannot be written anyway.
+        let was_set = clock.is_set();
+        if !was_set && !has_leader && readings.is_empty() {
+            sleep(FIRST_INTERVAL).await;
+            continue;
+        }
+
+        let before = app.registry.clock();
+        let has_changed = clock.compare(&readings, peers.len() + 1);
+        if has_changed && was_set {
+            let (from, to) = (
+                timestamp::text(before),
+                timestamp::text(app.registry.clock()),
+            );
+            tracing::warn!(
+                from,
+                to,
+                "this node's time has followed a change of the clocks"
+            );
+        }
+        report_faults(&app, clock, &peers);
+
+        if has_changed || saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
+            save(&app, clock).await;
+            saved_at = Some(Instant::now());
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Saves the trusted time. A failure is only logged, because an older file cannot make anything expire early.
+pub(crate) async fn save(app: &App, clock: &Arc<TrustedClock>) {
+    let (root, clock) = (app.config.node.data_dir.clone(), Arc::clone(clock));
+    if let Ok(Err(error)) = spawn_blocking(move || clock_file::save(&root, &clock)).await {
+        tracing::warn!(%error, "cannot save this node's time");
+    }
+}
+
+/// Records or clears the faults of this node's clock, of the peers' clocks and of the registry's time.
+pub(crate) fn report_faults(app: &App, clock: &TrustedClock, peers: &PeerClocks) {
+    let own = clock.read();
+    let Some(now) = own.trusted else {
+        return;
+    };
+    let cause = describe_skew(&app.config.node.name, own.system, now);
+    app.faults().set(FaultKind::Clock, "", cause);
+
+    // A peer that has the same trusted time reports its own clock.
+    let cause = peers.iter().find_map(|(name, reading)| {
+        let reading = (*reading)?;
+        describe_skew(name, reading.trusted.unwrap_or(reading.system), now)
+    });
+    app.faults().set(FaultKind::Clock, "peers", cause);
+
+    let cause = app.registry.time_ahead().map(|ahead| {
+        let ahead = HumanDuration(ahead);
+        format!("the registry's time is {ahead} ahead of the clock; see `glimpse clock reset`")
+    });
+    app.faults().set(FaultKind::Clock, "registry", cause);
+}
+
+fn describe_skew(node: &str, clock: Duration, now: Duration) -> Option<String> {
+    let skew = clock.abs_diff(now);
+    let direction = if clock > now { "ahead" } else { "behind" };
+    (skew > MAX_SKEW).then(|| {
+        format!(
+            "the clock of node {node} is {} {direction}",
+            HumanDuration(skew)
+        )
+    })
+}

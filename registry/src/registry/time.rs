@@ -1,0 +1,82 @@
+//! The methods of [`Registry`] that concern the trusted time.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_replication::Unavailable;
+use tokio::time::{Instant, sleep};
+
+use super::Registry;
+use crate::{
+    Result,
+    clock::{MAX_SKEW, TrustedClock},
+    command::Command,
+    image::Timestamp,
+    rewind::REWIND_NOTE,
+};
+
+/// How often a write checks whether the node has compared its clock with its peers'.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl Registry {
+    /// Attaches the clock with which this registry was opened.
+    #[doc(hidden)]
+    pub fn with_trusted_clock(self, clock: Arc<TrustedClock>) -> Self {
+        clock.default_to(self.time());
+        self.proposer.trusted_clock.get_or_init(|| clock);
+        self
+    }
+
+    /// Returns the node's clock. A registry that a command opens for itself has none.
+    #[doc(hidden)]
+    pub fn trusted_clock(&self) -> Option<&Arc<TrustedClock>> {
+        self.proposer.trusted_clock.get()
+    }
+
+    /// Returns the time with which to compare the end of a lease, hold or retention that lasts for `period`. It is
+    /// [`Self::clock`] without the time that was skipped during such a period.
+    #[doc(hidden)]
+    pub fn expiry_clock(&self, period: Duration) -> Timestamp {
+        match self.trusted_clock() {
+            Some(clock) => clock.expiry_time(period),
+            None => self.clock(),
+        }
+    }
+
+    /// Returns how far the registry's time is ahead of this node's, unless ordinary skew explains it.
+    #[doc(hidden)]
+    pub fn time_ahead(&self) -> Option<Duration> {
+        // Two members that each agree with the majority can differ by twice the skew.
+        Some(self.time().since(self.clock())).filter(|ahead| *ahead > 2 * MAX_SKEW)
+    }
+
+    /// Sets a registry that is in the future back to this node's time. Every node must support that. The caller must
+    /// limit the wait, and may call this again to continue.
+    #[doc(hidden)]
+    pub async fn rewind_time(&self) -> Result<()> {
+        self.confirm().await?;
+        let to = self.clock().0.to_string();
+        while self.time_ahead().is_some() {
+            self.put_note(REWIND_NOTE, Some(to.clone())).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time for a command's envelope. After a start, this waits until the node has a trusted time.
+    pub(super) async fn command_time(&self, command: &Command) -> Result<Timestamp> {
+        if let Some(clock) = self.trusted_clock().filter(|clock| !clock.is_set()) {
+            // A node must register before it can ask its peers. Such a command leaves the time as it is.
+            if matches!(command, Command::Cluster(_)) {
+                return Ok(self.time());
+            }
+            let began = Instant::now();
+            while !clock.is_set() {
+                if began.elapsed() > self.proposer.timeout {
+                    return Err(Unavailable::NoLeader.into());
+                }
+                // Boxed, because the timer would enlarge the future of every write.
+                Box::pin(sleep(POLL_INTERVAL)).await;
+            }
+        }
+        Ok(self.clock())
+    }
+}
