@@ -381,7 +381,7 @@ async fn handle_registry_backup_request(State(admin): State<Arc<Admin>>) -> Resp
     let admin = Arc::clone(&admin);
     blocking(move || {
         let path = admin.data_dir.join(backup::MADE);
-        drop(std::fs::remove_file(&path));
+        backup::remove_previous(&admin.data_dir);
         let (cluster_id, name) = (&admin.identity.cluster_id, &admin.app.config.node.name);
         let stores = read_store_roots(&admin.data_dir).map_err(BackupError::from);
         match stores.and_then(|stores| backup::write(&path, cluster_id, name, stores, &view)) {

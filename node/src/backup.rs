@@ -1,17 +1,16 @@
 //! Backup and restore of the registry. A backup is a single file: a JSON header line followed by the snapshot.
 //!
 //! A node can write a backup while it is serving. A restore creates a new cluster with the images and stores of the old
-//! one. It marks the store directories as owned by the new cluster and fences the remote stores (`stores::fence`), so
-//! that any nodes of the old cluster that are still running cannot modify them.
+//! one, and marks the store directories as owned by it. Once an operator confirms that it replaces the old cluster, the
+//! remote stores are fenced (`stores::fence`), so that any old nodes that are still running cannot modify them.
+
+pub(crate) mod image;
 
 use std::{
     ffi::OsStr,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, BufReader, BufWriter, Read, Write as _},
-    os::unix::{
-        ffi::OsStrExt as _,
-        fs::{DirBuilderExt as _, OpenOptionsExt as _},
-    },
+    os::unix::{ffi::OsStrExt as _, fs::DirBuilderExt as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -20,10 +19,15 @@ use std::{
 use glimpse_config::Config;
 pub use glimpse_data::snapshots::header::Head;
 use glimpse_data::stores::{fence, server};
-use glimpse_host::data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots};
+use glimpse_host::{
+    data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots},
+    whole_file::{self, IfExists},
+};
 use glimpse_registry::{
+    Registry,
     image::{Location, PendingDelete},
     mirror::Mirror,
+    restoring::UNCONFIRMED,
     snapshot::{self, Summary},
 };
 use glimpse_replication::transport::Snapshot;
@@ -114,8 +118,8 @@ fn map_io_error_with_path(path: &Path) -> impl FnOnce(io::Error) -> BackupError 
     move |cause| BackupError::Io { path, cause }
 }
 
-/// Writes a backup to `path`, which must not exist, and returns its size in bytes. The file is synced on success and
-/// removed on failure. Blocks.
+/// Writes a backup to `path`, which must not exist, and returns its size in bytes. The file appears whole or not at
+/// all. Blocks.
 pub fn write(
     path: &Path,
     cluster_id: &str,
@@ -127,22 +131,26 @@ pub fn write(
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let head = Head::new(cluster_id, node, taken_at.as_secs(), stores);
-    let mut options = OpenOptions::new();
     // Make the file private, because image locations may contain credentials.
-    options.write(true).create_new(true).mode(0o600);
-    let file = options.open(path).map_err(map_io_error_with_path(path))?;
-    let write = || {
+    let written = whole_file::write(path, whole_file::PRIVATE, IfExists::Fail, |file| {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, file);
         out.write_all(&head.to_line()?)?;
         io::copy(&mut *registry.read()?, &mut out)?;
-        let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
-        file.sync_all()?;
-        Ok(file.metadata()?.len())
-    };
-    write().map_err(|cause| {
-        drop(fs::remove_file(path));
-        map_io_error_with_path(path)(cause)
-    })
+        out.flush()?;
+        Ok(out.get_ref().metadata()?.len())
+    });
+    written.map_err(map_io_error_with_path(path))
+}
+
+/// Removes the node's previous backup from its data directory, and any that a crash has left unfinished. Blocks.
+pub(crate) fn remove_previous(data_dir: &Path) {
+    for entry in fs::read_dir(data_dir).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name == MADE || (name.starts_with("unfinished-") && name.ends_with(".part")) {
+            drop(fs::remove_file(entry.path()));
+        }
+    }
 }
 
 /// Opens a backup and returns its header and a reader for the snapshot that follows.
@@ -187,6 +195,18 @@ pub async fn restore(
     path: &Path,
     now: Duration,
 ) -> Result<Restored, BackupError> {
+    restore_cluster(config, database, path, now, true).await
+}
+
+/// Restores a backup as [`restore`] does. Unless `is_confirmed`, everything that the old cluster may still be using
+/// stays unchanged until [`confirm`]. Blocks.
+pub(crate) async fn restore_cluster(
+    config: &Config,
+    database: Option<&glimpse_sql::Config>,
+    path: &Path,
+    now: Duration,
+    is_confirmed: bool,
+) -> Result<Restored, BackupError> {
     let root = &config.node.data_dir;
     let existing_id = DataDir::inspect(root)?.map(|(identity, _)| identity.cluster_id);
     if existing_id.is_some() && database.is_none() {
@@ -229,6 +249,15 @@ pub async fn restore(
     });
     for (store, directory) in &directories {
         match owner(&head.cluster_id, store).claimable(directory, true) {
+            // A node cannot read a directory without owning it, so this decision cannot wait until the node runs.
+            Ok(false) if !is_confirmed && fence::may_be_shared(directory, root) => {
+                let cause = io::Error::other(
+                    "the original cluster may still be using this shared directory, so nothing was restored. To \
+                     replace that cluster, run `glimpse restore FILE --confirm`. For a drill, use a copy of the \
+                     directory, and empty the copy's .glimpse-store",
+                );
+                return Err(map_io_error_with_path(directory)(cause));
+            }
             // A directory that is missing or has no owner is claimed or rejected when the node starts.
             Ok(_) | Err(NotOurs::Unmarked { .. }) => {}
             Err(problem) => return Err(problem.into()),
@@ -252,8 +281,21 @@ pub async fn restore(
         }
     };
 
-    let mut restore =
-        |dir: &Path| snapshot::restore(dir, raft_id, rand::random(), &mut from, &mut collect_root);
+    let mut replaced = vec![head.cluster_id.clone()];
+    let mut mark = |earlier: Option<String>| {
+        replaced.extend(earlier);
+        (!is_confirmed).then(|| replaced.join(" "))
+    };
+    let mut restore = |dir: &Path| {
+        snapshot::restore_and_mark(
+            dir,
+            raft_id,
+            rand::random(),
+            &mut from,
+            &mut collect_root,
+            &mut mark,
+        )
+    };
     let failed = |error: migration::Error| BackupError::Database(error.format_with_findings());
     let mut filled = None;
     let (made, spared) = match database {
@@ -279,7 +321,11 @@ pub async fn restore(
     made.save_store_roots(&roots)?;
 
     // Fence the stores last, because from then on the old cluster cannot write to them.
-    let unfenced = fence_remote_stores(&servers, &head.cluster_id, &cluster_id).await?;
+    let unfenced = if is_confirmed {
+        fence_remote_stores(&servers, &replaced.join(" "), &cluster_id).await?
+    } else {
+        Vec::new()
+    };
     for (store, directory) in &directories {
         owner(&head.cluster_id, store).transfer_to(directory, &owner(&cluster_id, store))?;
     }
@@ -294,6 +340,40 @@ pub async fn restore(
         left_out,
         unfenced,
     })
+}
+
+/// Confirms that a running, restored cluster replaces the original. Returns the stores that could not be fenced for
+/// lack of write access, or `None` if there was nothing to confirm.
+pub(crate) async fn confirm(
+    config: &Config,
+    registry: &Registry,
+    cluster_id: &str,
+) -> anyhow::Result<Option<Vec<String>>> {
+    let Some(replaced) = registry.read().await?.note(UNCONFIRMED)? else {
+        return Ok(None);
+    };
+
+    // Fence first, so that the two clusters never write to a store at the same time.
+    let fenced = match open_remote_stores(config, cluster_id, cluster_id).await {
+        Ok(servers) => fence_remote_stores(&servers, &replaced, cluster_id).await,
+        Err(error) => Err(error),
+    };
+    if let Err(
+        BackupError::Unreachable { store, cause } | BackupError::Fence { store, cause, .. },
+    ) = &fenced
+    {
+        anyhow::bail!(
+            "store {store:?} cannot be fenced: {cause}. Confirm again when it is available"
+        );
+    }
+    let unfenced = fenced?;
+
+    registry.put_note(UNCONFIRMED, None).await?;
+    tracing::warn!(
+        replaced,
+        "an operator confirmed that this cluster replaces the original"
+    );
+    Ok(Some(unfenced))
 }
 
 /// Opens the remote stores for the cluster `new`, and fails if any of them does not respond. Changes nothing.
@@ -320,8 +400,8 @@ async fn open_remote_stores(
     Ok(servers)
 }
 
-/// Fences the stores, so that the cluster `old` can no longer modify them. Returns the stores that could not be fenced
-/// for lack of write access, as in a restore drill with read-only credentials.
+/// Fences the stores, so that the clusters in the space-separated list `old` can no longer modify them. Returns the
+/// stores that could not be fenced for lack of write access.
 async fn fence_remote_stores(
     servers: &[(String, Arc<dyn Store>)],
     old: &str,
@@ -330,7 +410,13 @@ async fn fence_remote_stores(
     let mut fenced = Vec::new();
     let mut unfenced = Vec::new();
     for (name, driver) in servers {
-        match fence::write_fence(driver.as_ref(), old, new).await {
+        let written = async {
+            for cluster in old.split(' ') {
+                fence::write_fence(driver.as_ref(), cluster, new).await?;
+            }
+            Ok::<(), StoreError>(())
+        };
+        match written.await {
             Ok(()) => fenced.push(name.clone()),
             Err(StoreError::Denied(_)) => unfenced.push(name.clone()),
             Err(cause) => {

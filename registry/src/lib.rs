@@ -59,6 +59,8 @@ mod replicated;
 mod rescue;
 mod rewind;
 #[doc(hidden)]
+pub mod restoring;
+#[doc(hidden)]
 pub mod shares;
 pub mod snapshot;
 mod state;

@@ -393,6 +393,20 @@ pub fn restore(
     from: &mut dyn io::Read,
     visit: &mut dyn FnMut(&Location),
 ) -> Result<Vec<PendingDelete>, OpenError> {
+    restore_and_mark(dir, raft_id, id, from, visit, &mut |unchanged| unchanged)
+}
+
+/// Restores a snapshot as [`restore`] does. `mark` receives the record [`crate::restoring::UNCONFIRMED`] and returns
+/// its new value, which is written in the same transaction.
+#[doc(hidden)]
+pub fn restore_and_mark(
+    dir: &Path,
+    raft_id: u64,
+    id: u64,
+    from: &mut dyn io::Read,
+    visit: &mut dyn FnMut(&Location),
+    mark: &mut dyn FnMut(Option<String>) -> Option<String>,
+) -> Result<Vec<PendingDelete>, OpenError> {
     let failed = OpenError::io(dir);
     let path = dir.join(crate::TABLES);
     if path.exists() {
@@ -404,6 +418,7 @@ pub fn restore(
     let replaced = store.replace_tables(|transaction| {
         import_snapshot(transaction, None, from)?;
         deletes = take_pending_deletes(transaction)?;
+        crate::restoring::edit_unconfirmed(transaction, mark)?;
         clear_backend_specific_state(transaction, false)
     });
     replaced.map_err(OpenError::from_table_error)?;

@@ -16,6 +16,8 @@ use glimpse_registry::{
     Confirmed, View,
     image::{Image, ImageId, Visibility},
     query::Scope,
+    restoring,
+    status::Status,
 };
 
 use crate::{ApiResult, state::ApiState};
@@ -127,7 +129,23 @@ pub(crate) fn enforce_image_policy(
     image: &Image,
 ) -> ApiResult<()> {
     let is_member = is_shared_image_member(context, image);
-    Ok(image::check(&app.policy, rule, context, image, is_member)?)
+    image::check(&app.policy, rule, context, image, is_member)?;
+    if matches!(rule, "get_image" | "delete_image") {
+        return Ok(());
+    }
+    reject_while_restoring(app, image)
+}
+
+/// Fails with 409 if the image is waiting for its data from a backup, so that no client can give it other data.
+fn reject_while_restoring(app: &ApiState, image: &Image) -> ApiResult<()> {
+    if matches!(image.status, Status::Queued | Status::Saving)
+        && app.registry.has_note(&restoring::image_key(image.id))?
+    {
+        return Err(ApiError::conflict(
+            "The image is being restored from a backup.",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether the caller may see the `direct_url` and `locations` fields of an image that is visible to it.

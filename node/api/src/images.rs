@@ -120,12 +120,25 @@ pub(crate) async fn create_image(
     CreateRateLimiter::check_create_rate(app, context)?;
     let allowed = app.allowed(new.attributes.owner.as_deref()).await?;
     let registry = app.registry.within(allowed.bounds);
-    match registry.create_image(id, new.attributes).await {
+    let created = if new.id.is_some() && is_id_reserved(app, id).await? {
+        Err(Rejected(Rejection::IdTaken))
+    } else {
+        registry.create_image(id, new.attributes).await
+    };
+    match created {
         Err(Rejected(Rejection::IdTaken)) => {
             Err(ApiError::conflict(format!("Image ID {id} already exists!")))
         }
         created => Ok((created?, reserved)),
     }
+}
+
+/// Returns true if the ID is taken or its image is being restored. A restore frees the ID for a moment, so the
+/// registry's own check is not enough.
+async fn is_id_reserved(app: &ApiState, id: ImageId) -> ApiResult<bool> {
+    let view = app.registry.read().await?;
+    let restoring = view.note(&glimpse_registry::restoring::image_key(id))?;
+    Ok(restoring.is_some() || view.id_taken(id)?)
 }
 
 fn authorize_image_creation(

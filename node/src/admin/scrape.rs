@@ -182,7 +182,10 @@ pub(super) fn update_worker_metrics(
             counter.inner().store(value, Ordering::Relaxed);
         }
 
-        let is_paused = notes::is_paused(registry, worker.name);
+        let awaits_confirmation = worker.status.lock().activity
+            == glimpse_workers::Activity::Paused
+            && glimpse_registry::restoring::is_unconfirmed(registry);
+        let is_paused = awaits_confirmation || notes::is_paused(registry, worker.name);
         let is_dry = notes::settings(registry, worker.name).dry_run;
         let age = report.backlog_age(registry.clock());
         let last_pass = report.last_pass.unwrap_or_default();

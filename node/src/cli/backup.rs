@@ -1,7 +1,6 @@
 //! `glimpse cluster snapshot`: saves, lists, fetches, inspects and restores backups of the registry.
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,9 +14,9 @@ use glimpse_cli::{
     packaged::{NODE_FILE, admin_is_listening, find_usable_config},
 };
 use glimpse_config::Config;
-use glimpse_host::{clock::SystemClock, timestamp};
+use glimpse_host::{clock::SystemClock, timestamp, whole_file};
 use glimpse_http::outbound::redact_url;
-use glimpse_registry::{image::Timestamp, snapshot::RescueLosses};
+use glimpse_registry::{image::Timestamp, restoring::UNCONFIRMED_REASON, snapshot::RescueLosses};
 use glimpse_replication::Clock as _;
 use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
@@ -80,7 +79,7 @@ pub(super) enum SnapshotCommand {
     /// Create a new single-node cluster from a snapshot
     ///
     /// The node must have no data directory, or one that contains only stores. The new cluster takes over the
-    /// configured stores, so any nodes of the old cluster that are still running can no longer use them.
+    /// file stores, and changes nothing outside itself until `glimpse restore --confirm`.
     #[command(after_help = "Example:
   glimpse cluster snapshot restore glimpse.snapshot -c glimpse.toml")]
     Restore {
@@ -136,7 +135,7 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             }
 
             let runtime = runtime().map_err(|cause| cause.to_string())?;
-            let (report, text) = runtime.block_on(restore_backup(&config, None, file))?;
+            let (report, text) = runtime.block_on(restore_backup(&config, None, file, false))?;
             Ok(common.output().print(&report, 0, || text))
         }
     }
@@ -224,15 +223,7 @@ fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), Comman
         ).into());
     }
 
-    let moved = fs::rename(snapshot_path, file).or_else(|cause| {
-        if cause.kind() != io::ErrorKind::CrossesDevices {
-            return Err(cause);
-        }
-        fs::copy(snapshot_path, file)?;
-        fs::File::open(file)?.sync_all()?;
-        fs::remove_file(snapshot_path)
-    });
-    moved.map_err(|cause| {
+    whole_file::move_file(snapshot_path, file).map_err(|cause| {
         format!(
             "cannot move {} to {}: {cause}",
             snapshot_path.display(),
@@ -247,9 +238,11 @@ pub(super) async fn restore_backup(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
     file: &Path,
+    is_confirmed: bool,
 ) -> Result<(Value, String), CommandError> {
     let root = crate::node::format_absolute_path(&config.node.data_dir);
-    let restored = backup::restore(config, database, file, SystemClock::default().wall()).await;
+    let now = SystemClock::default().wall();
+    let restored = backup::restore_cluster(config, database, file, now, is_confirmed).await;
     let restored = restored.map_err(|error| {
         if matches!(error, BackupError::Registry(_) | BackupError::Store(_)) {
 format!(
@@ -259,12 +252,8 @@ format!(
 error.to_string()
 }
     })?;
-    let mut text = String::new();
-    for store in &restored.unfenced {
-        text += &format!(
-            "store {store:?} denies writes, so it was not fenced: the old cluster can still modify it\n"
-        );
-    }
+
+    let mut text = describe_unfenced_stores(&restored.unfenced);
     let mut left_out = Vec::new();
     let mut skipped_deletions = Vec::new();
     for row in &restored.left_out {
@@ -278,13 +267,28 @@ error.to_string()
         skipped_deletions.push(url);
     }
     text += &format!("restored a new cluster in {root}: now start the node\n");
+    if !is_confirmed {
+        text += &format!("{UNCONFIRMED_REASON}\n");
+    }
+
     let report = json!({
         "data_dir": root,
+        "confirmed": is_confirmed,
         "unfenced_stores": restored.unfenced,
         "left_out": left_out,
         "skipped_deletions": skipped_deletions,
     });
     Ok((report, text))
+}
+
+pub(super) fn describe_unfenced_stores(stores: &[String]) -> String {
+    let mut text = String::new();
+    for store in stores {
+        text += &format!(
+            "store {store:?} denies writes, so it was not fenced: the old cluster can still modify it\n"
+        );
+    }
+    text
 }
 
 fn print_backup_summary(file: &Path, output: Output) -> CommandResult {

@@ -111,17 +111,15 @@ enum Command {
         #[command(flatten)]
         options: registry::RegistryOptions,
     },
-    /// Create a new cluster from a backup or a snapshot
+    /// Restore a cluster or one deleted image from a backup
     ///
-    /// The node must have no data directory, or one that contains only stores. A database must be empty. The new
-    /// cluster takes over the configured stores, so nodes of the old cluster can no longer use them.
-    #[command(after_help = "Example:\n  glimpse restore glimpse.snapshot")]
-    Restore {
-        /// A file written by `backup` or `cluster snapshot`
-        file: PathBuf,
-        #[command(flatten)]
-        options: registry::RegistryOptions,
-    },
+    /// To restore a cluster, the node must have no data directory, or one that contains only stores. A database must be
+    /// empty. The new cluster takes over the file stores, and changes nothing outside itself until --confirm.
+    #[command(after_help = "Examples:
+  glimpse restore glimpse.snapshot
+  glimpse restore --confirm
+  glimpse restore glimpse.snapshot --image 71c675ab-d94f-49cd-a114-e12490b328d9 --data disk.raw")]
+    Restore(registry::restore::RestoreArgs),
     /// Set up and manage an edge, a caching proxy in front of an Image API
     #[command(subcommand)]
     #[command(after_help = "Examples:
@@ -236,7 +234,7 @@ fn dispatch_subcommand(command: &Command) -> CommandResult {
         Command::Cluster(command) => cluster::run_cluster_command(command),
         Command::Registry(command) => registry::run_registry_subcommand(command),
         Command::Backup { file, options } => registry::run_backup(file, options),
-        Command::Restore { file, options } => registry::run_restore(file, options),
+        Command::Restore(arguments) => arguments.run(),
         Command::Edge(command) => edge::run_edge_command(command),
         Command::Mount(command) => command.run(),
         Command::Policy(command) => policy::run(command),

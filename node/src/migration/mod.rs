@@ -45,6 +45,12 @@ pub(crate) enum Error {
     Findings(Vec<Finding>, &'static str),
 }
 
+impl From<anyhow::Error> for Error {
+    fn from(error: anyhow::Error) -> Self {
+        Self::Refused(format!("{error:#}"))
+    }
+}
+
 impl Error {
     /// Formats the error followed by its findings, one per line.
     pub(crate) fn format_with_findings(&self) -> String {

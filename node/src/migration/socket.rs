@@ -1,15 +1,17 @@
 //! A local socket through which a command can read a running node's whole registry, follow its changes, and close it.
+//! It also carries the requests of `glimpse restore` to a running node.
 //!
 //! The admin listener has no authentication, so a Unix socket is used instead. It is in the abstract namespace, under a
 //! random name that is stored in the data directory. Each side accepts only root, its own user, or the owner of that
 //! directory as its peer.
 //!
 //! A request is one line of JSON. A response is a success byte, a length (u32, little-endian), and that many bytes of
-//! payload or error message. A snapshot follows its response and is self-delimiting.
+//! payload or error message. A snapshot follows its response and is self-delimiting. An image's data follows its
+//! request, which gives its size.
 
 use std::{
     fs,
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read, Write as _},
     os::{
         linux::net::SocketAddrExt as _,
         unix::{
@@ -22,23 +24,34 @@ use std::{
     time::Duration,
 };
 
+use axum::body::Body;
 use glimpse_host::data_dir::SOCKET;
 use glimpse_registry::{
     View,
+    image::Image,
     mirror::Mirror,
     moving::{Follower, Records},
 };
 use glimpse_replication::transport::Snapshot as _;
 use serde::{Deserialize, Serialize};
-use tokio::{runtime::Handle, sync::Semaphore};
+use tokio::{
+    runtime::Handle,
+    sync::{Semaphore, mpsc},
+};
 
 use super::{Error, Result, ScratchDir};
-use crate::app::App;
+use crate::{
+    app::App,
+    backup::{
+        self,
+        image::{SavedImage, read_piece},
+    },
+};
 
 /// Maximum number of concurrent connections. Only the operator can connect.
 const MAX_CONNECTIONS: usize = 4;
-/// Maximum size of a request line.
-const MAX_REQUEST_BYTES: u64 = 64 << 10;
+/// Maximum size of a request line, which can contain an image's record.
+const MAX_REQUEST_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 enum SocketRequest {
@@ -49,6 +62,10 @@ enum SocketRequest {
     /// Requests the next batch of recorded changes, returned as [`Records`].
     Changes,
     SetClosed(Option<String>),
+    /// The response payload is the result of [`backup::confirm`] as JSON.
+    ConfirmRestore,
+    /// The response payload is the image's new record as JSON.
+    RestoreImage(Box<SavedImage>),
 }
 
 fn require_trusted_socket_peer(stream: &UnixStream, data_dir: &Path) -> io::Result<()> {
@@ -143,7 +160,7 @@ impl SocketSession {
             (&mut requests)
                 .take(MAX_REQUEST_BYTES)
                 .read_line(&mut line)?;
-            let response = self.handle_request(serde_json::from_str(&line)?);
+            let response = self.handle_request(serde_json::from_str(&line)?, &mut requests);
             let is_ok = response.is_ok();
             let (bytes, view) = response.unwrap_or_else(|error| (error.to_string().into(), None));
             let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
@@ -155,7 +172,29 @@ impl SocketSession {
         }
     }
 
-    fn handle_request(&mut self, request: SocketRequest) -> Result<(Vec<u8>, Option<View>)> {
+    /// Restores an image while a second thread reads its data. All data is read even after a refusal, because the
+    /// client reads the response only when it has sent everything.
+    fn restore_image(&self, saved: &SavedImage, from: impl Read + Send) -> Result<Arc<Image>> {
+        let mut data = from.take(saved.size);
+        let (sender, mut receiver) = mpsc::channel(1);
+        std::thread::scope(|scope| -> Result<Arc<Image>> {
+            std::thread::Builder::new().spawn_scoped(scope, move || {
+                // After a read error, the upload fails because it is too short.
+                while let Ok(Some(piece)) = read_piece(&mut data) {
+                    drop(sender.blocking_send(io::Result::Ok(piece)));
+                }
+            })?;
+            let pieces = futures_util::stream::poll_fn(move |context| receiver.poll_recv(context));
+            let restoring = saved.restore(&self.app, Body::from_stream(pieces));
+            Ok(self.runtime.block_on(restoring)?)
+        })
+    }
+
+    fn handle_request(
+        &mut self,
+        request: SocketRequest,
+        data: impl Read + Send,
+    ) -> Result<(Vec<u8>, Option<View>)> {
         let registry = &self.app.registry;
         let config = &self.app.config.registry;
         let refused = |why: &str| Error::Refused(why.to_owned());
@@ -163,6 +202,18 @@ impl SocketSession {
             SocketRequest::Snapshot => {
                 let view = self.runtime.block_on(registry.read_last())?;
                 return Ok((self.cluster_id.clone().into(), Some(view)));
+            }
+            SocketRequest::ConfirmRestore => {
+                let confirming = backup::confirm(&self.app.config, registry, &self.cluster_id);
+                let unfenced = self.runtime.block_on(confirming)?;
+                return Ok((
+                    serde_json::to_vec(&unfenced).map_err(io::Error::from)?,
+                    None,
+                ));
+            }
+            SocketRequest::RestoreImage(saved) => {
+                let image = self.restore_image(&saved, data)?;
+                return Ok((serde_json::to_vec(&*image).map_err(io::Error::from)?, None));
             }
             _ if config.is_database() => {
                 return Err(refused("this node keeps its registry in a database"));
@@ -199,13 +250,14 @@ impl SocketSession {
 pub(crate) struct Client(BufReader<UnixStream>);
 
 impl Client {
-    /// Connects to the node that is running on `data_dir`. `timeout` applies to each read from the node.
+    /// Connects to the node that is running on `data_dir`. `timeout` applies to each read and write.
     pub(crate) fn connect(data_dir: &Path, timeout: Duration) -> Result<Self> {
         let connect = || {
             let address = SocketAddr::from_abstract_name(fs::read(data_dir.join(SOCKET))?)?;
             let stream = UnixStream::connect_addr(&address)?;
             require_trusted_socket_peer(&stream, data_dir)?;
             stream.set_read_timeout(Some(timeout))?;
+            stream.set_write_timeout(Some(timeout))?;
             Ok(Self(BufReader::new(stream)))
         };
         connect().map_err(|cause: io::Error| {
@@ -217,9 +269,22 @@ impl Client {
     }
 
     fn send_request(&mut self, request: &SocketRequest) -> Result<Vec<u8>> {
+        self.send_request_with_data(request, io::empty().take(0))
+    }
+
+    fn send_request_with_data(
+        &mut self,
+        request: &SocketRequest,
+        mut data: io::Take<impl Read>,
+    ) -> Result<Vec<u8>> {
         let mut exchange = || {
             let line = serde_json::to_string(request)? + "\n";
             self.0.get_mut().write_all(line.as_bytes())?;
+            io::copy(&mut data, self.0.get_mut())?;
+            if data.limit() > 0 {
+                return Err(io::Error::other("the data ended early"));
+            }
+
             let mut head = [0; 5];
             self.0.read_exact(&mut head)?;
             let [is_ok, length @ ..] = head;
@@ -250,6 +315,20 @@ impl Client {
             String::from_utf8_lossy(&self.send_request(&SocketRequest::Snapshot)?).into_owned();
         copy.load(&mut self.0)?;
         Ok((cluster_id, copy))
+    }
+
+    /// Has the node run [`backup::confirm`].
+    pub(crate) fn confirm_restore(&mut self) -> Result<Option<Vec<String>>> {
+        let response = self.send_request(&SocketRequest::ConfirmRestore)?;
+        Ok(serde_json::from_slice(&response).map_err(io::Error::from)?)
+    }
+
+    /// Has the node restore an image with the data in a file, and returns the image's new record.
+    pub(crate) fn restore_image(&mut self, saved: SavedImage, data: &Path) -> Result<Image> {
+        let data = fs::File::open(data)?.take(saved.size);
+        let response =
+            self.send_request_with_data(&SocketRequest::RestoreImage(Box::new(saved)), data)?;
+        Ok(serde_json::from_slice(&response).map_err(io::Error::from)?)
     }
 
     /// Asks the node to start recording registry changes, which `fetch_changes` then fetches.

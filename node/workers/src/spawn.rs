@@ -15,6 +15,7 @@ use crate::{
     Activity, Worker, WorkerControl, cache_auditor, cleaner,
     copies::{heartbeat, storage_context},
     framework::{
+        confirmation,
         cpu_throttle::CpuThrottle,
         notes,
         runner::{self, Conditions},
@@ -93,6 +94,10 @@ impl Spawner<'_> {
             Arc::new(CpuThrottle::disabled())
         };
         let task = async move {
+            let allowed =
+                confirmation::wait_until_allowed(&control, &services.registry, &services.config);
+            shutdown.run_until_cancelled(allowed.boxed()).await;
+
             let conditions = || Conditions {
                 is_paused: notes::is_paused(&services.registry, W::NAME),
                 is_closed: services.registry.closed().is_some(),

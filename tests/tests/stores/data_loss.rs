@@ -117,6 +117,15 @@ async fn backup_restore_blocks_old_cluster_from_shared_stores() {
             .await;
         assert_eq!(restored.code, Some(0), "{restored:?}");
         new.restart().await;
+        // Until the confirmation, only the old cluster writes.
+        for backend in &backends {
+            for (node, status) in [(&new, 503), (&old, 204)] {
+                let client = uploading_to(&node.client(), backend.kind);
+                let id = client.create_queued(json!({})).await;
+                client.upload(&id, "early").await.expect(status);
+            }
+        }
+        new.command_ok(&["restore", "--confirm"]).await;
         for (backend, id) in backends.iter().zip(&ids) {
             let client = uploading_to(&old.client(), backend.kind);
             client

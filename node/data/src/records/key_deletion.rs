@@ -20,6 +20,7 @@ use glimpse_registry::{
     Error, View,
     image::{Image, ImageId, Timestamp},
     outcome::Rejection,
+    restoring,
 };
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
@@ -154,7 +155,8 @@ fn key_deletion_queue_has_room(services: &Services, image: &Image) -> Result<boo
 
 impl KeyToDelete {
     /// Deletes the key after its image has been deleted; a failure here does not affect the image's deletion. The key
-    /// is left to the purger if the image can still be restored or the key manager is unavailable.
+    /// is left to the purger if the image can still be restored, the original of this restored cluster may still need
+    /// the key, or the key manager is unavailable.
     pub async fn delete_key(self, services: &Services) {
         let image = self.image;
         let secret = self.secret;
@@ -180,7 +182,9 @@ impl KeyToDelete {
             }
         };
 
-        if !matches!(services.registry.image_local(image), Ok(None)) {
+        if !matches!(services.registry.image_local(image), Ok(None))
+            || restoring::is_unconfirmed(&services.registry)
+        {
             return defer();
         }
         let deleted = delete_key_with_token(services, secret, Option::as_ref(token)).await;
@@ -221,6 +225,11 @@ impl PendingKeyDeletion {
         services: &Services,
         image: ImageId,
     ) -> Result<(), key_manager::Error> {
+        if restoring::is_unconfirmed(&services.registry) {
+            let reason = restoring::UNCONFIRMED_REASON.to_owned();
+            return Err(key_manager::Error::Unavailable(reason));
+        }
+
         let manager = &services.key_manager;
         let Some(secret) = signatures::secret_id(&self.secret) else {
             return Ok(());

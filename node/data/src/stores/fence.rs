@@ -1,18 +1,23 @@
 //! Prevents a cluster from modifying an RBD, S3 or Swift store after a restore has handed it to another cluster.
 //!
-//! A restore writes a fence: a small object whose key names the old cluster and whose content is the ID of the new one.
+//! The new cluster only reads the store until the restore is confirmed. The confirmation writes a fence: a small object
+//! whose key names the old cluster and whose content is the ID of the new one.
+//!
 //! A node checks for its own cluster's fence before each upload and delete, and in each health probe.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use glimpse_registry::restoring;
 use glimpse_store::{
     Result, Store, StoreError,
     layers::{Call, Layer, Operation},
 };
 use uuid::Uuid;
+
+use super::{NETWORK_FILE_SYSTEMS, late_deletes::RegistrySlot, same_file_system};
 
 /// Maximum number of fence objects that a restore follows, from each replaced cluster to the one restored from it.
 const MAX_SUCCESSORS: usize = 64;
@@ -71,16 +76,29 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
     ))
 }
 
-/// A store layer that refuses uploads and deletes once a restore has handed the store to another cluster.
+/// Returns true if other machines may be using a store's directory, because it is on a network file system that does
+/// not also hold this node's data directory. Blocks.
+#[doc(hidden)]
+pub fn may_be_shared(directory: &Path, data_dir: &Path) -> bool {
+    let found = rustix::fs::statfs(directory);
+    found.is_ok_and(|found| NETWORK_FILE_SYSTEMS.contains(&found.f_type))
+        && !same_file_system(directory, data_dir)
+}
+
+/// A store layer that refuses uploads and deletes while the store belongs to another cluster.
 pub(super) struct Fence {
     pub(super) driver: Arc<dyn Store>,
     pub(super) cluster_id: String,
+    pub(super) registry: RegistrySlot,
 }
 
 #[async_trait]
 impl Layer for Fence {
     async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
         if matches!(operation, Operation::Put | Operation::Delete) {
+            if self.registry.get().is_some_and(restoring::is_unconfirmed) {
+                return Err(StoreError::unavailable(restoring::UNCONFIRMED_REASON));
+            }
             ensure_not_fenced(self.driver.as_ref(), &self.cluster_id).await?;
         }
         call.await

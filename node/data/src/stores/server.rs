@@ -30,6 +30,7 @@ pub(super) fn open_fenced_store(
         let fence = Fence {
             driver: Arc::clone(&driver),
             cluster_id: cluster.to_owned(),
+            registry: Arc::clone(&late_deletes.registry),
         };
         around(around(driver, Arc::new(late_deletes)), Arc::new(fence))
     })

@@ -2,6 +2,7 @@
 
 mod inspection;
 mod migrate;
+pub(super) mod restore;
 
 use std::{
     io::IsTerminal as _,
@@ -126,11 +127,13 @@ enum Action {
     /// Create a new cluster from a backup, with a replicated registry or in an empty database
     ///
     /// The backup can come from either metadata backend. The node must have no data directory. The new cluster takes
-    /// over the configured stores from the old one.
+    /// over the file stores, and changes nothing outside itself until `glimpse restore --confirm`.
     #[command(after_help = "Example:\n  glimpse registry restore glimpse.snapshot -c glimpse.toml")]
     Restore {
         /// A file written by `registry backup`
         file: PathBuf,
+        #[arg(skip)]
+        is_confirmed: bool,
     },
     /// Check the registry for inconsistencies without changing it; exit code 1 if there are any
     #[command(after_help = "Example:\n  glimpse registry check -c glimpse.toml")]
@@ -216,12 +219,6 @@ pub(super) fn run_backup(file: &Path, options: &RegistryOptions) -> CommandResul
     )
 }
 
-/// Runs `glimpse restore`.
-pub(super) fn run_restore(file: &Path, options: &RegistryOptions) -> CommandResult {
-    let config = options.common.config.or_packaged_config();
-    load_and_run_registry_action(&Action::Restore { file: file.into() }, &config, options)
-}
-
 fn load_and_run_registry_action(
     action: &Action,
     file: &ConfigFile,
@@ -305,9 +302,11 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
             inspection::compare_registries(context, [a, b], secrets).await
         }
         Action::Backup { file } => inspection::back_up_registry(context, file).await,
-        Action::Restore { file } => {
+        Action::Restore { file, is_confirmed } => {
             let database = context.configured_database_settings()?;
-            let restored = backup::restore_backup(&context.config, database.as_ref(), file).await;
+            let restored =
+                backup::restore_backup(&context.config, database.as_ref(), file, *is_confirmed)
+                    .await;
             let (report, text) = restored.map_err(|error| Error::Refused(error.to_string()))?;
             Ok(CommandOutput::Report(report, text))
         }

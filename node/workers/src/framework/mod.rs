@@ -2,6 +2,7 @@
 //! retries, leases, schedules and status. Nothing here depends on a particular worker.
 
 pub(crate) mod checkpoint;
+pub(crate) mod confirmation;
 pub(crate) mod cpu_throttle;
 pub(crate) mod findings;
 pub mod notes;

@@ -674,6 +674,35 @@ async fn key_is_kept_while_image_is_restorable() {
 }
 
 #[tokio::test]
+async fn restored_cluster_deletes_no_key_until_confirmed() {
+    let manager = MockKeyManager::start().await;
+    let setup = manager.setup().set("registry.type", "replicated");
+    let mut node = setup.set("workers.reaper.interval", "20ms").start().await;
+    let key = manager.add_secret(Some((204, Vec::new())));
+    let image = client_with_token(&node)
+        .create_active(encryption_properties(&key), "data")
+        .await;
+    node.command_ok(&["backup", "saved"]).await;
+    node.stop().await;
+    std::fs::remove_dir_all(node.data_dir()).unwrap();
+    node.command_ok(&["restore", "saved"]).await;
+    node.restart().await;
+
+    client_with_token(&node).remove(&image).await.expect(204);
+    node.wait_for_worker("purger", |it| {
+        it["report"].to_string().contains("restore --confirm")
+    })
+    .await;
+    assert!(manager.deleted_secrets().is_empty());
+
+    node.command_ok(&["restore", "--confirm"]).await;
+    node.command_ok(&["worker", "run", "purger"]).await;
+    node.wait_for_worker("purger", |it| it["report"]["healed"] == 1)
+        .await;
+    assert_eq!(manager.deleted_secrets(), [key]);
+}
+
+#[tokio::test]
 async fn failed_key_deletion_is_retried_or_reported() {
     let manager = MockKeyManager::start().await;
     let setup = manager.setup().set("workers.reaper.interval", "20ms");

@@ -31,6 +31,10 @@ async fn event_ids_stay_unique_after_restore() {
     node.restart().await;
     // This event has the same sequence number as that of the lost image.
     create(&node, "new").await;
+    node.wait_for_worker("notifier", |status| status["activity"] == "paused")
+        .await;
+    assert_eq!(receiver.requests().len(), delivered);
+    node.command_ok(&["restore", "--confirm"]).await;
     assert_eq!(
         receiver.wait_for_events(3).await,
         [

@@ -1,0 +1,57 @@
+//! The internal records that mark an unfinished restore, of the whole cluster or of one image.
+//!
+//! A restored cluster has the credentials and the pending work of the original, which may still be running. It
+//! therefore changes nothing outside itself until an operator confirms that it replaces the original.
+
+use glimpse_replication::Fault;
+use redb::{ReadableTable as _, WriteTransaction};
+
+use crate::{
+    Registry, checkpoint,
+    encoding::{decode_table_value, encode_table_value, fault},
+    image::ImageId,
+    tables::{META, note_key},
+};
+
+/// The key of the record that exists from a restore until its confirmation. It lists the IDs of the clusters that this
+/// one is to replace, separated by spaces. There are several if the backup came from an unconfirmed cluster.
+pub const UNCONFIRMED: &str = "unconfirmed-restore";
+
+/// The reason that is given for a change that waits for the confirmation.
+pub const UNCONFIRMED_REASON: &str = "this cluster was restored from a backup, and changes no remote store, site or \
+    key and sends no notification yet. If it replaces the original cluster, run `glimpse restore --confirm`";
+
+/// Returns true if the cluster was restored and is not confirmed, according to this node's local state. A read error
+/// counts as unconfirmed.
+pub fn is_unconfirmed(registry: &Registry) -> bool {
+    !matches!(registry.has_note(UNCONFIRMED), Ok(false))
+}
+
+/// Returns the key of the record that exists while an image is being restored from a backup. Meanwhile, no client may
+/// take the image's ID or give it data.
+pub fn image_key(id: ImageId) -> String {
+    format!("restoring/{id}")
+}
+
+/// Replaces the [`UNCONFIRMED`] record with what `edit` makes of it.
+pub(crate) fn edit_unconfirmed(
+    transaction: &WriteTransaction,
+    edit: &mut dyn FnMut(Option<String>) -> Option<String>,
+) -> Result<(), Fault> {
+    const WHAT: &str = "marking a restored registry";
+    let key = note_key(UNCONFIRMED);
+    let mut table = checkpoint::open_table_for_write(transaction, META, WHAT)?;
+    let before: Option<String> = match table.get(key.as_slice()).map_err(fault(WHAT))? {
+        Some(value) => Some(decode_table_value(WHAT, value.value())?),
+        None => None,
+    };
+    if let Some(after) = edit(before) {
+        let value = encode_table_value(&after)?;
+        table
+            .insert(key.as_slice(), value.as_slice())
+            .map_err(fault(WHAT))?;
+    } else {
+        table.remove(key.as_slice()).map_err(fault(WHAT))?;
+    }
+    Ok(())
+}
