@@ -15,6 +15,7 @@ use crate::{
     home::Home,
     outcome::Outcome,
     shares,
+    status::Status as ImageStatus,
     store::Reader,
 };
 
@@ -50,6 +51,22 @@ impl RaftBackend {
         };
         let image = self.reader.image(*id).ok().flatten();
         image.map_or(0, |image| image.weight())
+    }
+
+    /// Returns true if the command only takes access to an image away, which a nearly full disk must not prevent.
+    fn only_revokes_access(&self, command: &Command) -> bool {
+        if let Command::UpdateImage { id, attributes, .. } = command {
+            let image = self.reader.image(*id).ok().flatten();
+            return image
+                .is_some_and(|image| shares::only_revokes_access(&image.attributes, attributes));
+        }
+        matches!(
+            command,
+            Command::SetStatus {
+                to: ImageStatus::Deactivated,
+                ..
+            }
+        )
     }
 
     /// Proposes a command, with retries. An attempt that timed out or lost its leader may still be applied. All
@@ -107,7 +124,11 @@ impl Home for RaftBackend {
         let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
         let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
             let acquire = async {
-                let share = shares::acquire_project_large_write_permit().await;
+                let share = if self.only_revokes_access(&envelope.command) {
+                    None
+                } else {
+                    shares::acquire_project_large_write_permit().await
+                };
                 (share, self.large_writes.acquire().await)
             };
             let permits = tokio::time::timeout(self.timeout, acquire).await;
@@ -115,7 +136,7 @@ impl Home for RaftBackend {
         } else {
             None
         };
-        if grows && self.group.status().tight {
+        if grows && self.group.status().tight && !self.only_revokes_access(&envelope.command) {
             return Err(Unavailable::Full.into());
         }
         Ok(self.propose_with_retries(encoded.into()).await?)

@@ -4,7 +4,10 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{image::Timestamp, replicated::MAX_LARGE_WRITES};
+use crate::{
+    image::{Attributes, Timestamp},
+    replicated::MAX_LARGE_WRITES,
+};
 
 /// How many large writes a node has under way at a time for one project.
 pub const LARGE_WRITES_PER_PROJECT: usize = MAX_LARGE_WRITES - 1;
@@ -28,6 +31,21 @@ pub fn with_large_write_permits<F: Future>(
 pub(crate) async fn acquire_project_large_write_permit() -> Option<OwnedSemaphorePermit> {
     let permits = LARGE_WRITES.try_with(Arc::clone).ok()?;
     permits.acquire_owned().await.ok()
+}
+
+/// Returns true if an update does nothing but narrow an image's visibility or allow its deletion. No share refuses such
+/// an update. An image can have only a few in a row, so they cannot fill a disk or a backlog.
+#[doc(hidden)]
+pub fn only_revokes_access(before: &Attributes, after: &Attributes) -> bool {
+    // Visibilities are ordered from public to private.
+    let narrows = after.visibility > before.visibility || before.protected && !after.protected;
+    narrows
+        && *after
+            == Attributes {
+                visibility: after.visibility.max(before.visibility),
+                protected: after.protected && before.protected,
+                ..before.clone()
+            }
 }
 
 /// A counter for each project. All are reset once a day, so that no project stays locked out.

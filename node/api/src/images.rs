@@ -37,6 +37,7 @@ use glimpse_registry::{
     command::ImageData,
     image::{Attributes, Image, ImageId, Visibility},
     outcome::Rejection,
+    shares::only_revokes_access,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use serde_json::{Map, Value};
@@ -328,6 +329,12 @@ pub(crate) async fn update_image(
         return image_response_with_etag(app, context, &image, app.memory.reservation());
     }
 
+    if let Some(refusal) = shares::deferred_refusal()
+        && changes.iter().any(|change| change.name() == "locations")
+    {
+        return Err(refusal);
+    }
+
     let mut queued = None;
     let mut patcher = LocationPatcher::new(app, context);
     for _ in 0..MAX_ATTEMPTS {
@@ -351,6 +358,20 @@ pub(crate) async fn update_image(
                 (image, changed)
             }
         };
+
+        if let Some(refusal) = shares::deferred_refusal()
+            && !only_revokes_access(&image.attributes, &attributes)
+        {
+            // No write will show whether the record was stale, so check that here.
+            let current = authorize::find_current_visible_image(app, context, id).await?;
+            if current.version != image.version {
+                continue;
+            }
+            if attributes != image.attributes {
+                return Err(refusal);
+            }
+            return image_response_with_etag(app, context, &image, reserved);
+        }
 
         let (key, version) = (image.id, image.version);
         let data_changed = data != ImageData::from_image(&image);

@@ -58,8 +58,10 @@ pub(crate) enum BodyRule {
 /// What a method changes, if that concerns the router.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Changes a record, which counts against the project's shares. Deleting an image must not count.
+    /// Changes a record, which counts against the project's shares. Taking access away must not count.
     Change,
+    /// Like `Change`, but may only take access away, so the handler must check `shares::deferred_refusal`.
+    Update,
     /// Starts an upload or an import, which counts like several changes.
     Transfer,
     /// Changes the cache. With `everywhere=true`, the request is then relayed to all peers.

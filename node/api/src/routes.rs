@@ -119,7 +119,7 @@ routes! {
     }
     images/{id}: Token {
         GET: Refused => images::show_image(app, caller, id, headers, grant),
-        PATCH: Allowed [Change] => images::update_image(app, caller, id, request),
+        PATCH: Allowed [Update] => images::update_image(app, caller, id, request),
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
@@ -161,7 +161,7 @@ routes! {
         POST: Allowed [Transfer] => locations::start_add_location_task(app, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
-        POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
+        POST: Refused => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
     }
     images/{id}/actions/reactivate: Token {
         POST: Refused [Change] => actions::deactivate_or_reactivate_image(app, caller, id, headers, true),
@@ -179,7 +179,7 @@ routes! {
     images/{id}/members/{member}: Token {
         GET: Refused => members::show_image_member(app, caller, id, member),
         PUT: Allowed [Change] => members::set_image_member_status(app, caller, id, member, request),
-        DELETE: Refused [Change] => members::delete_image_member(app, caller, id, member, headers),
+        DELETE: Refused => members::delete_image_member(app, caller, id, member, headers),
     }
     stores/{store}/{id}: Token { DELETE: Refused => locations::remove_image_copy_from_store(app, caller, store, id, headers) }
 

@@ -39,6 +39,21 @@ const EVENTS_PER_TRANSFER: u64 = 4;
 /// Up to this many bytes per day, a project's writes are not compared with the free space.
 const UNCHECKED_WRITE_BYTES: u64 = 16 << 20;
 
+const BACKLOG_SHARE_USED: &str = "Too many notifications about this project's changes are waiting for delivery. Try again later.";
+const DISK_SHARE_USED: &str = "This project has used today's share of the registry's free disk space. Deletions are still accepted.";
+
+tokio::task_local! {
+    /// Why the request that the task is handling must be refused, unless it only takes access away.
+    static DEFERRED_REFUSAL: &'static str;
+}
+
+/// Returns the error for a request with [`Effect::Update`] whose project has used up a share.
+pub(crate) fn deferred_refusal() -> Option<ApiError> {
+    DEFERRED_REFUSAL
+        .try_with(|reason| ApiError::unavailable(*reason))
+        .ok()
+}
+
 /// The per-project limits of one node.
 pub(crate) struct Shares {
     /// Permits to build a page of an expensive image list.
@@ -68,12 +83,12 @@ impl Shares {
         }
     }
 
-    /// Fails if the project's writes of today exceed the space that the registry's disk has left. So a project
+    /// Returns true if the project's writes of today exceed the space that the registry's disk has left. So a project
     /// gets about half of the free space.
-    async fn check_project_disk_share(&self, app: &ApiState, project: &str) -> ApiResult<()> {
+    async fn is_over_disk_share(&self, app: &ApiState, project: &str) -> ApiResult<bool> {
         let used = self.add_written_bytes(app, project, 0);
         if used <= UNCHECKED_WRITE_BYTES || app.config.registry.kind != "replicated" {
-            return Ok(());
+            return Ok(false);
         }
         let data_dir = app.config.node.data_dir.clone();
         let is_over = concurrency::run_blocking(move || {
@@ -81,12 +96,7 @@ impl Shares {
             let disk = DiskSpace::of(&data_dir);
             disk.is_ok_and(|disk| disk.total > 0 && disk.free.saturating_add(reclaimable) < used)
         });
-        if is_over.await? {
-            return Err(ApiError::unavailable(
-                "This project has used today's share of the registry's free disk space. Deletions are still accepted.",
-            ));
-        }
-        Ok(())
+        is_over.await
     }
 
     /// Runs the handler of a write if the caller's project is within its shares of the registry's disk and of the
@@ -100,20 +110,26 @@ impl Shares {
         let project = write.project.as_str();
         let registry = &app.registry;
         // Count the events first, because an upload that fails has some too.
-        if registry.may_store_events()
+        let refusal = if registry.may_store_events()
             && !registry.charge_project_change_event_quota(
                 project,
                 write.events,
                 write.estimate_event_bytes(app),
-            )
-        {
-            return Err(ApiError::unavailable(
-                "Too many notifications about this project's changes are waiting for delivery. Try again later.",
-            ));
+            ) {
+            Some(BACKLOG_SHARE_USED)
+        } else if write.adds_data && self.is_over_disk_share(app, project).await? {
+            Some(DISK_SHARE_USED)
+        } else {
+            None
+        };
+        match refusal {
+            Some(reason) if write.may_revoke_access => {
+                return DEFERRED_REFUSAL.scope(reason, handler).await;
+            }
+            Some(reason) => return Err(ApiError::unavailable(reason)),
+            None => {}
         }
-        if write.adds_data {
-            self.check_project_disk_share(app, project).await?;
-        }
+
         let response =
             with_large_write_permits(self.large_writes.for_project(Some(project)), handler).await?;
         // A response repeats the JSON body, so its length stands in for a length that the client has not announced.
@@ -147,6 +163,7 @@ pub(crate) struct Write {
     /// About how many events the request causes.
     events: u64,
     adds_data: bool,
+    may_revoke_access: bool,
 }
 
 impl Write {
@@ -159,7 +176,7 @@ impl Write {
         request: &Request<Body>,
     ) -> Option<Self> {
         let events = match rules.effect? {
-            Effect::Change => 1,
+            Effect::Change | Effect::Update => 1,
             Effect::Transfer => EVENTS_PER_TRANSFER,
             Effect::CacheChange => return None,
         };
@@ -175,6 +192,7 @@ impl Write {
             length: announced.map(|length| length.min(app.config.limits.json_body_bytes as u64)),
             events,
             adds_data: request.method() != Method::DELETE,
+            may_revoke_access: rules.effect == Some(Effect::Update),
         })
     }
 

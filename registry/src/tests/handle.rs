@@ -10,7 +10,11 @@ use glimpse_replication::{
 
 use super::fixture::{CACHE, DEDUP_LIMITS, attributes, image_id, query};
 use crate::{
-    Config, Error, Registry, image::UploadId, outcome::Rejection, query::Scope, status::Status,
+    Config, Error, Registry,
+    image::{UploadId, Visibility},
+    outcome::Rejection,
+    query::Scope,
+    status::Status,
     store::Store,
 };
 
@@ -146,6 +150,13 @@ async fn full_disk_rejects_only_growing_writes() {
         refused,
         Err(Error::Unavailable(Unavailable::Full))
     ));
+    let image = view.image(image_id(1)).unwrap().unwrap();
+    let mut private = image.attributes.clone();
+    private.visibility = Visibility::Private;
+    registry
+        .update_image(image.id, image.version, private)
+        .await
+        .unwrap();
     registry.delete_image(image_id(1), None).await.unwrap();
     disk.set_capacity(None);
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);

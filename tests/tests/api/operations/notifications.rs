@@ -402,6 +402,51 @@ async fn one_project_cannot_exhaust_event_backlog() {
 }
 
 #[tokio::test]
+async fn project_over_its_backlog_share_can_take_access_away() {
+    let receiver = Receiver::start(REFUSE).await;
+    let setup = with_webhooks(Setup::trusted(), vec![receiver.webhook("billing")]);
+    let node = setup.set("notifications.max_backlog", 40).start().await;
+    let owner = node.client_of(&Persona::member("owner"));
+    let id = owner
+        .create_active(json!({"protected": true}), "data")
+        .await;
+    owner.share(&id, "guest").await.expect(200);
+    eventually("the share is used up", async || {
+        (owner.create(json!({})).await.status == 503).then_some(())
+    })
+    .await;
+
+    let renames_too = json!([
+        {"op": "replace", "path": "/visibility", "value": "private"},
+        {"op": "replace", "path": "/name", "value": "other"},
+    ]);
+    owner.patch(&id, renames_too).await.expect(503);
+    owner
+        .delete(&format!("/v2/images/{id}/members/guest"))
+        .await
+        .expect(204);
+    for _ in ["first", "repeated"] {
+        owner.post_action(&id, "deactivate").await.expect(204);
+        owner
+            .replace(&id, "visibility", json!("private"))
+            .await
+            .expect(200);
+    }
+    assert_eq!(owner.show(&id).await.field("visibility"), "private");
+
+    owner.post_action(&id, "reactivate").await.expect(503);
+    owner
+        .replace(&id, "visibility", json!("shared"))
+        .await
+        .expect(503);
+    owner
+        .replace(&id, "protected", json!(false))
+        .await
+        .expect(200);
+    owner.remove(&id).await.expect(204);
+}
+
+#[tokio::test]
 async fn one_project_cannot_exhaust_download_event_backlog() {
     let receiver = Receiver::start(REFUSE).await;
     let mut webhook = receiver.webhook("billing");
