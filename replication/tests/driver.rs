@@ -9,10 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_replication::{
-    Committed, Config, Fault, Handle, LogIndex, Seams, StartError, StateMachine, Unavailable,
+    Committed, Config, Fault, Handle, Impairment, LogIndex, Seams, StartError, StateMachine,
+    Unavailable,
     disk::RealDisk,
     start,
-    testing::{Durable, HostClock, ListMachine, config},
+    testing::{Durable, HostClock, ListMachine, ManualClock, config},
     transport::{NoPeers, Snapshot},
 };
 
@@ -131,6 +132,37 @@ fn start_gated_group(config: Config, make_fault: Option<fn() -> Fault>) -> Gate 
 fn propose(group: &Handle<LogIndex>, number: usize) -> JoinHandle<Result<LogIndex, Unavailable>> {
     let group = group.clone();
     tokio::spawn(async move { group.propose(Bytes::from(format!("{number}"))).await })
+}
+
+#[tokio::test]
+async fn blocked_thread_is_reported_until_it_continues() {
+    let directory = tempfile::tempdir().unwrap();
+    let clock = Arc::new(ManualClock::default());
+    let gate = Arc::new(Mutex::new(()));
+    let machine = GatedMachine {
+        list: ListMachine::open(&Durable::default()),
+        gate: gate.clone(),
+        make_fault: None,
+    };
+    let seams = Seams {
+        clock: clock.clone(),
+        ..test_dependencies(&directory)
+    };
+    let group = start(config(1), seams, machine).unwrap();
+    let closed = gate.try_lock_owned().unwrap();
+    let _write = propose(&group, 0);
+
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while group.impairment() != Some(Impairment::Stalled) {
+        assert!(Instant::now() < deadline, "the stall is not reported");
+        clock.advance(Duration::from_millis(200));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    drop(closed);
+    while group.impairment().is_some() {
+        assert!(Instant::now() < deadline, "the stall is still reported");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[tokio::test]

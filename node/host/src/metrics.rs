@@ -292,7 +292,7 @@ metrics! {
     pub audit_defective: Gauge = "audit_defective_copies",
         "Stored copies that a recheck confirmed as missing, of the wrong size, corrupt or unreadable";
     pub images_lost: Gauge = "images_lost",
-        "Images whose copies are all defective";
+        "Images whose copies are all defective or on removed nodes";
     #[doc(hidden)]
     pub images_unavailable: Gauge = "images_unavailable",
         "Images that this node cannot download now, unless they are cached: each copy is defective, on an unreachable \

@@ -96,7 +96,7 @@ impl Registry {
             let envelope = Envelope {
                 id: CommandId { client, sequence },
                 proposer: self.node(),
-                time: self.clock(),
+                time: self.time(),
                 command: Command::Cluster(command.clone()),
                 bounds: Bounds::default(),
                 only_at: None,

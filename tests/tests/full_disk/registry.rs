@@ -134,6 +134,29 @@ async fn three_nodes_survive_random_writes_that_fill_their_disks() {
 
 #[tokio::test]
 #[ignore = "needs root: cargo xtask test --servers"]
+async fn nearly_full_leader_hands_over_and_writes_continue() {
+    let ports = [free_port(), free_port(), free_port()];
+    let member = |number| Setup::new().member(&ports, number);
+    let (small, disk) = on_small_disk(member(0));
+    let nodes = join_all([small, member(1), member(2)].map(Setup::start)).await;
+    nodes[0]
+        .command_ok(&["cluster", "transfer", "node-0"])
+        .await;
+
+    // Leave more than the 1 MiB at which the disk is full, and less than the 17 MiB that are enough.
+    let reserved = nodes[0].data_dir().join("reserved");
+    std::fs::write(&reserved, vec![1_u8; 10 * crate::MIB]).unwrap();
+    disk.fill();
+    std::fs::remove_file(reserved).unwrap();
+    nodes[0].wait_for_log("handing over the leadership").await;
+    for node in &nodes {
+        let client = node.client();
+        wait_for_status("a write", 201, async || client.create(json!({})).await).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
 async fn node_starts_on_full_disk() {
     let (setup, disk) = on_small_disk(Setup::new());
     let mut node = setup.start().await;

@@ -101,6 +101,42 @@ async fn sole_copy_blocks_node_removal() {
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_removals_keep_one_copy() {
+    let nodes = start_each(3, || with_long_election_timeout(Setup::new())).await;
+    let id = nodes[0].client().create_active(json!({}), "data").await;
+    let peer = nodes_with_copy(&nodes, &id, b"data")[1];
+    let stays = &nodes[3 - peer];
+    // A dry run counts the copies, but makes none.
+    stays
+        .command_ok(&["worker", "set", "replicator", "dry_run=true"])
+        .await;
+
+    let names = ["node-0".to_owned(), format!("node-{peer}")];
+    let first = ["cluster", "remove", names[0].as_str()];
+    let second = ["cluster", "remove", names[1].as_str()];
+    let (first, second) = tokio::join!(stays.command(&first), stays.command(&second));
+    let (removed, refused, kept) = if first.code == Some(0) {
+        (first, second, names[1].as_str())
+    } else {
+        (second, first, names[0].as_str())
+    };
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    assert!(
+        refused.code == Some(1) && refused.stderr.contains(&id),
+        "{refused:?}"
+    );
+
+    stays
+        .command_ok(&["cluster", "remove", kept, "--lose-data"])
+        .await;
+    eventually("the image counts as lost", async || {
+        let status = stays.command(&["cluster", "status"]).await;
+        status.stdout.contains("images: 1 lost").then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn missing_store_fails_check_but_keeps_node_up() {
     let mut node = with_fast_workers(Setup::new()).start().await;

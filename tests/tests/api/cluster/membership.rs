@@ -368,6 +368,51 @@ async fn rolled_back_disk_cannot_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn rolled_back_member_stays_out_whoever_leads() {
+    let (shared, mut nodes) = start(3).await;
+    nodes[0]
+        .command_ok(&["cluster", "transfer", "node-0"])
+        .await;
+    // A copy from the same run differs only in the length of its log.
+    let data = nodes[1].data_dir();
+    let backup = nodes[1].folder().join("backup");
+    nodes[1].signal(Signal::STOP);
+    copy_directory(&data, &backup);
+    nodes[1].signal(Signal::CONT);
+    // The write needs node-1's acknowledgement while node-2 is down.
+    nodes[2].kill();
+    nodes[0].client().create_queued(json!({})).await;
+    nodes[2].restart().await;
+    nodes[1].kill();
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&backup, &data).unwrap();
+    nodes[1].spawn();
+    for other in [0, 2] {
+        nodes[other].wait_for_log("was rolled back").await;
+    }
+
+    for node in &mut nodes {
+        node.kill();
+    }
+    nodes[1].restart_until(503).await;
+    nodes[2].restart_until(503).await;
+    eventually("node-2 refuses it without the old leader", async || {
+        let ready = nodes[2].admin().get("/ready").await;
+        assert_eq!(ready.status, 503);
+        let status = nodes[2].command(&["status"]).await;
+        status.stdout.contains("was rolled back").then_some(())
+    })
+    .await;
+
+    nodes[1].kill();
+    nodes[0].restart().await;
+    let member = member_address(&nodes[0], "node-0").await;
+    let (replacement, _) = named_setup(setup(shared.path()), "node-1");
+    let replacement = join(replacement, &member, &["--replace"]).await;
+    replacement.client().create_queued(json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn removed_or_erased_node_rejects_clients() {
     let shared = tempfile::tempdir().unwrap();
     let (first, member) = named_setup(setup(shared.path()), "one");
