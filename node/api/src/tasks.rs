@@ -136,6 +136,8 @@ pub(crate) async fn create_task(
         return bad("Tasks of this type cannot be created at this site.");
     };
 
+    import::reject_misplaced_checksum(&body["input"], None)?;
+
     let incomplete = "Input must have 'import_from', 'import_from_format' and 'image_properties'.";
     let texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
     let [Some(uri), Some(format)] = texts else {

@@ -18,6 +18,7 @@
 //! in any release.
 
 mod capture;
+mod compression;
 mod gpt;
 mod header;
 mod iso;
@@ -31,6 +32,8 @@ mod vhd;
 mod vhdx;
 mod vmdk;
 
+#[doc(hidden)]
+pub use compression::{detect_compression, is_plain_disk};
 #[doc(hidden)]
 pub use length::LengthCheck;
 
@@ -227,6 +230,8 @@ pub struct Inspector {
     rejection: Option<FormatError>,
     /// Present only for new data.
     length: Option<LengthCheck>,
+    /// The first bytes of the stream. Present only for new data.
+    head: Option<Vec<u8>>,
     allows_empty: bool,
     has_waivers: bool,
 }
@@ -252,6 +257,7 @@ impl Inspector {
         let has_header = rules.disk_format != RAW && INSPECTABLE.contains(&&*rules.disk_format);
         let mut inspector = Self::for_any_container(rules);
         inspector.length = Some(LengthCheck::default());
+        inspector.head = Some(Vec::new());
         inspector.allows_empty = !(inspector.rules.require_match && has_header);
         inspector
     }
@@ -286,6 +292,7 @@ impl Inspector {
             detections: Vec::new(),
             rejection: None,
             length: None,
+            head: None,
             allows_empty: true,
             has_waivers: false,
         }
@@ -312,6 +319,10 @@ impl Inspector {
         }
         if let Some(length) = &mut self.length {
             length.update(at, data);
+        }
+        if let Some(head) = &mut self.head {
+            let missing = compression::MAGIC_BYTES.saturating_sub(head.len());
+            head.extend(data.iter().take(missing));
         }
         if self.undecided.is_empty() {
             return Ok(());
@@ -487,6 +498,16 @@ impl Inspector {
         self.undecided.iter().any(|format| format.name() == name)
     }
 
+    /// Returns false if the disk may be inside an archive or a compressed file, so that its size is unknown.
+    fn is_stream_the_disk(&self, detected: &str) -> bool {
+        let container = &*self.rules.container_format;
+        container == "bare"
+            || self.head.as_deref().is_some_and(|head| {
+                detect_compression(head).is_none()
+                    && (detected != RAW || is_plain_disk(RAW, container))
+            })
+    }
+
     /// Builds the result for a stream that has ended without being rejected.
     fn build_result(&self) -> Inspection {
         let declared = &*self.rules.disk_format;
@@ -499,7 +520,7 @@ impl Inspector {
             (*name, found.size)
         });
         let size = match declared {
-            _ if self.rules.container_format != "bare" => VirtualSize::Unknown,
+            _ if !self.is_stream_the_disk(format) => VirtualSize::Unknown,
             RAW => VirtualSize::StreamMinus(0),
             _ if declared == format => size,
             _ => VirtualSize::Unknown,

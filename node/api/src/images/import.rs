@@ -31,6 +31,17 @@ use crate::{
 pub(crate) const MAX_STRING_BYTES: usize = 16 << 10;
 /// Maximum number of store names in an import request.
 const MAX_STORES: usize = 256;
+/// The keys in which clients try to pass an expected checksum.
+const CHECKSUM_KEYS: [&str; 8] = [
+    "checksum",
+    "digest",
+    "hash",
+    "md5",
+    "sha256",
+    "sha512",
+    "os_hash_value",
+    "validation_data",
+];
 
 /// A parsed import request.
 pub(crate) struct ImportRequest {
@@ -280,6 +291,8 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         }
     };
 
+    reject_misplaced_checksum(body, None)?;
+    reject_misplaced_checksum(method, Some("checksum"))?;
     if let Some(checksum) = method.get("checksum") {
         if !matches!(source, Source::Web { .. }) {
             return bad("Only the web-download import method takes a 'checksum'.");
@@ -318,6 +331,19 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         must_succeed,
         task_input: Value::Object(rendered),
     })
+}
+
+/// Fails if `object` has a checksum in any key but `supported`. Like other unknown keys it would be ignored, and the
+/// client would take the data for verified.
+pub(crate) fn reject_misplaced_checksum(object: &Value, supported: Option<&str>) -> ApiResult<()> {
+    for key in CHECKSUM_KEYS {
+        if Some(key) != supported && !object[key].is_null() {
+            return Err(ApiError::bad_request(format!(
+                "'{key}' would not be verified here. Put the digest into 'method.checksum' of a web-download import."
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Parses the source of a `glance-download` import, an image in another region. It does not check that the image

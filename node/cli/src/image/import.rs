@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use glimpse_client::Client;
+use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -12,6 +13,7 @@ use super::{
     upload,
 };
 use crate::{
+    json::text,
     output::{CommandError, CommandResult, Output, show},
     task,
 };
@@ -27,6 +29,9 @@ pub(super) struct Import {
     /// For web-download: URL that the server downloads the data from
     #[arg(long, value_name = "URL")]
     uri: Option<String>,
+    /// For web-download: SHA-256 or SHA-512 digest that the downloaded file must have. Implies --wait
+    #[arg(long, value_name = "DIGEST", value_parser = parse_checksum, requires = "uri", conflicts_with_all = ["file", "remote_image"])]
+    checksum: Option<Checksum>,
     /// For glance-direct: file to stage first, or `-` for standard input [default: the data already staged]
     #[arg(long, conflicts_with_all = ["uri", "remote_image"])]
     file: Option<PathBuf>,
@@ -107,6 +112,27 @@ pub(super) async fn wait_for_import(
     Ok(())
 }
 
+fn parse_checksum(digest: &str) -> Result<Checksum, &'static str> {
+    Checksum::parse(digest).ok_or("expected a SHA-256 or SHA-512 digest in hexadecimal")
+}
+
+/// Fails unless the record proves that the imported file had the checksum. Glance and older nodes ignore it.
+fn confirm_checksum(image: &Value, checksum: &Checksum) -> Result<(), CommandError> {
+    let expected = checksum.digest.as_str();
+    if image[VERIFIED_CHECKSUM] == expected || image["os_hash_value"] == expected {
+        return Ok(());
+    }
+    let mut message =
+        format!("the server accepted the import, but has not verified the checksum {expected}");
+    if let Some(stored) = image["os_hash_value"].as_str() {
+        message += &format!(
+            "; the {} of the stored data is {stored}",
+            text(&image["os_hash_algo"])
+        );
+    }
+    Err(message.into())
+}
+
 impl Import {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         let image = find(client, &self.image).await?;
@@ -115,11 +141,18 @@ impl Import {
             upload::stage_file_for_import(client, &image, file).await?;
         }
         match start_import(client, &image, &self.request_body(&image)).await? {
-            Some(new) if self.wait => wait_for_import(client, &image, new).await?,
+            Some(new) if self.wait || self.checksum.is_some() => {
+                wait_for_import(client, &image, new).await?
+            }
             Some(new) if output == Output::Json => return Ok(show(&new, output)),
             _ => {}
         }
-        Ok(show(&client.get(&path).await?, output))
+
+        let image = client.get(&path).await?;
+        if let Some(checksum) = &self.checksum {
+            confirm_checksum(&image, checksum)?;
+        }
+        Ok(show(&image, output))
     }
 
     fn request_body(&self, image: &Value) -> Value {
@@ -142,6 +175,9 @@ impl Import {
                 body["method"][key] = value.as_str().into();
             }
         }
+        if let Some(checksum) = &self.checksum {
+            body["method"]["checksum"] = checksum.digest.as_str().into();
+        }
         if !self.stores.is_empty() {
             body["stores"] = self.stores.as_slice().into();
         }
@@ -152,5 +188,18 @@ impl Import {
             body["all_stores_must_succeed"] = false.into();
         }
         body
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_that_the_server_ignored_is_an_error() {
+        let checksum = parse_checksum(&"a".repeat(128)).unwrap();
+        confirm_checksum(&json!({"os_hash_value": checksum.digest}), &checksum).unwrap();
+        confirm_checksum(&json!({"os_hash_value": "b".repeat(128)}), &checksum).unwrap_err();
+        confirm_checksum(&json!({"status": "importing"}), &checksum).unwrap_err();
     }
 }

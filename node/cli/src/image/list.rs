@@ -55,8 +55,8 @@ pub(super) struct ListFilter {
     /// List hidden images instead of the others
     #[arg(long)]
     hidden: bool,
-    /// Only images that are declared as raw but contain a qcow2, VMDK, VHD, VHDX or VDI file. Reads the first bytes of
-    /// each raw image. Exit code 1 if any cannot be read
+    /// Only images that are declared as raw but contain a qcow2, VMDK, VHD, VHDX, VDI or compressed file. Reads the
+    /// first bytes of each raw image. Exit code 1 if any cannot be read
     #[arg(long)]
     mislabeled: bool,
     /// Sort order, such as `name:asc` or `size:desc,name:asc`. The default direction is `desc`. Admins of Glimpse can

@@ -1,11 +1,11 @@
-//! Finds images that are declared as raw although their data is a qcow2 or another virtual disk file. The record does
-//! not show this, so the first bytes of each raw image are read.
+//! Finds images that are declared as raw although their data is a virtual disk file such as qcow2, or is compressed.
+//! The record does not show this, so the first bytes of each raw image are read.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_client::{Client, transfer::TransferError};
-use glimpse_format::detect_virtual_disk_format;
+use glimpse_format::{detect_compression, detect_virtual_disk_format, is_plain_disk};
 use glimpse_protocol::image_use;
 use glimpse_text::terminal::escape_inline;
 use http::header;
@@ -13,7 +13,7 @@ use reqwest::{Method, RequestBuilder};
 use serde_json::Value;
 
 use super::find::id;
-use crate::output::print_message;
+use crate::{json::text, output::print_message};
 
 /// Number of bytes that identify a format.
 const HEAD_BYTES: usize = 512;
@@ -46,7 +46,7 @@ pub(super) async fn find_mislabeled_images(
     while found.images.len() < limit
         && let Some((mut image, head)) = heads.next().await
     {
-        match head.map(|head| detect_virtual_disk_format(&head)) {
+        match head.map(|head| detect_wrong_format(&image, &head)) {
             Ok(Some(format)) => {
                 image["detected_format"] = format.into();
                 found.images.push(image);
@@ -62,15 +62,30 @@ pub(super) async fn find_mislabeled_images(
     found
 }
 
+/// Returns the format of a raw image's data, if that is not what the record declares.
+fn detect_wrong_format(image: &Value, head: &[u8]) -> Option<&'static str> {
+    detect_virtual_disk_format(head)
+        .or_else(|| detect_compression(head).filter(|_| declares_plain_disk(image)))
+}
+
+pub(super) fn declares_plain_disk(image: &Value) -> bool {
+    is_plain_disk(
+        text(&image["disk_format"]),
+        text(&image["container_format"]),
+    )
+}
+
 fn is_raw_image_with_data(image: &Value) -> bool {
     image["disk_format"] == "raw"
         && matches!(image["status"].as_str(), Some("active" | "deactivated"))
-        && image["size"]
-            .as_u64()
-            .is_none_or(|size| size >= HEAD_BYTES as u64)
+        && image["size"] != 0
 }
 
-async fn download_first_bytes(client: &Client, id: &str) -> Result<Vec<u8>, TransferError> {
+/// Returns at least the bytes that identify the format of an image, or all of a shorter one.
+pub(crate) async fn download_first_bytes(
+    client: &Client,
+    id: &str,
+) -> Result<Vec<u8>, TransferError> {
     let path = format!("/v2/images/{id}/file");
     let range = format!("bytes=0-{}", HEAD_BYTES - 1);
     let with_range = |request: RequestBuilder| {

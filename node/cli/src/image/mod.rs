@@ -31,6 +31,7 @@ use crate::{
 pub(crate) use change::PATCH_TYPE;
 pub use find::{find, id};
 pub(crate) use import::request_import;
+pub(crate) use mislabeled::download_first_bytes;
 
 /// The arguments of `glimpse image`.
 #[derive(Debug, Args)]

@@ -4,7 +4,7 @@ use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
 use glimpse_client::transfer::{Hashes, TransferError, read_piece};
-use glimpse_format::detect_virtual_disk_format;
+use glimpse_format::{detect_compression, detect_virtual_disk_format};
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::{fs::File, io::AsyncSeekExt as _, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::data::duplicate_stdio_as_file;
+use super::{data::duplicate_stdio_as_file, mislabeled::declares_plain_disk};
 use crate::{
     output::{CommandError, print_message},
     progress,
@@ -29,6 +29,8 @@ pub(super) struct UploadSource {
     pub(super) size: Option<u64>,
     /// Whether the first read should warn if the data is not a raw disk.
     expects_raw: bool,
+    /// Whether the first read should warn if the data is compressed or an archive.
+    pub(super) expects_uncompressed: bool,
     pub(super) hashes: Hashes,
     pub(super) bar: ProgressBar,
 }
@@ -55,6 +57,7 @@ impl UploadSource {
             file,
             size,
             expects_raw: image["disk_format"] == "raw",
+            expects_uncompressed: declares_plain_disk(image),
             hashes: Hashes::start(image)?,
             bar: progress::byte_progress_bar(size),
         })
@@ -168,6 +171,15 @@ impl UploadSource {
                 "warning: the data is {format}, but the image's disk format is raw, so it will not boot"
             ));
         }
+        if std::mem::take(&mut self.expects_uncompressed)
+            && let Some(format) = detect_compression(&piece)
+        {
+            print_message(&format!(
+                "warning: the data is a compressed file or an archive ({format}), so it will not boot as a disk; \
+                 expand it first, or use `glimpse image import --file` if the server has image_decompression"
+            ));
+        }
+
         piece.truncate(usize::try_from(max_bytes).unwrap_or(usize::MAX));
         if self.size.is_some() && piece.is_empty() {
             let cause = "the file was truncated during the upload";

@@ -178,6 +178,8 @@ pub(super) async fn stage_file_for_import(
 ) -> Result<(), CommandError> {
     let (file, size) = open_file_or_stdin(file).await?;
     let mut source = UploadSource::new(file, size, image)?;
+    // An import expands compressed data, or refuses it.
+    source.expects_uncompressed = false;
     let path = format!("/v2/images/{}/stage", id(image));
     Ok(upload_in_one_request(client, &path, None, &mut source).await?)
 }

@@ -75,13 +75,25 @@ impl LengthCheck {
         match recognized {
             Some((name, required)) if required > length => Err(FormatError(format!(
                 "Image data is truncated: it has {length} bytes, but its {name} tables need {required}, so at least \
-                 {} bytes are missing{}",
+                 {} bytes are missing{}{}",
                 required - length,
+                padding_hint(name, required),
                 safety_check_waiver_hint(name, true)
             ))),
             Some(_) | None => Ok(()),
         }
     }
+}
+
+/// Some image builders omit the unused end of the last partition. Only the uploader can tell that from a cut.
+fn padding_hint(format: &str, required: u64) -> String {
+    if format != "gpt" {
+        return String::new();
+    }
+    format!(
+        "; if the file is complete and only omits the unused end of its last partition, pad it with \
+         `truncate -s {required} FILE`"
+    )
 }
 
 /// The size of a virtual disk and of the blocks in which a file stores it, in bytes.

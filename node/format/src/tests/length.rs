@@ -124,3 +124,38 @@ proptest! {
         prop_assert_eq!(whole.ok(), inspect_new(rules(format), &data, piece).ok());
     }
 }
+
+#[test]
+fn only_a_partitioned_disk_may_be_padded() {
+    for (format, data) in exact_files() {
+        let refused = inspect_new(rules("raw"), &data[..data.len() - 7], 512).unwrap_err();
+        let advice = format!("truncate -s {} FILE", data.len());
+        assert_eq!(refused.0.contains(&advice), format == "gpt", "{refused}");
+    }
+}
+
+#[test]
+fn new_disk_has_its_virtual_size_in_any_container() {
+    let size = |format: &str, container: &str, data: &[u8]| {
+        let rules = InspectionRules {
+            container_format: container.into(),
+            ..rules(format)
+        };
+        inspect_new(rules, data, 5).unwrap().virtual_size
+    };
+    for container in ["ovf", "ami", "ova", "docker", "compressed"] {
+        for (format, data) in exact_files() {
+            for declared in [format, "raw"] {
+                assert_eq!(
+                    size(declared, container, &data),
+                    size(declared, "bare", &data),
+                    "{format} in {container}"
+                );
+            }
+        }
+        assert_eq!(size("raw", container, b"\xfd7zXZ\0data"), None);
+        assert_eq!(size("vmdk", container, &qcow2_with_data()), None);
+    }
+    assert_eq!(size("raw", "ovf", &[0; 1024]), Some(1024));
+    assert_eq!(size("raw", "compressed", &[0; 1024]), None);
+}

@@ -3,7 +3,7 @@
 //! The data normally goes to staging. If it needs no processing and has only one target store, it goes directly to that
 //! store.
 
-use std::sync::atomic::Ordering;
+use std::sync::{OnceLock, atomic::Ordering};
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::quotas::OwnerQuota;
@@ -15,7 +15,7 @@ use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
 use glimpse_protocol::{
     checksum::{Checksum, VERIFIED_CHECKSUM},
-    hashes::Algorithm,
+    hashes::{Algorithm, Hashers},
 };
 use glimpse_registry::{
     Registry,
@@ -59,6 +59,24 @@ impl ExpectedData {
             expected.hash = Some((algorithm, digest));
         }
         expected
+    }
+
+    /// Fails unless the expected hash is that of the data, with or without its content coding.
+    fn check_hash(&self, decoded: &str, encoded: Option<&String>) -> Result<(), TransferError> {
+        let Some((algorithm, expected)) = &self.hash else {
+            return Ok(());
+        };
+        if expected.eq_ignore_ascii_case(decoded)
+            || encoded.is_some_and(|digest| expected.eq_ignore_ascii_case(digest))
+        {
+            return Ok(());
+        }
+        let note = encoded.map(|digest| format!(" ({digest} with its Content-Encoding)"));
+        Err(TransferError::Fault(format!(
+            "the data does not match the expected hash {expected}: its {} is {decoded}{}",
+            algorithm.as_str(),
+            note.unwrap_or_default()
+        )))
     }
 }
 
@@ -158,7 +176,7 @@ impl ImportJob {
         let to = self.require_store(store)?;
         let signature = expected_image_signature(task)?;
         let image = self.image()?;
-        let (mut body, size) = self.decode_body(fetch)?;
+        let (mut body, size) = self.decode_body(fetch, None)?;
         if is_disk_image(&image) {
             let (content, whole) = self
                 .unless_cancelled(Content::classify_body(body))
@@ -260,7 +278,10 @@ impl ImportJob {
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let (body, size) = self.decode_body(fetch)?;
+        let algorithm = expected.hash.as_ref().map(|(algorithm, _)| *algorithm);
+        // A server may label a `.gz` file as gzip-encoded. Its published checksum is then that of the encoded bytes.
+        let encoded_digest = OnceLock::new();
+        let (body, size) = self.decode_body(fetch, algorithm.zip(Some(&encoded_digest)))?;
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, 0),
@@ -270,23 +291,21 @@ impl ImportJob {
             idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
-            algorithm: expected.hash.as_ref().map(|(algorithm, _)| *algorithm),
+            algorithm,
             signature: None,
         };
-        let check_hash = |received: &Received| match &expected.hash {
-            Some((_, digest)) if !digest.eq_ignore_ascii_case(&received.digests.hash) => Err(
-                TransferError::Fault("the data does not match the expected hash".to_owned()),
-            ),
-            Some(_) | None => Ok(()),
-        };
+        let check_hash =
+            |received: &Received| expected.check_hash(&received.digests.hash, encoded_digest.get());
         let put = self.write_object(spec, body, quota, check_hash);
         put.await.map_err(staging_error_to_job_failure)
     }
 
-    /// Returns the fetched data without its content codings, and its size if that is known.
+    /// Returns the fetched data without its content codings, and its size if that is known. If it has a coding,
+    /// `encoded_hash` receives the digest of the encoded bytes before the body ends.
     fn decode_body<'a>(
         &'a self,
         fetch: &'a mut Fetch,
+        encoded_hash: Option<(Algorithm, &'a OnceLock<String>)>,
     ) -> Result<(Body<'a>, Option<u64>), JobFailure> {
         let codecs = content_encoding_codecs(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
@@ -300,10 +319,32 @@ impl ImportJob {
                 (bytes, fetch)
             }))
         });
+        let mut body: Body<'a> = pieces.boxed();
+        if let Some((algorithm, digest)) = encoded_hash
+            && !codecs.is_empty()
+        {
+            let hashers = Hashers::start(Some(algorithm), None).map_err(job_failure)?;
+            body = hash_body(body, hashers, digest);
+        }
+
         let max_ratio = self.services.config.import.decompression.max_ratio;
-        let body = decompress::decode_content_encoding(pieces.boxed(), &codecs, max_ratio);
+        let body = decompress::decode_content_encoding(body, &codecs, max_ratio);
         Ok((body, size.filter(|_| codecs.is_empty())))
     }
+}
+
+/// Passes a body on unchanged, and sets `digest` when it ends.
+fn hash_body<'a>(body: Body<'a>, hashers: Hashers, digest: &'a OnceLock<String>) -> Body<'a> {
+    stream::try_unfold((body, hashers), move |(mut body, hashers)| async move {
+        let Some(piece) = body.next().await.transpose()? else {
+            let digests = hashers.finish().await.map_err(job_failure)?;
+            digest.get_or_init(|| digests.hash);
+            return Ok(None);
+        };
+        hashers.update(&piece).await.map_err(job_failure)?;
+        Ok::<_, JobFailure>(Some((piece, (body, hashers))))
+    })
+    .boxed()
 }
 
 /// Returns the codecs needed to undo a response's `Content-Encoding`. Some servers declare `.gz` files as gzip-encoded,

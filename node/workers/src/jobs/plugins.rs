@@ -28,11 +28,11 @@ use super::{
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
 pub(super) fn is_disk_image(image: &Image) -> bool {
-    let container = image.attributes.container_format.as_deref();
-    !matches!(
-        container,
-        Some("compressed" | "ova" | "docker" | "aki" | "ari")
-    ) && !matches!(image.attributes.disk_format.as_deref(), Some("aki" | "ari"))
+    let attributes = &image.attributes;
+    glimpse_format::is_plain_disk(
+        attributes.disk_format.as_deref().unwrap_or_default(),
+        attributes.container_format.as_deref().unwrap_or_default(),
+    )
 }
 
 /// Fails if the content is compressed or an archive.

@@ -2,6 +2,7 @@
 //! covers logging in.
 
 mod daily;
+mod foreign_files;
 
 use std::fs;
 

@@ -6,6 +6,7 @@ use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
 use bzip2::bufread::BzDecoder;
 use flate2::bufread::{DeflateDecoder, GzDecoder, ZlibDecoder};
+use glimpse_format::detect_compression;
 use lzma_rust2::XzReader;
 use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
@@ -82,15 +83,10 @@ impl Codec {
     }
 
     pub(super) fn from_magic(head: &[u8]) -> Option<Self> {
-        match head {
-            [0x1f, 0x8b, 8, ..] => Some(Self::Gzip),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
-            // The second pattern is a skippable frame, which starts the output of `pzstd`.
-            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
-            [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..]
-            | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => Some(Self::Bzip2),
-            _ => None,
-        }
+        let name = detect_compression(head)?;
+        [Self::Gzip, Self::Xz, Self::Zstd, Self::Bzip2]
+            .into_iter()
+            .find(|codec| codec.name() == name)
     }
 
     /// Returns true if the data chooses how much memory its decoder needs.
@@ -202,6 +198,18 @@ fn explain_zstd_error(error: io::Error, memory: Memory) -> io::Error {
     io::Error::new(io::ErrorKind::OutOfMemory, JobFailure::Failed(message))
 }
 
+/// A file is decoded again with more memory after an `OutOfMemory`. A decoder that already has the highest limit
+/// therefore reports `Unsupported`.
+fn prevent_useless_retry(error: io::Error, memory: Memory) -> io::Error {
+    if memory == Memory::Small || error.kind() != io::ErrorKind::OutOfMemory {
+        return error;
+    }
+    match error.into_inner() {
+        Some(cause) => io::Error::new(io::ErrorKind::Unsupported, cause),
+        None => io::ErrorKind::Unsupported.into(),
+    }
+}
+
 /// Decompresses a whole stream, which may consist of several concatenated members.
 pub(super) struct Decoder<R: Read> {
     codec: Codec,
@@ -252,7 +260,9 @@ impl<R: Read> Read for Decoder<R> {
             let outcome = member.read(into);
             if !matches!(outcome, Ok(0)) {
                 self.member = Some(member);
-                return outcome.map_err(|error| explain_zstd_error(error, self.memory));
+                return outcome
+                    .map_err(|error| explain_zstd_error(error, self.memory))
+                    .map_err(|error| prevent_useless_retry(error, self.memory));
             }
             self.member = self.open_next_concatenated_stream(member.into_input())?;
         }

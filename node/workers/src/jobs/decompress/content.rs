@@ -5,6 +5,7 @@ use std::{fs::File, io::Read, path::PathBuf};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use glimpse_concurrency::blocking;
+use glimpse_format::detect_compression;
 use lzma_rust2::LzmaReader;
 
 use super::{
@@ -38,21 +39,6 @@ const BOOT_FILES: [(usize, &[u8]); 10] = [
 
 /// The magic number of the legacy lz4 format, which `lz4 -l` writes and Linux reads.
 const LEGACY_LZ4: &[u8] = b"\x02\x21\x4c\x18";
-
-/// Offset, magic number and name of the compressed formats that have no decoder here.
-const UNSUPPORTED: [(usize, &[u8], &str); 11] = [
-    (0, b"7z\xbc\xaf\x27\x1c", "7z"),
-    (0, b"Rar!\x1a\x07", "rar"),
-    (0, b"\x04\x22\x4d\x18", "lz4"),
-    (0, LEGACY_LZ4, "lz4"),
-    (0, b"LZIP\x01", "lzip"),
-    (0, b"\x89LZO\0", "lzop"),
-    (0, b"\x1f\x9d\x90", "compress"),
-    (2, b"-lh0-", "lha"),
-    (2, b"-lh5-", "lha"),
-    (2, b"-lh6-", "lha"),
-    (2, b"-lh7-", "lha"),
-];
 
 /// What the first bytes of imported data show it to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,12 +122,11 @@ impl Content {
             Self::Tar
         } else if let Some(codec) = Codec::from_magic(head) {
             Self::Compressed(codec)
-        } else if has(0, b"PK\x03\x04") {
-            Self::Zip
-        } else if let Some(&(_, _, name)) = UNSUPPORTED.iter().find(|row| has(row.0, row.1)) {
-            Self::Unsupported(name)
-        } else if is_lzma(head) {
-            Self::Unsupported("lzma")
+        } else if let Some(name) = detect_compression(head) {
+            match name {
+                "zip" => Self::Zip,
+                _ => Self::Unsupported(name),
+            }
         } else if BOOT_FILES.iter().any(|row| has(row.0, row.1)) {
             Self::BootFile
         } else {
@@ -194,22 +179,8 @@ fn first_lz4_literals(head: &[u8]) -> Option<&[u8]> {
     rest.get(..length.min(rest.len()))
 }
 
-/// Returns true for a plausible header of the lzma format, which has no magic number.
 fn is_lzma(head: &[u8]) -> bool {
-    // The properties, the dictionary size, the size of the data, and the first byte of the range coder.
-    let [properties, a, b, c, d, size @ .., 0] =
-        head.first_chunk::<14>().copied().unwrap_or_default()
-    else {
-        return false;
-    };
-    let dictionary = u32::from_le_bytes([a, b, c, d]);
-    let size = u64::from_le_bytes(size);
-    // Encoders use dictionaries of 2^n or 2^n + 2^(n-1) bytes.
-    let is_round = dictionary >= 4096 && matches!(dictionary >> dictionary.trailing_zeros(), 1 | 3);
-    // The size field is either all ones ("unknown") or a real size. Other data easily looks like a real size, so accept
-    // one only if the properties byte has its default value.
-    let has_size = properties == 0x5d && (1..1u64 << 44).contains(&size);
-    is_round && (has_size || (properties < 225 && size == u64::MAX))
+    detect_compression(head) == Some("lzma")
 }
 
 /// Returns true if the first block is a tar header with a correct checksum. The v7 format has no magic number.

@@ -247,6 +247,9 @@ async fn nested_large_windows_are_expanded_one_at_a_time() {
     for data in [zst(&zstd_with_window(26)), gzip(&zstd_with_window(28))] {
         assert_eq!(expand_bytes(&data).await.unwrap(), b"disk");
     }
+    let too_large = zstd_with_window(29);
+    let refused = tokio::time::timeout(Duration::from_secs(120), expand_bytes(&too_large)).await;
+    assert!(refused.unwrap().unwrap_err().contains("at most --long=28"));
     let mut waiting = Box::pin(expand_bytes(&nested));
     let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
     assert!(early.is_err());

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_tests::{Client, Persona, random_bytes};
+use glimpse_tests::{Client, Persona, random_bytes, sha512_hex};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{
@@ -262,4 +262,32 @@ async fn credentials_follow_redirect_to_same_origin_only() {
             .count()
     };
     assert_eq!((authorized(&first), authorized(&other)), (3, 0));
+}
+
+#[tokio::test]
+async fn checksum_may_be_of_encoded_or_decoded_bytes() {
+    let node = allowing_loopback().start().await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let disk = random_bytes(100_000, 1).to_vec();
+    let packed = gzip(&disk);
+    let digests = [sha512_hex(&packed), sha512_hex(&disk), "0".repeat(128)];
+    for (digest, is_right) in digests.iter().zip([true, true, false]) {
+        // The first response breaks off, so the download starts over.
+        let headers = "Content-Encoding: gzip\r\n";
+        let cut = truncated_response(200, headers, &packed, 50_000);
+        let whole = complete_response(headers, &packed);
+        let server = ScriptedServer::start(vec![cut, whole.clone(), whole]).await;
+        let id = client.create_queued(json!({})).await;
+        let mut request = web_download_request(&server.url());
+        request["method"]["checksum"] = json!(digest);
+        client.import(&id, request).await.expect(202);
+
+        let task = client.wait_for_task(&id).await;
+        if is_right {
+            assert!(client.download(&id).await.body == disk, "{task}");
+        } else {
+            let message = task["message"].as_str().unwrap();
+            assert!(digests.iter().all(|it| message.contains(it)), "{task}");
+        }
+    }
 }
