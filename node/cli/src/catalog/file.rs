@@ -7,12 +7,15 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use glimpse_protocol::checksum::Checksum;
 use jiff::civil::Date;
 use reqwest::Url;
 use serde::Deserialize;
 
 use crate::output::CommandError;
 
+/// Stands for the image's file name in the address of a checksum file or a signature.
+pub(super) const FILE_PLACEHOLDER: &str = "{file}";
 const DEFAULT_KEEP: u32 = 3;
 const DEFAULT_MIN_RAM_MIB: u32 = 512;
 /// The fields of a record that `properties` must not set.
@@ -43,7 +46,9 @@ struct CatalogFile {
 struct Settings {
     url: Option<String>,
     checksums: Option<String>,
+    digest: Option<String>,
     signature: Option<String>,
+    image_signature: Option<String>,
     keyring: Option<PathBuf>,
     os: Option<String>,
     login: Option<String>,
@@ -63,17 +68,27 @@ pub(super) struct Catalog {
 /// One upstream image to follow.
 pub(super) struct Entry {
     pub(super) name: String,
-    /// The image's address. Its file name may contain `*`.
+    /// The image's address. Its folders and its file name may contain `*`.
     pub(super) url: Url,
-    pub(super) checksums: Url,
-    /// The detached signature of the checksum file. With only a keyring, that file must be signed inline.
-    pub(super) signature: Option<Url>,
+    pub(super) checksums: Checksums,
+    /// The address of the checksum file's detached signature. With only a keyring, that file must be signed inline.
+    pub(super) signature: Option<String>,
+    /// The address of the image file's detached signature.
+    pub(super) image_signature: Option<String>,
     pub(super) keyring: Option<PathBuf>,
     pub(super) disk_format: String,
     pub(super) keep: u32,
     pub(super) min_ram: u32,
     pub(super) min_disk: u32,
     pub(super) properties: BTreeMap<String, String>,
+}
+
+/// Where the checksum of an image comes from.
+pub(super) enum Checksums {
+    /// The address of a checksum file.
+    File(String),
+    /// The `digest` in the catalog file.
+    Pinned(Checksum),
 }
 
 impl Catalog {
@@ -93,6 +108,11 @@ impl Catalog {
             !file.images.is_empty(),
             "the file has no images; `glimpse catalog init` prints examples"
         );
+        ensure!(
+            file.defaults.digest.is_none(),
+            "digest belongs to one image, and cannot be in [defaults]"
+        );
+
         let mut entries = Vec::new();
         let mut generic = BTreeMap::new();
         for (name, settings) in file.images {
@@ -114,26 +134,74 @@ impl Catalog {
     }
 }
 
+impl Settings {
+    /// Takes the missing addresses and the keyring from `defaults`. An image with a digest has no checksum file.
+    fn inherit_source(&mut self, defaults: &Self) {
+        self.url = self.url.take().or(defaults.url.clone());
+        self.image_signature = self
+            .image_signature
+            .take()
+            .or(defaults.image_signature.clone());
+        if self.digest.is_none() {
+            self.checksums = self.checksums.take().or(defaults.checksums.clone());
+            self.signature = self.signature.take().or(defaults.signature.clone());
+        }
+        if self.digest.is_none() || self.image_signature.is_some() {
+            self.keyring = self.keyring.take().or(defaults.keyring.clone());
+        }
+    }
+
+    /// Checks the keys that say how the image at `url` is verified.
+    fn validate_source(&self, url: &Url) -> Result<Checksums> {
+        for (key, address) in [
+            ("signature", &self.signature),
+            ("image_signature", &self.image_signature),
+        ] {
+            if let Some(address) = address {
+                ensure!(self.keyring.is_some(), "{key} needs a keyring");
+                parse_related_url(url, address).context(key)?;
+            }
+        }
+
+        let Some(digest) = &self.digest else {
+            let address = self
+                .checksums
+                .clone()
+                .context("checksums is missing; without a checksum file, set digest")?;
+            parse_related_url(url, &address).context("checksums")?;
+            return Ok(Checksums::File(address));
+        };
+        let checksum = Checksum::parse(digest)
+            .context("digest must be a SHA-256 or SHA-512 in hexadecimal")?;
+        ensure!(
+            self.checksums.is_none() && self.signature.is_none(),
+            "digest cannot be combined with checksums or signature"
+        );
+        ensure!(
+            self.keyring.is_none() || self.image_signature.is_some(),
+            "with a digest, keyring needs image_signature"
+        );
+        ensure!(
+            !url.path().contains('*'),
+            "with a digest, url cannot contain *"
+        );
+        Ok(Checksums::Pinned(checksum))
+    }
+}
+
 impl Entry {
-    fn new(name: &str, own: Settings, defaults: Settings, path: &Path) -> Result<Self> {
+    fn new(name: &str, mut own: Settings, defaults: Settings, path: &Path) -> Result<Self> {
         // An image's name has at most 255 characters, and old versions get a suffix.
         ensure!(
             (1..=240).contains(&name.chars().count()),
             "the name must have 1 to 240 characters"
         );
-        let url = own.url.or(defaults.url).context("url is missing")?;
-        let url = parse_http_url(None, &url).context("url")?;
-        let checksums = own
-            .checksums
-            .or(defaults.checksums)
-            .context("checksums is missing")?;
-        let signature = own.signature.or(defaults.signature);
-        let signature = signature.map(|text| parse_http_url(Some(&url), &text));
-        let keyring = own.keyring.or(defaults.keyring);
-        ensure!(
-            signature.is_none() || keyring.is_some(),
-            "signature needs a keyring"
-        );
+
+        own.inherit_source(&defaults);
+        let url = own.url.as_deref().context("url is missing")?;
+        let url = parse_http_url(None, url).context("url")?;
+        let checksums = own.validate_source(&url)?;
+
         let keep = own.keep.or(defaults.keep).unwrap_or(DEFAULT_KEEP);
         let min_ram = own
             .min_ram
@@ -178,10 +246,13 @@ impl Entry {
         validate_catalog_image_properties(&properties)?;
         Ok(Self {
             name: name.to_owned(),
-            checksums: parse_http_url(Some(&url), &checksums).context("checksums")?,
-            signature: signature.transpose().context("signature")?,
+            checksums,
+            signature: own.signature,
+            image_signature: own.image_signature,
             url,
-            keyring: keyring.map(|keyring| path.parent().unwrap_or(path).join(keyring)),
+            keyring: own
+                .keyring
+                .map(|keyring| path.parent().unwrap_or(path).join(keyring)),
             disk_format: own
                 .disk_format
                 .or(defaults.disk_format)
@@ -201,6 +272,12 @@ impl Entry {
         }
         (self.properties.get("os_purpose")? == "generic").then(|| query.finish())
     }
+}
+
+/// Parses the address of a file that belongs to the image at `image`.
+pub(super) fn parse_related_url(image: &Url, address: &str) -> Result<Url> {
+    let name = image.path().rsplit('/').next().unwrap_or_default();
+    parse_http_url(Some(image), &address.replace(FILE_PLACEHOLDER, name))
 }
 
 fn parse_http_url(base: Option<&Url>, text: &str) -> Result<Url> {
@@ -263,8 +340,6 @@ mod tests {
         let text = EXAMPLES.map(|(_, entry)| entry).concat();
         let catalog = Catalog::parse(&text, Path::new("/catalog.toml")).unwrap();
         assert_eq!(catalog.entries.len(), EXAMPLES.len());
-        for entry in catalog.entries {
-            assert_eq!(entry.checksums.scheme(), "https");
-        }
+        assert!(!text.contains("http://"));
     }
 }

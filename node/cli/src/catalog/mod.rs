@@ -6,6 +6,7 @@
 mod checksums;
 mod file;
 mod import;
+mod mirror;
 mod nova;
 mod prune;
 mod signature;
@@ -37,10 +38,18 @@ macro_rules! example {
 }
 
 /// The name and text of each packaged example.
-const EXAMPLES: [(&str, &str); 4] = [
+const EXAMPLES: [(&str, &str); 12] = [
+    example!("alma-9"),
+    example!("alpine-3.24"),
     example!("centos-stream-9"),
+    example!("cirros-0.6"),
     example!("debian-13"),
+    example!("fedora-44"),
+    example!("flatcar-stable"),
+    example!("freebsd-15.1"),
+    example!("opensuse-leap-16.0"),
     example!("rocky-9"),
+    example!("talos-1.11"),
     example!("ubuntu-24.04"),
 ];
 

@@ -1,6 +1,7 @@
 //! Tests for `glimpse catalog` against a local mirror.
 
 mod fixture;
+mod sources;
 mod with_tools;
 
 use std::io::Write as _;

@@ -1,5 +1,8 @@
 //! Tests of signed catalogs, which need `gpg` and `gpgv`.
 
+mod examples;
+mod signatures;
+
 use std::{fs, process::Command};
 
 use glimpse_tests::{Random, eventually, sha512_hex};
@@ -41,13 +44,17 @@ impl Signer {
         output.stdout
     }
 
+    /// Signs `data` with each of the keys.
+    fn sign_data(&self, keys: &[&str], mode: &str, day: u64, data: &[u8]) -> Vec<u8> {
+        fs::write(self.0.path().join("data"), data).unwrap();
+        let mut args = Vec::from_iter(keys.iter().flat_map(|key| ["--local-user", *key]));
+        args.extend(["--output", "-", mode, "data"]);
+        self.gpg(day, &args)
+    }
+
     /// Signs the checksum file of a version. Later versions have later signatures.
     fn sign(&self, key: &str, mode: &str, version: u64) -> Vec<u8> {
-        fs::write(self.0.path().join("text"), checksums(version)).unwrap();
-        self.gpg(
-            version,
-            &["--local-user", key, "--output", "-", mode, "text"],
-        )
+        self.sign_data(&[key], mode, version, checksums(version).as_bytes())
     }
 }
 
