@@ -7,6 +7,9 @@ use rustix::io::Errno;
 /// The text that precedes the HTTP status code in an error message. [`StoreError::is_throttled`] searches for it.
 pub(crate) const STATUS_PREFIX: &str = "the server returned ";
 
+/// The start of the message of a failed disk read. [`StoreError::is_failed_disk_read`] searches for it.
+const DISK_READ_PREFIX: &str = "the disk read at byte ";
+
 /// An error from a store, classified by how the caller reacts. Messages never contain secrets or paths.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
@@ -41,6 +44,7 @@ pub enum StoreError {
     #[error("the location does not belong to this store")]
     BadLocation,
     /// The object ends before the requested range does, or does not match its record. Such data is never served.
+    /// A read that fails is `Unavailable` instead, because callers may delete a damaged object.
     #[error("the stored object is damaged: {0}")]
     Damaged(String),
 }
@@ -88,6 +92,18 @@ impl StoreError {
         Self::Damaged("it was modified since it was last checked".to_owned())
     }
 
+    /// Creates the error for a read that the disk failed. It proves no damage: a soft NFS mount reports a timeout in
+    /// the same way as a disk reports a bad sector.
+    pub(crate) fn failed_disk_read(offset: u64, error: &io::Error) -> Self {
+        Self::Unavailable(format!("{DISK_READ_PREFIX}{offset} failed: {error}"))
+    }
+
+    /// Returns true if a disk failed to read part of one object. The rest of the store may still work.
+    #[doc(hidden)]
+    pub fn is_failed_disk_read(&self) -> bool {
+        matches!(self, Self::Unavailable(text) if text.starts_with(DISK_READ_PREFIX))
+    }
+
     /// Returns true if the server responded with an HTTP status that asks for fewer requests: 429, 498 or 503.
     pub(crate) fn is_throttled(&self) -> bool {
         let Self::Unavailable(text) = self else {
@@ -122,7 +138,7 @@ impl StoreError {
     }
 }
 
-/// Returns true if a read of an open file failed because of a bad sector or a file system checksum error.
+/// Returns true if a read of an open file may have failed because of a bad sector or a file system checksum error.
 pub(crate) fn is_disk_media_error(error: &io::Error) -> bool {
     let errno = Errno::from_io_error(error);
     matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))

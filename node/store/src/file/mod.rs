@@ -212,9 +212,10 @@ impl Store for FileStore {
                     Err(error) if is_disk_media_error(&error) => Ok(Err(error)),
                     read => read.map(Ok),
                 };
-                let piece = limiter.run(read).await?.map_err(|error| {
-                    StoreError::Damaged(format!("the disk read at byte {start} failed: {error}"))
-                })?;
+                let piece = limiter
+                    .run(read)
+                    .await?
+                    .map_err(|error| StoreError::failed_disk_read(start, &error))?;
                 if piece.len() < len {
                     let end = start.saturating_add(piece.len() as u64);
                     return Err(StoreError::too_short(end, rest.end));

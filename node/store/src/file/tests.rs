@@ -534,7 +534,7 @@ fn unwritable_directory_denies_uploads() {
 }
 
 #[tokio::test]
-async fn bad_sector_is_reported_as_object_damage() {
+async fn read_error_is_not_reported_as_damage() {
     let disk = SimDisk::new();
     let store = FileStore::with_disk(Config::new("/images"), Arc::new(disk.clone()));
     let mut writer = store.put("key", None).await.unwrap();
@@ -543,7 +543,9 @@ async fn bad_sector_is_reported_as_object_damage() {
     disk.break_sector(50);
     let read = async |range| store.get(&url, range).await.unwrap().next().await.unwrap();
     assert_eq!(read(0..50).await.unwrap().len(), 50);
-    assert!(matches!(read(0..100).await, Err(StoreError::Damaged(_))));
+    let error = read(0..100).await.unwrap_err();
+    assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+    assert!(error.is_failed_disk_read());
 }
 
 /// Simulates a power failure at random points in a sequence of puts and deletes. Afterwards every object must be absent

@@ -1,23 +1,38 @@
 //! Decides which snapshots are deleted.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use glimpse_data::snapshots::destination::StoredSnapshot;
 
-/// Returns the snapshots to delete: first the damaged ones, then the oldest. `snapshots` are this cluster's, oldest
-/// first, and `verified` is the index of the newest one that was read back intact. That one and all later ones are
-/// always kept. It counts towards `keep`, and the damaged ones do not.
+/// Why a snapshot failed its verification.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Problem {
+    /// Its bytes were read, and are wrong.
+    Damaged,
+    /// It could not be read, and may be intact.
+    Unreadable,
+}
+
+/// Returns the snapshots to delete, oldest first: the damaged ones, and those with `keep` newer ones that have no
+/// problem. `snapshots` are this cluster's, oldest first, and `verified` is the index of the newest one that was read
+/// back intact. That one and all later ones are always kept.
 pub(super) fn select_expired_snapshots<'a>(
     snapshots: &'a [StoredSnapshot],
     verified: usize,
-    damaged: &BTreeSet<StoredSnapshot>,
+    problems: &BTreeMap<StoredSnapshot, Problem>,
     keep: usize,
 ) -> Vec<&'a StoredSnapshot> {
-    let older = snapshots.iter().take(verified);
-    let (mut expired, others): (Vec<_>, Vec<_>) =
-        older.partition(|stored| damaged.contains(*stored));
-    let count = others.len().saturating_sub(keep.saturating_sub(1));
-    expired.extend(others.into_iter().take(count));
+    let mut kept = 1;
+    let mut expired = Vec::new();
+    for stored in snapshots.iter().take(verified).rev() {
+        let problem = problems.get(stored);
+        if kept >= keep || problem == Some(&Problem::Damaged) {
+            expired.push(stored);
+        } else if problem.is_none() {
+            kept += 1;
+        }
+    }
+    expired.reverse();
     expired
 }
 
@@ -49,15 +64,19 @@ mod tests {
             (3, 0, 3),
         ] {
             assert_eq!(
-                select_expired_snapshots(&all, verified, &BTreeSet::new(), keep),
+                select_expired_snapshots(&all, verified, &BTreeMap::new(), keep),
                 Vec::from_iter(&all[..count])
             );
         }
-        let damaged = BTreeSet::from([stored(3)]);
+        let damaged = BTreeMap::from([(stored(3), Problem::Damaged)]);
         assert_eq!(
             select_expired_snapshots(&all, 3, &damaged, 2),
-            [&all[2], &all[0]]
+            [&all[0], &all[2]]
         );
         assert!(select_expired_snapshots(&all, 1, &damaged, 2).is_empty());
+
+        let unreadable = BTreeMap::from([(stored(3), Problem::Unreadable)]);
+        assert_eq!(select_expired_snapshots(&all, 3, &unreadable, 2), [&all[0]]);
+        assert_eq!(select_expired_snapshots(&all, 3, &unreadable, 1).len(), 3);
     }
 }

@@ -6,6 +6,7 @@
 //! has, and a time that was missed while the nodes were down is made up for when they start.
 
 mod decide;
+pub(crate) mod retention;
 mod series;
 
 use std::{sync::Arc, time::Duration};
@@ -141,7 +142,7 @@ impl Worker for Snapshotter {
 
     fn report(&self) -> Report {
         let now = self.services.registry.clock();
-        let newest = self.series.verified.as_ref();
+        let newest = self.series.retention.verified.as_ref();
         let due = self.series.next_snapshot_time(now);
         Report {
             last_pass: self.series.newest,

@@ -1,6 +1,6 @@
 //! This cluster's snapshots in the destination: finds the newest intact one, writes the next, and deletes the oldest.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use glimpse_data::{
     services::Services,
@@ -15,7 +15,7 @@ use glimpse_registry::image::Timestamp;
 use glimpse_store::StoreError;
 use tokio::task::{JoinError, spawn_blocking};
 
-use super::decide;
+use super::retention::Retention;
 use crate::framework::pass_schedule::PassSchedule;
 
 /// The reason why the snapshots could not be examined, written or deleted.
@@ -23,7 +23,9 @@ use crate::framework::pass_schedule::PassSchedule;
 pub(super) enum SnapshotError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("cannot delete the expired snapshot {name}: {cause}")]
+    #[error("cannot read the snapshot {name}: {cause}")]
+    Unreadable { name: String, cause: StoreError },
+    #[error("cannot delete the expired snapshots: {name}: {cause}")]
     Retention { name: String, cause: StoreError },
     #[error(transparent)]
     Registry(#[from] glimpse_registry::Error),
@@ -49,10 +51,9 @@ pub(super) struct Series {
     services: Arc<Services>,
     /// When the newest intact snapshot was taken.
     pub(super) newest: Option<Timestamp>,
-    /// The newest snapshot that this process has read back intact.
-    pub(super) verified: Option<StoredSnapshot>,
-    /// The snapshots in the destination that this process has found damaged.
-    damaged: BTreeSet<StoredSnapshot>,
+    pub(super) retention: Retention,
+    /// The snapshot that may be the newest intact one but could not be read, with the error.
+    unreadable: Option<(StoredSnapshot, StoreError)>,
     /// Each snapshot that this process writes counts as a pass.
     pub(super) schedule: PassSchedule,
 }
@@ -64,8 +65,8 @@ impl Series {
             schedule: PassSchedule::new(cron, services.registry.clock()),
             services,
             newest,
-            verified: None,
-            damaged: BTreeSet::new(),
+            retention: Retention::default(),
+            unreadable: None,
         }
     }
 
@@ -76,7 +77,9 @@ impl Series {
 
     pub(super) fn is_snapshot_due(&self) -> bool {
         let now = self.services.registry.clock();
-        self.newest.is_none() || self.schedule.is_due_since_last_pass(self.newest, now)
+        self.newest.is_none()
+            || self.unreadable.is_some()
+            || self.schedule.is_due_since_last_pass(self.newest, now)
     }
 
     /// Finds the newest intact snapshot. Changes nothing in the destination.
@@ -88,34 +91,39 @@ impl Series {
     /// of the new snapshot, if there is one. The caller must hold the lease.
     pub(super) async fn rotate_snapshots(&mut self) -> Result<Option<u64>, SnapshotError> {
         let mut listing = self.list_snapshots_and_verify_newest().await?;
+
+        // An unreadable snapshot counts for the schedule. Otherwise each retry during read errors would write another
+        // one, and those would later take the place of the older snapshots.
+        let now = self.services.registry.clock();
+        if let Some((stored, cause)) = &self.unreadable
+            && !self
+                .schedule
+                .is_due_since_last_pass(Some(stored.name.taken_at), now)
+        {
+            return Err(SnapshotError::Unreadable {
+                name: stored.name.to_string(),
+                cause: cause.clone(),
+            });
+        }
+
         let mut size = None;
         if self.is_snapshot_due() {
             let stored = self.write_snapshot(&listing).await?;
             tracing::info!(snapshot = %stored.name, bytes = stored.size, "saved a snapshot");
             size = Some(stored.size);
             listing.snapshots.push(stored.clone());
-            self.set_newest_verified_snapshot(Some(stored));
+            self.newest = Some(stored.name.taken_at);
+            self.retention.verified = Some(stored);
+            self.unreadable = None;
             self.schedule.record_pass(self.services.registry.clock());
         }
-        let is_verified = |stored: &StoredSnapshot| Some(stored) == self.verified.as_ref();
-        let verified = listing.snapshots.iter().position(is_verified).unwrap_or(0);
-        let keep = self.services.config.workers.snapshotter.keep;
-        for stored in
-            decide::select_expired_snapshots(&listing.snapshots, verified, &self.damaged, keep)
-        {
-            let name = stored.name.to_string();
-            match listing.destination.store.delete(&stored.url).await {
-                Ok(()) => tracing::info!(snapshot = name, "deleted an expired snapshot"),
-                Err(StoreError::NotFound) => {}
-                Err(cause) => return Err(SnapshotError::Retention { name, cause }),
-            }
-        }
-        Ok(size)
-    }
 
-    fn set_newest_verified_snapshot(&mut self, stored: Option<StoredSnapshot>) {
-        self.newest = stored.as_ref().map(|stored| stored.name.taken_at);
-        self.verified = stored;
+        let keep = self.services.config.workers.snapshotter.keep;
+        self.retention
+            .delete_expired(&listing.destination, &listing.snapshots, keep)
+            .await
+            .map_err(|(name, cause)| SnapshotError::Retention { name, cause })?;
+        Ok(size)
     }
 
     /// Opens and lists the destination, and verifies snapshots from the newest backwards until one is intact.
@@ -124,34 +132,23 @@ impl Series {
         let mut listing = spawn_blocking(move || open_snapshot_destination(&services)).await??;
         let mut snapshots = listing.destination.list().await?;
         snapshots.retain(|stored| stored.name.cluster_id == listing.cluster_id);
-        self.damaged.retain(|stored| snapshots.contains(stored));
-        let mut intact = None;
-        for stored in snapshots.iter().rev() {
-            let checked = if Some(stored) == self.verified.as_ref() {
-                Ok(())
-            } else {
-                listing.destination.verify(stored).await.map(drop)
-            };
-            match checked {
-                Ok(()) => {
-                    self.damaged.remove(stored);
-                    intact = Some(stored.clone());
-                    break;
-                }
-                Err(error @ (StoreError::Damaged(_) | StoreError::NotFound)) => {
-                    tracing::warn!(snapshot = %stored.name, %error, "a snapshot cannot be restored");
-                    self.damaged.insert(stored.clone());
-                }
-                Err(error) => return Err(error.into()),
-            }
+        self.unreadable = self
+            .retention
+            .find_newest_intact(&listing.destination, &snapshots)
+            .await;
+        if self.unreadable.is_none() {
+            self.newest = self
+                .retention
+                .verified
+                .as_ref()
+                .map(|stored| stored.name.taken_at);
         }
-        self.set_newest_verified_snapshot(intact);
         listing.snapshots = snapshots;
         Ok(listing)
     }
 
     /// Writes the next snapshot and reads it back. Deletes it if it comes back damaged.
-    async fn write_snapshot(&self, listing: &Listing) -> Result<StoredSnapshot, SnapshotError> {
+    async fn write_snapshot(&mut self, listing: &Listing) -> Result<StoredSnapshot, SnapshotError> {
         let (destination, cluster_id) = (&listing.destination, &listing.cluster_id);
         if let Err(error) = destination.remove_unfinished(cluster_id).await {
             // Do not fail, because the permission to list unfinished uploads may be missing permanently.
@@ -174,7 +171,11 @@ impl Series {
             // No checksum covers the header.
             Ok(_) => StoreError::Damaged("its header differs from what was written".to_owned()),
             Err(damage @ StoreError::Damaged(_)) => damage,
-            Err(error) => return Err(error.into()),
+            Err(error) => {
+                // The snapshot may be intact, so a request for one is met. The retry only reads it again.
+                self.schedule.start_pass();
+                return Err(error.into());
+            }
         };
         if let Err(error) = destination.store.delete(&stored.url).await {
             tracing::warn!(snapshot = %stored.name, %error, "cannot delete a damaged snapshot");

@@ -374,3 +374,28 @@ async fn node_on_database_writes_snapshots_too() {
     let shown = glimpse(node.folder(), &args, &[]).await;
     assert_eq!(shown.stdout.parse::<Value>().unwrap()["images"], 1);
 }
+
+#[tokio::test]
+async fn snapshot_of_a_later_version_is_kept_and_reported() {
+    let backups = tempfile::tempdir().unwrap();
+    let directory = backups.path();
+    let mut node = into_directory(directory).start().await;
+    let first = wait_for_snapshot(&node, 1).await;
+    let second = take_snapshot(&node, 2).await;
+    node.kill();
+    fs::write(directory.join(&second), "{\"glimpse_backup\": 99}\n").unwrap();
+
+    // The retries write no further snapshots.
+    node.restart().await;
+    node.wait_for_worker(WORKER, |status| {
+        status["failures_in_a_row"].as_u64() >= Some(3)
+    })
+    .await;
+    assert_eq!(file_names(directory), [first.as_str(), second.as_str()]);
+
+    // The unreadable snapshot blocks no new one, and is not one of the two that are kept.
+    let third = take_snapshot(&node, 3).await;
+    assert_eq!(file_names(directory), [first, second, third.clone()]);
+    let fourth = take_snapshot(&node, 4).await;
+    assert_eq!(file_names(directory), [third, fourth]);
+}

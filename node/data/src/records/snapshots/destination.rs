@@ -5,12 +5,11 @@
 
 use std::{
     future::ready,
-    io::{self, BufReader, Read},
+    io::{self, BufRead as _, BufReader, Read},
     path::Path,
     sync::Arc,
 };
 
-use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use glimpse_config::Config;
@@ -140,8 +139,7 @@ impl Destination {
             }
         }
         drop(sender);
-        let decoded = decoding.await.map_err(StoreError::unavailable)?;
-        decoded.map_err(|damage| StoreError::Damaged(damage.to_string()))
+        decoding.await.map_err(StoreError::unavailable)?
     }
 
     /// Removes what interrupted writes of the cluster's snapshots have left. None of its nodes may be writing one.
@@ -169,11 +167,18 @@ fn encode_snapshot(line: &[u8], view: &View, sender: &mpsc::Sender<Bytes>) -> io
 }
 
 /// Verifies a backup and returns its header, or describes the damage. Blocks.
-fn verify_snapshot(from: ChannelReader) -> anyhow::Result<Head> {
+fn verify_snapshot(from: ChannelReader) -> Result<Head> {
     let mut from = BufReader::new(from);
-    let head = Head::read(&mut from)?;
-    let head = head.context("it does not begin with the header of a snapshot")?;
-    snapshot::inspect(&mut from)?;
+    if from.fill_buf().is_ok_and(Head::is_of_later_version) {
+        return Err(StoreError::Unsupported(
+            "reading a later version's snapshot",
+        ));
+    }
+    let Some(head) = Head::read(&mut from).map_err(StoreError::unavailable)? else {
+        let damage = "it does not begin with the header of a snapshot";
+        return Err(StoreError::Damaged(damage.to_owned()));
+    };
+    snapshot::inspect(&mut from).map_err(|damage| StoreError::Damaged(damage.to_string()))?;
     Ok(head)
 }
 

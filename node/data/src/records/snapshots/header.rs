@@ -47,6 +47,16 @@ impl Head {
         Ok(line)
     }
 
+    /// Returns true if `start`, the first bytes of a file, is the header of a backup that a later version wrote.
+    pub(super) fn is_of_later_version(start: &[u8]) -> bool {
+        let line = start
+            .split(|byte| *byte == b'\n')
+            .next()
+            .unwrap_or_default();
+        serde_json::from_slice::<serde_json::Value>(line)
+            .is_ok_and(|head| head["glimpse_backup"].as_u64() > Some(u64::from(VERSION)))
+    }
+
     /// Reads the first line of a backup. Returns `None` if it is not a header of a supported version.
     pub fn read(from: &mut impl BufRead) -> io::Result<Option<Self>> {
         let mut line = Vec::new();
