@@ -1,13 +1,14 @@
 //! Generates the manual pages from the argument definitions, and adds sections that those cannot express, such as exit
 //! codes and signals.
 
-use std::{fs::File, io, path::Path};
+use std::{io, path::Path};
 
 use clap::{Arg, Command, CommandFactory as _};
 use clap_mangen::{
     Man,
     roff::{Roff, bold, roman},
 };
+use glimpse_host::whole_file::{self, IfExists, ORDINARY};
 
 use super::Cli;
 
@@ -120,7 +121,12 @@ pub(super) fn write_manual_pages(directory: &Path) -> io::Result<Vec<String>> {
     for command in all {
         let name = command.get_display_name().unwrap_or(command.get_name());
         let name = format!("{name}.1");
-        render_manual_page(command, &mut File::create(directory.join(&name))?)?;
+        whole_file::write(
+            &directory.join(&name),
+            ORDINARY,
+            IfExists::Replace,
+            |file| render_manual_page(command, file),
+        )?;
         pages.push(name);
     }
     Ok(pages)

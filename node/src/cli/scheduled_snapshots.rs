@@ -50,12 +50,13 @@ pub(super) fn fetch_scheduled_snapshot(
             )
             .into());
         };
-        get::download_object_to_file(destination.store.as_ref(), &stored.url, stored.size, file)
-            .await?;
-        if let Err(error) = backup::inspect(file) {
-            drop(std::fs::remove_file(file));
-            return Err(format!("{error}; the file was removed: fetch an older snapshot").into());
-        }
+        let store = destination.store.as_ref();
+        get::download_object_to_file(store, &stored.url, stored.size, file, |copy| {
+            backup::inspect(copy)
+                .map(drop)
+                .map_err(|error| format!("{error}; the file was removed: fetch an older snapshot"))
+        })
+        .await?;
         let report = json!({"file": file.to_string_lossy(), "bytes": stored.size});
         Ok(output.print(&report, 0, String::new))
     })

@@ -2,12 +2,11 @@
 //! changes where the registry is stored and the second writes a file.
 
 use std::{
-    fs::OpenOptions,
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
+use glimpse_host::whole_file::{self, IfExists, PRIVATE};
 use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
@@ -101,10 +100,9 @@ fn write_key_file(key: &str, path: &Path) -> io::Result<String> {
     }
     let path = std::path::absolute(path)?;
     if !path.exists() {
-        let mut open = OpenOptions::new();
-        let mut file = open.write(true).create_new(true).mode(0o600).open(&path)?;
-        writeln!(file, "{key}")?;
-        file.sync_all()?;
+        whole_file::write(&path, PRIVATE, IfExists::Fail, |file| {
+            writeln!(file, "{key}")
+        })?;
     } else if glimpse_text::read(&path)?.trim_end_matches(['\r', '\n']) != key {
         return Err(io::Error::other("the file exists and has other content"));
     }

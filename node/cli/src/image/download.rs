@@ -13,6 +13,7 @@ use glimpse_client::{
     Client, header_text,
     transfer::{Attempts, Hashes, TransferError, open_download, stream_response_body},
 };
+use glimpse_host::whole_file::{self, IfExists};
 use glimpse_text::terminal::escape_inline;
 use http::StatusCode;
 use indicatif::ProgressBar;
@@ -80,10 +81,15 @@ impl Download {
             return Err(cause);
         }
 
-        file.sync_all().await.map_err(partial_file_error)?;
         // Check again, because the output file may have been created during the download.
         self.check_output_file()?;
-        std::fs::rename(&part, &self.file).map_err(partial_file_error)?;
+        let if_exists = if self.force {
+            IfExists::Replace
+        } else {
+            IfExists::Fail
+        };
+        whole_file::publish(&file.into_std().await, &part, &self.file, if_exists)
+            .map_err(partial_file_error)?;
 
         let path = self.file.display().to_string();
         let report = json!({"image": id(&image), "file": path, "size": image["size"]});

@@ -1,8 +1,9 @@
 //! Exports namespaces to files that both Glimpse and Glance can load.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, io::Write as _, path::Path};
 
 use glimpse_client::Client;
+use glimpse_host::whole_file::{self, IfExists, ORDINARY};
 use serde_json::{Map, Value};
 
 use super::{NamespaceResult, READ_ONLY, namespace_path};
@@ -75,10 +76,10 @@ fn write_namespace_file(
         tags.reverse();
     }
     let text = serde_json::to_string_pretty(&namespace).map_err(|cause| cause.to_string())?;
-    let new = file.with_extension("json.new");
-    fs::write(&new, format!("{text}\n"))
-        .and_then(|()| fs::rename(&new, file))
-        .map_err(|cause| cause.to_string().into())
+    whole_file::write(file, ORDINARY, IfExists::Replace, |out| {
+        writeln!(out, "{text}")
+    })
+    .map_err(|cause| cause.to_string().into())
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_host::whole_file::{self, IfExists};
 use glimpse_registry::image::ImageId;
 use tokio::{
     fs::{self, File},
@@ -123,7 +124,19 @@ impl Dump {
         options: RunOptions,
         mode: VerifyMode,
     ) -> ImageReport {
-        let existing = self.read_record(wanted.id).await.ok().flatten();
+        // A damaged record is replaced. One that the system fails to read may describe other data, which must stay.
+        let existing = match self.read_record_text(wanted.id).await {
+            Ok(text) => self.parse_record(wanted.id, &text).ok(),
+            Err(cause)
+                if cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error().is_none() =>
+            {
+                None
+            }
+            Err(cause) => {
+                let error = file_error(&self.path(wanted.id, "json"), cause);
+                return ImageReport::new(wanted, Outcome::Failed, error.cause());
+            }
+        };
         let had_data = existing.as_ref().filter(|existing| existing.has_data());
         if had_data.is_some_and(|existing| !existing.has_data_of(wanted)) {
             let conflict = CopyConflict::DataDiffers.to_string();
@@ -202,8 +215,7 @@ impl Dump {
         let failed = io_error_with_path(&new);
         let mut file = open.mode(FILE_MODE).open(&new).await.map_err(failed)?;
         file.write_all(&text).await.map_err(failed)?;
-        self.rename_durably(file, &new, &self.path(image.id, "json"))
-            .await
+        Self::rename_durably(file, &new, &self.path(image.id, "json")).await
     }
 
     async fn download_data(
@@ -260,39 +272,43 @@ impl Dump {
             });
         }
 
-        self.rename_durably(file, &part, &data).await
+        Self::rename_durably(file, &part, &data).await
     }
 
     /// Syncs the file and durably renames it to `to`.
-    async fn rename_durably(
-        &self,
-        mut file: File,
-        from: &Path,
-        to: &Path,
-    ) -> Result<(), TransferError> {
+    async fn rename_durably(mut file: File, from: &Path, to: &Path) -> Result<(), TransferError> {
         let published = async {
             file.flush().await?;
-            file.sync_all().await?;
-            fs::rename(from, to).await?;
-            File::open(&self.0).await?.sync_all().await
+            let file = file.into_std().await;
+            let (from, to) = (from.to_owned(), to.to_owned());
+            glimpse_concurrency::blocking(move || {
+                whole_file::publish(&file, &from, &to, IfExists::Replace)
+            })
+            .await
         };
         published.await.map_err(io_error_with_path(to))
     }
 
     async fn read_record(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
+        match self.read_record_text(id).await {
+            Ok(text) => self.parse_record(id, &text).map(Some),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(file_error(&self.path(id, "json"), cause)),
+        }
+    }
+
+    async fn read_record_text(&self, id: ImageId) -> io::Result<String> {
         let path = self.path(id, "json");
-        let file = path.clone();
-        let read = glimpse_concurrency::blocking(move || {
-            glimpse_text::read_at_most(file, MAX_RECORD_BYTES)
-        });
-        let text = match read.await {
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(None),
-            read => read.map_err(io_error_with_path(&path))?,
-        };
+        glimpse_concurrency::blocking(move || glimpse_text::read_at_most(path, MAX_RECORD_BYTES))
+            .await
+    }
+
+    fn parse_record(&self, id: ImageId, text: &str) -> Result<Record, TransferError> {
+        let path = self.path(id, "json");
         let record: Record =
-            serde_json::from_str(&text).map_err(|cause| file_error(&path, cause))?;
+            serde_json::from_str(text).map_err(|cause| file_error(&path, cause))?;
         if record.text("id").and_then(|id| id.parse().ok()) == Some(id) {
-            Ok(Some(Record { id, ..record }))
+            Ok(Record { id, ..record })
         } else {
             Err(file_error(&path, "the record belongs to a different image"))
         }

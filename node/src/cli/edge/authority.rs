@@ -4,7 +4,7 @@
 //! needs the site CA's key again.
 
 use std::{
-    fs::{DirBuilder, File, OpenOptions, Permissions},
+    fs::{DirBuilder, OpenOptions, Permissions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::Path,
@@ -18,9 +18,7 @@ use glimpse_config::{
         site::SiteTls,
     },
 };
-use tempfile::NamedTempFile;
-
-use crate::cli::host_checks::parent_dir;
+use glimpse_host::whole_file::{IfExists, PendingFile};
 
 const CERT: &str = "ca.pem";
 const KEY: &str = "ca.key";
@@ -89,7 +87,6 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
     let cert = create_root("Glimpse site authority", &read_pem_file(&key_file)?);
     let cert = cert.map_err(|cause| path_error(&key_file, cause))?;
     write_if_absent(&dir.join(CERT), &cert, PUBLIC_FILE_MODE)?;
-    fsync_parent_directory(&key_file)?;
     print_message(&format!(
         "created the site CA in {}. You need this directory to set up or revoke an edge. Keep it private, and do not \
          leave it on an edge: anyone who has it can join the site.",
@@ -136,40 +133,32 @@ pub(super) fn replace_file_atomically(
     text: &str,
     mode: u32,
 ) -> Result<(), CommandError> {
-    let written = write_temp_file(path, text, mode)?.persist(path);
-    written.map_err(|cause| path_error(path, cause.error))?;
-    fsync_parent_directory(path)
+    write_pending_file(path, text, mode, IfExists::Replace)
+        .and_then(PendingFile::finish)
+        .map_err(|cause| path_error(path, cause))
 }
 
-fn fsync_parent_directory(path: &Path) -> Result<(), CommandError> {
-    let synced = File::open(parent_dir(path)).and_then(|dir| dir.sync_all());
-    synced.map_err(|cause| path_error(path, cause))
-}
-
-/// Writes a file atomically, unless it already exists.
+/// Writes a file atomically and durably, unless it already exists.
 fn write_if_absent(path: &Path, text: &str, mode: u32) -> Result<(), CommandError> {
-    match write_temp_file(path, text, mode)?.persist_noclobber(path) {
-        Err(cause) if cause.error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(path_error(path, cause.error))
-        }
-        Ok(_) | Err(_) => Ok(()),
+    match write_pending_file(path, text, mode, IfExists::Fail).and_then(PendingFile::finish) {
+        Err(cause) if cause.kind() != io::ErrorKind::AlreadyExists => Err(path_error(path, cause)),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 
-/// Writes and syncs a temporary file in the directory of `path`, ready to be renamed into place.
-pub(super) fn write_temp_file(
+/// Writes the file that will become `path`. It gets `mode` whatever the umask is, so that the service can read it.
+pub(super) fn write_pending_file(
     path: &Path,
     text: &str,
     mode: u32,
-) -> Result<NamedTempFile, CommandError> {
-    let write = || {
-        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        file.write_all(text.as_bytes())?;
-        file.as_file()
-            .set_permissions(Permissions::from_mode(mode))?;
-        file.as_file().sync_all().map(|()| file)
-    };
-    write().map_err(|cause| path_error(path, cause))
+    if_exists: IfExists,
+) -> io::Result<PendingFile> {
+    let mut pending = PendingFile::create(path, mode, if_exists)?;
+    pending.file().write_all(text.as_bytes())?;
+    pending
+        .file()
+        .set_permissions(Permissions::from_mode(mode))?;
+    Ok(pending)
 }
 
 pub(super) fn path_error(path: &Path, cause: impl std::fmt::Display) -> CommandError {

@@ -18,11 +18,14 @@ use glimpse_config::{
     ClusterTls, Config, EdgeSiteConfig, Problem,
     cloud::{self, Cloud},
 };
-use glimpse_host::values::{format_size, parse_size};
+use glimpse_host::{
+    values::{format_size, parse_size},
+    whole_file::IfExists,
+};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_temp_file};
+use super::authority::{self, PUBLIC_FILE_MODE, path_error, write_pending_file};
 use crate::cli::{host_checks, serve::serve_until_stopped};
 
 const HEADING: &str =
@@ -128,16 +131,27 @@ impl Up {
             authority::ensure_edge_site_certificate(&expand_to_absolute_path(dir)?, &site)?;
         }
 
-        let written = write_temp_file(&file, &format!("{HEADING}{settings}"), PUBLIC_FILE_MODE)?;
-        let config = Config::load(Some(written.path()), std::env::vars_os())?;
+        // For a known edge, the new file is only loaded and then dropped.
+        let if_exists = if is_known {
+            IfExists::Replace
+        } else {
+            IfExists::Fail
+        };
+        let written = write_pending_file(
+            &file,
+            &format!("{HEADING}{settings}"),
+            PUBLIC_FILE_MODE,
+            if_exists,
+        )
+        .map_err(|cause| path_error(&file, cause))?;
+        let config = Config::load(Some(written.temporary_path()), std::env::vars_os())?;
         let problems = edge_startup_problems(&config);
         if !problems.is_empty() {
             warn_or_fail(problems.join("\n"))?;
         }
 
         if !is_known {
-            let kept = written.persist_noclobber(&file);
-            kept.map_err(|cause| path_error(&file, cause.error))?;
+            written.finish().map_err(|cause| path_error(&file, cause))?;
             print_message(&format!("wrote {}", file.display()));
         }
 

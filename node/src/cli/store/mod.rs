@@ -108,7 +108,7 @@ async fn run_store_action(
         Action::Get { url, file } => {
             opened_stores.push(OpenedStore::open_staging(config));
             let (_, store, size, _) = find_store_holding_object(&opened_stores, url).await?;
-            get::download_object_to_file(store, url, size, file).await?;
+            get::download_object_to_file(store, url, size, file, |_| Ok(())).await?;
             let report = json!({"file": file.to_string_lossy(), "bytes": size});
             Ok(output.print(&report, 0, String::new))
         }

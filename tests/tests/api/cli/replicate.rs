@@ -486,6 +486,24 @@ async fn corrupt_dump_is_kept_until_replaced() {
 }
 
 #[tokio::test]
+async fn unreadable_record_keeps_its_data_in_the_dump() {
+    let a = Node::start().await;
+    let dump = a.folder().join("dump");
+    let from = url(&a);
+    let id = a.client().create_active(json!({}), "data").await;
+    let args = ["dump", &from, dump.to_str().unwrap(), "--retry-for", "0"];
+    replicate(&args, 0).await;
+
+    let [data, record] = ["data", "json"].map(|kind| dump.join(format!("{id}.{kind}")));
+    fs::write(&data, "from another site").unwrap();
+    fs::remove_file(&record).unwrap();
+    // A link to itself cannot be read, even by root.
+    std::os::unix::fs::symlink(&record, &record).unwrap();
+    replicate(&args, 1).await;
+    assert_eq!(fs::read(&data).unwrap(), b"from another site");
+}
+
+#[tokio::test]
 async fn replicated_image_omits_key_deletion_policy() {
     let (a, b) = start_two_nodes().await;
     let key = "cinder_encryption_key_id";
