@@ -1,8 +1,8 @@
 //! Streams a byte range of an image as an HTTP response body, chunk by chunk.
 //!
-//! The bytes are slices of the cache's memory map and are never copied here. While one chunk is written to the socket,
-//! a bounded number of later chunks are prefetched. If a chunk cannot be fetched or verified, the body ends with an
-//! error, which aborts the connection so that the client sees a failed transfer.
+//! The bytes are slices of the cache's memory map and are not copied here, except as `local_files` explains. While one
+//! chunk is written to the socket, a bounded number of later chunks are prefetched. If a chunk cannot be fetched or
+//! verified, the body ends with an error, which aborts the connection so that the client sees a failed transfer.
 
 mod accounting;
 pub mod cached_ranges;
@@ -368,6 +368,33 @@ impl ChunkBody {
         let Some(QueuedChunk::Ready(chunk)) = self.queue.pop_front() else {
             return Err(Error::BadManifest);
         };
+        let index = chunk_index(self.range.start);
+        let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
+        let is_copied = self.file.is_some()
+            && self.range.end - self.range.start <= local_files::COPIED_END_BYTES;
+        let whole = (is_first_after_miss || is_copied).then(|| chunk.clone());
+        let len = self.reader.digests.chunk_len(index);
+        let mut part = accounting::trim_chunk_to_range(chunk, index, len, &self.range)?;
+
+        // After a miss, many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its
+        // first bytes early.
+        let limit = if is_first_after_miss {
+            FIRST_WRITE_BYTES
+        } else {
+            local_files::MAX_COPY_BYTES
+        };
+        if let Some(whole) = whole
+            && part.len() > limit
+        {
+            part.truncate(limit);
+            self.queue.push_front(QueuedChunk::Ready(whole));
+            self.should_yield = is_first_after_miss;
+        }
+
+        if is_copied {
+            part = local_files::copy_if_mapped(&self.reader.plane, part)
+                .map_err(|error| Error::Source(format!("cannot read the image's file: {error}")))?;
+        }
         // A write also changes verified chunks that are still in the queue or the socket, so the transfer must fail.
         if let Some(file) = &self.file
             && (self.next == self.end || !file.was_recently_unchanged())
@@ -377,20 +404,7 @@ impl ChunkBody {
                 "the image's file changed during the download".into(),
             ));
         }
-        let index = chunk_index(self.range.start);
-        let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
-        let whole = is_first_after_miss.then(|| chunk.clone());
-        let len = self.reader.digests.chunk_len(index);
-        let mut part = accounting::trim_chunk_to_range(chunk, index, len, &self.range)?;
-        if let Some(whole) = whole
-            && part.len() > FIRST_WRITE_BYTES
-        {
-            // Many clients may be waiting for this chunk. Send a small piece and yield, so that each gets its first
-            // bytes early.
-            part.truncate(FIRST_WRITE_BYTES);
-            self.queue.push_front(QueuedChunk::Ready(whole));
-            self.should_yield = true;
-        }
+
         self.may_split_chunk = false;
         self.range.start += part.len() as u64;
         accounting::record_bytes_sent(&self.reader.plane, self.sequential_stream.get(), part.len());

@@ -13,7 +13,7 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::{events::IMAGE_SEND, image::Image};
 use http::HeaderValue;
 
-use super::{accounting, reader::ImageReader};
+use super::{accounting, local_files, reader::ImageReader};
 use crate::{
     manifests::LoadedManifest,
     plane::DataPlane,
@@ -66,8 +66,7 @@ impl CachedRanges {
         })
     }
 
-    /// Lets [`Self::read`] return slices of a store's mapped file. They must then go unread to a listener that has the
-    /// cache's mappings, because reading a slice of a truncated file raises SIGBUS.
+    /// Lets [`Self::read`] copy short ranges from the store's file, if the image is served in place.
     #[doc(hidden)]
     pub fn with_local_file(mut self) -> Self {
         let known = self.reader.digests.upgrade();
@@ -127,6 +126,10 @@ impl CachedRanges {
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
         let file = self.file.as_ref().and_then(Weak::upgrade);
+        if file.is_some() && range.end - range.start > local_files::MAX_COPY_BYTES as u64 {
+            return None;
+        }
+
         let read = |index: u32| {
             let chunk = accounting::read_cached_chunk(
                 &self.reader.plane,
@@ -135,8 +138,16 @@ impl CachedRanges {
                 index,
                 chunks,
             )?;
-            accounting::trim_chunk_to_range(chunk, index, manifest.chunk_len(index), range).ok()
+            let part =
+                accounting::trim_chunk_to_range(chunk, index, manifest.chunk_len(index), range)
+                    .ok()?;
+            let Some(file) = &file else {
+                return Some(part);
+            };
+            let copy = local_files::copy_if_mapped(&self.reader.plane, part).ok()?;
+            (!file.was_modified_since_open()).then_some(copy)
         };
+
         let (first, last) = (indexes.start, indexes.end.checked_sub(1)?);
         if first == last {
             return Some([read(first)?, Bytes::new()]);

@@ -9,6 +9,10 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_tests::{Client, Node, Origin, Setup, TestCertificate, eventually, random_bytes};
 use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
 const MIB: usize = 1 << 20;
 /// The size of most images in these tests. The last chunk is short.
@@ -165,9 +169,43 @@ async fn changing_the_file_aborts_a_running_download() {
     }
 }
 
+#[tokio::test]
+async fn changing_the_file_does_not_change_bytes_in_the_socket() {
+    // The whole response fits into the socket, and is large enough for the kernel to send it from the file.
+    const LENGTH: usize = 48 << 10;
+    let node = setup().start().await;
+    let cut: fn(&File) = |file| file.set_len(LENGTH as u64 - 100).unwrap();
+    let overwrite: fn(&File) = |file| file.write_all_at(&[0; 100], LENGTH as u64 - 100).unwrap();
+    let range = format!("range: bytes=0-{}\r\n", LENGTH - 1);
+    // After several ranges, the connection uses a prepared read.
+    for (header, earlier_reads) in [("", 0), (range.as_str(), 0), (range.as_str(), 10)] {
+        for damage in [cut, overwrite] {
+            let (id, data) = upload(&node, LENGTH).await;
+            let request = format!("GET /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n{header}\r\n");
+            let mut socket = TcpStream::connect(node.address()).await.unwrap();
+            for read in 0..=earlier_reads {
+                socket.write_all(request.as_bytes()).await.unwrap();
+                let mut response = eventually("the response is in the socket", async || {
+                    let mut buffer = vec![0; 2 * LENGTH];
+                    let count = socket.peek(&mut buffer).await.unwrap();
+                    buffer.truncate(count);
+                    buffer.ends_with(&data).then_some(buffer)
+                })
+                .await;
+                if read == earlier_reads {
+                    damage(&stored_file(&node, &id));
+                }
+                socket.read_exact(&mut response).await.unwrap();
+                assert!(response.ends_with(&data), "{header:?}, read {read}");
+            }
+        }
+    }
+}
+
 /// Empties an image's file while the node waits to send slices of its mapping. Reading those would kill the node.
 async fn assert_node_survives_truncation(node: &Node, client: &Client) {
-    let data = random_bytes(32 * MIB, 1);
+    // The last 40 MiB are copied instead.
+    let data = random_bytes(56 * MIB, 1);
     let id = client.create_active(json!({}), data.clone()).await;
     let request = || client.call("GET", &format!("/v2/images/{id}/file"));
     // This download can grow the connection's receive buffer until the whole image fits, so the next needs a new one.
