@@ -7,7 +7,7 @@ use std::{
     sync::mpsc::{self, TryRecvError},
 };
 
-/// A small tmpfs that is unmounted when dropped. Requires root.
+/// A small file system that is unmounted when dropped. Requires root.
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -20,6 +20,28 @@ impl SmallDisk {
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
             .arg(&path);
         assert!(command.status().expect("mount").success(), "{command:?}");
+        Self(path)
+    }
+
+    /// Mounts a new Btrfs of `bytes` at `path`. Its image is a file beside `path`.
+    pub fn mount_btrfs(path: PathBuf, bytes: u64) -> Self {
+        std::fs::create_dir_all(&path).expect("a folder");
+        let image = path.with_extension("btrfs");
+        std::fs::File::create(&image)
+            .and_then(|file| file.set_len(bytes))
+            .expect("an image file");
+        for command in [
+            Command::new("mkfs.btrfs").arg("-q").arg(&image),
+            Command::new("mount")
+                .args(["-o", "loop"])
+                .arg(&image)
+                .arg(&path),
+        ] {
+            assert!(
+                command.status().expect("a program").success(),
+                "{command:?}"
+            );
+        }
         Self(path)
     }
 

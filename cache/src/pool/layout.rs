@@ -10,6 +10,7 @@ use std::{
 };
 
 use super::{
+    file_system,
     map::{SegmentContext, can_drop_pages},
     mappings::Mappings,
 };
@@ -131,6 +132,21 @@ impl Layout {
     pub(super) fn free_bytes(&self) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(&self.dir)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    /// Returns true if the file system is known to report a punched hole as free space at once.
+    pub(super) fn frees_space_at_once(&self) -> bool {
+        rustix::fs::statfs(&self.dir).is_ok_and(|disk| file_system::frees_space_at_once(&disk))
+    }
+
+    /// Makes Btrfs report released space as free, which takes a commit. Does nothing on other file systems.
+    pub(super) fn commit_released_space(&self) {
+        if let Ok(directory) = File::open(&self.dir)
+            && file_system::is_btrfs(&directory)
+        {
+            // If this fails, the next periodic commit frees the space.
+            let _ = rustix::fs::syncfs(&directory);
+        }
     }
 
     /// Returns true if the pool can take `bytes` more without using the `keep_free` margin.

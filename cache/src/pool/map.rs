@@ -35,7 +35,7 @@ use rustix::{
     io::{Errno, pwritev},
 };
 
-use super::mappings::Mappings;
+use super::{file_system, mappings::Mappings};
 use crate::chunk::CHUNK_SIZE;
 
 /// Size of one slot, in bytes.
@@ -343,6 +343,13 @@ impl Drop for FileMap {
 }
 
 fn preallocate_file(file: &File, len: u64) -> io::Result<()> {
+    // Btrfs frees an extent only as a whole, so each slot needs its own to give its space back.
+    if file_system::is_btrfs(file) {
+        for offset in (0..len).step_by(SLOT_BYTES) {
+            rustix::fs::fallocate(file, FallocateFlags::empty(), offset, CHUNK_SIZE.into())?;
+        }
+        return Ok(());
+    }
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len) {
         // The file system cannot reserve space, so a full disk is detected only when writing.
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(len),

@@ -5,12 +5,14 @@
 //! is built from the same parts.
 
 mod checksum;
+mod file_system;
 mod index;
 mod layout;
 mod local_file;
 mod map;
 mod mappings;
 mod memory;
+mod pending_space;
 mod release;
 mod shrink;
 mod slot;
@@ -37,6 +39,7 @@ use self::{
     index::{Index, SlotContents},
     layout::{Layout, SEGMENT_SLOTS},
     map::{SlotHandle, open_segment},
+    pending_space::PendingSpace,
     shrink::Surplus,
     slot_table::SlotTable,
 };
@@ -73,6 +76,8 @@ pub(crate) struct Pool {
     mappings: Mappings,
     pub(crate) slot_table: SlotTable,
     growth: Mutex<Growth>,
+    /// Locked during a release, so that concurrent writers do not each release space for the same shortage.
+    pending_space: Mutex<PendingSpace>,
     /// The segments and chunks that still lie beyond the size limit after the limit was lowered.
     surplus: Mutex<Surplus>,
     stops_shrinking: AtomicBool,
@@ -171,6 +176,7 @@ impl Pool {
                 failed_at: None,
                 released: Vec::new(),
             }),
+            pending_space: Mutex::default(),
             surplus: Mutex::default(),
             stops_shrinking: AtomicBool::new(false),
             refused_growth: AtomicU64::new(0),

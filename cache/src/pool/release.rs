@@ -3,7 +3,9 @@
 //! A released slot is a hole in its segment file. It stays out of the free list until its space is reserved again. A
 //! restart forgets which slots are holes, and writing to one then allocates its space or fails like any other write.
 
-use super::{Disk, Pool, map::SlotHandle};
+use std::time::Instant;
+
+use super::{Disk, Pool, layout::Layout, map::SlotHandle};
 use crate::{chunk::CHUNK_SIZE, eviction::Victims};
 
 /// How many released slots get their space back at a time.
@@ -17,9 +19,41 @@ impl Pool {
             return;
         };
         let lacking = || wanted.saturating_sub(layout.free_bytes().unwrap_or(u64::MAX));
-        if lacking() > 0 && (allow_partial || lacking() <= self.releasable_bytes()) {
-            self.release_slots_while(Victims::Any, || lacking() > 0);
+        if !allow_partial && lacking() > self.releasable_bytes() {
+            return;
         }
+        if layout.frees_space_at_once() {
+            self.release_slots_while(Victims::Any, |_| lacking() > 0);
+        } else {
+            self.release_by_count(layout, wanted);
+        }
+    }
+
+    /// Releases as much as the disk lacks, where the free space may grow only later. Releasing until it has grown would
+    /// empty the pool.
+    fn release_by_count(&self, layout: &Layout, wanted: u64) {
+        let mut pending = self.pending_space.lock();
+        let Ok(free) = layout.free_bytes() else {
+            return;
+        };
+        let needed = pending.bytes_to_release(wanted, free, Instant::now());
+        if needed == 0 {
+            return;
+        }
+
+        // Unused slots go first. They count only as far as the free space grows, because they may already be holes.
+        if self.release_slots_while(Victims::None, |_| true) > 0 {
+            layout.commit_released_space();
+        }
+        let gained = layout.free_bytes().unwrap_or(free).saturating_sub(free);
+
+        let released =
+            self.release_slots_while(Victims::Any, |released| released + gained < needed);
+        if released > 0 {
+            pending.add(released, free + gained, Instant::now());
+            layout.commit_released_space();
+        }
+        pending.observe(layout.free_bytes().unwrap_or(free));
     }
 
     /// Returns the most disk space that [`Self::free_disk_space`] can free.
@@ -34,20 +68,25 @@ impl Pool {
 
     /// Releases every slot that holds no chunk. Blocks.
     pub(crate) fn release_free_slots(&self) {
-        self.release_slots_while(Victims::None, || true);
+        self.release_slots_while(Victims::None, |_| true);
     }
 
-    fn release_slots_while(&self, victims: Victims, is_needed: impl Fn() -> bool) {
+    /// Returns the number of bytes released. `is_needed` gets the number so far.
+    fn release_slots_while(&self, victims: Victims, is_needed: impl Fn(u64) -> bool) -> u64 {
         // Bound the work, because fills can restore slots meanwhile.
         let mut remaining = self.releasable_bytes() / u64::from(CHUNK_SIZE);
+        let mut released = 0;
         let mut busy = Vec::new();
         while remaining > 0
-            && is_needed()
+            && is_needed(released)
             && let Some(handle) = self.slot_table.take_free(|| self.evict(victims))
         {
             remaining -= 1;
             match handle.release_space() {
-                Ok(true) => self.growth.lock().released.push(handle),
+                Ok(true) => {
+                    self.growth.lock().released.push(handle);
+                    released += u64::from(CHUNK_SIZE);
+                }
                 Ok(false) => busy.push(handle),
                 Err(error) => {
                     tracing::debug!(%error, "cannot release the space of a cache slot");
@@ -59,6 +98,7 @@ impl Pool {
         for handle in busy {
             self.slot_table.return_unused(handle);
         }
+        released
     }
 
     /// Puts some released slots back into use, if the disk has room for them beyond `keep_free`.

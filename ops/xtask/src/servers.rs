@@ -46,7 +46,17 @@ pub(crate) fn run_full_disk_stage(workspace: &Workspace, budget: Budget) -> Resu
         "--nocapture",
     ]);
     full.env("FULL_DISK_ROUNDS", budget.select(("2", "200")));
-    command::run_tests(&mut full, 13, &[])?;
+    let has_btrfs = std::fs::read_to_string("/proc/filesystems")?.contains("btrfs")
+        && Path::new("/dev/loop-control").exists()
+        && tools::ensure_program("mkfs.btrfs", "btrfs-progs").is_ok();
+    if !has_btrfs {
+        command::run_tests(full.args(["--skip", "_btrfs_"]), 13, &[])?;
+        return Ok(Outcome::gap(
+            "btrfs",
+            "its test needs the kernel module, loop devices and mkfs.btrfs",
+        ));
+    }
+    command::run_tests(&mut full, 14, &[])?;
     Ok(Outcome::Passed)
 }
 

@@ -142,3 +142,42 @@ async fn cache_frees_space_for_resumable_upload() {
         .expect(201);
     assert!(cache_bytes(&node) < 24 * MIB);
 }
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --servers"]
+async fn shortage_on_btrfs_costs_only_part_of_the_cache() {
+    let setup = Setup::new();
+    let _disk = SmallDisk::mount_btrfs(setup.folder().join("data"), 512 << 20);
+    let images = setup.folder().join("data/images");
+    let node = setup
+        .set_store_key("path", images.to_str().unwrap())
+        .set("node.keep_free", "128MiB")
+        .set("cache.keep_free", "160MiB")
+        .set("cache.size", "64MiB")
+        .set("cache.memory", "0")
+        .set("registry.segment_size", "4MiB")
+        .start()
+        .await;
+    let client = node.client();
+    let id = client
+        .create_active(json!({}), random_bytes(64 * MIB, 1))
+        .await;
+    eventually("the cache is full", async || {
+        client.download(&id).await.expect(200);
+        (node.metric("cache_used_slots").await == 64.0).then_some(())
+    })
+    .await;
+
+    // Leave 4 MiB less than `node.keep_free`. The upload then needs space from the cache at once.
+    let script = "sync -f . && fallocate -l $(($(df -m --output=avail . | tail -1) - 124))M other";
+    let filled = std::process::Command::new("sh")
+        .args(["-c", script])
+        .current_dir(node.data_dir())
+        .status();
+    assert!(filled.unwrap().success());
+    client
+        .create_active(json!({}), random_bytes(4 * MIB, 2))
+        .await;
+    let left = cache_bytes(&node) / MIB;
+    assert!((32..64).contains(&left), "{left} MiB are left");
+}
