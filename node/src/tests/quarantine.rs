@@ -104,3 +104,23 @@ async fn reaper_keeps_object_referenced_by_another_image() {
     }
     assert_eq!(rig.store_files().len(), 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quarantined_object_stays_while_another_image_uses_it() {
+    let rig = TestNode::new();
+    for content in ["used", "unused"] {
+        let key = format!(
+            "{}-quarantine-2020-01-01-0123456789abcdef",
+            rig.image().await
+        );
+        let stored = put(rig.store(), &key, None, &content.into(), 4)
+            .await
+            .unwrap();
+        if content == "used" {
+            rig.locate(rig.image().await, &[("local", &stored.url)])
+                .await;
+        }
+    }
+    rig.reaper().step().await.unwrap();
+    assert_eq!(rig.quarantined_contents(), ["used"]);
+}

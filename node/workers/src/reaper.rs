@@ -60,7 +60,7 @@ use crate::{
 };
 
 pub use self::sweep::diagnose_stores;
-pub(crate) use self::{collector::Collector, sweep::SweepScope};
+pub(crate) use self::{collector::Collector, last_copy::REDUNDANT, sweep::SweepScope};
 
 /// Maximum time between two searches for soft-deleted images whose retention period has ended.
 const MAX_DELETION_LAG: Duration = Duration::from_secs(60);

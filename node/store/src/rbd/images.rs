@@ -70,7 +70,7 @@ pub(super) fn remove_image_if_id_matches(pool: &Arc<Pool>, attempt: &Attempt) ->
     if id()?.is_some_and(|id| id == attempt.id) {
         // Recheck the image's ID before each step of the removal. While a step stalls, another node may remove the
         // image and create a new one with the same name.
-        let is_same = || !matches!(id(), Ok(Some(id)) if id != attempt.id);
+        let is_same = || id().is_ok_and(|found| found.is_none_or(|id| id == attempt.id));
         let removed = remove_image_and_snapshot(pool, &attempt.key, SNAPSHOT, &is_same);
         ignore_expected_errnos(&[Errno::NOENT, Errno::CANCELED], removed)?;
     }

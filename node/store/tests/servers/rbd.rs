@@ -102,6 +102,24 @@ async fn deleted_image_is_freed_after_its_read_only_user_removes_the_clone() {
 
 #[tokio::test]
 #[ignore = "needs servers"]
+async fn removed_parent_stays_in_the_trash_while_it_has_a_clone() {
+    let pool = Pool::new().await;
+    let store = pool.store();
+    let data = sample(MIB, 0);
+    let url = upload(&*store, "image", &data).await.unwrap();
+    clone_image(&pool, "disk", 2).await;
+    store.delete(&url).await.unwrap();
+
+    // The attempts to free the image run in the background, beside these checks.
+    for _ in 0..5 {
+        store.remove_unfinished().await.unwrap();
+        assert!(pool.run("rbd trash ls --all $POOL").await.contains("image"));
+    }
+    assert_object_contains(&*store, "rbd://disk", &data).await;
+}
+
+#[tokio::test]
+#[ignore = "needs servers"]
 async fn only_format_1_clones_prevent_deletion() {
     let pool = Pool::new().await;
     let store = pool.store();

@@ -12,12 +12,17 @@ use glimpse_registry::{
     image::{Image, Location, PendingDelete},
     status::Status,
 };
+use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 
 use crate::copies::{copy_verifier::CopyVerifier, storage_context::StorageContext};
 
-/// Returns true if the queued object may be deleted. If it is the last copy, this puts it back into the image's record
-/// and returns false. It fails while the other copies cannot be checked.
+/// The defect with which the replicator queues a defective object because another copy is whole. With any other defect,
+/// the whole image is in a node's spool.
+pub(crate) const REDUNDANT: &str = "redundant";
+
+/// Returns true if the queued object may be deleted, and false if it must only leave the queue. A last whole copy is
+/// put back into the image's record. Fails while the other copies cannot be checked.
 pub(super) async fn allow_deletion_unless_last_copy(
     storage: &StorageContext,
     named: &NamedStore,
@@ -28,18 +33,19 @@ pub(super) async fn allow_deletion_unless_last_copy(
     let Some(image) = image.map_err(StoreError::unavailable)? else {
         return Ok(true);
     };
-    let has_data = matches!(image.status, Status::Active | Status::Deactivated);
-    // The replicator saves the image's chunks before it queues a defective object.
+    let has_data = matches!(image.status, Status::Active | Status::Deactivated)
+        || image.is_deleted()
+            && !image.locations.is_empty()
+            && storage.maintains_soft_deleted_images();
     let is_defective =
         queued.defect().is_some() || image.copies().any(|copy| copy.is_same_copy(queued));
-    if !has_data || is_defective || !named.store.capabilities().writable {
+    let is_spooled = is_defective && queued.defect() != Some(REDUNDANT);
+    if !has_data || is_spooled || !named.store.capabilities().writable {
         return Ok(true);
     }
 
-    // The replicator has read the other copies in the same store. A client that deletes from a store has read none.
-    let is_verified = image.is_in(&queued.store);
-    let check =
-        |copy, store| verify_copy_size_or_content(storage, &image, copy, store, is_verified);
+    // Read another copy now, even if the replicator did so before it queued this one.
+    let check = |copy, store| verify_copy(storage, &image, copy, store);
     let copies = image.copies().collect();
     let Err(unproven) =
         verify_intact_copy_remains(&storage.stores, copies, Loss::Copy(queued), check).await
@@ -47,11 +53,15 @@ pub(super) async fn allow_deletion_unless_last_copy(
         return Ok(true);
     };
 
+    if is_defective {
+        // The object may have the last intact version of some chunks. The replicator decides about it again.
+        tracing::warn!(image.id = %image.id, cause = %unproven, "kept a defective copy, because it may be needed for a repair");
+        return Ok(false);
+    }
     match check_stored_copy_size(image.size, queued.clone(), named.driver_for(queued)).await {
-        Ok(()) => {}
-        Err(StoreError::NotFound | StoreError::BadLocation | StoreError::Damaged(_)) => {
-            return Ok(true);
-        }
+        Ok(()) | Err(StoreError::Damaged(_)) => {}
+        // There is nothing to delete, unless this answer is wrong.
+        Err(StoreError::NotFound | StoreError::BadLocation) => return Ok(false),
         Err(error) => return Err(error),
     }
 
@@ -85,14 +95,13 @@ pub(super) async fn allow_deletion_unless_last_copy(
     Ok(false)
 }
 
-async fn verify_copy_size_or_content(
+async fn verify_copy(
     storage: &StorageContext,
     image: &Arc<Image>,
     copy: Location,
     store: Arc<dyn Store>,
-    is_verified: bool,
 ) -> Result<(), StoreError> {
-    if is_verified {
+    if is_planted("other copies are trusted unread") {
         return check_stored_copy_size(image.size, copy, store).await;
     }
     let mut verifier = CopyVerifier::new(Arc::clone(image), copy, store);

@@ -2,7 +2,9 @@
 
 use futures_util::TryStreamExt as _;
 use glimpse_config::ReaperConfig;
-use glimpse_data::stores::{named::NamedStore, objects, quarantine::Quarantined};
+use glimpse_data::stores::{
+    named::NamedStore, objects, quarantine::Quarantined, references::References,
+};
 use glimpse_host::timestamp;
 use glimpse_store::{Listed, Stat, StoreError};
 
@@ -63,11 +65,20 @@ impl Collector {
                 break;
             }
 
-            // Keep the object if an admin has added it as a location of its image.
-            let image = self.storage.registry.read().await?.image(expired.image)?;
+            // Keep the object if an admin has added it as a location of its image, or of another one.
+            let view = self.storage.registry.read().await?;
+            let image = view.image(expired.image)?;
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;
             }
+            let references = References::scan(&view, named).await?;
+            if references
+                .other_image(&view, named, url, expired.image)?
+                .is_some()
+            {
+                continue;
+            }
+            drop(view);
 
             self.step_removals += 1;
             let failed = |error| StepError::store(&named.name, error);

@@ -20,7 +20,7 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 
 use super::{decide::ReplicationJob, stepped_task::StepMeter};
-use crate::copies::storage_context::StorageContext;
+use crate::{copies::storage_context::StorageContext, reaper::REDUNDANT};
 
 /// Maximum number of attempts to write a job's result to an image record that clients keep changing.
 const RECORD_ATTEMPTS: usize = 5;
@@ -115,7 +115,8 @@ impl JobExecution {
                         self.verify_remaining_copy(copy, &own).await?;
                     }
                 }
-                self.update_locations(Some(&own), None, Some(own.clone()))
+                let discarded = own.clone().with_defect(own.defect().and(Some(REDUNDANT)));
+                self.update_locations(Some(&own), None, Some(discarded))
                     .await
             }
         }
@@ -236,9 +237,12 @@ impl JobExecution {
         if self.store.store.has_clones(&defective.url).await? {
             return Err(StoreError::InUse.into());
         }
-        self.spool_unless_healthy_copy_exists().await?;
-        // Without the mark, the reaper would keep the object unless a recorded copy is whole.
-        let defect = defective.defect().unwrap_or("corrupt").to_owned();
+        // The mark tells the reaper whether it must find a whole copy before it deletes the object.
+        let defect = if self.spool_unless_healthy_copy_exists().await? {
+            defective.defect().unwrap_or("corrupt").to_owned()
+        } else {
+            REDUNDANT.to_owned()
+        };
         let defective = defective.with_defect(Some(&defect));
         self.update_locations(None, None, Some(defective)).await?;
         Ok(ReplicationOutcome::Recheck)

@@ -78,15 +78,17 @@ impl StorageContext {
 
 impl JobExecution {
     /// Ensures that the whole image exists outside its defective copies, either in a healthy copy or in the spool.
-    pub(super) async fn spool_unless_healthy_copy_exists(&self) -> Result<(), ReplicationError> {
-        if is_planted("a defective copy goes before its chunks are saved")
-            || self.verify_any_copy().await.is_ok()
-        {
-            return Ok(());
+    /// Returns true if it is in the spool.
+    pub(super) async fn spool_unless_healthy_copy_exists(&self) -> Result<bool, ReplicationError> {
+        if is_planted("a defective copy goes before its chunks are saved") {
+            return Ok(true);
+        }
+        if self.verify_any_copy().await.is_ok() {
+            return Ok(false);
         }
         match self.write_to_spool().await {
             Err(ReplicationError::Store(error)) => Err(ReplicationError::Spool(error)),
-            outcome => outcome,
+            outcome => outcome.map(|()| true),
         }
     }
 

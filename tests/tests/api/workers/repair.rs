@@ -174,6 +174,49 @@ async fn repair_reads_intact_chunks_from_removed_copy() {
 }
 
 #[tokio::test]
+async fn defective_copy_stays_if_the_verified_one_is_damaged_later() {
+    let node = two_stores().start().await;
+    let data = random_bytes(MIB + 1, 13);
+    let (_, files) = image_in_two_stores(&node, &data).await;
+    run_command(&node, "worker pause reaper").await;
+    corrupt_file(&files[0], 0);
+    run_command(&node, "worker run store-auditor").await;
+    eventually("the defective copy is queued for deletion", async || {
+        let found = node.command(&["doctor", "orphans"]).await.stdout;
+        found.contains("the reaper would remove it").then_some(())
+    })
+    .await;
+
+    corrupt_file(&files[1], MIB);
+    run_command(&node, "worker resume reaper").await;
+    node.wait_for_log("kept a defective copy").await;
+    for file in &files {
+        wait_for_content(file, &data).await;
+    }
+}
+
+#[tokio::test]
+async fn removed_copy_stays_if_a_restorable_image_needs_it() {
+    let node = two_stores()
+        .set("workers.reaper.keep_deleted", "1d")
+        .start()
+        .await;
+    let data = random_bytes(100, 14);
+    let (id, files) = image_in_two_stores(&node, &data).await;
+    run_command(&node, "worker pause reaper").await;
+    node.client()
+        .delete(&format!("/v2/stores/second/{id}"))
+        .await
+        .expect(204);
+    node.client().remove(&id).await.expect(204);
+
+    corrupt_file(&files[0], 0);
+    run_command(&node, "worker resume reaper").await;
+    node.wait_for_log("restored a removed copy").await;
+    assert!(fs::read(&files[1]).unwrap() == data);
+}
+
+#[tokio::test]
 async fn removed_copy_of_lost_image_stays_until_image_is_deleted() {
     let node = two_stores().start().await;
     let (id, files) = image_in_two_stores(&node, &random_bytes(MIB + 1, 12)).await;
