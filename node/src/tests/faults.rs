@@ -348,7 +348,17 @@ async fn upload_returns_409_if_directory_occupies_object_path() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_lease_aborts_upload() {
-    let (rig, _) = node_with_faulty_store();
+    assert_later_upload_survives(0, 409).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cleanup_after_lost_lease_keeps_the_next_upload() {
+    assert_later_upload_survives(1, 503).await;
+}
+
+/// Lets a second upload finish while the first one stalls. The store then fails `failed_finishes` times.
+async fn assert_later_upload_survives(failed_finishes: u32, expected_status: u16) {
+    let (rig, faults) = node_with_faulty_store();
     let id = rig.image().await;
     let (sender, body) = super::harness::channel_body();
     let context = member_context("p");
@@ -366,11 +376,12 @@ async fn lost_lease_aborts_upload() {
         // A second upload finishes first.
         let second = rig.put_as(&context, id, &[], "second").await.unwrap();
         assert_eq!(second.status(), 204);
+        faults.finish.store(failed_finishes, Ordering::SeqCst);
         drop(sender);
     };
     let (result, ()) = tokio::join!(rig.put(id, body), feeding);
     let (status, text) = expect_error(result);
-    assert_eq!(status, 409, "{text}");
+    assert_eq!(status, expected_status, "{text}");
     assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, "second");
     assert_eq!(rig.store_files().len(), 1);
 }

@@ -20,6 +20,12 @@ impl UploadTask {
     /// Removes the object that this upload wrote, by URL if known and otherwise by key.
     pub(super) async fn remove_uploaded_object(&mut self, url: Option<&str>) {
         for delay in retry_delays().take(REMOVE_ATTEMPTS) {
+            match self.still_owns_key().await {
+                Ok(true) => {}
+                // If the object is this upload's after all, the reaper finds it as an orphan.
+                Ok(false) => return,
+                Err(_) => break,
+            }
             let named = &self.job.store;
             let removed = match url {
                 Some(url) => objects::remove(named.own().as_ref(), url).await.map(drop),
@@ -30,6 +36,22 @@ impl UploadTask {
             tokio::time::sleep(delay).await;
         }
         self.removal_failed = true;
+    }
+
+    /// Returns false if the object under the image's key may belong to a later upload. A call to the store can fail
+    /// after it has stalled for longer than the lease.
+    async fn still_owns_key(&mut self) -> Result<bool, RegistryError> {
+        if self.lease.renew().await.is_ok() {
+            return Ok(true);
+        }
+        // The renewal also fails if the image is deleted, or if the registry's disk is full.
+        let Some(image) = self.plane.registry.read().await?.image(self.lease.id)? else {
+            return Ok(true);
+        };
+        Ok(image
+            .upload
+            .as_ref()
+            .is_some_and(|upload| upload.id == self.lease.upload && !upload.is_revoked()))
     }
 
     async fn remove_object_by_key(&mut self) -> Result<(), StoreError> {
