@@ -1,6 +1,6 @@
 //! Exports namespaces to files that both Glimpse and Glance can load.
 
-use std::{collections::BTreeSet, fs, io::Write as _, path::Path};
+use std::{collections::BTreeSet, io::Write as _, path::Path};
 
 use glimpse_client::Client;
 use glimpse_host::whole_file::{self, IfExists, ORDINARY};

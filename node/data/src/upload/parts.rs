@@ -185,7 +185,8 @@ impl ResumableUploads {
         let files = FileStore::open(file::Config::new(&dir))?;
 
         let mut open = HashMap::new();
-        for entry in fs::read_dir(&dir).map_err(with_path)?.flatten() {
+        for entry in fs::read_dir(&dir).map_err(with_path)? {
+            let entry = entry.map_err(with_path)?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if let Ok(image) = name.parse::<ImageId>()
                 && !dir.join(upload_state_file_name(image)).exists()
@@ -197,14 +198,17 @@ impl ResumableUploads {
             let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
-            let Some(state) =
-                read_resumable_upload_state(&dir, image).filter(|state| state.ended.is_none())
-            else {
+            // The reaper deletes the parts of an upload that is not loaded, so a disk error must not look like absence.
+            let state =
+                none_unless_disk_fails(&entry.path(), read_resumable_upload_state(&dir, image))?;
+            let Some(state) = state.flatten().filter(|state| state.ended.is_none()) else {
                 continue;
             };
             // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
             let file = dir.join(image.to_string());
-            if fs::metadata(&file).is_ok_and(|file| file.len() >= state.offset) {
+            if none_unless_disk_fails(&file, fs::metadata(&file))?
+                .is_some_and(|file| file.len() >= state.offset)
+            {
                 let bytes = state.length.unwrap_or(state.offset);
                 space.count(&staging_reservation_key(image), bytes);
                 open.insert(image, ResumableUpload::new(image, state));
@@ -250,7 +254,7 @@ impl ResumableUploads {
         let dir = self.dir.clone();
         let read =
             tokio::task::spawn_blocking(move || read_resumable_upload_state(&dir, image)).await;
-        read.ok()?.filter(|state| state.ended.is_some())
+        read.ok()?.ok()?.filter(|state| state.ended.is_some())
     }
 
     /// Starts an empty upload. The upload must already have claimed the image in the registry.
@@ -528,14 +532,27 @@ fn parse_resumable_upload_state(bytes: &[u8]) -> anyhow::Result<ResumableState> 
     Ok(serde_json::from_slice(bytes)?)
 }
 
-fn read_resumable_upload_state(dir: &Path, image: ImageId) -> Option<ResumableState> {
+fn read_resumable_upload_state(dir: &Path, image: ImageId) -> io::Result<Option<ResumableState>> {
     let file = dir.join(upload_state_file_name(image));
-    let state = parse_resumable_upload_state(&fs::read(&file).ok()?);
+    let state = parse_resumable_upload_state(&fs::read(&file)?);
     let report = |error: &anyhow::Error| {
         let error = error.to_string();
         tracing::warn!(image.id = %image, file = %file.display(), error, "the state of a resumable upload is damaged: the client must start again");
     };
-    state.inspect_err(report).ok()
+    Ok(state.inspect_err(report).ok())
+}
+
+/// Returns `None` for a file that is missing or unusable, and an error if the failure may be temporary.
+fn none_unless_disk_fails<T>(path: &Path, result: io::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(cause) if matches!(StoreError::from_io(&cause), StoreError::Unavailable(_)) => {
+            bail!(
+                "{}: {cause}; if the error persists, remove the file, which ends its upload",
+                path.display()
+            )
+        }
+        result => Ok(result.ok()),
+    }
 }
 
 /// Returns a file's name and whether it was last modified more than `max_age` ago.

@@ -374,6 +374,19 @@ mod tests {
     }
 
     #[test]
+    fn read_error_does_not_discard_a_resumable_upload() {
+        let dir = tempfile::tempdir().unwrap();
+        Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
+        let state = format!(".parts/{}.json", ImageId([1; 16]));
+        // Reading the start of this file fails with EIO.
+        std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(&state)).unwrap();
+        let error = Staging::open(dir.path(), "one", 1000, 0, 100)
+            .err()
+            .unwrap();
+        assert!(error.contains(&state), "{error}");
+    }
+
+    #[test]
     fn staging_directory_of_other_cluster_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
