@@ -88,6 +88,15 @@ impl Outages {
     }
 }
 
+/// Returns true if each copy of an image is defective, or was on the own disk of a node that has been removed.
+pub(super) fn is_lost(roster: &Roster, image: &Image) -> bool {
+    let is_gone = |copy: Location| {
+        copy.defect().is_some()
+            || roster.has_holder_left(&copy) && roster.is_per_node_store(&copy.store)
+    };
+    !image.is_deleted() && !image.locations.is_empty() && image.copies().all(is_gone)
+}
+
 /// The state of one image's copies.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -98,7 +107,7 @@ pub struct CopyCount {
     pub readable: usize,
     /// Whether fewer copies count than the image should have. False if the image is lost.
     pub short: bool,
-    /// Whether every copy is defective.
+    /// Whether every copy is defective or on a removed node.
     pub lost: bool,
 }
 
@@ -123,7 +132,7 @@ impl CopyCounter {
 
     /// Counts the copies of an image.
     pub fn count(&self, image: &Image) -> CopyCount {
-        let lost = image.is_lost() && !image.is_deleted();
+        let lost = is_lost(&self.roster, image);
         let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         let readable = image
             .copies()

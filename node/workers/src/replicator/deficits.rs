@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, sync::atomic::Ordering};
 use glimpse_data::{copies::roster::Roster, stores::named::Stores};
 use glimpse_registry::image::{Image, ImageId};
 
-use super::{copy_count::Outages, decide::ReplicationFacts, single_copies};
+use super::{
+    copy_count::{self, Outages},
+    decide::ReplicationFacts,
+    single_copies,
+};
 use crate::copies::storage_context::StorageContext;
 
 /// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the
@@ -46,7 +50,7 @@ impl ReplicaDeficits {
         facts: &[ReplicationFacts],
         pass: u64,
     ) {
-        let is_lost = image.is_lost() && !image.is_deleted();
+        let is_lost = copy_count::is_lost(roster, image);
         let no_outages = Outages::default();
         let is_short = !is_lost && no_outages.is_short_of_copies(stores, facts);
         let is_short_now = if self.outages == no_outages {
