@@ -41,8 +41,8 @@ pub enum ClientSetupError {
 pub struct Client {
     transport: HttpTransport,
     base: String,
-    token: Mutex<Option<HeaderValue>>,
-    keystone: Option<Box<Keystone>>,
+    pub(crate) token: Mutex<Option<HeaderValue>>,
+    pub(crate) keystone: Option<Box<Keystone>>,
     on_slow_response: Option<fn()>,
     /// Whether downloads count as uses of their images. Those of replication do not.
     pub(crate) counts_as_use: bool,
@@ -64,7 +64,7 @@ impl Client {
                 return Err(ClientSetupError::Settings(cause.to_owned()));
             }
             (Login::Keystone(keystone), Some(endpoint)) if !keystone.can_renew() => {
-                (keystone.supplied_token, None, endpoint)
+                (keystone.supplied_token.clone(), Some(keystone), endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
                 let (token, catalog) = keystone.fetch_token_and_catalog().await?;

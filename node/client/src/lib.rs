@@ -6,6 +6,7 @@
 
 mod api;
 mod login;
+mod projects;
 mod ranged;
 pub mod replicate;
 #[doc(hidden)]

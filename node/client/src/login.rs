@@ -1,6 +1,6 @@
 //! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
@@ -27,9 +27,11 @@ pub enum Login {
 }
 
 pub struct Keystone {
-    transport: HttpTransport,
+    pub(crate) transport: HttpTransport,
     /// Keystone's URL, ending in `/v3`.
-    url: String,
+    pub(crate) url: String,
+    /// The ID of the token's project, once it is known. A token can have none.
+    pub(crate) project: OnceLock<Option<String>>,
     /// The JSON body of the login request, or `None` if the client uses `supplied_token` without logging in.
     request: Option<Value>,
     /// The token supplied in the settings, if any.
@@ -59,6 +61,7 @@ impl Login {
                 .map_err(|error| error.to_string())?,
             url,
             request,
+            project: OnceLock::new(),
             supplied_token: given,
             service: cloud
                 .text(&["image_service_type"])
@@ -199,7 +202,12 @@ impl Keystone {
             }
         };
         let catalog = match &self.request {
-            Some(_) => TokenFields::new(&body).catalog,
+            Some(_) => {
+                let fields = TokenFields::new(&body);
+                self.project
+                    .get_or_init(|| fields.project_id.map(str::to_owned));
+                fields.catalog
+            }
             None => &body["catalog"],
         };
         Ok((token, catalog.clone()))

@@ -1,0 +1,80 @@
+//! Asks Keystone which project the client is logged in to, and which projects have a name.
+
+use glimpse_keystone::token::TokenFields;
+use http::StatusCode;
+use reqwest::Method;
+
+use crate::{
+    api::{Client, escape},
+    login::Keystone,
+    transport::{BufferedResponse, RESPONSE_TIMEOUT, format_request_error, read_response},
+};
+
+impl Client {
+    /// Returns true if the client's token is not for `project`. Without Keystone, the client cannot know and returns
+    /// false.
+    #[doc(hidden)]
+    pub async fn is_other_project(&self, project: &str) -> Result<bool, String> {
+        let Some(keystone) = &self.keystone else {
+            return Ok(false);
+        };
+        let own = match keystone.project.get() {
+            Some(own) => own,
+            None => {
+                let response = self
+                    .ask_keystone(keystone, "/auth/tokens?nocatalog")
+                    .await?;
+                let body = response.json()?;
+                let own = TokenFields::new(&body).project_id;
+                keystone.project.get_or_init(|| own.map(str::to_owned))
+            }
+        };
+        Ok(own.as_deref() != Some(project))
+    }
+
+    /// Returns the IDs of the projects that have `name` as their ID or else as their name, among those that the user
+    /// may see. Returns `None` if there is no Keystone that offers a list of projects.
+    #[doc(hidden)]
+    pub async fn find_projects(&self, name: &str) -> Result<Option<Vec<String>>, String> {
+        let Some(keystone) = &self.keystone else {
+            return Ok(None);
+        };
+        let by_id = format!("/projects/{}", escape(name));
+        if self.ask_keystone(keystone, &by_id).await?.status == StatusCode::OK {
+            return Ok(Some(vec![name.to_owned()]));
+        }
+
+        let by_name = format!("/projects?name={}", escape(name));
+        let mut response = self.ask_keystone(keystone, &by_name).await?;
+        if response.status == StatusCode::FORBIDDEN {
+            response = self.ask_keystone(keystone, "/auth/projects").await?;
+        }
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+
+        let body = response.json()?;
+        let projects = body["projects"].as_array().into_iter().flatten();
+        let ids = projects
+            .filter(|project| project["name"] == name)
+            .filter_map(|project| project["id"].as_str());
+        Ok(Some(ids.map(str::to_owned).collect()))
+    }
+
+    async fn ask_keystone(
+        &self,
+        keystone: &Keystone,
+        path: &str,
+    ) -> Result<BufferedResponse, String> {
+        let url = format!("{}{path}", keystone.url);
+        let mut request = keystone.transport.request(Method::GET, &url);
+        let token = self.token.lock().clone();
+        if let Some(token) = token {
+            request = request
+                .header("x-auth-token", token.clone())
+                .header("x-subject-token", token);
+        }
+        let response = request.timeout(RESPONSE_TIMEOUT).send().await;
+        read_response(response.map_err(format_request_error)?).await
+    }
+}
