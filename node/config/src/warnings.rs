@@ -2,6 +2,7 @@
 
 mod admin_auth;
 pub(crate) mod pinned_sets;
+mod tenant_rules;
 mod unusable;
 
 use std::net::SocketAddr;
@@ -115,6 +116,7 @@ impl Config {
         self.warn_ineffective_settings(&mut found);
         found.0.extend(self.unusable_value_warnings());
         self.warn_pinned_sets(&mut found);
+        self.warn_tenant_rules(&mut found);
         self.warn_ignored_cloud_settings(&mut found);
         found.0
     }

@@ -7,6 +7,8 @@ mod log_outputs;
 mod notifications;
 mod reload;
 mod renamed_keys;
+mod restore_drill;
+mod restore_image;
 mod systemd;
 pub(crate) mod traces;
 pub(crate) mod usage;

@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use crate::{
-    image::{find, id, list::parse_pair},
+    image::{find, find::is_foreign, id, list::parse_pair},
     output::CommandError,
 };
 
@@ -21,7 +21,8 @@ pub(crate) struct ImageSelection {
     /// Image names or IDs
     #[arg(value_name = "IMAGE")]
     images: Vec<String>,
-    /// Select the active images with this property. If repeated, all properties must match
+    /// Select the active images with this property. If repeated, all properties must match. Without --visibility, only
+    /// public images and those of your project
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// Select the active images with this visibility: public, community, shared, private or all
@@ -82,6 +83,18 @@ impl ImageSelection {
             .extend_pairs(&self.properties)
             .finish();
         let path = format!("{ACTIVE}&{query}");
-        Ok(client.list(&path, "images", usize::MAX).await?)
+        let listed = client.list(&path, "images", usize::MAX).await?;
+        if self.all || self.visibility.is_some() {
+            return Ok(listed);
+        }
+
+        // Any project can set a property on its own images, and an admin's list includes them.
+        let mut selected = Vec::new();
+        for image in listed {
+            if !is_foreign(client, &image).await? {
+                selected.push(image);
+            }
+        }
+        Ok(selected)
     }
 }

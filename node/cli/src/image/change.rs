@@ -8,7 +8,7 @@ use reqwest::{Method, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, image_api_path},
+    find::{find_and_announce, find_image_to_change, image_api_path},
     list::parse_pair,
 };
 use crate::{
@@ -56,7 +56,7 @@ pub(super) struct SetArgs {
 
 impl SetArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
-        let image = find(client, &self.image).await?;
+        let image = find_image_to_change(client, &self.image).await?;
         let mut changes = Vec::new();
         for (name, value) in &self.properties {
             changes.push(json!({"op": "add", "path": json_pointer(name), "value": value}));
@@ -110,7 +110,7 @@ pub(super) struct UnsetArgs {
 
 impl UnsetArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
-        let image = find(client, &self.image).await?;
+        let image = find_image_to_change(client, &self.image).await?;
         let mut changes = Vec::new();
         for name in BTreeSet::from_iter(&self.properties) {
             changes.push(json!({"op": "remove", "path": json_pointer(name)}));
@@ -157,7 +157,7 @@ impl ImageNames {
     ) -> CommandResult {
         let changes = [patch_replace_op(name, &value.into())];
         let set = async |image: &str| -> Result<Value, CommandError> {
-            let image = find(client, image).await?;
+            let image = find_and_announce(client, image, output).await?;
             patch_image(client, &image, &changes).await
         };
         run_and_report_each(&self.images, done, output, set).await
@@ -171,10 +171,10 @@ impl ImageNames {
         done: &'static str,
         output: Output,
     ) -> CommandResult {
-        let request = async |image: &str| {
-            let image = find(client, image).await?;
+        let request = async |image: &str| -> Result<Value, CommandError> {
+            let image = find_and_announce(client, image, output).await?;
             let path = format!("{}/actions/{action}", image_api_path(&image));
-            client.change(Method::POST, &path, None).await
+            Ok(client.change(Method::POST, &path, None).await?)
         };
         run_and_report_each(&self.images, done, output, request).await
     }

@@ -1,10 +1,14 @@
 //! Looks up images by ID, name or the prefix of an ID.
 
 use glimpse_client::{Client, escape};
+use glimpse_text::terminal::escape_inline;
 use serde_json::Value;
 
 use super::pages::{PAGE_SIZE, Page};
-use crate::{json::text, output::CommandError};
+use crate::{
+    json::text,
+    output::{CommandError, Output, print_message},
+};
 
 /// The shortest prefix of an ID. With fewer characters, the name of a deleted image, such as `2024`, could easily
 /// select an unrelated one.
@@ -20,46 +24,116 @@ const MAX_MATCHES: usize = 10;
 /// Finds an image by ID, or else by name, or else by a prefix of its ID. A name or prefix must be unique. Hidden and
 /// community images are searched by name only if no normally listed image has the name.
 pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
-    let scopes = ["", "&os_hidden=true", "&visibility=community"];
-    let found = find_image_by_id_or_name(client, image, &scopes).await;
+    let searches: [&[&str]; 3] = [&[""], &["&os_hidden=true"], &["&visibility=community"]];
+    let found = find_image_by_id_or_name(client, image, &searches).await;
     found.map_err(|error| error.to_string())
 }
 
-/// Finds an image as [`find()`] does, but requires a longer prefix.
-pub(super) async fn find_image_to_delete(
+/// Finds an image that is to be changed. Its name must be unique among hidden and community images too. An admin sees
+/// the images of all projects, which choose their names and IDs freely, so a name or a short prefix selects none of
+/// those unless it is public.
+pub(super) async fn find_image_to_change(
     client: &Client,
     image: &str,
 ) -> Result<Value, CommandError> {
-    let found = find(client, image).await?;
-    let is_name = text(&found["name"]).eq_ignore_ascii_case(image);
-    let is_prefix = id(&found)
-        .get(..image.len())
-        .is_some_and(|start| start.eq_ignore_ascii_case(image));
-    if is_prefix && !is_name && image.len() < MIN_DELETE_PREFIX_LENGTH {
+    let scopes: &[&str] = &["&visibility=all", "&visibility=all&os_hidden=true"];
+    let found = find_image_by_id_or_name(client, image, &[scopes]).await?;
+    let is_certain = has_id_prefix(&found, image) && image.len() >= MIN_DELETE_PREFIX_LENGTH;
+    if !is_certain && is_foreign(client, &found).await? {
         return Err(CommandError::Failed(format!(
-            "there is no image {image}; deleting by an ID prefix needs at least {MIN_DELETE_PREFIX_LENGTH} characters"
+            "{image} matches only an image of another project: {}; use its ID if you mean that image",
+            id_and_owner(&found)
         )));
     }
     Ok(found)
 }
 
-/// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`.
+/// Finds an image as [`find_image_to_change`] does, and says which one it is. This is for the commands that do not
+/// print the image's record.
+pub(super) async fn find_and_announce(
+    client: &Client,
+    image: &str,
+    output: Output,
+) -> Result<Value, CommandError> {
+    let found = find_image_to_change(client, image).await?;
+    announce(image, &found, output);
+    Ok(found)
+}
+
+/// Finds an image as [`find_and_announce`] does, but requires a longer prefix.
+pub(super) async fn find_image_to_delete(
+    client: &Client,
+    image: &str,
+    output: Output,
+) -> Result<Value, CommandError> {
+    let found = find_image_to_change(client, image).await?;
+    let is_name = text(&found["name"]).eq_ignore_ascii_case(image);
+    if has_id_prefix(&found, image) && !is_name && image.len() < MIN_DELETE_PREFIX_LENGTH {
+        return Err(CommandError::Failed(format!(
+            "there is no image {image}; deleting by an ID prefix needs at least {MIN_DELETE_PREFIX_LENGTH} characters"
+        )));
+    }
+    announce(image, &found, output);
+    Ok(found)
+}
+
+/// Returns true if the image belongs to another project than the user's, and is not public.
+pub(crate) async fn is_foreign(client: &Client, image: &Value) -> Result<bool, CommandError> {
+    let owner = text(&image["owner"]);
+    if owner.is_empty() || image["visibility"] == "public" {
+        return Ok(false);
+    }
+    client.is_other_project(owner).await.map_err(|cause| {
+        CommandError::Failed(format!(
+            "cannot ask Keystone for your project ({cause}); use the image's ID"
+        ))
+    })
+}
+
+/// Tells a person which image a name or prefix has selected.
+pub(super) fn announce(asked: &str, found: &Value, output: Output) {
+    if output == Output::Table && asked != id(found) {
+        print_message(&format!(
+            "{} is {}",
+            escape_inline(asked),
+            id_and_owner(found)
+        ));
+    }
+}
+
+fn id_and_owner(image: &Value) -> String {
+    let owner = image["owner"].as_str().unwrap_or("none");
+    escape_inline(&format!("{} (owner {owner})", id(image)))
+}
+
+fn has_id_prefix(image: &Value, prefix: &str) -> bool {
+    let start = id(image).get(..prefix.len());
+    start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+}
+
+/// Finds an image as [`find()`] does, with the first of `searches` that matches its name. A search combines the lists
+/// that its query suffixes select.
 pub(super) async fn find_image_by_id_or_name(
     client: &Client,
     image: &str,
-    scopes: &[&str],
+    searches: &[&[&str]],
 ) -> Result<Value, CommandError> {
     let is_id = uuid::Uuid::try_parse(image).is_ok();
     if is_id && let Some(found) = client.find(&format!("/v2/images/{image}")).await? {
         return Ok(found);
     }
-    for scope in scopes {
-        let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
-        let found = client.list(&path, "images", MAX_MATCHES).await?;
+
+    for scopes in searches {
+        let mut found = Vec::new();
+        for scope in *scopes {
+            let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
+            found.extend(client.list(&path, "images", MAX_MATCHES).await?);
+        }
         if let Some(found) = reject_ambiguous_match(found, "name", image)? {
             return Ok(found);
         }
     }
+
     let missing = format!("there is no image {image}");
     let is_id_char = |symbol: char| symbol.is_ascii_hexdigit() || symbol == '-';
     if is_id || !image.chars().all(is_id_char) {
@@ -81,7 +155,7 @@ fn reject_ambiguous_match(
     image: &str,
 ) -> Result<Option<Value>, CommandError> {
     if found.len() > 1 {
-        let ids = Vec::from_iter(found.iter().map(id)).join(", ");
+        let ids = Vec::from_iter(found.iter().map(id_and_owner)).join(", ");
         return Err(
             format!("several images have the {kind} {image}; use one of these IDs: {ids}").into(),
         );

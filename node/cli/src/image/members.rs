@@ -1,13 +1,14 @@
 //! The commands that share an image with other projects, and that accept or reject a shared image.
 
 use clap::Args;
-use glimpse_client::{Client, Login, escape};
+use glimpse_client::{Client, escape};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::find::{find, find_image_by_id_or_name, id, image_api_path};
+use super::find::{
+    announce, find, find_and_announce, find_image_by_id_or_name, id, image_api_path,
+};
 use crate::{
-    client::ServerOptions,
     json::text,
     output::{
         CommandError, CommandResult, Output, columns_with_header, print_message,
@@ -19,54 +20,79 @@ use crate::{
 pub(super) struct ShareArgs {
     /// Image name, ID or ID prefix
     image: String,
-    /// Project IDs, not names
+    /// Project names or IDs
     #[arg(required = true, value_name = "PROJECT", value_parser = parse_project)]
     projects: Vec<String>,
 }
 
 impl ShareArgs {
-    pub(super) async fn share(&self, client: &Client, server: &ServerOptions) -> CommandResult {
-        let path = members_path(&find(client, &self.image).await?)?;
-        if matches!(
-            Login::from_cloud(&server.load_cloud_settings(None)?)?,
-            Login::Keystone(_)
-        ) {
-            self.warn_about_project_names();
-        }
-        let add = async |project: &str| {
-            let body = json!({"member": project});
-            client.change(Method::POST, &path, Some(&body)).await
+    pub(super) async fn share(&self, client: &Client, output: Output) -> CommandResult {
+        let path = members_path(&find_and_announce(client, &self.image, output).await?)?;
+        let add = async |project: &str| -> Result<Value, CommandError> {
+            let id = resolve_project(client, project).await?;
+            let body = json!({"member": id});
+            Ok(client.change(Method::POST, &path, Some(&body)).await?)
         };
-        run_and_report_each(&self.projects, "shared", server.output(), add).await
-    }
-
-    /// Only warns, because a Keystone may have IDs that are not UUIDs.
-    fn warn_about_project_names(&self) {
-        for project in &self.projects {
-            if uuid::Uuid::try_parse(project).is_err() {
-                print_message(&format!(
-                    "warning: {project:?} does not look like a project ID, and a name grants no access; \
-                     `openstack project show NAME` prints the ID"
-                ));
-            }
-        }
+        run_and_report_each(&self.projects, "shared", output, add).await
     }
 
     pub(super) async fn unshare(&self, client: &Client, output: Output) -> CommandResult {
-        let path = members_path(&find(client, &self.image).await?)?;
-        let remove = async |project: &str| {
-            let member = format!("{path}/{}", escape(project));
-            client.change(Method::DELETE, &member, None).await
+        let path = members_path(&find_and_announce(client, &self.image, output).await?)?;
+        let remove = async |project: &str| -> Result<Value, CommandError> {
+            let member = member_path(client, &path, project).await?;
+            Ok(client.change(Method::DELETE, &member, None).await?)
         };
         run_and_report_each(&self.projects, "unshared", output, remove).await
     }
+}
+
+/// Returns the ID of a project. The Image API accepts any text as a member, but only an ID grants access.
+async fn resolve_project(client: &Client, project: &str) -> Result<String, CommandError> {
+    if uuid::Uuid::try_parse(project).is_ok() {
+        return Ok(project.to_owned());
+    }
+    let found = client.find_projects(project).await;
+    let found =
+        found.map_err(|cause| format!("cannot ask Keystone for the project's ID: {cause}"))?;
+    match found.as_deref() {
+        Some([id]) => Ok(id.clone()),
+        Some([]) => Err("Keystone shows you no project of that name; use the project's ID".into()),
+        Some(ids) => Err(format!(
+            "several projects have that name; use one of these IDs: {}",
+            ids.join(", ")
+        )
+        .into()),
+        None => {
+            if client.is_other_project(project).await? {
+                print_message(&format!(
+                    "warning: Keystone lists no projects, so {project:?} is taken as a project ID"
+                ));
+            }
+            Ok(project.to_owned())
+        }
+    }
+}
+
+/// Returns the API path of a member. Keystone is asked only if `project` is not a member as it is written, because it
+/// does not know deleted projects or members that were added by mistake.
+async fn member_path(
+    client: &Client,
+    members: &str,
+    project: &str,
+) -> Result<String, CommandError> {
+    let literal = format!("{members}/{}", escape(project));
+    if !matches!(client.find(&literal).await, Ok(None)) {
+        return Ok(literal);
+    }
+    let id = resolve_project(client, project).await?;
+    Ok(format!("{members}/{}", escape(&id)))
 }
 
 #[derive(Debug, Args)]
 pub(super) struct MembershipArgs {
     /// Image name, ID or ID prefix
     image: String,
-    /// Project ID of the member [default: the only member that you can see]
+    /// Project name or ID of the member [default: the only member that you can see]
     #[arg(long, value_parser = parse_project)]
     project: Option<String>,
 }
@@ -79,19 +105,22 @@ impl MembershipArgs {
         output: Output,
     ) -> CommandResult {
         // An ordinary list omits the images that are not accepted.
-        let scopes = [
+        let scopes: &[&str] = &[
             "&visibility=shared&member_status=all",
             "&visibility=shared&member_status=all&os_hidden=true",
         ];
-        let path = members_path(&find_image_by_id_or_name(client, &self.image, &scopes).await?)?;
+        let image = find_image_by_id_or_name(client, &self.image, &[scopes]).await?;
+        announce(&self.image, &image, output);
+        let path = members_path(&image)?;
+
         let project = match &self.project {
             Some(project) => project.clone(),
             None => sole_visible_member(client, &path).await?,
         };
         let body = json!({"status": status});
-        let update = async |project: &str| {
-            let member = format!("{path}/{}", escape(project));
-            client.change(Method::PUT, &member, Some(&body)).await
+        let update = async |project: &str| -> Result<Value, CommandError> {
+            let member = member_path(client, &path, project).await?;
+            Ok(client.change(Method::PUT, &member, Some(&body)).await?)
         };
         run_and_report_each(&[project], status, output, update).await
     }

@@ -101,7 +101,7 @@ enum ImageAction {
     Reactivate(change::ImageNames),
     /// Let other projects use an image. It appears in their lists once they accept it
     #[command(after_help = "Example:\n  \
-        glimpse image share debian-13 8a1f0c5e2b7d4e39a6c4d2f1b0e9c873")]
+        glimpse image share debian-13 research")]
     Share(members::ShareArgs),
     /// Stop sharing an image with projects
     #[command(after_help = "Example:\n  \
@@ -179,7 +179,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
             args.request_action_on_each(client, "reactivate", "reactivated", output)
                 .await
         }
-        ImageAction::Share(args) => args.share(client, server).await,
+        ImageAction::Share(args) => args.share(client, output).await,
         ImageAction::Unshare(args) => args.unshare(client, output).await,
         ImageAction::Members { image } => members::list_image_members(client, image, output).await,
         ImageAction::Accept(args) => args.set_status(client, "accepted", output).await,
@@ -188,7 +188,8 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Move(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
-                let path = find::image_api_path(&find::find_image_to_delete(client, image).await?);
+                let image = find::find_image_to_delete(client, image, output).await?;
+                let path = find::image_api_path(&image);
                 client.change(Method::DELETE, &path, None).await?;
                 Ok::<(), CommandError>(())
             };

@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, image_api_path},
+    find::{find_image_to_change, image_api_path},
     import,
 };
 use crate::{json::text, output::CommandError, progress::poll_until_done};
@@ -30,7 +30,7 @@ impl CopyArgs {
     }
 
     async fn find_copyable_image(&self, client: &Client) -> Result<Value, CommandError> {
-        let image = find(client, &self.image).await?;
+        let image = find_image_to_change(client, &self.image).await?;
         let status = text(&image["status"]);
         if status != "active" {
             return Err(format!(

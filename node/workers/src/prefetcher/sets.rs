@@ -5,7 +5,11 @@ use std::sync::Arc;
 use glimpse_cache::Keep;
 use glimpse_data::{cached, download::locations::Locations, services::Services};
 use glimpse_protocol::list_query;
-use glimpse_registry::{View, image::ImageId};
+use glimpse_registry::{
+    View,
+    image::{ImageId, Visibility},
+    query::VisibilityFilter,
+};
 
 use crate::{StepError, cleaner::run_blocking};
 
@@ -64,6 +68,9 @@ fn find_images_matching_pin_queries(
     for mut query in
         sets.filter_map(|set| list_query::image_set_query(set, &services.config.limits).ok())
     {
+        if services.config.pins_only_public_images(&query) {
+            query.visibility = VisibilityFilter::Only(Visibility::Public);
+        }
         glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
         for image in view.list(&query)? {
             let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;

@@ -3,6 +3,7 @@
 
 mod daily;
 mod foreign_files;
+mod names;
 
 use std::fs;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_tests::{Node, Setup, eventually};
+use glimpse_tests::{Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
 const EACH_SECOND: &str = "* * * * * *";
@@ -11,7 +11,11 @@ const EACH_SECOND: &str = "* * * * * *";
 async fn wait_for_cached(node: &Node, wanted: &[(&str, bool)]) {
     let wanted = BTreeMap::from_iter(wanted.iter().copied());
     eventually(&format!("the cache holds {wanted:?}"), async || {
-        let state = node.client().get("/v2/cache?detail=true").await.json();
+        let state = node
+            .client_of(&Persona::admin())
+            .get("/v2/cache?detail=true")
+            .await
+            .json();
         let rows = state["cached_images"].as_array().unwrap().iter();
         let held = rows.map(|row| (row["image_id"].as_str().unwrap(), row["pinned"] == true));
         (BTreeMap::from_iter(held) == wanted).then_some(())
@@ -139,5 +143,41 @@ async fn invalid_schedule_settings_are_rejected() {
         let output = node.command(&["check"]).await;
         let text = output.stdout + &output.stderr;
         assert!(output.code == Some(2) && text.contains(key), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn tenant_cannot_pin_an_image_by_tagging_it() {
+    let rule: toml::Table = "properties = {tier = 'gold'}\nstore = 'local'"
+        .parse()
+        .unwrap();
+    let node = Setup::trusted()
+        .set(
+            "workers.prefetcher.pinned_sets",
+            vec!["tag=golden", "tag=open&visibility=all"],
+        )
+        .set("workers.prefetcher.schedule", EACH_SECOND)
+        .set("placement", vec![rule])
+        .start()
+        .await;
+    let tenant = node.client_of(&Persona::member("tenant"));
+    tenant
+        .create_active(json!({"tags": ["golden"]}), "tagged")
+        .await;
+    let allowed = tenant
+        .create_active(json!({"tags": ["open"]}), "allowed")
+        .await;
+    let admin = node.client_of(&Persona::admin());
+    let public = admin
+        .create_active(
+            json!({"tags": ["golden"], "visibility": "public"}),
+            "public",
+        )
+        .await;
+    wait_for_cached(&node, &[(&allowed, true), (&public, true)]).await;
+
+    let status = node.command_ok(&["status"]).await;
+    for warning in ["pins only public images", "placement[0].properties"] {
+        assert!(status.contains(warning), "{status}");
     }
 }

@@ -1,0 +1,165 @@
+//! Tests that a name selects only the image or project that the user means. The node has no authentication, so every
+//! command sees all images, as an admin does.
+
+use glimpse_tests::{Output, Setup, glimpse, mock_server};
+use serde_json::json;
+
+use super::{ImageCli, assert_fails};
+
+const PASSWORD: [(&str, &str); 3] = [
+    ("OS_USERNAME", "u"),
+    ("OS_PASSWORD", "p"),
+    ("OS_PROJECT_ID", "operator"),
+];
+
+/// Starts a Keystone whose tokens are for the project `operator`, and which lists only the user's own projects.
+async fn start_keystone() -> String {
+    let token = json!({"token": {"project": {"id": "operator"}}});
+    let projects = json!({"projects": [
+        {"id": "id-1", "name": "research"}, {"id": "id-2", "name": "twin"}, {"id": "id-3", "name": "twin"},
+    ]});
+    let url = mock_server(
+        "x-subject-token: token",
+        move |method, target| match target {
+            _ if method == "POST" => (201, token.to_string()),
+            "/v3/auth/tokens?nocatalog" => (200, token.to_string()),
+            "/v3/auth/projects" => (200, projects.to_string()),
+            _ => (403, String::new()),
+        },
+    );
+    url.await + "/v3"
+}
+
+async fn run_as(cli: &ImageCli, login: &[(&str, &str)], line: &str) -> Output {
+    let keystone = start_keystone().await;
+    let line = format!("image {line} --endpoint http://{}", cli.node.address());
+    let mut environment = vec![
+        ("OS_AUTH_URL", keystone.as_str()),
+        ("HOME", cli.home.path().to_str().unwrap()),
+    ];
+    environment.extend_from_slice(login);
+    glimpse(
+        cli.folder.path(),
+        &Vec::from_iter(line.split(' ')),
+        &environment,
+    )
+    .await
+}
+
+#[tokio::test]
+async fn name_never_selects_another_projects_image_for_a_change() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    std::fs::write(cli.path("disk.raw"), "data").unwrap();
+    let retired = client
+        .create_queued(json!({"name": "debian", "owner": "operator", "os_hidden": true}))
+        .await;
+    let theirs = client
+        .create_queued(json!({"name": "debian", "owner": "tenant"}))
+        .await;
+    let before = client.show(&theirs).await.json();
+
+    let ambiguous = run_as(&cli, &PASSWORD, "delete debian").await;
+    assert_fails(&ambiguous, 1, &format!("{retired} (owner operator)"));
+    client.remove(&retired).await.expect(204);
+
+    let refusal = format!("another project: {theirs} (owner tenant)");
+    for line in [
+        "delete debian",
+        "publish debian",
+        "hide debian",
+        "unhide debian",
+        "deactivate debian",
+        "reactivate debian",
+        "set debian --tag a",
+        "unset debian --name",
+        "share debian research",
+        "unshare debian research",
+        "copy debian --to b",
+        "move debian --to b",
+        "upload disk.raw --image debian",
+        "import debian --method copy-image --stores b",
+        format!("publish {}", &theirs[..8]).as_str(),
+    ] {
+        assert_fails(&run_as(&cli, &PASSWORD, line).await, 1, &refusal);
+    }
+    assert_fails(
+        &run_as(&cli, &[("OS_TOKEN", "token")], "delete debian").await,
+        1,
+        &refusal,
+    );
+    assert_eq!(client.show(&theirs).await.json(), before);
+
+    for line in [format!("publish {theirs}"), "delete debian".to_owned()] {
+        let output = run_as(&cli, &PASSWORD, &line).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!((output.stdout + &output.stderr).contains(&theirs));
+    }
+}
+
+#[tokio::test]
+async fn image_is_shared_by_project_name() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client
+        .create_queued(json!({"name": "one", "owner": "operator"}))
+        .await;
+    let members = format!("/v2/images/{id}/members");
+    assert_fails(
+        &run_as(&cli, &PASSWORD, "share one absent").await,
+        1,
+        "no project",
+    );
+    assert_fails(
+        &run_as(&cli, &PASSWORD, "share one twin").await,
+        1,
+        "id-2, id-3",
+    );
+
+    client.share(&id, "mistake").await.expect(200);
+    for (line, status) in [
+        ("share one research", 200),
+        ("accept one --project research", 200),
+        ("unshare one research mistake", 404),
+    ] {
+        let output = run_as(&cli, &PASSWORD, line).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        client.get(&format!("{members}/id-1")).await.expect(status);
+    }
+    assert_eq!(client.get(&members).await.json()["members"], json!([]));
+}
+
+#[tokio::test]
+async fn prefetch_by_property_leaves_out_other_projects_images() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let own = client
+        .create_active(json!({"k": "v", "owner": "operator"}), "a")
+        .await;
+    let theirs = client
+        .create_active(json!({"k": "v", "owner": "tenant"}), "b")
+        .await;
+    let upstream = format!("http://{}", cli.node.address());
+    let edge = Setup::new().set("edge.upstream", upstream).start().await;
+
+    let keystone = start_keystone().await;
+    let environment = [&[("OS_AUTH_URL", keystone.as_str())][..], &PASSWORD].concat();
+    for (more, selects_theirs) in [("", false), (" --visibility all", true)] {
+        let line = format!(
+            "edge prefetch --property k=v -o json --edge http://{}{more}",
+            edge.address()
+        );
+        let output = glimpse(
+            cli.folder.path(),
+            &Vec::from_iter(line.split(' ')),
+            &environment,
+        )
+        .await;
+        assert!(output.stdout.contains(&own), "{output:?}");
+        assert_eq!(
+            output.stdout.contains(&theirs),
+            selects_theirs,
+            "{output:?}"
+        );
+    }
+}

@@ -1,0 +1,154 @@
+//! Tests that a restored cluster changes nothing outside itself until it is confirmed. The tests of notifications and of
+//! encryption keys cover those.
+
+use std::{fs, sync::Arc};
+
+use glimpse_tests::{
+    Database, Node, Setup, eventually, mock_server,
+    sites::{to_site, wait_for_backlog},
+};
+use parking_lot::Mutex;
+use serde_json::json;
+
+const CONFIRM: &str = "glimpse restore --confirm";
+
+fn replicated() -> Setup {
+    Setup::new().set("registry.type", "replicated")
+}
+
+/// Restores a new backup of `original` on a copy of its store, and returns the node without starting it.
+async fn restore_copy(original: &Node, setup: Setup, flags: &[&str]) -> Node {
+    let node = setup.prepare();
+    let file = node.folder().join("saved");
+    original
+        .command_ok(&["backup", file.to_str().unwrap()])
+        .await;
+    fs::create_dir_all(node.store_dir()).unwrap();
+    for entry in fs::read_dir(original.store_dir()).unwrap().flatten() {
+        if entry.path().is_file() {
+            fs::copy(entry.path(), node.store_dir().join(entry.file_name())).unwrap();
+        }
+    }
+    let printed = node
+        .command_ok(&[&["restore", "saved"], flags].concat())
+        .await;
+    assert_eq!(printed.contains(CONFIRM), flags.is_empty(), "{printed}");
+    node
+}
+
+async fn wait_until_paused(node: &Node, worker: &str) {
+    let status = node
+        .wait_for_worker(worker, |it| it["activity"] == "paused")
+        .await;
+    assert_eq!(status["steps"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_cluster_changes_no_site_until_confirmed() {
+    let database = Database::sqlite();
+    for setup in [replicated(), Setup::new().with_database(&database)] {
+        let site = Node::start().await;
+        let url = format!("http://{}", site.address());
+        let mut original = to_site(replicated(), &url, "").start().await;
+        let id = original
+            .client()
+            .create_active(json!({"os_distro": "debian"}), "data")
+            .await;
+        wait_for_backlog(&original, 0).await;
+
+        let mut drill = restore_copy(&original, to_site(setup, &url, ""), &[]).await;
+        drill.restart().await;
+        drill.client().remove(&id).await.expect(204);
+        wait_until_paused(&drill, "site-replicator").await;
+        assert!(drill.command_ok(&["status"]).await.contains(CONFIRM));
+        site.client().show(&id).await.expect(200);
+
+        original.stop().await;
+        for expected in ["replaces the original", "needs no confirmation"] {
+            assert!(
+                drill
+                    .command_ok(&["restore", "--confirm"])
+                    .await
+                    .contains(expected)
+            );
+        }
+        assert!(!drill.command_ok(&["status"]).await.contains(CONFIRM));
+        wait_for_backlog(&drill, 0).await;
+        site.client().show(&id).await.expect(404);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_cluster_writes_no_snapshot_or_acl_until_confirmed() {
+    let backups = tempfile::tempdir().unwrap();
+    let keystone = mock_server("server: mock", |_, _| (401, String::new())).await;
+    let swift = format!(
+        "name = 'swift'\ntype = 'swift'\nretries = 0\n\
+         swift = {{auth_url = '{keystone}/v3', user = 'p:u', key = 'k', multi_tenant = true}}"
+    );
+    let setup = replicated()
+        .with_store(swift.parse().unwrap())
+        .set("workers.snapshotter.schedule", "0 0 1 1 *")
+        .set(
+            "workers.snapshotter.directory",
+            backups.path().to_str().unwrap(),
+        );
+    let mut drill = restore_copy(&replicated().start().await, setup, &[]).await;
+    drill.restart().await;
+    wait_until_paused(&drill, "sharer").await;
+    wait_until_paused(&drill, "snapshotter").await;
+    assert_eq!(fs::read_dir(backups.path()).unwrap().count(), 0);
+
+    drill.command_ok(&["restore", "--confirm"]).await;
+    drill.wait_for_worker("sharer", |it| it["steps"] != 0).await;
+    eventually("a snapshot is written", async || {
+        fs::read_dir(backups.path()).unwrap().next().map(drop)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_cluster_changes_no_remote_store_until_confirmed() {
+    let writes = Arc::new(Mutex::new(Vec::<String>::new()));
+    let recorded = Arc::clone(&writes);
+    let url = mock_server("etag: \"1\"", move |method, target| {
+        if matches!(method, "GET" | "HEAD") {
+            let is_object = target.starts_with("/b/") && target.len() > 3 && !target.contains('?');
+            return (if is_object { 404 } else { 200 }, String::new());
+        }
+        recorded.lock().push(target.to_owned());
+        (200, String::new())
+    })
+    .await;
+    let bucket = format!(
+        "name = 'bucket'\ntype = 's3'\nretries = 0\n\
+         s3 = {{endpoint = '{url}', bucket = 'b', access_key = 'a', secret_key = 's'}}"
+    );
+    let setup = || replicated().with_store(bucket.parse().unwrap());
+    let fences = || {
+        writes
+            .lock()
+            .iter()
+            .filter(|it| it.contains("-fence-"))
+            .count()
+    };
+
+    let mut drill = restore_copy(&setup().start().await, setup(), &[]).await;
+    drill.restart().await;
+    let client = drill.client().with_header("x-image-meta-store", "bucket");
+    client
+        .upload(&client.create_queued(json!({})).await, "data")
+        .await
+        .expect(503);
+    assert_eq!(*writes.lock(), Vec::<String>::new());
+
+    // A cluster that is restored from an unconfirmed one replaces both that and the original.
+    let mut second = restore_copy(&drill, setup(), &["--confirm"]).await;
+    assert_eq!(fences(), 2);
+    second.restart().await;
+    assert!(!second.command(&["status"]).await.stdout.contains(CONFIRM));
+
+    drill.command_ok(&["restore", "--confirm"]).await;
+    assert_eq!(fences(), 3);
+    client.create_active(json!({}), "data").await;
+}

@@ -1,0 +1,116 @@
+//! Tests for `glimpse restore --image`, which brings back one deleted image.
+
+use std::fs;
+
+use glimpse_tests::{Database, Node, Output, Persona, Setup, random_bytes};
+use serde_json::{Value, json};
+
+async fn restore(node: &Node, id: &str, data: &[u8]) -> Output {
+    fs::write(node.folder().join("copy"), data).unwrap();
+    node.command(&["restore", "saved", "--image", id, "--data", "copy"])
+        .await
+}
+
+fn assert_result(output: &Output, code: i32, text: &str) {
+    let is_printed = output.stdout.contains(text) || output.stderr.contains(text);
+    assert!(output.code == Some(code) && is_printed, "{output:?}");
+}
+
+fn without_times(mut image: Value) -> Value {
+    image["created_at"] = Value::Null;
+    image["updated_at"] = Value::Null;
+    image
+}
+
+#[tokio::test]
+async fn deleted_image_comes_back_only_with_its_own_data() {
+    let database = Database::sqlite().migrated();
+    for setup in [
+        Setup::trusted(),
+        Setup::trusted().with_database(&database),
+        Setup::trusted().set("workers.reaper.keep_deleted", "1h"),
+    ] {
+        let node = setup.start().await;
+        let owner = node.client_of(&Persona::member("owner"));
+        let guest = node.client_of(&Persona::member("guest"));
+        let data = random_bytes(1_500_000, 1);
+        let id = owner
+            .create_active(
+                json!({"name": "one", "tags": ["a"], "k": "v"}),
+                data.clone(),
+            )
+            .await;
+        owner.share(&id, "guest").await.expect(200);
+        guest
+            .set_member_status(&id, "guest", "accepted")
+            .await
+            .expect(200);
+        let before = without_times(owner.show(&id).await.json());
+        node.command_ok(&["backup", "saved"]).await;
+        assert_result(&restore(&node, &id, &data).await, 1, "only a deleted image");
+
+        owner.remove(&id).await.expect(204);
+        assert_result(
+            &restore(&node, &id, &random_bytes(data.len(), 2)).await,
+            1,
+            "does not match",
+        );
+        owner.show(&id).await.expect(404);
+
+        assert_result(&restore(&node, &id, &data).await, 0, "active");
+        assert_eq!(without_times(owner.show(&id).await.json()), before);
+        assert_eq!(guest.list_all("").await, [id.as_str()]);
+        assert!(guest.download(&id).await.expect(200).body == data);
+        node.command_ok(&["registry", "check"]).await;
+    }
+}
+
+#[tokio::test]
+async fn interrupted_image_restore_accepts_no_other_data() {
+    let setup = Setup::new()
+        .http_store("web")
+        .set("api.show_multiple_locations", true);
+    let mut node = setup.start().await;
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    let empty = client.create_queued(json!({})).await;
+    client.post_action(&id, "deactivate").await.expect(204);
+    let before = without_times(client.show(&id).await.json());
+    node.command_ok(&["backup", "saved"]).await;
+    client.remove(&id).await.expect(204);
+    assert_result(&restore(&node, &empty, b"").await, 1, "no hash");
+
+    node.stop().await;
+    node.configure("limits.image_size_cap", 3);
+    node.restart().await;
+    assert_result(
+        &restore(&node, &id, b"data").await,
+        1,
+        "run the command again",
+    );
+    let client = node.client();
+    let url = format!("http://{}/versions", node.address());
+    let location =
+        json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
+    for response in [
+        client.upload(&id, "x").await,
+        client.stage(&id, "x").await,
+        client
+            .import(&id, json!({"method": {"name": "web-download", "uri": url}}))
+            .await,
+        client
+            .post(&format!("/v2/images/{id}/locations"), json!({"url": url}))
+            .await,
+        client.patch(&id, location).await,
+    ] {
+        assert!(response.expect(409).text().contains("being restored"));
+    }
+
+    node.stop().await;
+    node.configure("limits.image_size_cap", "1GiB");
+    node.configure("api.hashing_algorithm", "sha256");
+    node.restart().await;
+    assert_result(&restore(&node, &id, b"data").await, 0, "deactivated");
+    let after = node.client().show(&id).await.json();
+    assert_eq!(after["os_hash_value"], before["os_hash_value"]);
+}
