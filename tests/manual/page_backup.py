@@ -2,7 +2,7 @@
 
 import json
 
-from images import LOCAL, expect_served, status_of, upload
+from images import CURL, LOCAL, expect_served, status_of, upload
 from machine import Lab, Machine, expect, wait_until
 from markdown import read_page
 from nodes import (
@@ -40,15 +40,21 @@ def back_up_and_restore(lab: Lab) -> None:
         node.run(f"cp -a {STORE} /backup/")
     later = upload(first, "later")
 
+    first.run(f"{CURL} -X DELETE {LOCAL}/v2/images/{images[0].id}")
+    first.follow(BACKUP.block("Restore one image"), {"IMAGE_ID": images[0].id})
+    for node in nodes:
+        expect_served(node, images[0])
+
     for node in nodes:
         lose_disk(node)
         put_store_back(node)
     first.follow(BACKUP.block("Restore", 1))
     start(first)
+    first.follow(BACKUP.block("Restore", 2))
     for node in others:
-        node.follow(BACKUP.block("Restore", 2), {"TOKEN": make_token(first)})
+        node.follow(BACKUP.block("Restore", 3), {"TOKEN": make_token(first)})
     expect_voters(nodes)
-    wait_until(lambda: first.follow(BACKUP.block("Restore", 3)), "the copies have settled and all checks pass")
+    wait_until(lambda: first.follow(BACKUP.block("Restore", 4)), "the copies have settled and all checks pass")
     for node in nodes:
         expect_served(node, *images)
     expect(status_of(first, f"{LOCAL}/v2/images/{later.id}") == 404, "an image newer than the snapshot is unknown")
