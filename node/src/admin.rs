@@ -6,10 +6,11 @@
 //! responding while the API is at its limits or draining.
 
 mod clock;
-mod cluster;
+pub(crate) mod cluster;
 mod console;
 pub(crate) mod doctor;
 pub(crate) mod holds;
+mod marker_files;
 mod scrape;
 mod usage;
 mod workers;
@@ -225,7 +226,7 @@ impl Admin {
     }
 
     /// Builds the response of `/status`.
-    fn status(&self, disks: Found) -> StatusWithCommit {
+    fn status(&self, disks: Found, markers: Vec<Problem>) -> StatusWithCommit {
         let not_ready = self.not_ready_reasons(disks.reasons);
         let more_warnings = self.disk_cache_problems(disks.warnings);
         let config = &self.app.config;
@@ -269,7 +270,7 @@ impl Admin {
                 downloads: self.app.download_slots.running(),
                 max_downloads: limits.concurrent_downloads,
             },
-            warnings: [self.app.warnings(), more_warnings].concat(),
+            warnings: [self.app.warnings(), more_warnings, markers].concat(),
         };
         StatusWithCommit {
             commit: build::commit(),
@@ -357,7 +358,8 @@ async fn handle_readiness_request(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn handle_status_request(State(admin): State<Arc<Admin>>) -> Response {
     let disks = admin.disks.check_directories().await;
-    blocking(move || json(StatusCode::OK, &admin.status(disks))).await
+    let markers = marker_files::warnings(&admin.app).await;
+    blocking(move || json(StatusCode::OK, &admin.status(disks, markers))).await
 }
 
 async fn reload(State(admin): State<Arc<Admin>>) -> Response {

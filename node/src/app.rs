@@ -4,7 +4,7 @@ use std::{ops::Deref, path::PathBuf, sync::Arc};
 
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
-use glimpse_host::tls::Certificate;
+use glimpse_host::{faults::FaultKind, tls::Certificate};
 use glimpse_workers::{notifier, replicator};
 use parking_lot::Mutex;
 
@@ -57,12 +57,12 @@ impl App {
 
     /// Returns a warning for each problem with a peer or the quorum, and one if images lack copies.
     fn cluster_warnings(&self) -> Vec<Problem> {
-        let Some(cluster) = &self.cluster else {
+        if self.cluster.is_none() {
             return Vec::new();
-        };
-        let problems = cluster.health(&self.registry).problems().into_iter();
+        }
+        let problems = crate::admin::cluster::cluster_findings(self).into_iter();
         let mut messages =
-            Vec::from_iter(problems.map(|it| format!("{} {}", it.subject, it.description)));
+            Vec::from_iter(problems.map(|it| format!("{} {}", it.subject, it.wrong)));
         if let count @ 1.. = self.metrics.images_short_reachable.get() {
             messages.push(format!(
                 "images with too few reachable copies: {count}; see `glimpse doctor copies`"
@@ -94,15 +94,24 @@ impl App {
         found
     }
 
-    /// Returns a warning for each external service or store that is unavailable.
+    /// Returns a warning for each fault of this node, and for each external service or store that is unavailable.
     pub fn outages(&self) -> Vec<Problem> {
-        let mut found = Vec::new();
-        let keystone = self.auth.tokens().map(|tokens| tokens.keystone());
-        if keystone.is_some_and(|keystone| keystone.is_failing()) {
-            let what = "Keystone is unavailable: requests with new tokens get 503";
-            found.push(Problem::new("auth.keystone.auth_url", what));
-        }
+        let clients = crate::logins::keystone_clients(self);
+        let mut found = Vec::from_iter(clients.iter().filter_map(|(_, it)| it.last_failure()));
         found.extend(self.stores.failing().map(|why| Problem::new("stores", why)));
+
+        for fault in self.faults().list() {
+            let key = if fault.kind == FaultKind::Login {
+                fault.subject.as_str()
+            } else if matches!(fault.kind, FaultKind::Store | FaultKind::StoreWrites) {
+                "stores"
+            } else {
+                "node"
+            };
+            if !found.iter().any(|it| it.message.contains(&fault.cause)) {
+                found.push(Problem::new(key, fault.cause));
+            }
+        }
         found
     }
 }

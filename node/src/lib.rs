@@ -10,6 +10,7 @@ pub mod backup;
 pub mod cli;
 mod compat;
 mod dropped_stores;
+mod logins;
 mod migration;
 pub mod node;
 pub mod readiness;

@@ -20,6 +20,15 @@ groups:
           summary: The node {{ $labels.instance }} is not ready.
           runbook: docs/runbooks.md#glimpsenodenotready
 
+      - alert: GlimpseNodeFault
+        # A fault that shows only under load can end each time the node leaves the load balancer.
+        expr: max_over_time(node_faults{job="glimpse-node"}[1m]) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} has a fault of the kind {{ $labels.kind }}.
+          runbook: docs/runbooks.md#glimpsenodefault
+
       - alert: GlimpseQuorumLost
         expr: cluster_quorum_margin{job="glimpse-node"} < 0
         for: 1m

@@ -25,6 +25,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseNodeFault
+    interval: 1m
+    input_series:
+      - {series: 'node_faults{job="glimpse-node", instance="bad", kind="login"}', values: 1x120}
+      - {series: 'node_faults{job="glimpse-node", instance="good", kind="login"}', values: 0x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseNodeFault", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseQuorumLost
     interval: 1m
     input_series:

@@ -68,6 +68,12 @@ impl Quotas {
         }
     }
 
+    /// Returns the client that reads unified limits, if they are on.
+    #[doc(hidden)]
+    pub fn keystone(&self) -> Option<&Arc<Keystone>> {
+        Some(&self.unified.as_ref()?.keystone)
+    }
+
     /// Returns the quotas of the project `owner`. The caller passes `limits.user_storage_quota` as `bytes`, which is
     /// the storage quota unless unified limits are on. Ownerless images have no quota.
     pub async fn for_owner(

@@ -115,6 +115,7 @@ impl ReloadTargets<'_> {
             self.metrics.policy_reloads.inc();
         }
         telemetry::update_filter(&config.log);
+        glimpse_keystone::refusals::clear();
         // An unusable certificate or key was already rejected by the validation above.
         if let Some(certificate) = self.certificate {
             certificate.reload_and_log();

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::OnceLock};
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
+    refusals::{self, LoginId},
     token::TokenFields,
 };
 use http::{HeaderValue, StatusCode};
@@ -179,9 +180,21 @@ impl Keystone {
         }
 
         let failed = ClientSetupError::Login;
+        let id = self.request.as_ref().map(|it| LoginId::new(&self.url, it));
+        if id.is_some_and(LoginId::is_refused) {
+            return Err(failed(format!(
+                "the login at {} failed: 401 Unauthorized; {}",
+                self.url,
+                refusals::ADVICE
+            )));
+        }
+
         let response = request.timeout(RESPONSE_TIMEOUT).send().await;
         let response = response.map_err(format_request_error).map_err(failed)?;
         let response = read_response(response).await.map_err(failed)?;
+        if let Some(id) = id {
+            id.record_status(response.status.as_u16());
+        }
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         if !response.status.is_success() {
             let reason = format_error_response(response.status, &response.body);

@@ -1,9 +1,9 @@
-//! The checks that `glimpse doctor` runs on an edge. Apart from Nova's directories and configuration, they read only
-//! state that the edge already has in memory. Their results have the same form as those of a node.
+//! The checks that `glimpse doctor` runs on an edge. Apart from trying the logins and reading Nova's directories and
+//! configuration, they use only state that the edge has in memory. Their results have the same form as those of a node.
 
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
-use crate::{Edge, reload, upstream::Endpoint};
+use crate::{Edge, logins::check_logins, reload, upstream::Endpoint};
 
 type CheckFn = fn(&Edge) -> Vec<Finding>;
 
@@ -21,7 +21,7 @@ pub(crate) fn doctor_check_names() -> Vec<&'static str> {
     CHECKS.iter().map(|(name, _)| *name).collect()
 }
 
-/// Runs a check and returns its result, or `None` if there is no check with this name.
+/// Runs a check and returns its result, or `None` if there is no check with this name. It blocks.
 pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>> {
     let (_, check) = CHECKS.iter().find(|(known, _)| *known == name)?;
     Some(CheckReport::new(name, check(edge), usize::MAX))
@@ -55,6 +55,14 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
         let remedy = "restore the connection to the upstream";
         found.push(Finding::new("this edge", problem, remedy));
     }
+
+    let logins = tokio::runtime::Handle::current().block_on(check_logins(&edge.config));
+    let remedy = "fix the login; work that needs it fails until then";
+    found.extend(
+        logins
+            .into_iter()
+            .map(|it| Finding::new(it.key, it.message, remedy)),
+    );
     found
 }
 

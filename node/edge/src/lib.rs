@@ -38,6 +38,8 @@ mod download;
 mod error;
 mod grants;
 mod headers;
+#[doc(hidden)]
+pub mod logins;
 pub mod nbd;
 mod nbd_exports;
 mod nova;

@@ -150,6 +150,7 @@ impl RunningEdge {
         for warning in config.warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
+        tasks.spawn(log_failing_logins(Arc::clone(&edge)));
 
         let listeners = spawn_listeners(&edge, api, site_server, &stopping);
         Ok(Self {
@@ -337,5 +338,11 @@ async fn monitor_upstream(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
             edge.documents.insert("/", versions.body());
         }
         upstream::sleep_health_interval(&edge.config.edge).await;
+    }
+}
+
+async fn log_failing_logins(edge: Arc<Edge>) {
+    for problem in crate::logins::check_logins(&edge.config).await {
+        tracing::warn!(key = problem.key, "{}", problem.message);
     }
 }

@@ -41,6 +41,9 @@ metrics! {
     pub node_ready: Gauge = "node_ready",
         "1 if this node should receive requests, otherwise 0. /ready gives the reasons, such as a closed store or an \
          unwritable disk";
+    #[doc(hidden)]
+    pub node_faults: Family<Vec<(&'static str, String)>, Gauge> = "node_faults",
+        "Current faults of this node, by kind: store, store_writes, registry, login, cpu, network, clock or other";
     pub config_stale: Gauge = "config_stale",
         "1 if the last configuration reload was rejected and the previous settings still apply";
     pub config_pending_restart: Gauge = "config_pending_restart",

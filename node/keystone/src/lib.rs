@@ -8,4 +8,6 @@
 
 pub mod catalog;
 pub mod login;
+#[doc(hidden)]
+pub mod refusals;
 pub mod token;

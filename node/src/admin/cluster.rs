@@ -83,14 +83,35 @@ pub(super) fn update_cluster_metrics(services: &Services) {
     }
 }
 
-/// Probes the peers, and reports those that are unreachable or far behind, and a quorum without a margin.
+/// Probes the peers, and then returns [`cluster_findings`].
 pub(super) async fn diagnose_cluster(services: &Services) -> Vec<Finding> {
+    if let Some(cluster) = &services.cluster {
+        cluster.probe_peers().await;
+    }
+    cluster_findings(services)
+}
+
+/// Reports peers that are unreachable, far behind or have a fault, and a quorum without a margin.
+pub(crate) fn cluster_findings(services: &Services) -> Vec<Finding> {
     let Some(cluster) = &services.cluster else {
         return Vec::new();
     };
-    cluster.probe_peers().await;
     let problems = cluster.health(&services.registry).problems().into_iter();
-    problems
-        .map(|problem| Finding::new(problem.subject, problem.description, problem.remedy))
-        .collect()
+    let mut found =
+        Vec::from_iter(problems.map(|it| Finding::new(it.subject, it.description, it.remedy)));
+
+    for (name, faults) in cluster.peer_faults() {
+        let subject = format!("node {name}");
+        for fault in faults {
+            // A peer that is out of service has already been reported with its faults.
+            if !found
+                .iter()
+                .any(|it| it.subject == subject && it.wrong.contains(&fault.cause))
+            {
+                let problem = format!("has a fault: {}", fault.cause);
+                found.push(Finding::new(&subject, problem, super::doctor::FAULT_REMEDY));
+            }
+        }
+    }
+    found
 }

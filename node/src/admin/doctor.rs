@@ -29,13 +29,15 @@ use tokio::sync::Semaphore;
 use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
 use crate::readiness::Found;
 
+pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
+
 type CheckResult = Result<Vec<Finding>, StepError>;
 type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
 
 /// All checks, by name. Worker-specific checks are implemented in the worker's own module.
 const CHECKS: &[(&str, CheckFn)] = &[
     (ADVICE, |admin| {
-        Box::pin(async { Ok(diagnose_configuration(admin)) })
+        Box::pin(async { Ok(diagnose_configuration(admin).await) })
     }),
     ("node", |admin| Box::pin(diagnose_node_health(admin))),
     ("cluster", |admin| {
@@ -179,12 +181,16 @@ fn add_problems_as_findings(
     }
 }
 
-fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
+async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
     let remedy = "change the setting, unless it is intentional";
     add_problems_as_findings(&mut found, admin.app.advice(), remedy);
     let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
     add_problems_as_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
+    let markers = super::marker_files::warnings(&admin.app).await;
+    let remedy = "the load balancer sends no requests to this node until you change that";
+    add_problems_as_findings(&mut found, markers, remedy);
+
     let metrics = &admin.app.metrics;
     if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
         let problem = "has not applied all of its last reload";
@@ -196,6 +202,7 @@ fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
 
 /// Reports why the node is not ready, and which of its disks, stores and external services are unavailable.
 async fn diagnose_node_health(admin: &Admin) -> CheckResult {
+    crate::logins::check(&admin.app).await;
     let Found { reasons, warnings } = admin.disks.check_directories().await;
     let not_ready = |why: String| {
         let remedy = if why.starts_with(NO_LEADER) {
@@ -213,8 +220,10 @@ async fn diagnose_node_health(admin: &Admin) -> CheckResult {
     add_problems_as_findings(&mut found, admin.app.torn_write_warnings(), remedy);
     let remedy = "see \"A full disk\" in docs/reference/sizing.md";
     add_problems_as_findings(&mut found, admin.app.full_registry_warning(), remedy);
-    let remedy = "make it available again; work that needs it waits until then";
-    add_problems_as_findings(&mut found, admin.app.outages(), remedy);
+
+    let mut outages = admin.app.outages();
+    outages.retain(|outage| !found.iter().any(|it| it.wrong.contains(&outage.message)));
+    add_problems_as_findings(&mut found, outages, FAULT_REMEDY);
     Ok(found)
 }
 

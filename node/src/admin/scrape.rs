@@ -51,6 +51,13 @@ impl MetricsSource for App {
             counter.inner().store(value, Ordering::Relaxed);
         }
 
+        let faults = self.faults().list();
+        for kind in glimpse_host::faults::FaultKind::ALL {
+            let count = faults.iter().filter(|fault| fault.kind == *kind).count();
+            let label = vec![("kind", kind.label().to_owned())];
+            metrics.node_faults.get_or_create(&label).set(count as i64);
+        }
+
         let status = self.registry.status();
         let own = self.registry.node();
         let mut members = status.members.iter();

@@ -47,6 +47,11 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
         warnings.extend(host_checks::check_config_against_machine(config));
+        if let Ok(runtime) = glimpse_cli::client::runtime() {
+            warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
+            // Do not wait for a DNS lookup that has outlasted its login.
+            runtime.shutdown_background();
+        }
         match dropped_stores::check_removed_stores_are_unused(config) {
             Ok(found) => problems.extend(found.into_values()),
             Err(error) => warnings.push(Problem::new(

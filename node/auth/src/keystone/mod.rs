@@ -6,13 +6,11 @@
 
 mod catalog;
 mod limits;
+mod login_check;
 mod own_token;
 pub mod transport;
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering},
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use glimpse_concurrency::single_flight::FlightError;
 use glimpse_config::KeystoneConfig;
@@ -20,6 +18,7 @@ use glimpse_host::timestamp;
 use glimpse_keystone::token::TokenFields;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use own_token::OwnToken;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use transport::{BufferedResponse, Transport, TransportSettings};
 
@@ -93,8 +92,8 @@ pub struct Keystone {
     limits_endpoint: Option<String>,
     /// The total timeout for a call, including queueing, login and retries.
     timeout: Duration,
-    /// Whether an outage is ongoing and has already been logged.
-    failing: AtomicBool,
+    /// Why the most recent call for a request failed, if it did.
+    failure: Mutex<Option<Error>>,
 }
 
 impl Keystone {
@@ -124,18 +123,19 @@ impl Keystone {
             region: config.region_name.clone(),
             limits_endpoint: None,
             timeout: config.timeout,
-            failing: AtomicBool::new(false),
+            failure: Mutex::new(None),
         })
     }
 
     /// Returns true if the most recent call to Keystone failed.
     pub fn is_failing(&self) -> bool {
-        self.failing.load(Ordering::Relaxed)
+        self.failure.lock().is_some()
     }
 
     /// Passes a result through, and logs when Keystone starts failing and when it recovers.
     fn log_availability_change<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
-        let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
+        let failure = result.as_ref().err().cloned();
+        let was_failing = std::mem::replace(&mut *self.failure.lock(), failure).is_some();
         match &result {
             Ok(_) if was_failing => tracing::info!("the identity service is available again"),
             Err(cause) if !was_failing => {

@@ -1,4 +1,4 @@
-//! The node's own Keystone token. It is requested on first use and renewed while the old one is still valid.
+//! The node's own Keystone token. It is renewed while the old one is still valid.
 
 use std::{
     fmt,
@@ -7,7 +7,10 @@ use std::{
 };
 
 use glimpse_config::KeystoneConfig;
-use glimpse_keystone::login::{Domain, Identity, LoginScope, Reference};
+use glimpse_keystone::{
+    login::{Domain, Identity, LoginScope, Reference},
+    refusals::LoginId,
+};
 use http::{HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -51,8 +54,10 @@ impl IssuedToken {
 
 /// Caches and renews the token of one service account.
 pub(super) struct OwnToken {
+    config: KeystoneConfig,
+    is_system_scoped: bool,
     /// The body of the login request, which contains the account's secret.
-    login: Value,
+    login: Mutex<Value>,
     current: Mutex<Option<Arc<IssuedToken>>>,
     /// Held while a token is requested, so that concurrent callers share one request.
     renewal_lock: tokio::sync::Mutex<()>,
@@ -88,40 +93,76 @@ fn keystone_login_user(config: &KeystoneConfig) -> Reference<'_> {
     )
 }
 
-impl OwnToken {
-    pub(super) fn new(config: &KeystoneConfig) -> Self {
-        if config.has_application_credential() {
-            let name = &config.application_credential_name;
-            let secret = config.application_credential_secret.reveal();
-            let identity = match config.application_credential_id.as_str() {
-                "" => Identity::NamedCredential(keystone_login_user(config), name, secret),
-                id => Identity::Credential(id, secret),
-            };
-            return Self::from_login(identity, None);
-        }
-        let project = reference_by_id_or_name(
+/// Builds the body of a login request. `new_secret` replaces the secret that was read at the start.
+fn login_request(
+    config: &KeystoneConfig,
+    is_system_scoped: bool,
+    new_secret: Option<&str>,
+) -> Value {
+    let user = keystone_login_user(config);
+    if config.has_application_credential() && !is_system_scoped {
+        let secret = new_secret.unwrap_or(config.application_credential_secret.reveal());
+        let identity = match config.application_credential_id.as_str() {
+            "" => Identity::NamedCredential(user, &config.application_credential_name, secret),
+            id => Identity::Credential(id, secret),
+        };
+        return identity.request(None);
+    }
+
+    let scope = if is_system_scoped {
+        LoginScope::System
+    } else {
+        LoginScope::Project(reference_by_id_or_name(
             &config.project_id,
             &config.project_name,
             &config.project_domain_id,
             &config.project_domain_name,
-        );
-        let identity = Identity::Password(keystone_login_user(config), config.password.reveal());
-        Self::from_login(identity, Some(LoginScope::Project(project)))
+        ))
+    };
+    Identity::Password(user, new_secret.unwrap_or(config.password.reveal())).request(Some(scope))
+}
+
+impl OwnToken {
+    pub(super) fn new(config: &KeystoneConfig) -> Self {
+        Self::with_scope(config, false)
     }
 
     /// Creates a token cache with system scope instead of project scope, for data that a project-scoped token cannot
     /// read.
     pub(super) fn system_scoped(config: &KeystoneConfig) -> Self {
-        let identity = Identity::Password(keystone_login_user(config), config.password.reveal());
-        Self::from_login(identity, Some(LoginScope::System))
+        Self::with_scope(config, true)
     }
 
-    fn from_login(identity: Identity<'_>, scope: Option<LoginScope<'_>>) -> Self {
+    fn with_scope(config: &KeystoneConfig, is_system_scoped: bool) -> Self {
         Self {
-            login: identity.request(scope),
+            config: config.clone(),
+            is_system_scoped,
+            login: Mutex::new(login_request(config, is_system_scoped, None)),
             current: Mutex::new(None),
             renewal_lock: tokio::sync::Mutex::new(()),
         }
+    }
+
+    fn login_id(&self) -> LoginId {
+        LoginId::new(&self.config.auth_url, &self.login.lock())
+    }
+
+    /// Returns true if Keystone has refused the secret in use.
+    pub(super) fn is_refused(&self) -> bool {
+        self.login_id().is_refused()
+    }
+
+    /// Returns the current content of the secret's file. An empty file is probably being written.
+    async fn read_secret_file(&self) -> Option<String> {
+        let path = if self.config.has_application_credential() && !self.is_system_scoped {
+            self.config.application_credential_secret_file.clone()?
+        } else {
+            self.config.password_file.clone()?
+        };
+        let reading = tokio::task::spawn_blocking(move || glimpse_text::read(&path));
+        let text = reading.await.ok()?.ok()?;
+        let secret = text.trim_end_matches(['\r', '\n']);
+        (!secret.is_empty()).then(|| secret.to_owned())
     }
 
     /// Returns a valid token for the service account, but never `refused`, a token that Keystone has just rejected.
@@ -131,12 +172,14 @@ impl OwnToken {
         transport: &Transport,
         refused: Option<&Arc<IssuedToken>>,
     ) -> Result<Arc<IssuedToken>, Error> {
+        if let Some(refused) = refused {
+            self.current
+                .lock()
+                .take_if(|token| Arc::ptr_eq(token, refused));
+        }
         let current = || {
-            let now = SystemTime::now();
             let token = self.current.lock().clone();
-            token
-                .filter(|token| token.is_usable(now))
-                .filter(|token| refused.is_none_or(|refused| !Arc::ptr_eq(token, refused)))
+            token.filter(|token| token.is_usable(SystemTime::now()))
         };
         let _renewing = match current() {
             Some(token) if !token.needs_renewal(SystemTime::now()) => return Ok(token),
@@ -155,12 +198,14 @@ impl OwnToken {
             return Ok(Arc::clone(token));
         }
 
-        match (self.request_token(transport).await, old) {
+        match (self.log_in(transport).await, old) {
             (Ok(token), _) => {
                 let token = Arc::new(token);
                 *self.current.lock() = Some(Arc::clone(&token));
                 Ok(token)
             }
+            // The node reports a refusal as a fault.
+            (Err(_), Some(token)) if self.is_refused() => Ok(token),
             (Err(cause), Some(token)) => {
                 tracing::warn!(%cause, "cannot renew this node's service token; using the old \
                                         one, which is still valid");
@@ -170,14 +215,33 @@ impl OwnToken {
         }
     }
 
+    /// Logs in. The secret's file is read again only after a refusal, so a new password can be put there before it is
+    /// set in Keystone.
+    async fn log_in(&self, transport: &Transport) -> Result<IssuedToken, Error> {
+        let result = self.request_token(transport).await;
+        if self.is_refused()
+            && let Some(secret) = self.read_secret_file().await
+        {
+            *self.login.lock() = login_request(&self.config, self.is_system_scoped, Some(&secret));
+            return self.request_token(transport).await;
+        }
+        result
+    }
+
     async fn request_token(&self, transport: &Transport) -> Result<IssuedToken, Error> {
+        if self.is_refused() {
+            return Err(Error::Refused(StatusCode::UNAUTHORIZED));
+        }
+
         let issued_at = SystemTime::now();
         let response = transport.call(|| {
             let request = transport.request(Method::POST, "/auth/tokens?nocatalog");
-            request.json(&self.login)
+            request.json(&*self.login.lock())
         });
         let response = response.await?;
         let status = response.status;
+        self.login_id().record_status(status.as_u16());
+
         if status.is_client_error() {
             return Err(Error::Refused(status));
         }

@@ -38,13 +38,14 @@ pub(super) async fn show_node_summary(
 ) -> Response {
     let authorized = has_token(&request);
     let disks = admin.disks.check_directories().await;
+    let markers = crate::admin::marker_files::warnings(&admin.app).await;
     blocking(move || {
         let app = &admin.app;
         let body = json!({
             "kind": "node",
             "authorized": authorized,
             "now": timestamp_to_unix_seconds(app.registry.clock()),
-            "status": admin.status(disks),
+            "status": admin.status(disks, markers),
             "cache": cache_summary(&app.cache),
             "members": describe_cluster_members(app),
             "backup": describe_newest_backup(&admin),

@@ -5,6 +5,7 @@ use std::time::Duration;
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
     login::{Domain, Identity, LoginScope, Reference},
+    refusals::{self, LoginId},
     token::TokenFields,
 };
 use http::{HeaderValue, Method};
@@ -184,8 +185,31 @@ impl Authenticator<'_> {
     }
 
     async fn send(&self, request: Request) -> Result<Response> {
-        let head = request.build_http_request_head(self.config.auth_url())?;
+        let config = self.config;
+        let account = json!([
+            config.user,
+            config.user_domain_name,
+            config.user_domain_id,
+            config.project_domain_name,
+            config.project_domain_id,
+            config.application_credential_id,
+            self.key
+        ]);
+        let id = LoginId::new(&config.auth_url, &account);
+        if id.is_refused() {
+            return Err(StoreError::Denied(format!(
+                "the authentication request returned 401 Unauthorized; {}",
+                refusals::ADVICE
+            )));
+        }
+
+        let head = request.build_http_request_head(config.auth_url())?;
         let response = self.http_client.send(head, &request).await?;
+        // Version 1 does not use Keystone, and a trust can be refused although the password is right.
+        if config.auth_version != 1 && self.trust.is_none() {
+            id.record_status(response.status().as_u16());
+        }
+
         let text = format!("the authentication request returned {}", response.status());
         // Never return `NotFound` here, because callers would take it to mean that an object is missing.
         match response.status().as_u16() {

@@ -25,7 +25,7 @@ use crate::{
 /// it again for each segment of a large object.
 const TOKEN_RENEWAL_FRACTION: f64 = 0.8;
 
-/// Backoff after a password is rejected, because repeated failures may make Keystone lock the user.
+/// How long a denied login stays cached. [`login`] itself does not repeat a password that Keystone has refused.
 const LOGIN_BACKOFF: Duration = Duration::from_secs(2);
 
 pub(super) struct Client {

@@ -82,7 +82,7 @@ async fn lossy_conversion_exits_with_3() {
     let text = format!(
         "{SMALL}[DEFAULT]\nca_file = /ca.pem\nmetadata_encryption_key = hunter2hunter2xx\n\
          workers = 8\n[paste_deploy]\nflavor = keystone\n[keystone_authtoken]\n\
-         auth_url = http://127.0.0.1:5000\npassword = hunter2\nuser_domain_id = default\n\
+         auth_url = http://127.0.0.1:1\npassword = hunter2\nuser_domain_id = default\n\
          [database]\nconnection = mysql+pymysql://glance:hunter2@db/glance\n"
     );
     let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
@@ -200,7 +200,7 @@ async fn converted_deployment_config_starts_node() {
          [image_import_opts]\nimage_import_plugins = ['no_op']\n[image_conversion]\noutput_format = raw\n\
          [oslo_policy]\npolicy_file = {root}/policy.yaml\nenforce_scope = true\nenforce_new_defaults = true\n\
          [keystone_authtoken]\nwww_authenticate_uri = http://127.0.0.1:5000\n\
-         auth_url = http://127.0.0.1:5000\nauth_type = password\nusername = glance\npassword = secret\n\
+         auth_url = http://127.0.0.1:1\nauth_type = password\nusername = glance\npassword = secret\n\
          project_name = service\nuser_domain_id = default\nproject_domain_id = default\n\
          service_type = image\n[oslo_concurrency]\nlock_path = {root}/lock\n"
     );

@@ -1,0 +1,58 @@
+//! Keeps a node logged in to Keystone, and records a login that fails as a fault.
+
+use std::{sync::Arc, time::Duration};
+
+use glimpse_auth::{keystone::Keystone, tokens::TokenValidator};
+use glimpse_host::faults::FaultKind;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::app::App;
+
+/// The time between checks. Most of them make no call.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The longest that the first check delays the start.
+const START_WAIT: Duration = Duration::from_secs(2);
+
+/// Checks the logins until the node stops. Waits briefly for the first result, so that a node with a wrong password
+/// does not begin by reporting that it is healthy.
+pub(crate) async fn start_watching(app: &Arc<App>, stopping: &CancellationToken) {
+    if keystone_clients(app).is_empty() {
+        return;
+    }
+    let checked = Arc::new(Notify::new());
+    let watching = watch(Arc::clone(app), Arc::clone(&checked));
+    tokio::spawn(stopping.clone().run_until_cancelled_owned(watching));
+    let _ = tokio::time::timeout(START_WAIT, checked.notified()).await;
+}
+
+async fn watch(app: Arc<App>, checked: Arc<Notify>) {
+    loop {
+        check(&app).await;
+        checked.notify_one();
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Checks each login once, and updates its fault.
+pub(crate) async fn check(app: &App) {
+    for (section, client) in keystone_clients(app) {
+        let limits_client = app.quotas.keystone();
+        let reads_limits = limits_client.is_some_and(|it| Arc::ptr_eq(it, &client));
+        let cause = client.check_login(reads_limits).await.map(|it| it.message);
+        app.faults().set(FaultKind::Login, section, cause);
+    }
+}
+
+/// Returns the node's Keystone clients, each with the section that configures it.
+pub(crate) fn keystone_clients(app: &App) -> Vec<(&'static str, Arc<Keystone>)> {
+    let auth = app.auth.tokens().map(TokenValidator::keystone);
+    let mut clients = Vec::from_iter(auth.map(|it| ("auth.keystone", Arc::clone(it))));
+    if let Some(limits) = app.quotas.keystone()
+        && auth.is_none_or(|auth| !Arc::ptr_eq(auth, limits))
+    {
+        clients.push(("limits.keystone", Arc::clone(limits)));
+    }
+    clients
+}
