@@ -62,17 +62,25 @@ pub(crate) async fn serve_metadata_offline(
             Links::new(edge, &head.headers).rewrite_version_list_links(edge.documents.get("/")?)
         }
         ("/v2/images", _) => {
+            let query = head.uri.query();
+            let name_match = edge.config.api.name_match;
             let mut images = Vec::new();
+            let mut is_known = false;
             for (granted, record) in list_offline_authorized_images(edge, caller).await? {
-                let record = serde_json::from_slice(&record).ok();
-                if let Some(Value::Object(mut record)) = record.filter(|one| {
-                    matches_filters(one, head.uri.query(), edge.config.api.name_match)
-                }) && let Some(held) = cache_coverage(edge, granted.image).await
+                let record: Value = serde_json::from_slice(&record).unwrap_or_default();
+                if !matches_filters(&record, query, name_match) {
+                    is_known |= answers_lookup(&record, query, name_match);
+                } else if let Value::Object(mut record) = record
+                    && let Some(held) = cache_coverage(edge, granted.image).await
                 {
                     record.insert(CACHED_PROPERTY.to_owned(), held.into());
                     images.push(record);
                     age = age.max(granted.age);
                 }
+            }
+            // Clients take an empty result of a search to mean that the image does not exist.
+            if images.is_empty() && !is_known && !lookup_filters(query).is_empty() {
+                return Err(EdgeError::Offline);
             }
             json!({"images": images, "first": "/v2/images", "schema": "/v2/schemas/images"})
                 .to_string()
@@ -147,6 +155,27 @@ async fn list_offline_authorized_images(
     Some(records)
         .filter(|records| !records.is_empty())
         .ok_or(EdgeError::Offline)
+}
+
+/// Returns the filters of a list query with which clients search for a particular image.
+fn lookup_filters(query: Option<&str>) -> Vec<&str> {
+    const KEYS: [&str; 5] = ["name=", "id=", "tag=", "checksum=", "os_hash_value="];
+    let pairs = query.unwrap_or_default().split('&');
+    pairs
+        .filter(|pair| KEYS.iter().any(|key| pair.starts_with(*key)))
+        .collect()
+}
+
+/// Returns true if `record` is the image that a query searches for, although the query excludes it. Clients search in
+/// steps, which must not fail: they ask for a next page or for hidden images, and try the prefix of an ID as a name.
+fn answers_lookup(record: &Value, query: Option<&str>, name_match: NameMatch) -> bool {
+    let id = record["id"].as_str().unwrap_or_default();
+    lookup_filters(query).into_iter().all(|pair| {
+        matches_filters(record, Some(pair), name_match)
+            || pair
+                .strip_prefix("name=eq:")
+                .is_some_and(|name| id.starts_with(&name.to_ascii_lowercase()))
+    })
 }
 
 /// Returns true if a record matches the filters in a list query. Limits and sort parameters are ignored, so the list is

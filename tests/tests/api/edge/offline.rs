@@ -279,8 +279,17 @@ async fn offline_edge_serves_only_cached_images() {
         [held(&id), held(&whole), held(&other)],
         [Some(Some("part")), Some(Some("all")), None]
     );
-    assert_eq!(client.list("name=another").await.ids("images"), [""; 0]);
+    for query in [
+        "name=held+one&os_hidden=true".to_owned(),
+        format!("name=held+one&marker={id}"),
+        format!("name=eq:{}", &id[..8]),
+    ] {
+        assert_eq!(client.list(&query).await.expect(200).ids("images"), [""; 0]);
+    }
     for refused in [
+        client.list("name=another").await,
+        client.list("tag=another").await,
+        client.list(&format!("id={other}")).await,
         client.range(&id, &chunk_start_range(2)).await,
         client.download(&id).await,
         client.download(&other).await,
