@@ -112,6 +112,11 @@ def install(debian: Debian) -> None:
     expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
     debian.expect_image("first", "disk.qcow2")
     debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
+    debian.run(f"echo invalid >> {CONFIG}; systemctl reload glimpse", code=1)
+    debian.run(f"sed -i '$d' {CONFIG}; systemctl reload glimpse")
+    warnings = debian.run("journalctl --unit=glimpse --priority=warning --output=cat")
+    expect("without a password" in warnings and '"INFO"' not in warnings, "the journal knows each line's priority")
+    expect(debian.run(f"glimpse check --config {CONFIG}").count("in use") == 0, "check knows the running node")
 
 
 def convert(debian: Debian) -> None:

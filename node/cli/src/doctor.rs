@@ -18,6 +18,17 @@ use crate::{
 /// The number of findings after which a check may stop looking for more.
 const MAX_EXACT_COUNT: u64 = 100;
 
+/// The commands that a remedy means to be run for the examined node.
+const LOCAL_COMMANDS: &[&str] = &[
+    "glimpse cluster drain",
+    "glimpse cluster remove",
+    "glimpse doctor orphans",
+    "glimpse hold",
+    "glimpse reload",
+    "glimpse store",
+    "glimpse worker",
+];
+
 /// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorCommand {
@@ -45,11 +56,44 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
         return Err(CommandError::Usage(message));
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
-    let results = run_doctor_checks(&admin, &checks, command.timeout);
+
+    let mut results = run_doctor_checks(&admin, &checks, command.timeout);
     let is_healthy = results.values().all(|result| result["well"] == true);
     let report = json!({"well": is_healthy, "checks": results});
+    if let Some(file) = command.common.config_argument() {
+        for result in results.values_mut() {
+            add_config_to_remedies(result, file);
+        }
+    }
     let output = command.common.output();
     Ok(output.print(&report, u8::from(!is_healthy), || format_results(&results)))
+}
+
+/// Adds `--config` to the commands in a check's remedies, so that they select the same node when they are pasted.
+fn add_config_to_remedies(result: &mut Value, file: &str) {
+    let is_plain = file
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    let option = if is_plain {
+        format!(" --config {file}")
+    } else {
+        format!(" --config '{}'", file.replace('\'', r"'\''"))
+    };
+
+    let findings = result.get_mut("findings").and_then(Value::as_array_mut);
+    for finding in findings.into_iter().flatten() {
+        let Some(Value::String(remedy)) = finding.get_mut("remedy") else {
+            continue;
+        };
+        // A command is either the whole remedy or in backticks.
+        let mut parts = Vec::from_iter(remedy.split('`').map(str::to_owned));
+        for part in &mut parts {
+            if LOCAL_COMMANDS.iter().any(|it| part.starts_with(*it)) {
+                part.push_str(&option);
+            }
+        }
+        *remedy = parts.join("`");
+    }
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are

@@ -252,15 +252,20 @@ fn write_escaped(out: &mut impl Write, text: &str) -> io::Result<()> {
 
 /// Prints an error to standard error and returns `code` as the exit code.
 pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
-    print_message(&error.to_string());
+    let prefix = glimpse_host::telemetry::priority::error_prefix();
+    print_lines(prefix, &error.to_string());
     ExitCode::from(code)
 }
 
 /// Prints a message to standard error, with `glimpse:` before each line.
 pub fn print_message(lines: &str) {
+    print_lines("", lines);
+}
+
+fn print_lines(prefix: &str, lines: &str) {
     let mut text = String::new();
     for line in simplify_library_error_message(lines).lines() {
-        text.push_str(&format!("glimpse: {line}\n"));
+        text.push_str(&format!("{prefix}glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.
     let _ = write_escaped(&mut io::stderr().lock(), &text);

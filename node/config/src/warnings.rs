@@ -5,7 +5,7 @@ pub(crate) mod pinned_sets;
 mod tenant_rules;
 mod unusable;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
@@ -70,12 +70,14 @@ impl Config {
             ),
         }
 
-        if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() {
+        let has_proxy = self.api.enable_proxy_headers_parsing
+            || self.api.public_endpoint.starts_with("https://");
+        if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() && !has_proxy {
             let message = "other hosts connect over plain HTTP; set api.tls or use a TLS proxy";
             found.add("api.listen", message);
         }
-        if !self.admin.listen.is_empty() && !is_loopback(&self.admin.listen) {
-            let message = "other hosts can read metrics and status without a password";
+        if !self.admin.listen.is_empty() && !is_private(&self.admin.listen) {
+            let message = "other hosts can read metrics and status without a password; listen on one private address";
             found.add("admin.listen", message);
         }
         self.warn_notifications(&mut found);
@@ -223,4 +225,15 @@ fn is_loopback(listen: &str) -> bool {
     listen
         .parse::<SocketAddr>()
         .is_ok_and(|address| address.ip().is_loopback())
+}
+
+/// Returns true if a listen address is one loopback or private address, such as that of a management network.
+fn is_private(listen: &str) -> bool {
+    is_loopback(listen)
+        || listen
+            .parse::<SocketAddr>()
+            .is_ok_and(|address| match address.ip() {
+                IpAddr::V4(ip) => ip.is_private(),
+                IpAddr::V6(ip) => ip.is_unique_local(),
+            })
 }

@@ -8,6 +8,8 @@ mod access;
 pub mod config;
 mod file;
 mod journal;
+#[doc(hidden)]
+pub mod priority;
 mod targets;
 
 use std::{
@@ -80,7 +82,8 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
 /// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
 /// setup in place. An error begins with the configuration key that caused it.
 pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
-    let is_terminal = !config.journal && config.file.is_none() && io::stderr().is_terminal();
+    let is_stderr = !config.journal && config.file.is_none();
+    let is_terminal = is_stderr && io::stderr().is_terminal();
     let human = match config.format {
         // The journal's fields are made from JSON lines.
         LogFormat::Human => !config.journal,
@@ -90,8 +93,9 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
     let filter = build_log_filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let logs_access = filter.would_enable(ACCESS, &Level::INFO);
     let sink = open_log_sink(config).map_err(|error| error.to_string())?;
-    let (writer, guard) = LogWriter::start(config.buffer, sink);
-    let shared = Arc::clone(&writer.0);
+    let (mut writer, guard) = LogWriter::start(config.buffer, sink);
+    writer.is_stderr = is_stderr;
+    let shared = Arc::clone(&writer.shared);
     let layer = tracing_subscriber::fmt::layer().with_writer(writer);
     let (filter, handle) = reload::Layer::new(filter);
     let registry = tracing_subscriber::registry().with(filter);
@@ -243,7 +247,10 @@ impl SharedLog {
 
 /// The log writer, which appends formatted lines to the shared buffer.
 #[derive(Clone)]
-struct LogWriter(Arc<SharedLog>);
+struct LogWriter {
+    shared: Arc<SharedLog>,
+    is_stderr: bool,
+}
 
 impl LogWriter {
     fn start(capacity: usize, sink: impl Write + Send + 'static) -> (Self, FlushGuard) {
@@ -257,7 +264,11 @@ impl LogWriter {
             // If the thread cannot be spawned, nothing is ever logged.
             thread: thread.ok(),
         };
-        (Self(shared), guard)
+        let writer = Self {
+            shared,
+            is_stderr: false,
+        };
+        (writer, guard)
     }
 }
 
@@ -304,12 +315,14 @@ fn write_and_count_lost_lines(sink: &mut impl Write, mut lines: &[u8]) -> u64 {
 /// The writer for a single log event.
 struct EventWriter<'a> {
     shared: &'a SharedLog,
+    prefix: &'static str,
     urgent: bool,
 }
 
 impl Write for EventWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.shared.append(line, self.urgent);
+        let marked = [self.prefix.as_bytes(), line].concat();
+        self.shared.append(&marked, self.urgent);
         Ok(line.len())
     }
     fn flush(&mut self) -> io::Result<()> {
@@ -322,14 +335,20 @@ impl<'a> MakeWriter<'a> for LogWriter {
 
     fn make_writer(&'a self) -> EventWriter<'a> {
         EventWriter {
-            shared: &self.0,
+            shared: &self.shared,
             urgent: false,
+            prefix: "",
         }
     }
 
     fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> EventWriter<'a> {
         EventWriter {
-            shared: &self.0,
+            shared: &self.shared,
+            prefix: if self.is_stderr {
+                priority::stderr_prefix(*metadata.level())
+            } else {
+                ""
+            },
             urgent: *metadata.level() <= Level::WARN,
         }
     }
@@ -394,7 +413,9 @@ mod tests {
         let sink = Sink::default();
         let (writer, guard) = LogWriter::start(1 << 20, sink.clone());
         for number in 0..1000 {
-            writer.0.append(format!("{number}\n").as_bytes(), false);
+            writer
+                .shared
+                .append(format!("{number}\n").as_bytes(), false);
         }
         drop(guard);
         let written = String::from_utf8(sink.0.0.lock().clone()).unwrap();
@@ -409,8 +430,8 @@ mod tests {
         let before = dropped_lines();
         let gate = sink.0.1.lock();
         for _ in 0..1000 {
-            writer.0.append(b"0123456789\n", true);
-            assert!(writer.0.buffer.lock().lines.len() <= 1000);
+            writer.shared.append(b"0123456789\n", true);
+            assert!(writer.shared.buffer.lock().lines.len() <= 1000);
         }
         let dropped = dropped_lines() - before;
         drop(gate);

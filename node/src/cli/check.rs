@@ -9,7 +9,7 @@ use glimpse_text::{messages::simplify_library_error_message, terminal::escape_in
 use glimpse_workers::notifier;
 use serde::Serialize;
 
-use super::host_checks;
+use super::{host_checks, running_node::RunningNode};
 use crate::dropped_stores;
 
 /// The output of `-o json`.
@@ -46,7 +46,11 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
             }
         }
         warnings.extend(notifier::filter_warnings(&config.notifications));
-        warnings.extend(host_checks::check_config_against_machine(config));
+        let running = RunningNode::find(&config.node.data_dir);
+        warnings.extend(host_checks::check_config_against_machine(
+            config,
+            running.as_ref(),
+        ));
         if let Ok(runtime) = glimpse_cli::client::runtime() {
             warnings.extend(runtime.block_on(glimpse_edge::logins::check_logins(config)));
             // Do not wait for a DNS lookup that has outlasted its login.

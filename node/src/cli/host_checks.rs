@@ -1,7 +1,6 @@
 //! Checks a configuration against this machine: directories, disk size, memory and listen addresses.
 //!
-//! The checks change nothing and produce only warnings, because the configuration may be meant for another machine, and
-//! a running node holds its own addresses.
+//! The checks change nothing and produce only warnings, because the configuration may be meant for another machine.
 
 use std::{
     io,
@@ -15,9 +14,14 @@ use glimpse_host::{data_dir::DataDir, disk_space::DiskSpace, values::format_size
 use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
 
+use super::running_node::RunningNode;
+
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
-/// size.
-pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
+/// size. The addresses of `running`, which a restart would replace, count as free.
+pub(super) fn check_config_against_machine(
+    config: &Config,
+    running: Option<&RunningNode>,
+) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut warn = |key: &str, problem: Option<String>| {
         found.extend(problem.map(|message| Problem::new(key, message)));
@@ -62,8 +66,10 @@ pub(super) fn check_config_against_machine(config: &Config) -> Vec<Problem> {
         ("edge.site.listen", &config.edge.site.listen),
     ] {
         // An unparsable address is reported by configuration validation.
-        if let Ok(address) = listen.parse()
+        if let Ok(address) = listen.parse::<SocketAddr>()
             && let Err(cause) = check_address_is_bindable(address)
+            && !(cause.kind() == io::ErrorKind::AddrInUse
+                && running.is_some_and(|node| node.listens_on(address.port())))
         {
             warn(key, Some(format!("{address}: {cause}")));
         }
@@ -237,7 +243,7 @@ mod tests {
     }
 
     fn warning_keys(config: &Config) -> Vec<String> {
-        check_config_against_machine(config)
+        check_config_against_machine(config, None)
             .into_iter()
             .map(|found| found.key)
             .collect()
@@ -247,12 +253,12 @@ mod tests {
     fn valid_host_setup_gives_no_warnings() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         std::fs::create_dir(&config.node.data_dir).unwrap();
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
         config.admin.listen.clear();
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
         assert_eq!(config.node.data_dir.read_dir().unwrap().count(), 0);
     }
 
@@ -279,7 +285,7 @@ mod tests {
         std::fs::create_dir(&images).unwrap();
         std::fs::write(images.join("old"), "").unwrap();
         let refused = |text: &str| {
-            let found = check_config_against_machine(&config);
+            let found = check_config_against_machine(&config, None);
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(found[0].key, "stores[0].path");
             assert!(found[0].message.contains(text), "{found:?}");
@@ -287,7 +293,7 @@ mod tests {
         refused("is not empty");
         assert_eq!(images.read_dir().unwrap().count(), 1);
         std::fs::write(images.join(MARKER), "").unwrap();
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
         let others = "version = 1\ncluster = c\nstore = local\n";
         std::fs::write(images.join(MARKER), others).unwrap();
         refused("belongs to store");
@@ -302,7 +308,7 @@ mod tests {
             ours.replace("local", &config.stores[0].name),
         )
         .unwrap();
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
         drop(data);
         std::fs::write(config.node.data_dir.join("FORMAT"), "").unwrap();
         assert_eq!(warning_keys(&config), ["node.data_dir"]);
@@ -328,7 +334,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.cache.size = 1 << 60;
-        let found = check_config_against_machine(&config);
+        let found = check_config_against_machine(&config, None);
         assert_eq!(warning_keys(&config), ["cache.size"]);
         assert!(
             found[0].message.starts_with("1048576TiB is more"),
@@ -343,11 +349,11 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         config.api.listen = taken.local_addr().unwrap().to_string();
         config.admin.listen = "192.0.2.1:1".to_owned();
-        let found = check_config_against_machine(&config);
+        let found = check_config_against_machine(&config, None);
         assert_eq!(warning_keys(&config), ["api.listen", "admin.listen"]);
         assert!(found[0].message.contains("in use"), "{found:?}");
         drop(taken);
         config.admin.listen.clear();
-        assert_eq!(check_config_against_machine(&config), []);
+        assert_eq!(check_config_against_machine(&config, None), []);
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod host_checks;
 mod man;
 mod mount;
 mod registry;
+mod running_node;
 mod scheduled_snapshots;
 mod serve;
 mod store;

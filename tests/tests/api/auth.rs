@@ -3,6 +3,7 @@
 pub(crate) mod admin_token;
 mod advisories;
 pub(crate) mod keystone;
+mod logins;
 pub(crate) mod policy;
 mod policy_rules;
 mod policy_servers;

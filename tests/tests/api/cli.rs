@@ -12,3 +12,4 @@ mod image;
 mod replicate;
 mod store;
 mod text_files;
+mod warnings;

@@ -299,7 +299,7 @@ async fn upstream_supports_chunk_extension(upstream: &Client) -> bool {
 
 /// Returns the problems that would keep the edge from starting on this machine.
 fn edge_startup_problems(config: &Config) -> Vec<String> {
-    let mut found = host_checks::check_config_against_machine(config);
+    let mut found = host_checks::check_config_against_machine(config, None);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()
 }

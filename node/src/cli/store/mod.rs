@@ -67,8 +67,8 @@ enum Action {
 }
 
 pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
-    command.common.config.print_packaged_config_hint();
-    let config = command.common.config.load_node()?;
+    let file = command.common.config.or_packaged_config();
+    let config = file.load_node()?;
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
     if let Action::Check { name: Some(name) } = &command.action {

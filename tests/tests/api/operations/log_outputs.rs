@@ -155,3 +155,31 @@ async fn blocked_journal_does_not_block_requests() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn standard_error_has_priorities_only_if_it_is_the_journal() {
+    let script = r#"JOURNAL_STREAM=$(stat -L -c %d:%i /proc/self/fd/2) exec "$@""#;
+    let under_systemd = || Setup::new().wrapped_in(&["sh", "-c", script, "sh"]);
+    let redirected = Setup::new().env("JOURNAL_STREAM", "1:1");
+    for (setup, is_journal) in [(under_systemd(), true), (redirected, false)] {
+        let node = setup.start().await;
+        node.wait_for_log("without a password").await;
+        for line in node.log().lines().filter(|line| line.ends_with('}')) {
+            assert_eq!(
+                line.starts_with("<4>{"),
+                is_journal && line.contains("\"WARN\""),
+                "{line}"
+            );
+        }
+    }
+
+    let failure = under_systemd()
+        .set("cache.size", "large")
+        .start_expecting_failure()
+        .await;
+    assert!(
+        failure.output.starts_with("<3>glimpse: "),
+        "{}",
+        failure.output
+    );
+}

@@ -1,0 +1,82 @@
+//! Finds the process that uses a data directory, through `/proc`. Testing the lock itself could make a start fail.
+
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
+
+/// The process of a node or an edge on this machine.
+pub(super) struct RunningNode {
+    pid: u32,
+    /// The content of `/proc/PID/status`.
+    status: String,
+}
+
+impl RunningNode {
+    /// Returns the process that holds the lock of `data_dir`.
+    pub(super) fn find(data_dir: &Path) -> Option<Self> {
+        let lock = data_dir.join("LOCK");
+        let inode = lock.metadata().ok().filter(fs::Metadata::is_file)?.ino();
+        let pid: u32 = glimpse_text::read_at_most(&lock, 32)
+            .ok()?
+            .trim()
+            .parse()
+            .ok()?;
+
+        // A line looks like `1: FLOCK  ADVISORY  WRITE PID MAJOR:MINOR:INODE 0 EOF`.
+        let holder = format!("WRITE {pid} ");
+        let file = format!(":{inode} ");
+        let locks = fs::read_to_string("/proc/locks").ok()?;
+        if !locks
+            .lines()
+            .any(|line| line.contains(&holder) && line.contains(&file))
+        {
+            return None;
+        }
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        Some(Self { pid, status })
+    }
+
+    /// Returns the numbers in a line of the process's status, such as `Uid:`.
+    pub(super) fn ids(&self, label: &str) -> Vec<u32> {
+        let line = self
+            .status
+            .lines()
+            .find_map(|line| line.strip_prefix(label));
+        let words = line.unwrap_or_default().split_whitespace();
+        words.filter_map(|word| word.parse().ok()).collect()
+    }
+
+    /// Returns true if the process listens on this TCP port.
+    pub(super) fn listens_on(&self, port: u16) -> bool {
+        const LISTENING: &str = "0A";
+        let port = format!(":{port:04X}");
+        let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
+            .map(|path| fs::read_to_string(path).unwrap_or_default());
+        for line in tables.concat().lines() {
+            let fields = Vec::from_iter(line.split_whitespace());
+            if let [_, address, _, LISTENING, _, _, _, uid, _, inode, ..] = fields[..]
+                && address.ends_with(&port)
+                && self.has_socket(inode, uid)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn has_socket(&self, inode: &str, uid: &str) -> bool {
+        let mut targets = Vec::new();
+        if let Ok(files) = fs::read_dir(format!("/proc/{}/fd", self.pid)) {
+            targets.extend(
+                files
+                    .flatten()
+                    .filter_map(|file| file.path().read_link().ok()),
+            );
+        }
+        // The sandbox of the systemd unit hides the open files, even from the same user.
+        if targets.is_empty() {
+            return uid
+                .parse::<u32>()
+                .is_ok_and(|uid| self.ids("Uid:").contains(&uid));
+        }
+        targets.contains(&std::path::PathBuf::from(format!("socket:[{inode}]")))
+    }
+}

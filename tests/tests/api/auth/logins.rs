@@ -1,0 +1,217 @@
+//! Tests how a node or an edge tries and reports its own Keystone logins.
+
+use std::{
+    fs,
+    sync::{Arc, Mutex},
+};
+
+use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
+use serde_json::json;
+use tokio::{io::AsyncWriteExt as _, net::TcpListener};
+
+use super::keystone::{client_with_new_token, read_request_head, token_body};
+
+/// The only account of the mock Keystone.
+struct Account {
+    password: &'static str,
+    refusals: usize,
+}
+
+async fn start_keystone(port: u16) -> Arc<Mutex<Account>> {
+    let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
+    let account = Arc::new(Mutex::new(Account {
+        password: "right",
+        refusals: 0,
+    }));
+    let shared = Arc::clone(&account);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let request = read_request_head(&mut stream).await;
+            // The token is the password, so a new password revokes it.
+            let password = shared.lock().unwrap().password;
+            let status = match (request.starts_with("POST"), request.contains(password)) {
+                (true, true) => 201,
+                (false, true) => 200,
+                (is_login, false) => {
+                    shared.lock().unwrap().refusals += usize::from(is_login);
+                    401
+                }
+            };
+            let body = token_body(json!({})).to_string();
+            let response = format!(
+                "HTTP/1.1 {status} -\r\nx-subject-token: {password}\r\nconnection: close\r\n\
+                 content-length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            stream.write_all(response.as_bytes()).await.ok();
+        }
+    });
+    account
+}
+
+fn with_account(section: &str, port: u16, password: &str) -> Setup {
+    let setup = Setup::new();
+    let file = setup.folder().join("password");
+    fs::write(&file, password).unwrap();
+    setup
+        .set(
+            &format!("{section}.keystone.auth_url"),
+            format!("http://127.0.0.1:{port}"),
+        )
+        .set(
+            &format!("{section}.keystone.password_file"),
+            file.to_str().unwrap(),
+        )
+}
+
+fn keystone_node(port: u16, password: &str) -> Setup {
+    with_account("auth", port, password).set("auth.mode", "keystone")
+}
+
+async fn wait_for_login_faults(node: &Node, count: f64) {
+    eventually("the metric shows the state of the login", async || {
+        (node.metric_with_labels("node_faults", &["login"]).await == count).then_some(())
+    })
+    .await;
+}
+
+async fn assert_all_checks_report(node: &Node, cause: &str) {
+    wait_for_login_faults(node, 1.0).await;
+    for (args, code) in [
+        (&["check"][..], 0),
+        (&["status"], 0),
+        (&["doctor", "node"], 1),
+    ] {
+        let output = node.command(args).await;
+        assert!(
+            output.code == Some(code) && output.stdout.contains(cause),
+            "{output:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_password_is_reported_and_not_repeated() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let node = keystone_node(port, "wrong").start().await;
+    assert_all_checks_report(&node, "refused the login").await;
+    for _ in 0..10 {
+        client_with_new_token(&node).list("").await.expect(503);
+    }
+    // One login is the node's, and one that of `check`.
+    assert_eq!(account.lock().unwrap().refusals, 2);
+
+    fs::write(node.folder().join("password"), "right\n").unwrap();
+    wait_for_login_faults(&node, 0.0).await;
+    assert!(!node.command_ok(&["status"]).await.contains("Keystone"));
+    client_with_new_token(&node).list("").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reload_retries_login_and_rotation_needs_no_restart() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let node = keystone_node(port, "second").start().await;
+    wait_for_login_faults(&node, 1.0).await;
+    account.lock().unwrap().password = "second";
+    node.command_ok(&["reload"]).await;
+    wait_for_login_faults(&node, 0.0).await;
+
+    fs::write(node.folder().join("password"), "third").unwrap();
+    client_with_new_token(&node).list("").await.expect(200);
+    account.lock().unwrap().password = "third";
+    client_with_new_token(&node).list("").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unreachable_keystone_is_reported_until_it_returns() {
+    let port = free_port();
+    let node = keystone_node(port, "right").start().await;
+    assert_all_checks_report(&node, "no connection").await;
+    start_keystone(port).await;
+    wait_for_login_faults(&node, 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_keystone_ca_is_reported() {
+    // Any TLS server will do, because the handshake fails.
+    let server = Setup::new();
+    let (cert, key) = glimpse_tests::TestCertificate::generate().write(server.folder());
+    let server = server
+        .set("api.tls.cert", cert.to_str().unwrap())
+        .set("api.tls.key", key.to_str().unwrap());
+    let server = server.start().await;
+
+    let setup = keystone_node(1, "right");
+    let other = TestAuthority::generate().write(setup.folder(), "other");
+    let setup = setup
+        .set(
+            "auth.keystone.auth_url",
+            format!("https://{}", server.address()),
+        )
+        .set("auth.keystone.cafile", other["ca"].clone());
+    assert_all_checks_report(&setup.start().await, "Keystone's certificate").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_account_is_checked_with_its_own_file() {
+    let port = free_port();
+    start_keystone(port).await;
+    let node = with_account("limits", port, "wrong")
+        .set("limits.unified", true)
+        .start()
+        .await;
+    assert_all_checks_report(&node, "cannot read quotas").await;
+    fs::write(node.folder().join("password"), "right").unwrap();
+    wait_for_login_faults(&node, 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_reports_refused_login_without_repeating_it() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let setup = Setup::new().set("edge.upstream", format!("http://127.0.0.1:{}", free_port()));
+    let clouds = setup.folder().join("clouds.yaml");
+    let auth = json!({"auth_url": format!("http://127.0.0.1:{port}"), "username": "u", "password": "wrong", "project_name": "p"});
+    let text = json!({"clouds": {"host": {"auth": auth}}}).to_string();
+    fs::write(&clouds, &text).unwrap();
+    let listener = format!(
+        "socket = {:?}\ncredentials = {clouds:?}\ncloud = 'host'",
+        setup.folder().join("nbd")
+    );
+    let listener: toml::Table = listener.parse().unwrap();
+    let edge = setup.set("edge.nbd", vec![listener]).start().await;
+
+    edge.wait_for_log("cannot log in").await;
+    let doctor = edge.command(&["doctor", "upstream"]).await.stdout;
+    assert!(
+        doctor.contains("edge.nbd[0].credentials") && doctor.contains("401"),
+        "{doctor}"
+    );
+    assert_eq!(account.lock().unwrap().refusals, 1);
+    assert!(edge.command_ok(&["check"]).await.contains("cannot log in"));
+
+    fs::write(&clouds, text.replace("wrong", "right")).unwrap();
+    let doctor = edge.command(&["doctor", "upstream"]).await.stdout;
+    assert!(!doctor.contains("cannot log in"), "{doctor}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swift_store_does_not_repeat_refused_password() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let store = format!(
+        "name = 'swift'\ntype = 'swift'\nswift = {{ auth_url = 'http://127.0.0.1:{port}/v3', user = 'p:u', key = 'wrong' }}"
+    );
+    let node = Setup::new()
+        .with_store(store.parse().unwrap())
+        .start()
+        .await;
+    eventually("the store has skipped a login", async || {
+        let status = node.admin().get("/status").await.text();
+        status.contains("correct the password file").then_some(())
+    })
+    .await;
+    assert_eq!(account.lock().unwrap().refusals, 1);
+}
