@@ -5,6 +5,7 @@ use std::{ops::Deref, path::PathBuf, sync::Arc};
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::{faults::FaultKind, tls::Certificate};
+use glimpse_registry::restoring::{UNCONFIRMED, UNCONFIRMED_REASON};
 use glimpse_workers::{notifier, replicator};
 use parking_lot::Mutex;
 
@@ -38,11 +39,18 @@ impl App {
             self.torn_write_warnings(),
             self.cluster_warnings(),
             Vec::from_iter(self.full_registry_warning()),
+            Vec::from_iter(self.unconfirmed_restore_warning()),
             copies,
             Vec::from_iter(crate::admin::holds::held_images_warning(self)),
             notifier::backlog_warnings(self),
         ]
         .concat()
+    }
+
+    /// Returns a warning until an operator confirms that this restored cluster replaces the original.
+    pub(crate) fn unconfirmed_restore_warning(&self) -> Option<Problem> {
+        matches!(self.registry.has_note(UNCONFIRMED), Ok(true))
+            .then(|| Problem::new("restore", UNCONFIRMED_REASON))
     }
 
     /// Returns a warning while the registry refuses writes for lack of disk space.

@@ -187,6 +187,8 @@ async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     add_problems_as_findings(&mut found, admin.app.advice(), remedy);
     let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
     add_problems_as_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
+    let remedy = "confirm the restore, unless this is a drill";
+    add_problems_as_findings(&mut found, admin.app.unconfirmed_restore_warning(), remedy);
     let markers = super::marker_files::warnings(&admin.app).await;
     let remedy = "the load balancer sends no requests to this node until you change that";
     add_problems_as_findings(&mut found, markers, remedy);
