@@ -22,7 +22,7 @@ use std::{
 };
 
 use glimpse_replication::{
-    Clock, Handle, LogIndex, MemberChange, Syncs, Unavailable, transport::Message,
+    Clock, Handle, Impairment, LogIndex, MemberChange, Syncs, Unavailable, transport::Message,
 };
 use glimpse_trace::Span;
 use parking_lot::Mutex;
@@ -37,6 +37,9 @@ use crate::{
     outcome::{Outcome, Rejection},
     store::Reader,
 };
+
+/// The duration of a sync from which the disk can be the reason why a member is slow.
+const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 /// A handle to the registry. Cheap to clone.
 #[derive(Clone)]
@@ -104,8 +107,10 @@ impl Registry {
 
     /// Returns what keeps this member of a Raft group from doing its work. Always `None` with a database.
     #[doc(hidden)]
-    pub fn impairment(&self) -> Option<glimpse_replication::Impairment> {
-        self.group.as_ref()?.impairment()
+    pub fn impairment(&self) -> Option<Impairment> {
+        let impairment = self.group.as_ref()?.impairment()?;
+        // Busy CPUs are a reason to hand over the leadership, but no fault of the registry.
+        (impairment != Impairment::Slow || self.syncs.slowest() >= SLOW_SYNC).then_some(impairment)
     }
 
     /// Returns when the database last became unavailable, even if it has recovered since. `None` if it never did, or if

@@ -30,12 +30,12 @@ fn rank(space: Space, is_slow: bool) -> (bool, bool, bool) {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Returns the worst impairment that the core itself can know of.
+    /// Returns the impairment that the core itself can know of.
     pub(crate) fn impairment(&self) -> Option<Impairment> {
         match (self.disk.own, self.speed.own) {
             (Space::Full, _) => Some(Impairment::Full),
-            (_, Speed::Slow) => Some(Impairment::Slow),
             (Space::Low, _) => Some(Impairment::NearlyFull),
+            (_, Speed::Slow) => Some(Impairment::Slow),
             (Space::Enough, _) => None,
         }
     }
