@@ -9,7 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    find::{find, id, image_api_path},
+    find::{find_image_to_change, id, image_api_path},
     upload,
 };
 use crate::{
@@ -135,7 +135,7 @@ fn confirm_checksum(image: &Value, checksum: &Checksum) -> Result<(), CommandErr
 
 impl Import {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
-        let image = find(client, &self.image).await?;
+        let image = find_image_to_change(client, &self.image).await?;
         let path = image_api_path(&image);
         if let Some(file) = &self.file {
             upload::stage_file_for_import(client, &image, file).await?;

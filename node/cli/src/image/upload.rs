@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{
     data::{RetryArgs, verify_hashes},
-    find::{find, id, image_api_path},
+    find::{find_image_to_change, id, image_api_path},
     record::NewImageArgs,
     resume::ResumableSender,
     source::{UploadSource, is_stdin, open_file_or_stdin, with_store_header},
@@ -45,7 +45,7 @@ impl Upload {
 
         let mut state_file = None;
         let image = if let Some(image) = &self.image {
-            find(client, image).await?
+            find_image_to_change(client, image).await?
         } else {
             let key = self.resume_key(client);
             state_file = key.as_deref().and_then(UploadStateFile::open);
