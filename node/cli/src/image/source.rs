@@ -31,6 +31,8 @@ pub(super) struct UploadSource {
     expects_raw: bool,
     /// Whether the first read should warn if the data is compressed or an archive.
     pub(super) expects_uncompressed: bool,
+    /// Whether a read has found the end of an input of unknown size.
+    has_ended: bool,
     pub(super) hashes: Hashes,
     pub(super) bar: ProgressBar,
 }
@@ -58,6 +60,7 @@ impl UploadSource {
             size,
             expects_raw: image["disk_format"] == "raw",
             expects_uncompressed: declares_plain_disk(image),
+            has_ended: false,
             hashes: Hashes::start(image)?,
             bar: progress::byte_progress_bar(size),
         })
@@ -123,6 +126,7 @@ impl UploadSource {
         while at < range.end {
             let piece = self.read(range.end - at).await?;
             if piece.is_empty() {
+                self.has_ended = true;
                 return Ok(());
             }
             let hashed_bytes = usize::try_from(self.hashes.offset - at).unwrap_or(usize::MAX);
@@ -138,6 +142,10 @@ impl UploadSource {
             self.bar.set_position(at);
         }
         Ok(())
+    }
+
+    pub(super) fn is_read_to_end(&self) -> bool {
+        self.has_ended || self.size == Some(self.hashes.offset)
     }
 
     /// Advances the hashes to offset `to` by reading the input.

@@ -73,6 +73,13 @@ impl Upload {
                 let hint = "run the command again to resume";
                 return Err(CommandError::Failed(format!("{cause} ({hint})")));
             }
+            // Only the response may have been lost, and standard input cannot be sent again.
+            Err(TransferError::Cut(cause))
+                if source.is_read_to_end() && !is_queued(client, &path).await =>
+            {
+                let hint = "was kept, because the upload may have succeeded";
+                return Err(format!("{cause} (the image {} {hint})", id(&image)).into());
+            }
             Err(error) => Err(CommandError::from(error)),
         };
 
@@ -155,6 +162,12 @@ impl Upload {
             "{base} {path:?} {size} {changed:?} {record:?} {store:?}"
         ))
     }
+}
+
+/// Returns true if the server confirms that the image has no data.
+async fn is_queued(client: &Client, path: &str) -> bool {
+    let image = client.get(path).await;
+    image.is_ok_and(|image| image["status"] == "queued")
 }
 
 /// Returns the image that an earlier run of the command started uploading to, if it is still usable.

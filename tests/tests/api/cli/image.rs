@@ -3,6 +3,7 @@
 
 mod daily;
 mod foreign_files;
+mod lost_response;
 mod names;
 
 use std::fs;
