@@ -9,6 +9,7 @@ mod events;
 mod images;
 mod members;
 mod metadefs;
+mod rewind;
 mod tasks;
 mod uploads;
 

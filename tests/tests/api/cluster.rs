@@ -1,5 +1,6 @@
 //! Tests for clusters. This module has the shared setup, and checks that every node shows an acknowledged write.
 
+mod clocks;
 mod backup;
 mod build_identity;
 mod data_loss;
