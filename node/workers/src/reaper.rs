@@ -38,6 +38,7 @@ mod deletes;
 mod last_copy;
 mod manifests;
 mod quarantined;
+mod retained;
 mod store_scan;
 mod sweep;
 
@@ -121,8 +122,7 @@ impl Reaper {
         }
     }
 
-    /// Permanently deletes the soft-deleted images whose retention period has ended. Restoring an image changes its
-    /// version, which makes a concurrent deletion fail.
+    /// Searches for soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
         // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
         // they stay.
@@ -132,40 +132,9 @@ impl Reaper {
             return Ok(());
         }
 
-        let registry = &self.services.registry;
-        let keep = self.config.keep_deleted;
-        let until = registry.expiry_clock(keep).minus(keep);
-        loop {
-            let due = registry.read_local();
-            let due = due.pending_delete_images(until, self.config.batch)?;
-            // Delete nothing while a node has a torn write in its Raft log. The lost write may have restored one of
-            // these images.
-            if !due.is_empty() && self.collector.storage.any_node_has_torn_write().await? {
-                break;
-            }
-
-            for image in &due {
-                if !self.collector.may_remove_more() {
-                    return Ok(());
-                }
-                self.collector.step_removals += 1;
-                match registry.delete_image(image.id, Some(image.version)).await {
-                    Ok(()) => {
-                        tracing::info!(
-                            image.id = %image.id,
-                            "permanently deleted an image at the end of its retention period"
-                        )
-                    }
-                    Err(glimpse_registry::Error::Rejected(_)) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            if due.len() < self.config.batch {
-                break;
-            }
+        if self.collector.purge_retained().await? {
+            self.purges.start_pass();
         }
-
-        self.purges.start_pass();
         Ok(())
     }
 

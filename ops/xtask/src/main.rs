@@ -106,6 +106,9 @@ enum Task {
         /// Lose one node's disk at a step of an upload that writes two copies
         #[arg(long, conflicts_with = "healing")]
         disk_loss: bool,
+        /// Check retention with a wrong clock, read errors and simultaneous commands
+        #[arg(long, conflicts_with_all = ["healing", "disk_loss"])]
+        expiry: bool,
     },
     /// Run one table of measurements beside its peers
     Bench(Bench),
@@ -202,9 +205,10 @@ fn main() -> ExitCode {
             seed,
             healing,
             disk_loss,
+            expiry,
         } => Workspace::find()
             .and_then(|workspace| {
-                simulation::simulate_clusters(&workspace, seed, seeds, healing, disk_loss)
+                simulation::simulate_clusters(&workspace, seed, seeds, healing, disk_loss, expiry)
             })
             .map(|()| true),
         Task::Bench(options) => bench(&options),

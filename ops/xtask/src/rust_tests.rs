@@ -156,6 +156,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
         ("gpg-agent", "gpg-agent"),
         ("gpgv", "gpgv"),
         ("zip", "zip"),
+        ("sqlite3", "sqlite3"),
         ("xz", "xz-utils"),
         ("zstd", "zstd"),
         ("bzip2", "bzip2"),
@@ -166,6 +167,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
     ] {
         tools::ensure_program(name, package)?;
     }
+    api.env("GLIMPSE_FAKETIME", tools::ensure_faketime()?);
     command::run_tests(api.args(["--ignored", "with_tools::"]), 4, &[])
 }
 

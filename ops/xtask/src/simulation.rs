@@ -22,6 +22,10 @@ const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
+/// Number of seeds for the simulation of wrong clocks and read errors: by default, and with `--full`.
+const EXPIRY_SEEDS: (u64, u64) = (200, 2_000);
+
+const EXPIRY_TEST: &str = "nothing_expires_early_or_late";
 const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";
 const REPAIR_TEST: &str = "workers_repair_divergence_without_data_loss";
 const DISK_LOSS_TEST: &str = "acknowledged_images_survive_disk_loss";
@@ -43,7 +47,10 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         budget.select(DISK_LOSS_SEEDS),
         None,
     )?;
+    from_seeds(workspace, EXPIRY_TEST, 1, budget.select(EXPIRY_SEEDS), None)?;
     let names = [
+        "planted_expiry_bugs_are_found",
+        "same_seed_gives_same_expiries",
         "planted_cluster_bugs_are_found",
         "planted_copy_bugs_are_found",
         "planted_worker_bugs_are_found",
@@ -57,7 +64,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     others.args(["--include-ignored", "--nocapture"]);
     // Each detected bug causes a panic, so turn backtraces off.
     others.env("RUST_BACKTRACE", "0");
-    command::run_tests(&mut others, 7, &names)?;
+    command::run_tests(&mut others, names.len(), &names)?;
     Ok(Outcome::Passed)
 }
 
@@ -73,6 +80,7 @@ pub(crate) fn run_new_seeds(workspace: &Workspace, budget: Budget) -> Result<Out
         (CLUSTER_TEST, "", SEEDS),
         (REPAIR_TEST, " --healing", (24, 200)),
         (DISK_LOSS_TEST, " --disk-loss", (42, DISK_LOSS_SEEDS.1)),
+        (EXPIRY_TEST, " --expiry", EXPIRY_SEEDS),
     ] {
         let seeds = budget.select(seeds);
         let replay =
@@ -118,17 +126,19 @@ fn schedules_command(workspace: &Workspace, budget: Budget) -> Command {
 
 /// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the
 /// simulation in which stores and image records become inconsistent and are repaired. With `disk_loss`, runs the one in
-/// which a disk is lost during an upload.
+/// which a disk is lost during an upload. With `expiry`, runs the one with a wrong clock.
 pub(crate) fn simulate_clusters(
     workspace: &Workspace,
     first: u64,
     seeds: u64,
     healing: bool,
     disk_loss: bool,
+    expiry: bool,
 ) -> Result<()> {
     let test = match (healing, disk_loss) {
         (true, _) => REPAIR_TEST,
         (false, true) => DISK_LOSS_TEST,
+        (false, false) if expiry => EXPIRY_TEST,
         (false, false) => CLUSTER_TEST,
     };
     from_seeds(workspace, test, first, seeds, None)

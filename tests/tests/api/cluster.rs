@@ -1,8 +1,8 @@
 //! Tests for clusters. This module has the shared setup, and checks that every node shows an acknowledged write.
 
-mod clocks;
 mod backup;
 mod build_identity;
+mod clocks;
 mod data_loss;
 pub(crate) mod durable_uploads;
 mod erased_disks;

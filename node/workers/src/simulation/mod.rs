@@ -10,6 +10,7 @@
 
 mod clients;
 mod disk_loss;
+mod expiry;
 mod faults;
 mod final_checks;
 mod host;

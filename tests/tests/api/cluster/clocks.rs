@@ -39,7 +39,10 @@ async fn reboot(nodes: &mut [Node], offset: &str) {
 
 async fn days_ahead(node: &Node, id: &str) -> i64 {
     let created = node.client().show(id).await.expect(200).field("created_at");
-    let ahead = created.parse::<Timestamp>().unwrap().duration_since(Timestamp::now());
+    let ahead = created
+        .parse::<Timestamp>()
+        .unwrap()
+        .duration_since(Timestamp::now());
     (ahead.as_hours() + 12).div_euclid(24)
 }
 

@@ -1,0 +1,309 @@
+//! One simulated node, and the state machine and disks that the nodes share.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::{pending, ready},
+    io,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use axum::{
+    body::Body,
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_cluster::Peer;
+use glimpse_config::WorkersConfig;
+use glimpse_data::{
+    copies::policy::CopyPolicy,
+    holds,
+    manifests::ManifestError,
+    peers::peer_server::serve_store,
+    stores::{
+        clustered::{self, ClusteredFileStore, Peers},
+        named::Stores,
+    },
+    testing::named_store,
+};
+use glimpse_host::metrics::Metrics;
+use glimpse_registry::{
+    Registry,
+    clock::TrustedClock,
+    command::Envelope,
+    encode_command,
+    home::Home,
+    image::Image,
+    outcome::Outcome,
+    store::{Remember, Store as Tables},
+    task::STAGING,
+    testing::single_node_config,
+};
+use glimpse_replication::{
+    Clock, Committed, LogIndex, StateMachine as _, Status, Unavailable,
+    testing::{Random, SimDisk},
+};
+use glimpse_store::{Store, StoreError};
+use http::Request;
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use tokio::time::{Instant, sleep};
+
+use super::disk::Disk;
+use crate::{
+    copies::{
+        machine::chunk_digest,
+        storage_context::{Machine, StorageContext},
+    },
+    framework::singleton_lease::DeploymentKind,
+    reaper::{Collector, SweepScope},
+    simulation::{host::TIMEOUT, workers::known_peers},
+    snapshotter::retention::Retention,
+};
+
+pub(super) const STORE: &str = "local";
+pub(super) const DAY: Duration = Duration::from_hours(24);
+pub(super) const KEEP_DELETED: Duration = Duration::from_hours(47);
+pub(super) const HOLD_TTL: Duration = Duration::from_hours(71);
+pub(super) const QUARANTINE: Duration = Duration::from_hours(25);
+
+/// The true time at the start of a run, in seconds since the Unix epoch.
+const START: u64 = 1_800_000_000;
+
+/// A machine's clocks.
+pub(super) struct SimClock {
+    start: Instant,
+    /// The error of the wall clock, in seconds.
+    pub(super) error: Mutex<i64>,
+}
+
+impl Clock for SimClock {
+    fn monotonic(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    fn wall(&self) -> Duration {
+        Duration::from_secs(START.saturating_add_signed(*self.error.lock())) + self.monotonic()
+    }
+}
+
+/// What survives the restart of a node. Disks and clocks are indexed by Raft ID.
+pub(super) struct Site {
+    tables: Mutex<Tables>,
+    random: Mutex<Random>,
+    metrics: Arc<Metrics>,
+    pub(super) disks: BTreeMap<u64, Disk>,
+    pub(super) clocks: BTreeMap<u64, Arc<SimClock>>,
+}
+
+impl Site {
+    pub(super) fn new(seed: u64, nodes: u64) -> Self {
+        let tables = Tables::open_on(&SimDisk::default(), "tables", 16 << 20, Remember::STANDARD);
+        let clock = || SimClock {
+            start: Instant::now(),
+            error: Mutex::new(0),
+        };
+        Self {
+            tables: Mutex::new(tables.unwrap()),
+            random: Mutex::new(Random::new(seed)),
+            metrics: Arc::default(),
+            disks: (1..=nodes).map(|id| (id, Disk::default())).collect(),
+            clocks: (1..=nodes).map(|id| (id, Arc::new(clock()))).collect(),
+        }
+    }
+
+    pub(super) fn below(&self, limit: u64) -> u64 {
+        self.random.lock().below(limit)
+    }
+
+    pub(super) fn one_in(&self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    pub(super) fn pick<'a, T>(&self, all: &'a [T]) -> &'a T {
+        &all[self.below(all.len() as u64) as usize]
+    }
+
+    /// Waits briefly, so that simultaneous commands interleave differently in each run.
+    pub(super) async fn delay(&self) {
+        sleep(Duration::from_millis(self.below(20))).await;
+    }
+}
+
+#[async_trait]
+impl Home for Site {
+    async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
+        self.delay().await;
+        let mut tables = self.tables.lock();
+        let entry = Committed {
+            index: tables.applied_index() + 1,
+            command: encode_command(&envelope)?.into(),
+        };
+        Ok(tables.apply(&[entry])?.remove(0))
+    }
+
+    async fn read_index(&self) -> Result<LogIndex, Unavailable> {
+        Ok(self.tables.lock().applied_index())
+    }
+
+    fn status(&self) -> Status {
+        Status::default()
+    }
+
+    async fn stop(&self) -> glimpse_registry::Result<()> {
+        Ok(())
+    }
+
+    async fn faulted(&self) -> String {
+        pending().await
+    }
+}
+
+/// One process of a node.
+pub(super) struct Node {
+    pub(super) id: u64,
+    pub(super) clock: Arc<TrustedClock>,
+    pub(super) storage: Arc<StorageContext>,
+    pub(super) retention: Retention,
+    collector: Collector,
+}
+
+impl Node {
+    pub(super) fn start(site: &Arc<Site>, id: u64) -> Self {
+        let clock = Arc::new(TrustedClock::new(site.clocks[&id].clone(), false));
+        let mut settings = single_node_config(PathBuf::new(), DAY, site.below(u64::MAX).into());
+        settings.replication.raft_id = id;
+        let reader = site.tables.lock().reader();
+        let registry = Registry::from_backend(site.clone(), reader, &settings, clock.clone())
+            .with_trusted_clock(Arc::clone(&clock));
+        let links = Links {
+            site: Arc::clone(site),
+            registry: registry.clone(),
+        };
+
+        let mut store = named_store(STORE, Arc::new(site.disks[&id].clone()));
+        let mut deployment = DeploymentKind::Standalone;
+        if site.disks.len() > 1 {
+            let peers = Arc::new(links.clone());
+            let all = Arc::new(ClusteredFileStore::new(
+                STORE,
+                store.store,
+                peers,
+                None,
+                TIMEOUT,
+            ));
+            store.store = all.clone();
+            store.elsewhere = Some(all);
+            deployment = DeploymentKind::Cluster;
+        }
+
+        let mut config = WorkersConfig::default();
+        config.reaper.keep_deleted = KEEP_DELETED;
+        config.reaper.orphan_quarantine = QUARANTINE;
+        let storage = Arc::new(StorageContext {
+            registry,
+            node: store.elsewhere.is_some().then(|| id.to_string()),
+            stores: Stores {
+                by_name: [(STORE.to_owned(), store)].into(),
+                default: STORE.to_owned(),
+            },
+            staging: named_store(STAGING, Arc::new(Disk::default())),
+            config,
+            zone: String::new(),
+            placement: CopyPolicy::default(),
+            deployment,
+            upload_lease: DAY,
+            hold_ttl: HOLD_TTL,
+            counters: Default::default(),
+            metrics: Arc::clone(&site.metrics),
+            worker_state: Arc::default(),
+            machine: Box::new(links),
+        });
+        Self {
+            id,
+            clock,
+            retention: Retention::default(),
+            collector: Collector::for_all_stores(&storage).remove(0),
+            storage,
+        }
+    }
+
+    /// Makes one pass of the reaper, and returns true if this node holds its lease. A later pass retries what fails.
+    pub(super) async fn reap(&mut self) -> bool {
+        let (collector, registry) = (&mut self.collector, &self.storage.registry);
+        collector.take_removal_progress();
+        drop(collector.sweep_orphans(SweepScope::PerNode).await);
+        if !collector.lease.acquire_or_renew(registry).await.unwrap() {
+            return false;
+        }
+        collector.purge_retained().await.unwrap();
+        drop(collector.process_deletes().await);
+        drop(collector.sweep_orphans(SweepScope::Shared).await);
+        holds::forget_expired(registry, HOLD_TTL).await.unwrap();
+        true
+    }
+}
+
+/// A node's access to its peers and its machine.
+#[derive(Clone)]
+struct Links {
+    site: Arc<Site>,
+    registry: Registry,
+}
+
+#[async_trait]
+impl Peers for Links {
+    fn name(&self) -> String {
+        self.registry.node().to_string()
+    }
+
+    fn peers(&self, first: Option<&str>) -> Vec<Peer> {
+        known_peers(&self.registry, first)
+    }
+
+    fn is_reachable(&self, _: &Peer) -> bool {
+        true
+    }
+
+    async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
+        self.site.delay().await;
+        let (request, _) = request.into_parts();
+        let path = Vec::from_iter(request.uri.path().split('/'));
+        let object = percent_decode_str(path[3]).decode_utf8_lossy();
+        let store = named_store(STORE, Arc::new(self.site.disks[&node].clone()));
+        let response = serve_store(&store, path[1], &object, &request).await;
+        Ok(response.unwrap_or_else(|error| clustered::error_to_status(&error).into_response()))
+    }
+}
+
+/// The machine has no manifests, cache or spool.
+#[async_trait]
+impl Machine for Links {
+    fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
+        Box::pin(ready(Ok(chunk_digest(&chunk))))
+    }
+
+    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, ManifestError> {
+        Err(ManifestError::Missing)
+    }
+
+    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
+        None
+    }
+
+    async fn cached_chunk(&self, _: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
+        None
+    }
+
+    async fn disks(&self, _: &str) -> BTreeSet<String> {
+        [self.registry.node().to_string()].into()
+    }
+
+    async fn spool(&self, _: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
+        Ok(None)
+    }
+}
