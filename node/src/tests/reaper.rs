@@ -380,3 +380,26 @@ async fn shutdown_aborts_hung_removal_and_keeps_it_queued() {
     assert!(!workers.stop_by(tokio::time::Instant::now()).await);
     assert_eq!((node.store_files().len(), node.queued_deletes()), (1, 1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upload_survives_future_timestamp_of_another_node() {
+    let rig = TestNode::new();
+    let id = rig.image().await;
+    let begin = Command::BeginUpload {
+        id,
+        upload: UploadId(1),
+        node: 2,
+        incarnation: 99,
+        store: "local".to_owned(),
+        reserve: 4,
+        quota: None,
+        lease_until: rig.app.registry.clock().plus(Duration::from_secs(3600)),
+    };
+    rig.app.registry.propose(begin).await.unwrap();
+    rig.jump.store(24 * 3600, Ordering::SeqCst);
+    rig.image().await;
+    rig.jump.store(0, Ordering::SeqCst);
+
+    rig.reaper().step().await.unwrap();
+    assert_eq!(rig.status(id).await, Some(Status::Saving));
+}
