@@ -5,6 +5,7 @@
 //! The listener is separate from the API and binds to loopback by default. It has its own connections, so it keeps
 //! responding while the API is at its limits or draining.
 
+mod catalog;
 mod clock;
 pub(crate) mod cluster;
 mod console;

@@ -69,6 +69,14 @@ groups:
           summary: The node {{ $labels.instance }} found a damaged write at the end of its Raft log.
           runbook: docs/runbooks.md#glimpsetornwrite
 
+      - alert: GlimpseCatalogOverdue
+        expr: catalog_sync_age_seconds{job="glimpse-node"} > 8 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The node {{ $labels.instance }} has seen no successful sync of a catalog entry for 8 days.
+          runbook: docs/runbooks.md#glimpsecatalogoverdue
+
       - alert: GlimpseSnapshotOverdue
         expr: snapshot_age_seconds{job="glimpse-node"} > 25 * 3600
         for: 10m

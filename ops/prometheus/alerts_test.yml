@@ -87,6 +87,16 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: GlimpseCatalogOverdue
+    interval: 1m
+    input_series:
+      - {series: 'catalog_sync_age_seconds{job="glimpse-node", instance="bad"}', values: 700000x120}
+      - {series: 'catalog_sync_age_seconds{job="glimpse-node", instance="good"}', values: 604800x120}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="GlimpseCatalogOverdue", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: GlimpseSnapshotOverdue
     interval: 1m
     input_series:

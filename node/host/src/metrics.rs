@@ -225,6 +225,9 @@ metrics! {
     pub registry_torn_writes: Gauge = "registry_torn_writes",
         "Torn or corrupt writes found at the end of the Raft log whose saved files an operator has not yet removed. \
          See the warnings in /status";
+    #[doc(hidden)]
+    pub catalog_sync_age: Gauge = "catalog_sync_age_seconds",
+        "Longest time for which an entry of the image catalog has had no successful sync, or 0 without a catalog";
     pub snapshot_age: Gauge = "snapshot_age_seconds",
         "Age of the newest scheduled snapshot that this node has verified. It is 0 if no snapshots are scheduled, and \
          the time since the Unix epoch if there is none yet";

@@ -9,6 +9,8 @@ pub mod batch;
 pub mod blocks;
 pub mod boot_set;
 #[doc(hidden)]
+pub mod catalog;
+#[doc(hidden)]
 pub mod checksum;
 pub mod chunk_use;
 pub mod delta;

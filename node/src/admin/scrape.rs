@@ -114,6 +114,10 @@ impl MetricsSource for App {
             .cluster_certificate_expiry
             .set(expiry.unwrap_or(0).cast_signed());
 
+        if let Ok(seconds) = super::catalog::longest_sync_age(&self.registry) {
+            metrics.catalog_sync_age.set(seconds);
+        }
+
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
         update_store_metrics(metrics, &self.stores);

@@ -93,7 +93,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tools",
         description: "the unit and API tests that run git, gpg, curl, zip and qemu-img",
         kind: Kind::Tools,
-        seconds: 240,
+        seconds: 540,
         setup_seconds: 30,
         run: rust_tests::with_tools,
     },

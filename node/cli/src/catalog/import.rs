@@ -15,12 +15,14 @@ use tokio::time::timeout;
 
 use super::{
     file::Entry,
-    upstream::{Build, url_without_secrets},
-    versions::{CHECKSUM, ENTRY, TAG, delete_image_if_unchanged, list_unpublished_images},
+    format::{CONVERSION_SETTINGS, HEAD_BYTES, find_wrong_format, format_to_import},
+    records::delete_image_if_unchanged,
+    upstream::{Build, fetch_start, url_without_secrets},
+    versions::{CHECKSUM, ENTRY, candidate_record, is_candidate, list_unpublished_images},
 };
 use crate::{
     image::{find::image_api_path, id, request_import},
-    json::text,
+    json::{items, text},
     output::{CommandError, append_cause},
     progress::{WaitNotice, poll_until_done},
     task::fetch_image_tasks,
@@ -28,72 +30,150 @@ use crate::{
 
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// Returns an active, verified candidate with the build's data. A candidate that fails is removed.
-pub(super) async fn import_and_verify_build(
-    client: &Client,
-    entry: &Entry,
-    build: &Build,
-) -> Result<Value, CommandError> {
-    // The new record also tells which project this client acts for, whatever kind of login it has.
-    let record = build_unpublished_image_record(entry, build);
-    let mut candidate = client
-        .change(Method::POST, "/v2/images", Some(&record))
-        .await?;
-    let candidates = list_unpublished_images(client, &entry.name, &candidate["owner"]).await?;
-    let interrupted = candidates.into_iter().find(|image| {
-        image[CHECKSUM] == build.checksum.digest
-            && matches!(text(&image["status"]), "importing" | "active")
-    });
-    if let Some(interrupted) = interrupted {
-        delete_image_if_unchanged(client, &candidate).await?;
-        candidate = interrupted;
-    }
-    let imported = import_and_verify_data(client, &candidate, build).await;
-    if imported.is_err() {
-        // If this fails too, a later run finds the candidate.
-        drop(delete_image_if_unchanged(client, &candidate).await);
-    }
-    imported
+/// An import that has passed the checks that need no download.
+pub(super) struct Import<'a> {
+    client: &'a Client,
+    entry: &'a Entry,
+    build: &'a Build,
+    /// The format to declare. If it is not the entry's, the server has to convert the file.
+    pub(super) format: &'a str,
 }
 
-fn build_unpublished_image_record(entry: &Entry, build: &Build) -> Value {
-    let mut record = json!({
-        "name": format!("{} (unpublished)", entry.name),
-        "visibility": "private",
-        "os_hidden": true,
-        "tags": [TAG],
-        "disk_format": entry.disk_format,
-        "container_format": "bare",
-        "min_ram": entry.min_ram,
-        "image_source": url_without_secrets(&build.url),
-        ENTRY: entry.name,
-        CHECKSUM: build.checksum.digest,
-    });
-    for (key, value) in &entry.properties {
-        record[key] = value.as_str().into();
+impl<'a> Import<'a> {
+    pub(super) async fn prepare(
+        client: &'a Client,
+        entry: &'a Entry,
+        build: &'a Build,
+        is_dry_run: bool,
+    ) -> Result<Self, CommandError> {
+        let head = match fetch_start(&build.url, HEAD_BYTES).await {
+            Err(error) if is_dry_run => return Err(error),
+            // The server may reach a host that this machine cannot.
+            head => head.unwrap_or_default(),
+        };
+        let format = format_to_import(entry, &head)?;
+
+        if is_dry_run {
+            let info = client.get("/v2/info/import").await?;
+            if !items(&info["import-methods"]["value"]).any(|method| method == "web-download") {
+                return Err("the server does not offer the import method web-download".into());
+            }
+        }
+        Ok(Self {
+            client,
+            entry,
+            build,
+            format,
+        })
     }
-    record
+
+    /// Returns an active, verified candidate that is in all stores of `previous`. A candidate that fails is removed.
+    pub(super) async fn run(&self, previous: Option<&Value>) -> Result<Value, CommandError> {
+        let client = self.client;
+        // The new record also tells which project this client acts for, whatever kind of login it has.
+        let mut candidate = client
+            .change(Method::POST, "/v2/images", Some(&self.record()))
+            .await?;
+        let candidates =
+            list_unpublished_images(client, &self.entry.name, &candidate["owner"]).await?;
+        let interrupted = candidates.into_iter().find(|image| {
+            image[CHECKSUM] == self.build.checksum.digest
+                && matches!(text(&image["status"]), "importing" | "active")
+        });
+        if let Some(interrupted) = interrupted {
+            delete_image_if_unchanged(client, &candidate).await?;
+            candidate = interrupted;
+        }
+
+        let imported = self.import_and_verify(&candidate, previous).await;
+        if imported.is_err() {
+            discard_candidate(client, &candidate).await;
+        }
+        imported
+    }
+
+    fn record(&self) -> Value {
+        let mut record = candidate_record(&self.entry.name);
+        record["disk_format"] = self.format.into();
+        record["container_format"] = "bare".into();
+        record["image_source"] = url_without_secrets(&self.build.url).into();
+        record[CHECKSUM] = self.build.checksum.digest.as_str().into();
+        for (key, value) in &self.entry.properties {
+            record[key] = value.as_str().into();
+        }
+        record
+    }
+
+    async fn import_and_verify(
+        &self,
+        candidate: &Value,
+        previous: Option<&Value>,
+    ) -> Result<Value, CommandError> {
+        let Self {
+            client,
+            entry,
+            build,
+            ..
+        } = *self;
+        if candidate["status"] == "queued" {
+            let method = json!({"name": "web-download", "uri": build.url.as_str(), "checksum": build.checksum.digest});
+            let mut body = json!({"method": method});
+            let stores = choose_stores(client, previous).await?;
+            if stores.len() > 1 {
+                body["stores"] = stores.into();
+            }
+            request_import(client, candidate, &body).await?;
+        }
+
+        let hours = IMPORT_TIMEOUT.as_secs() / 3600;
+        let image = timeout(IMPORT_TIMEOUT, wait_until_image_active(client, candidate))
+            .await
+            .map_err(|_| format!("the import did not finish in {hours} hours"))?
+            .map_err(|error| self.explain_failure(error))?;
+
+        if !image_data_matches_checksum(client, &image, &build.checksum).await? {
+            let cause = "the stored data does not match the checksum: the download is wrong, or the server has \
+                converted or decompressed it without verifying it";
+            return Err(cause.into());
+        }
+        match find_wrong_format(client, entry, &image).await? {
+            Some(problem) => Err(problem.into()),
+            None => Ok(image),
+        }
+    }
+
+    /// Adds the remedy if the server has found a qcow2 disk in a compressed file that was declared as raw.
+    fn explain_failure(&self, error: CommandError) -> CommandError {
+        if self.format != "raw" || !error.to_string().contains(" qcow2") {
+            return error;
+        }
+        format!("{error}; set disk_format = \"qcow2\". The image still becomes raw if there is {CONVERSION_SETTINGS}").into()
+    }
 }
 
-async fn import_and_verify_data(
+/// Deletes a candidate, unless another run has published it. If this fails, a later run finds the candidate.
+pub(super) async fn discard_candidate(client: &Client, candidate: &Value) {
+    if let Ok(Some(latest)) = client.find(&image_api_path(candidate)).await
+        && is_candidate(&latest)
+    {
+        drop(delete_image_if_unchanged(client, &latest).await);
+    }
+}
+
+/// Returns the default store, and the writable stores that have a copy of `previous`.
+async fn choose_stores(
     client: &Client,
-    candidate: &Value,
-    build: &Build,
-) -> Result<Value, CommandError> {
-    if candidate["status"] == "queued" {
-        let method = json!({"name": "web-download", "uri": build.url.as_str(), "checksum": build.checksum.digest});
-        request_import(client, candidate, &json!({"method": method})).await?;
-    }
-    let hours = IMPORT_TIMEOUT.as_secs() / 3600;
-    let image = timeout(IMPORT_TIMEOUT, wait_until_image_active(client, candidate))
-        .await
-        .map_err(|_| format!("the import did not finish in {hours} hours"))??;
-    if !image_data_matches_checksum(client, &image, &build.checksum).await? {
-        let cause = "the stored data does not match the checksum: the download is wrong, or the server has converted \
-            or decompressed it without verifying it";
-        return Err(cause.into());
-    }
-    Ok(image)
+    previous: Option<&Value>,
+) -> Result<Vec<String>, CommandError> {
+    let Some(used) = previous.and_then(|image| image["stores"].as_str()) else {
+        return Ok(Vec::new());
+    };
+    let info = client.find("/v2/info/stores").await?.unwrap_or_default();
+    let chosen = items(&info["stores"]).filter(|store| {
+        let is_used = used.split(',').any(|name| store["id"] == name);
+        store["default"] == "true" || (is_used && store["read-only"] != "true")
+    });
+    Ok(chosen.map(|store| text(&store["id"]).to_owned()).collect())
 }
 
 async fn wait_until_image_active(
@@ -123,7 +203,7 @@ async fn wait_until_image_active(
 
 /// Returns whether the image's data has the checksum. A successful import does not prove that, because Glance and older
 /// nodes ignore the expected checksum. If the record has no proof either, the data is read back.
-async fn image_data_matches_checksum(
+pub(super) async fn image_data_matches_checksum(
     client: &Client,
     image: &Value,
     checksum: &Checksum,

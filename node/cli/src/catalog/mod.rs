@@ -1,14 +1,22 @@
 //! `glimpse catalog`: keeps public images current with the files that their distributions publish.
 //!
-//! The command has no state of its own. The image records carry all of it (`versions.rs`), so any run on any machine
+//! The command has no local state. The server holds all of it (`versions.rs`, `history.rs`), so any run on any machine
 //! completes the work of one that was interrupted.
 
+mod adopt;
+mod builds;
 mod checksums;
 mod file;
+mod format;
+mod history;
 mod import;
 mod mirror;
 mod nova;
 mod prune;
+mod publish;
+mod records;
+mod rotation;
+mod settings;
 mod signature;
 mod sync;
 mod upstream;
@@ -21,7 +29,7 @@ use glimpse_client::Client;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::{file::Catalog, nova::Clouds};
+use self::{file::Catalog, history::History, nova::Clouds};
 use crate::{
     client::ServerOptions,
     json::text,
@@ -87,11 +95,21 @@ enum CatalogTask {
         /// them
         #[arg(long)]
         prune: bool,
+        /// Take over an existing public image of the same name under its ID, if its hash shows that it is the build
+        #[arg(long)]
+        adopt: bool,
     },
     /// Publish the previous version of an image again, and never import the current build again
     #[command(after_help = "Example:\n  glimpse catalog rollback \"Ubuntu 24.04\"")]
     Rollback {
         /// Name of the image in the catalog file
+        name: String,
+    },
+    /// Delete the history of an image that you no longer follow, so that it is not reported as overdue. Its versions
+    /// stay
+    #[command(after_help = "Example:\n  glimpse catalog forget \"Ubuntu 22.04\"")]
+    Forget {
+        /// Name that the image had in the catalog file
         name: String,
     },
 }
@@ -112,18 +130,16 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
             file,
             dry_run,
             prune,
+            adopt,
         } => {
             let catalog = Catalog::load(file)?;
             let clouds = Clouds::load(server, &catalog.other_clouds)?;
             server.with_client(async |client| {
                 let mut run = CatalogRun::new(client, *dry_run);
+                run.may_adopt = *adopt;
                 for entry in &catalog.entries {
                     if let Err(error) = run.sync(entry, &clouds, *prune).await {
-                        run.add_report_line(
-                            &json!({"name": entry.name}),
-                            FAILED,
-                            &error.to_string(),
-                        );
+                        run.add_failure(&entry.name, &error.to_string());
                     }
                 }
                 Ok(run.print_report(output))
@@ -134,11 +150,18 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
             run.roll_back(name).await?;
             Ok(run.print_report(output))
         }),
+        CatalogTask::Forget { name } => server.with_client(async |client| {
+            History::delete(client, name).await?;
+            let mut run = CatalogRun::new(client, false);
+            run.add_report_line(&json!({"name": name}), "forget", "its history is deleted");
+            Ok(run.print_report(output))
+        }),
     }
 }
 
 /// The action that makes the exit code 1.
 const FAILED: &str = "failed";
+const CONCURRENT_RUN: &str = "another client has changed this entry; run the command again";
 
 #[derive(Serialize)]
 struct ReportLine {
@@ -152,6 +175,7 @@ struct ReportLine {
 struct CatalogRun<'a> {
     client: &'a Client,
     is_dry_run: bool,
+    may_adopt: bool,
     lines: Vec<ReportLine>,
 }
 
@@ -160,6 +184,7 @@ impl<'a> CatalogRun<'a> {
         Self {
             client,
             is_dry_run,
+            may_adopt: false,
             lines: Vec::new(),
         }
     }
@@ -171,6 +196,10 @@ impl<'a> CatalogRun<'a> {
             action,
             detail: detail.to_owned(),
         });
+    }
+
+    fn add_failure(&mut self, name: &str, cause: &str) {
+        self.add_report_line(&json!({"name": name}), FAILED, cause);
     }
 
     fn print_report(&self, output: Output) -> ExitCode {

@@ -48,10 +48,15 @@ impl Clouds {
 
 async fn any_server_uses_image(nova: &Client, image: &str) -> Result<bool, CommandError> {
     require_nova_cells_up(nova).await?;
-    let path = format!("/servers?all_tenants=1&limit=1&image={image}");
-    let servers = fetch_nova_list(nova, &path, "servers").await?;
+    // The usual list omits soft-deleted servers, which their owners can still restore.
+    for filter in ["", "&deleted=true&status=SOFT_DELETED"] {
+        let path = format!("/servers?all_tenants=1&limit=1&image={image}{filter}");
+        if !fetch_nova_list(nova, &path, "servers").await?.is_empty() {
+            return Ok(true);
+        }
+    }
     require_nova_cells_up(nova).await?;
-    Ok(!servers.is_empty())
+    Ok(false)
 }
 
 /// Fails if a cell is down, because a filtered list of servers silently omits such cells. The list of services always

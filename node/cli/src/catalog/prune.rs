@@ -1,5 +1,7 @@
 //! Decides which old images may be deleted. Whatever is unknown or unreadable keeps an image.
 
+use std::time::Duration;
+
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::Value;
 
@@ -7,12 +9,15 @@ use super::{
     CatalogRun, FAILED,
     file::{Entry, parse_date, parse_last_n_count},
     nova::Clouds,
-    versions::{HIDDEN_AT, Versions, delete_image_if_unchanged, list_unpublished_images},
+    records::delete_image_if_unchanged,
+    versions::{HIDDEN_AT, Versions, list_unpublished_images},
 };
 use crate::{image::id, json::text, output::CommandError};
 
 /// How long a version stays hidden before it may be deleted. Nova does not know of IDs in templates and scripts.
 const MIN_HIDDEN_DAYS: i64 = 30;
+/// The time between the two rounds of questions to Nova.
+const RECHECK_DELAY: Duration = Duration::from_secs(2);
 
 impl CatalogRun<'_> {
     /// Reports the versions past `keep` and the candidates of interrupted runs, and deletes those that may go.
@@ -24,10 +29,13 @@ impl CatalogRun<'_> {
         may_delete: bool,
     ) -> Result<(), CommandError> {
         let subject = format!("past keep = {}", entry.keep);
+        // One clock that is ahead must not end a waiting period.
+        let now = Timestamp::now().min(versions.history.server_time());
         let mut newer = 0;
         for image in &versions.published {
-            if newer >= entry.keep {
-                match reason_to_keep_old_image(image, newer, Timestamp::now()) {
+            if newer >= entry.keep && image["visibility"] == "public" && versions.is_retired(image)
+            {
+                match reason_to_keep_old_image(image, newer, now) {
                     Some(reason) => {
                         self.add_report_line(image, "keep", &format!("{subject}, but {reason}"))
                     }
@@ -37,9 +45,10 @@ impl CatalogRun<'_> {
                     }
                 }
             }
-            // A build that was rolled back does not push out a good one.
-            newer += u32::from(!versions.is_rolled_back(image));
+            // A build that was withdrawn does not push out a good one.
+            newer += u32::from(versions.is_usable(image));
         }
+
         let Some(current) = versions.current() else {
             return Ok(());
         };
@@ -62,7 +71,14 @@ impl CatalogRun<'_> {
         clouds: &Clouds,
         may_delete: bool,
     ) {
-        let (action, reason) = match clouds.find_region_using_image(id(image)).await {
+        let mut region = clouds.find_region_using_image(id(image)).await;
+        // Nova returns an empty list if the query fails in a cell, so one such answer is no proof.
+        if may_delete && matches!(region, Ok(None)) {
+            tokio::time::sleep(RECHECK_DELAY).await;
+            region = clouds.find_region_using_image(id(image)).await;
+        }
+
+        let (action, reason) = match region {
             Ok(None) if may_delete => {
                 return self
                     .delete_image(image, &format!("{subject}, and no server uses it"))

@@ -1,295 +1,267 @@
-//! Replaces the current version of an entry with a new build, or with the previous version.
+//! Decides what to do about the build that upstream offers for an entry.
 //!
-//! The API cannot change two images at once. But openstacksdk and `glimpse image` look for a name among the hidden
-//! images if no visible one has it, so they find exactly one image after each of these steps:
-//!
-//! 1. The new version becomes public and gets the name, but stays hidden. The name finds the old version.
-//! 2. The old version is renamed and hidden. The name finds the new version.
-//! 3. The new version becomes visible.
-//!
-//! Each run first completes a rotation that was interrupted.
+//! A build that is in the history is not imported again, so whatever the operator has done to its image lasts. Any
+//! other build is imported unless it is older than the current one.
 
-use glimpse_client::escape;
+use std::cmp::Ordering;
+
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
-    CatalogRun,
+    CONCURRENT_RUN, CatalogRun, FAILED,
+    builds::KnownBuild,
     file::Entry,
-    import::import_and_verify_build,
+    format::{find_wrong_format, find_wrong_label},
     nova::Clouds,
+    settings::{IDENTITY, changed_settings},
     upstream::Build,
-    versions::{CHECKSUM, HIDDEN_AT, PENDING, SIGNED_AT, Versions, patch_image_if_unchanged},
+    versions::{SIGNED_AT, Versions},
 };
-use crate::{
-    image::id,
-    json::{text, u64_or_zero},
-    output::CommandError,
-};
+use crate::{image::id, json::text, output::CommandError};
+
+enum Decision {
+    /// The build is the current version.
+    Current,
+    /// The build must not become the current version, for this reason.
+    Skip(&'static str),
+    /// The build's image was deleted, deactivated or given another visibility.
+    Withdrawn,
+    /// This version has the build, and becomes the current one again.
+    Restore(Value),
+    Import,
+}
 
 impl CatalogRun<'_> {
+    /// Syncs one entry, and records the result in its history.
     pub(super) async fn sync(
         &mut self,
         entry: &Entry,
         clouds: &Clouds,
         may_delete: bool,
     ) -> Result<(), CommandError> {
-        let mut versions = Versions::load(self.client, &entry.name).await?;
-        self.repair_version_visibility(&mut versions).await?;
-        let build = Build::fetch_newest(entry).await?;
-        if let Err(error) = self
-            .publish_build_if_new(entry, &build, &mut versions)
-            .await
-        {
-            // Upstream may have replaced the file after its checksum was read.
-            match Build::fetch_newest(entry).await {
-                Ok(newer) if newer.checksum != build.checksum => {
-                    self.publish_build_if_new(entry, &newer, &mut versions)
-                        .await?
-                }
-                Ok(_) | Err(_) => return Err(error),
-            }
+        let first_line = self.lines.len();
+        let mut versions = Versions::load(self.client, &entry.name, self.is_dry_run).await?;
+        let followed = self.follow_upstream(entry, &mut versions).await;
+        if let Err(error) = &followed {
+            self.add_failure(&entry.name, &error.to_string());
         }
-        self.prune(entry, &versions, clouds, may_delete).await
-    }
 
-    pub(super) async fn roll_back(&mut self, name: &str) -> Result<(), CommandError> {
-        let mut versions = Versions::load(self.client, name).await?;
-        if let Some(image) = versions.current().cloned()
-            && image[PENDING].is_string()
-        {
-            self.show_only_current_version(&mut versions).await?;
-            // Repeating an interrupted rollback must not go back a second version.
-            if image[PENDING] == "restore" {
-                self.add_report_line(
-                    &image,
-                    "restore",
-                    &format!("build {}", build_date_of_image(&image)),
-                );
-                return Ok(());
-            }
+        // The settings apply even while the mirror is down.
+        let mut result = self
+            .apply_settings(entry, &mut versions, followed.as_ref().ok())
+            .await;
+        if followed.is_ok() && result.is_ok() {
+            result = self.prune(entry, &versions, clouds, may_delete).await;
         }
-        let current = versions
-            .current()
-            .ok_or_else(|| format!("the catalog has no image {name}"))?;
-        let digest = text(&current[CHECKSUM]).to_owned();
-        versions.skipped.insert(digest);
-        let previous = versions
-            .published
+        if let Err(error) = result {
+            self.add_failure(&entry.name, &error.to_string());
+        }
+
+        let failure = self
+            .lines
             .iter()
-            .find(|image| !versions.is_rolled_back(image) && image["status"] == "active")
-            .cloned()
-            .ok_or_else(|| format!("{name} has no earlier active version"))?;
-        self.republish_old_version(&previous, &mut versions).await
-    }
-
-    /// Makes the current version the only visible one.
-    async fn repair_version_visibility(
-        &mut self,
-        versions: &mut Versions,
-    ) -> Result<(), CommandError> {
-        match versions.current().cloned() {
-            // The version that replaced this one has been deleted.
-            Some(image)
-                if image["os_hidden"] == true
-                    && image["name"] != versions.name
-                    && image["status"] == "active" =>
-            {
-                self.republish_old_version(&image, versions).await
-            }
-            Some(_) | None => self.show_only_current_version(versions).await,
+            .skip(first_line)
+            .find(|line| line.action == FAILED);
+        versions
+            .history
+            .set_result(failure.map(|line| line.detail.as_str()));
+        match versions.history.save(self.client).await {
+            // A second failure usually has the same cause, and a concurrent run records its own result.
+            Err(error) if failure.is_none() && error.to_string() != CONCURRENT_RUN => Err(error),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    async fn republish_old_version(
+    /// Makes the right version the current one, and returns the build that upstream offers.
+    async fn follow_upstream(
         &mut self,
-        image: &Value,
+        entry: &Entry,
         versions: &mut Versions,
-    ) -> Result<(), CommandError> {
-        let image = self
-            .update_image_fields(image, &versions.fields_to_publish("restore"))
-            .await?;
-        self.add_report_line(
-            &image,
-            "restore",
-            &format!("build {}", build_date_of_image(&image)),
-        );
-        versions.published.retain(|other| id(other) != id(&image));
-        versions.published.insert(0, image);
-        self.show_only_current_version(versions).await
+    ) -> Result<Build, CommandError> {
+        self.repair(entry, versions).await?;
+        let build = Build::fetch_newest(entry).await?;
+        let Err(error) = self.handle_build(entry, &build, versions).await else {
+            return Ok(build);
+        };
+
+        // Upstream may have replaced the file after its checksum was read.
+        match Build::fetch_newest(entry).await {
+            Ok(newer) if newer.checksum != build.checksum => {
+                self.handle_build(entry, &newer, versions).await?;
+                Ok(newer)
+            }
+            Ok(_) | Err(_) => Err(error),
+        }
     }
 
-    /// Imports and publishes the build, unless it is already known.
-    async fn publish_build_if_new(
+    async fn handle_build(
         &mut self,
         entry: &Entry,
         build: &Build,
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
-        if let Some(current) = versions.current()
-            && let Some(reason) = reason_to_keep_current_version(current, build, versions)?
-        {
-            if current["status"] != "active" || current["os_hidden"] == true {
-                return Err(
-                    "the current version is deactivated or hidden; undo that, or roll back".into(),
-                );
+        let mut wrong_format = None;
+        let mut unreadable = None;
+        if let Some(current) = versions.current().filter(|image| is_available(image)) {
+            match find_wrong_format(self.client, entry, current).await {
+                Ok(problem) => wrong_format = problem,
+                // That must not prevent a new build from replacing it.
+                Err(error) => unreadable = Some(error.to_string()),
             }
-            self.add_report_line(current, "current", &reason);
+        }
+
+        let is_published = match decide(entry, build, versions)? {
+            Decision::Import => self.publish_build(entry, build, versions).await?,
+            Decision::Current if wrong_format.is_some() => {
+                self.publish_build(entry, build, versions).await?
+            }
+            Decision::Withdrawn => self.adopt_build(entry, build, versions).await?,
+            Decision::Current | Decision::Skip(_) | Decision::Restore(_) => false,
+        };
+        if is_published {
             return Ok(());
         }
 
-        self.reject_conflicting_public_images(entry, versions)
-            .await?;
-        // A dry run uses this placeholder.
-        let mut candidate = json!({"owner": versions.current().map(|image| &image["owner"])});
-        if !self.is_dry_run {
-            candidate = import_and_verify_build(self.client, entry, build).await?;
-            let latest = Versions::load(self.client, &entry.name).await?;
-            if latest.current().map(id) != versions.current().map(id) {
-                return Err("another run has changed the current version during the import".into());
+        // An import may have shown that this is a known build with another digest.
+        let reason = match decide(entry, build, versions)? {
+            Decision::Restore(image) => {
+                if let Some(problem) = find_wrong_label(self.client, &image).await? {
+                    return Err(format!("cannot restore {}: {problem}", id(&image)).into());
+                }
+                return self.restore(&image, versions, None).await;
             }
-        }
+            Decision::Current => build.describe(),
+            Decision::Skip(reason) => reason.to_owned(),
+            Decision::Withdrawn | Decision::Import => {
+                "upstream offers a build that was withdrawn or deleted".to_owned()
+            }
+        };
 
-        let mut fields = versions.fields_to_publish("import");
-        let bytes = u64_or_zero(&candidate["virtual_size"]).max(u64_or_zero(&candidate["size"]));
-        fields["min_disk"] = bytes
-            .div_ceil(1 << 30)
-            .max(u64::from(entry.min_disk))
-            .into();
-        // A build cannot be younger than its record, whatever upstream's clock says.
-        let created_at: Timestamp = text(&candidate["created_at"])
-            .parse()
-            .unwrap_or(build.built_at);
-        let built_at = build.built_at.min(created_at);
-        fields["image_build_date"] = built_at.strftime("%Y-%m-%d %H:%M:%S").to_string().into();
-        if let Some(time) = build.signed_at {
-            fields[SIGNED_AT] = time.to_string().into();
+        let Some(current) = versions.current() else {
+            let conflict = self.find_conflict(entry, versions, &Value::Null).await?;
+            return Err(format!(
+                "there is no current version, and {}",
+                conflict.unwrap_or(reason)
+            )
+            .into());
+        };
+        if !is_available(current) {
+            return Err(
+                "the current version is deactivated or hidden; undo that, or roll back".into(),
+            );
         }
-
-        let image = self.update_image_fields(&candidate, &fields).await?;
-        self.add_report_line(&image, "import", &build.describe());
-        versions.published.insert(0, image);
-        self.show_only_current_version(versions).await
+        if let Some(problem) = wrong_format.or(unreadable) {
+            return Err(format!("the current version {}: {problem}", id(current)).into());
+        }
+        self.add_report_line(current, "current", &reason);
+        Ok(())
     }
 
-    /// Fails if users could confuse the entry's image with a public one that the entry does not manage.
-    async fn reject_conflicting_public_images(
+    /// Gives the current version the settings of the catalog file.
+    async fn apply_settings(
+        &mut self,
+        entry: &Entry,
+        versions: &mut Versions,
+        offered: Option<&Build>,
+    ) -> Result<(), CommandError> {
+        let Some(current) = versions.current().cloned() else {
+            return Ok(());
+        };
+        self.record_property_names(entry, versions).await?;
+
+        let mut fields = changed_settings(entry, versions, &current);
+        let offered = offered.map(KnownBuild::from_upstream);
+        if !offered.is_some_and(|build| build.is_same(&versions.build_of(&current))) {
+            fields.retain(|key, _| !IDENTITY.contains(&key.as_str()));
+        }
+        if fields.is_empty() {
+            return Ok(());
+        }
+
+        let keys = Vec::from_iter(fields.keys().map(String::as_str)).join(", ");
+        let image = self
+            .update_image_fields(&current, &Value::Object(fields))
+            .await?;
+        self.add_report_line(&image, "update", &keys);
+        versions.set_current(image);
+        Ok(())
+    }
+
+    /// Saves the names of the file's properties before an image gets them, so that a later run can remove them.
+    pub(super) async fn record_property_names(
         &self,
         entry: &Entry,
-        versions: &Versions,
-    ) -> Result<(), CommandError> {
-        let by_name = format!("name=eq:{}", escape(&entry.name));
-        for query in [by_name].into_iter().chain(entry.same_generic_os_query()) {
-            let path = format!("/v2/images?visibility=public&{query}");
-            for image in self.client.list(&path, "images", usize::MAX).await? {
-                if !versions.published.iter().any(|own| id(own) == id(&image)) {
-                    return Err(CommandError::Failed(format!(
-                        "the public image {} ({}) has the same name or is the same generic system; hide it first",
-                        text(&image["name"]),
-                        id(&image)
-                    )));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    async fn show_only_current_version(
-        &mut self,
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
-        self.rename_and_hide_old_versions(versions).await?;
-        let current = versions.current().map(|image| id(image).to_owned());
-        for image in &mut versions.published {
-            if image[PENDING].is_string() && current.as_deref() == Some(id(image)) {
-                let fields = json!({"os_hidden": false, PENDING: null});
-                *image = self.update_image_fields(image, &fields).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn rename_and_hide_old_versions(
-        &mut self,
-        versions: &mut Versions,
-    ) -> Result<(), CommandError> {
-        let current = versions.current().map(|image| id(image).to_owned());
-        let mut names: Vec<String> = versions
-            .published
-            .iter()
-            .map(|image| text(&image["name"]).to_owned())
-            .collect();
-        for image in &mut versions.published {
-            let is_retired = image["os_hidden"] == true && image["name"] != versions.name;
-            if is_retired || current.as_deref() == Some(id(image)) {
-                continue;
-            }
-            let dated = format!(
-                "{} {}",
-                versions.name,
-                build_date_of_image(image).replace('-', "")
-            );
-            let mut name = dated.clone();
-            let mut number = 1;
-            while image["name"] != name && names.contains(&name) {
-                number += 1;
-                name = format!("{dated}.{number}");
-            }
-            names.push(name.clone());
-            let fields =
-                json!({"name": name, "os_hidden": true, HIDDEN_AT: Timestamp::now().to_string()});
-            *image = self.update_image_fields(image, &fields).await?;
-            self.add_report_line(image, "hide", "replaced");
-        }
-        Ok(())
-    }
-
-    /// Updates an image and returns its new record. A dry run only computes that record.
-    async fn update_image_fields(
-        &self,
-        image: &Value,
-        fields: &Value,
-    ) -> Result<Value, CommandError> {
-        if !self.is_dry_run {
-            return patch_image_if_unchanged(self.client, image, fields).await;
-        }
-        let mut record = image.as_object().cloned().unwrap_or_default();
-        record.extend(fields.as_object().cloned().unwrap_or_default());
-        Ok(Value::Object(record))
+        versions
+            .history
+            .properties
+            .extend(entry.properties.keys().cloned());
+        versions.history.save(self.client).await
     }
 }
 
-/// Returns why the current version stays, or `None` if the build should replace it.
-fn reason_to_keep_current_version(
-    current: &Value,
-    build: &Build,
-    versions: &Versions,
-) -> Result<Option<String>, CommandError> {
-    let digest = build.checksum.digest.as_str();
-    if current[CHECKSUM] == digest {
-        return Ok(Some(build.describe()));
-    }
-    if let Some(offered) = build.signed_at
-        && let Ok(known) = text(&current[SIGNED_AT]).parse::<Timestamp>()
-        && offered < known
+/// Returns whether users can list and boot a version.
+pub(super) fn is_available(image: &Value) -> bool {
+    image["status"] == "active" && image["os_hidden"] != true
+}
+
+fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision, CommandError> {
+    let offered = KnownBuild::from_upstream(build);
+    let current = versions.current().map(|image| versions.build_of(image));
+    if current
+        .as_ref()
+        .is_some_and(|current| current.is_same(&offered))
     {
-        return Err(format!(
-            "the signature ({offered}) is older than the current image's ({known})"
-        )
-        .into());
+        return Ok(Decision::Current);
     }
-    if versions.skipped.contains(digest) {
-        return Ok(Some(
-            "upstream offers a build that was rolled back".to_owned(),
+    if let Some(time) = build.signed_at
+        && let Some(image) = versions.current()
+        && let Ok(known) = text(&image[SIGNED_AT]).parse::<Timestamp>()
+        && time < known
+    {
+        return Err(
+            format!("the signature ({time}) is older than the current image's ({known})").into(),
+        );
+    }
+    if versions.is_rolled_back(&offered) {
+        return Ok(Decision::Skip(
+            "upstream offers a build that was rolled back",
         ));
     }
-    let is_earlier = versions
+
+    // A known build keeps the dates that it first had, because a mirror can give an old file a new date.
+    let known = versions.find_known(&offered);
+    let order = match current.as_ref().or(versions.history.builds.last()) {
+        Some(last) if !build.is_pinned && !last.is_other_file_than(entry) => {
+            known.unwrap_or(&offered).compare(last, entry.url.path())
+        }
+        // This is the first build, or the operator has chosen it.
+        Some(_) | None => Some(Ordering::Greater),
+    };
+    let earlier = Decision::Skip("upstream offers an earlier version");
+    let Some(known) = known else {
+        return match order {
+            Some(Ordering::Less) => Ok(earlier),
+            Some(Ordering::Equal | Ordering::Greater) => Ok(Decision::Import),
+            None => Err(format!(
+                "{} has no Last-Modified date, so it may be older than the current version; to publish it anyway, set \
+                 digest",
+                offered.source
+            ).into()),
+        };
+    };
+
+    let image = versions
         .published
         .iter()
-        .any(|image| image[CHECKSUM] == digest);
-    Ok(is_earlier.then(|| "upstream offers an earlier version".to_owned()))
-}
-
-fn build_date_of_image(image: &Value) -> &str {
-    text(&image["image_build_date"]).get(..10).unwrap_or("old")
+        .find(|image| id(image) == known.image);
+    Ok(match image.filter(|image| versions.is_usable(image)) {
+        Some(image) if current.is_some() && order == Some(Ordering::Greater) => {
+            Decision::Restore(image.clone())
+        }
+        None if order != Some(Ordering::Less) => Decision::Withdrawn,
+        Some(_) | None => earlier,
+    })
 }

@@ -1,22 +1,23 @@
-//! The state of a catalog entry, as its image records hold it.
+//! The state of a catalog entry: its images and its history.
 //!
 //! A *candidate* is a private image that has never been published. One request publishes it and gives it the next
-//! serial number, which makes it a *version*. The version with the highest number is the current one, and all others
-//! are then hidden. Any user can copy the tag and the properties, so a version counts only if it is public, and a
-//! candidate only if its owner is known.
+//! serial number, which makes it a *version*. The version with the highest number that is not withdrawn is the current
+//! one. All others are then *retired*: renamed and hidden.
+//!
+//! Any user can copy the tag and the properties, but only an admin can choose an image's owner. An image therefore
+//! counts only if it belongs to a project that runs the catalog.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_client::{Client, escape};
-use http::{HeaderMap, header};
-use reqwest::{Method, RequestBuilder};
+use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::{
-    image::{PATCH_TYPE, find::image_api_path, id},
-    json::text,
-    output::CommandError,
+use super::{
+    builds::KnownBuild, history::History, records::delete_image_if_unchanged,
+    settings::inherited_fields,
 };
+use crate::{image::id, json::text, output::CommandError};
 
 /// The tag of the catalog's images. A server's snapshot inherits properties, but no tags.
 pub(super) const TAG: &str = "managed_by_glimpse";
@@ -30,74 +31,216 @@ pub(super) const SIGNED_AT: &str = "glimpse_catalog_signed_at";
 pub(super) const HIDDEN_AT: &str = "glimpse_catalog_hidden_at";
 /// The property of a version whose rotation is unfinished. Its value is the action that began the rotation.
 pub(super) const PENDING: &str = "glimpse_catalog_pending";
-const SERIAL: &str = "glimpse_catalog_serial";
+pub(super) const SERIAL: &str = "glimpse_catalog_serial";
 /// The property with the digests of the builds that were rolled back. Each new version inherits it.
 const SKIPPED: &str = "glimpse_catalog_skipped";
 
 pub(super) struct Versions {
     pub(super) name: String,
-    /// The versions, highest serial number first.
+    /// The versions, highest serial number first. Those that were withdrawn may no longer be public.
     pub(super) published: Vec<Value>,
-    /// The digests of the builds that were rolled back.
-    pub(super) skipped: BTreeSet<String>,
+    pub(super) history: History,
 }
 
 impl Versions {
-    pub(super) async fn load(client: &Client, name: &str) -> Result<Self, CommandError> {
-        let mut published = list_catalog_entry_images(client, name, "visibility=public").await?;
-        published.extend(
-            list_catalog_entry_images(client, name, "visibility=public&os_hidden=true").await?,
-        );
-        // Another run may have hidden an image between the two requests.
-        let mut seen = HashSet::new();
-        published.retain(|image| {
-            image_serial_number(image).is_some() && seen.insert(id(image).to_owned())
-        });
-        published
-            .sort_by(|a, b| (image_serial_number(b), id(b)).cmp(&(image_serial_number(a), id(a))));
-        let skipped = published
-            .iter()
-            .flat_map(|image| text(&image[SKIPPED]).split_whitespace())
-            .map(str::to_owned)
-            .collect();
+    /// Reads the entry's state, and adds the versions that the history lacks to it.
+    pub(super) async fn load(
+        client: &Client,
+        name: &str,
+        is_dry_run: bool,
+    ) -> Result<Self, CommandError> {
+        let mut history = History::load(client, name, is_dry_run).await?;
+        // Another run may hide an image between the two requests.
+        let mut images = BTreeMap::new();
+        for filter in ["visibility=all", "visibility=all&os_hidden=true"] {
+            for image in list_catalog_entry_images(client, name, filter).await? {
+                images.insert(id(&image).to_owned(), image);
+            }
+        }
+        // A build is recorded before it is published, and a run can be interrupted in between.
+        history
+            .builds
+            .retain(|build| !images.get(&build.image).is_some_and(is_candidate));
+
+        let mut published = Vec::from_iter(images.into_values());
+        published.retain(|image| serial_number(image).is_some());
+        published.sort_by(|a, b| (serial_number(b), id(b)).cmp(&(serial_number(a), id(a))));
+        add_own_project(client, name, &published, &mut history.owners, is_dry_run).await?;
+        published.retain(|image| history.owners.contains(text(&image["owner"])));
+
+        for image in &published {
+            let skipped = text(&image[SKIPPED]).split_whitespace();
+            history.skipped.extend(skipped.map(str::to_owned));
+            if !history.builds.iter().any(|build| build.image == id(image)) {
+                history.builds.push(KnownBuild::from_image(image));
+            }
+        }
+        history.builds.sort_by_key(|build| build.serial);
         Ok(Self {
             name: name.to_owned(),
             published,
-            skipped,
+            history,
         })
     }
 
-    pub(super) fn is_rolled_back(&self, image: &Value) -> bool {
-        self.skipped.contains(text(&image[CHECKSUM]))
-    }
-
-    pub(super) fn current(&self) -> Option<&Value> {
-        self.published
+    pub(super) fn build_of(&self, image: &Value) -> KnownBuild {
+        let known = self
+            .history
+            .builds
             .iter()
-            .find(|image| !self.is_rolled_back(image))
+            .find(|build| build.image == id(image));
+        known
+            .cloned()
+            .unwrap_or_else(|| KnownBuild::from_image(image))
     }
 
-    /// Returns the fields that make an image the current version. It stays hidden until the rotation ends.
-    pub(super) fn fields_to_publish(&self, action: &str) -> Value {
-        let highest = self
-            .published
-            .first()
-            .and_then(image_serial_number)
-            .unwrap_or(0);
-        let mut fields =
-            json!({"name": self.name, "visibility": "public", "os_hidden": true, PENDING: action});
-        fields[SERIAL] = highest.saturating_add(1).to_string().into();
-        if !self.skipped.is_empty() {
-            fields[SKIPPED] = Vec::from_iter(self.skipped.iter().map(String::as_str))
-                .join(" ")
-                .into();
+    /// Returns the history's latest record of a build. There are several if it was imported again in another format.
+    pub(super) fn find_known(&self, build: &KnownBuild) -> Option<&KnownBuild> {
+        self.history
+            .builds
+            .iter()
+            .rfind(|known| known.is_same(build))
+    }
+
+    pub(super) fn is_rolled_back(&self, build: &KnownBuild) -> bool {
+        let same = self
+            .history
+            .builds
+            .iter()
+            .filter(|known| known.is_same(build));
+        same.chain([build])
+            .any(|known| !known.digests.is_disjoint(&self.history.skipped))
+    }
+
+    /// Returns whether the catalog, and not the operator, has renamed and hidden a version.
+    pub(super) fn is_retired(&self, image: &Value) -> bool {
+        image["os_hidden"] == true && image["name"] != self.name && image[HIDDEN_AT].is_string()
+    }
+
+    /// Returns whether a version may become the current one again.
+    pub(super) fn is_usable(&self, image: &Value) -> bool {
+        let build = self.build_of(image);
+        image["visibility"] == "public"
+            && image["status"] == "active"
+            && !self.is_rolled_back(&build)
+            && self
+                .find_known(&build)
+                .is_none_or(|latest| latest.image == build.image)
+    }
+
+    /// Returns the current version, which the operator may have deactivated or hidden. There is none if it was deleted
+    /// or is no longer public.
+    pub(super) fn current(&self) -> Option<&Value> {
+        self.published.iter().find(|image| {
+            // An old version that the operator has made visible still has its dated name.
+            let was_replaced = image["name"] != self.name && image[HIDDEN_AT].is_string();
+            image["visibility"] == "public"
+                && !was_replaced
+                && !self.is_rolled_back(&self.build_of(image))
+        })
+    }
+
+    pub(super) fn next_serial(&self) -> u64 {
+        let recorded = self.history.builds.iter().map(|build| build.serial);
+        let serials = recorded.chain(self.published.iter().filter_map(serial_number));
+        serials.max().unwrap_or(0).saturating_add(1)
+    }
+
+    /// Returns the fields that make an image the current version, and that mark the build `rolled_back`. A hidden image
+    /// stays hidden until the rotation ends.
+    pub(super) fn fields_to_publish(
+        &self,
+        image: &Value,
+        action: &str,
+        rolled_back: Option<&str>,
+    ) -> Value {
+        let mut fields = Value::Object(inherited_fields(self, image));
+        fields["name"] = self.name.as_str().into();
+        fields["visibility"] = "public".into();
+        fields[PENDING] = action.into();
+        fields[SERIAL] = self.next_serial().to_string().into();
+        if self.current().is_some() {
+            fields["os_hidden"] = true.into();
+        }
+        if image[HIDDEN_AT].is_string() {
+            fields[HIDDEN_AT] = Value::Null;
+        }
+
+        let mut skipped = BTreeSet::from_iter(self.history.skipped.iter().map(String::as_str));
+        skipped.extend(rolled_back);
+        // Once a version is retired, its record no longer shows that the operator had hidden it.
+        let hidden = self
+            .current()
+            .filter(|current| current["os_hidden"] == true && current[PENDING].is_null());
+        skipped.extend(hidden.and_then(|current| current[CHECKSUM].as_str()));
+        if !skipped.is_empty() {
+            fields[SKIPPED] = Vec::from_iter(skipped).join(" ").into();
         }
         fields
     }
+
+    /// Takes the new record of the current version.
+    pub(super) fn set_current(&mut self, image: Value) {
+        let skipped = text(&image[SKIPPED]).split_whitespace();
+        self.history.skipped.extend(skipped.map(str::to_owned));
+        self.published.retain(|other| id(other) != id(&image));
+        self.published.insert(0, image);
+    }
 }
 
-fn image_serial_number(image: &Value) -> Option<u64> {
+pub(super) fn serial_number(image: &Value) -> Option<u64> {
     text(&image[SERIAL]).parse().ok()
+}
+
+pub(super) fn is_candidate(image: &Value) -> bool {
+    image["visibility"] == "private" && image[SERIAL].is_null()
+}
+
+/// Adds the login's project to `owners` if it has versions that were published without a history.
+async fn add_own_project(
+    client: &Client,
+    name: &str,
+    published: &[Value],
+    owners: &mut BTreeSet<String>,
+    is_dry_run: bool,
+) -> Result<(), CommandError> {
+    let mut unknown = Vec::from_iter(published.iter().map(|image| text(&image["owner"])));
+    unknown.retain(|owner| !owners.contains(*owner));
+    let Some(&first_publisher) = unknown.last() else {
+        return Ok(());
+    };
+
+    if !is_dry_run {
+        let project = find_own_project(client, name).await?;
+        if unknown.contains(&project.as_str()) {
+            owners.insert(project);
+        }
+    } else if owners.is_empty() {
+        // Finding the project needs a write, so a dry run has to assume one.
+        owners.insert(first_publisher.to_owned());
+    }
+    Ok(())
+}
+
+/// Returns the project for which the client acts. Only a new record shows that for every kind of login.
+pub(super) async fn find_own_project(client: &Client, name: &str) -> Result<String, CommandError> {
+    let record = candidate_record(name);
+    let created = client
+        .change(Method::POST, "/v2/images", Some(&record))
+        .await?;
+    // If this fails, a later run deletes the empty candidate.
+    drop(delete_image_if_unchanged(client, &created).await);
+    Ok(text(&created["owner"]).to_owned())
+}
+
+pub(super) fn candidate_record(name: &str) -> Value {
+    json!({
+        "name": format!("{name} (unpublished)"),
+        "visibility": "private",
+        "os_hidden": true,
+        "tags": [TAG],
+        ENTRY: name,
+    })
 }
 
 /// Lists the candidates of an entry that belong to `owner`.
@@ -108,7 +251,7 @@ pub(super) async fn list_unpublished_images(
 ) -> Result<Vec<Value>, CommandError> {
     let mut images =
         list_catalog_entry_images(client, name, "visibility=private&os_hidden=true").await?;
-    images.retain(|image| image["owner"] == *owner && image[SERIAL].is_null());
+    images.retain(|image| image["owner"] == *owner && is_candidate(image));
     Ok(images)
 }
 
@@ -122,69 +265,4 @@ async fn list_catalog_entry_images(
     // A database may compare without regard to case.
     images.retain(|image| image[ENTRY] == name);
     Ok(images)
-}
-
-/// Sets the fields of an image in one request, and returns the new record. Null removes a property.
-pub(super) async fn patch_image_if_unchanged(
-    client: &Client,
-    image: &Value,
-    fields: &Value,
-) -> Result<Value, CommandError> {
-    let fields = fields.as_object().into_iter().flatten();
-    let patch: Value = fields
-        .map(|(key, value)| {
-            let path = format!("/{key}");
-            if value.is_null() {
-                json!({"op": "remove", "path": path})
-            } else {
-                json!({"op": "add", "path": path, "value": value})
-            }
-        })
-        .collect();
-    let path = image_api_path(image);
-    let condition = require_image_unchanged(client, image).await?;
-    let with = |request: RequestBuilder| {
-        request
-            .headers(condition.clone())
-            .header(header::CONTENT_TYPE, PATCH_TYPE)
-            .body(patch.to_string())
-    };
-    Ok(client.call(Method::PATCH, &path, with).await?.json()?)
-}
-
-pub(super) async fn delete_image_if_unchanged(
-    client: &Client,
-    image: &Value,
-) -> Result<(), CommandError> {
-    let path = image_api_path(image);
-    let condition = require_image_unchanged(client, image).await?;
-    let with = |request: RequestBuilder| request.headers(condition.clone());
-    let response = client.call(Method::DELETE, &path, with).await?;
-    Ok(response.require_success()?)
-}
-
-/// Fails if the image has been published or hidden since it was read. Returns the `If-Match` header that extends this
-/// check to the next request, or no header for Glance, which has no entity tags.
-async fn require_image_unchanged(
-    client: &Client,
-    image: &Value,
-) -> Result<HeaderMap, CommandError> {
-    let path = image_api_path(image);
-    let response = client.call(Method::GET, &path, |request| request).await?;
-    let latest = response.json()?;
-    if [SERIAL, "os_hidden", "visibility"]
-        .into_iter()
-        .any(|key| latest[key] != image[key])
-    {
-        return Err(format!(
-            "another client has changed image {}; run the command again",
-            id(image)
-        )
-        .into());
-    }
-    let mut condition = HeaderMap::new();
-    if let Some(tag) = response.headers.get(header::ETAG) {
-        condition.insert(header::IF_MATCH, tag.clone());
-    }
-    Ok(condition)
 }

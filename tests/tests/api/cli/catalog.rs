@@ -1,6 +1,8 @@
 //! Tests for `glimpse catalog` against a local mirror.
 
+mod current;
 mod fixture;
+mod histories;
 mod sources;
 mod with_tools;
 
@@ -148,8 +150,8 @@ async fn catalog_finishes_interrupted_image_replacement_despite_mirror_failure()
     let fixture = CatalogFixture::start("").await;
     fixture.publish(1).await;
     fixture.release(2);
-    // The writes create, import, publish, hide and unhide.
-    fixture.run_and_kill(&["sync", "catalog.toml"], 5).await;
+    // The writes create, import, save the history, publish, hide and unhide.
+    fixture.run_and_kill(&["sync", "catalog.toml"], 7).await;
     fixture.mock.state.lock().files.remove("/SUMS");
     fixture.sync(&[], 1, "hide").await;
     let current = fixture.assert_current(2).await;
@@ -165,11 +167,11 @@ async fn name_resolves_to_one_image_throughout_catalog_update() {
     let sync = ["sync", "catalog.toml"];
     let rollback = ["rollback", NAME];
     for (args, offered, steps, after_kill, after_repair) in [
-        (sync, 2, 5, 1, 2),
-        (sync, 3, 7, 3, 3),
-        (sync, 4, 9, 4, 4),
+        (sync, 2, 7, 1, 2),
+        (sync, 3, 9, 3, 3),
+        (sync, 4, 11, 4, 4),
         (rollback, 4, 1, 4, 3),
-        (rollback, 4, 3, 2, 2),
+        (rollback, 4, 5, 2, 2),
     ] {
         fixture.release(offered);
         fixture.run_and_kill(&args, steps).await;
@@ -254,6 +256,14 @@ async fn catalog_prunes_only_images_unused_in_every_region() {
         .sync(&["--prune"], 0, "a server in region west")
         .await;
     fixture.node.client().show(id(&old)).await.expect(200);
+    fixture.mock.state.lock().failing_queries = 1;
+    fixture
+        .sync(&["--prune"], 0, "a server in region west")
+        .await;
+    fixture.mock.state.lock().is_soft_deleted = true;
+    fixture
+        .sync(&["--prune"], 0, "a server in region west")
+        .await;
     fixture.mock.state.lock().used_image.clear();
     fixture.sync(&["--prune"], 0, "delete").await;
     fixture.node.client().show(id(&old)).await.expect(404);

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, fs, io, sync::Arc};
 
-use glimpse_tests::{Client, Node, Output, Setup, command, glimpse, samples};
+use glimpse_tests::{Client, Node, Output, Setup, command, eventually, glimpse, samples};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -22,6 +22,18 @@ pub struct MockState {
     pub next_checksums: Option<String>,
     /// The image that a server in the region `west` uses.
     pub used_image: String,
+    /// Whether that server is soft-deleted.
+    pub is_soft_deleted: bool,
+    /// The number of lists that omit that server, as when the query fails in its cell.
+    pub failing_queries: usize,
+    /// The date of the mirror's files, in days after 2023-11-14.
+    pub day: u64,
+    /// Whether the mirror sends no `Last-Modified`.
+    pub omits_date: bool,
+    /// The `Date` header of the Image API.
+    pub server_date: Option<&'static str>,
+    /// Whether the policy denies all access to metadata definitions.
+    pub forbids_metadefs: bool,
     /// Whether imports lose their expected checksum, as with Glance or an older node.
     pub ignores_checksum: bool,
     /// The number of steps until the command is killed. Each write has a step before and after it.
@@ -30,7 +42,7 @@ pub struct MockState {
 
 pub struct Mock {
     pub state: Mutex<MockState>,
-    url: String,
+    pub url: String,
     node: Client,
     kill: Notify,
 }
@@ -77,6 +89,10 @@ impl Mock {
                 .replace("\"checksum\"", "\"ignored\"")
                 .into_bytes();
         }
+        if path.starts_with("/v2/metadefs/") && self.state.lock().forbids_metadefs {
+            return (403, String::new(), Vec::new());
+        }
+
         let mut request = self.node.call(method, path);
         for name in ["content-type", "if-match"] {
             if let Some(value) = header(head, name) {
@@ -88,15 +104,29 @@ impl Mock {
         }
         self.step(method).await;
         let response = request.send().await;
+        // This saves the command's polling interval, and lets a seed replay exactly.
+        if response.status == 202
+            && let Some(image) = path.split('/').nth(3)
+        {
+            eventually("the import has ended", || self.find_ended_task(image)).await;
+        }
         self.step(method).await;
+
+        let date = self.state.lock().server_date;
+        let date = date.map(|date| format!("date: {date}\r\n"));
         let etag = response
             .header("etag")
             .map(|tag| format!("etag: {tag}\r\n"));
         (
             response.status,
-            etag.unwrap_or_default(),
+            etag.into_iter().chain(date).collect(),
             response.body.to_vec(),
         )
+    }
+
+    async fn find_ended_task(&self, image: &str) -> Option<Value> {
+        let task = self.node.tasks_of(image).await.pop()?;
+        (task["status"] == "success" || task["status"] == "failure").then_some(task)
     }
 
     /// Never returns at the step at which the command is to be killed.
@@ -124,8 +154,12 @@ impl Mock {
         if path == "/west/servers"
             && has("all_tenants=1")
             && has(&format!("image={}", state.used_image))
+            && state.is_soft_deleted == (has("deleted=true") && has("status=SOFT_DELETED"))
         {
-            body = br#"{"servers": [{"id": "1"}]}"#.to_vec();
+            if state.failing_queries == 0 {
+                body = br#"{"servers": [{"id": "1"}]}"#.to_vec();
+            }
+            state.failing_queries = state.failing_queries.saturating_sub(1);
         }
         if path == "/SUMS"
             && let Some(next) = state.next_checksums.take()
@@ -133,9 +167,18 @@ impl Mock {
             state.files.insert(path.to_owned(), next.into_bytes());
         }
         let status = if path == "/v3/auth/tokens" { 201 } else { 200 };
-        let headers = "x-subject-token: token\r\nopenstack-api-version: compute 2.69\r\n\
-            last-modified: Tue, 14 Nov 2023 22:13:20 GMT\r\n";
-        (status, headers.to_owned(), body)
+        let mut headers =
+            "x-subject-token: token\r\nopenstack-api-version: compute 2.69\r\n".to_owned();
+        if !state.omits_date {
+            let time =
+                jiff::Timestamp::from_second(1_700_000_000 + 86_400 * state.day.cast_signed())
+                    .unwrap();
+            headers += &format!(
+                "last-modified: {}\r\n",
+                time.strftime("%a, %d %b %Y %H:%M:%S GMT")
+            );
+        }
+        (status, headers, body)
     }
 }
 
@@ -175,10 +218,14 @@ pub struct CatalogFixture {
 impl CatalogFixture {
     /// Starts the servers, and writes a catalog file whose one entry has the additional `settings`.
     pub async fn start(settings: &str) -> Self {
-        let node = Setup::new()
+        let setup = Setup::new().set("import.plugins", vec!["image_decompression"]);
+        Self::start_with(setup, settings).await
+    }
+
+    pub async fn start_with(setup: Setup, settings: &str) -> Self {
+        let node = setup
             .set("import.uri_filter.allowed_hosts", vec!["127.0.0.1"])
             .set("import.uri_filter.allowed_ports", Vec::<i64>::new())
-            .set("import.plugins", vec!["image_decompression"])
             .start()
             .await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -256,6 +303,24 @@ impl CatalogFixture {
     pub fn release(&self, version: u64) {
         self.serve("/disk.img", disk(version));
         self.serve("/SUMS", checksums(version));
+    }
+
+    /// Makes a file of that day the only one in the mirror's checksum file.
+    pub fn offer(&self, file: &str, data: &[u8], day: u64) {
+        self.serve(&format!("/{file}"), data);
+        self.serve("/SUMS", format!("{}  {file}\n", sha256_hex(data)));
+        self.mock.state.lock().day = day;
+    }
+
+    /// Replaces the additional settings of the catalog file.
+    pub fn edit(&self, settings: &str) {
+        self.write("catalog.toml", &self.catalog(settings));
+    }
+
+    /// Sets one field of an image, as an operator would.
+    pub async fn set(&self, image: &Value, key: &str, value: Value) {
+        let patch = json!([{"op": "add", "path": format!("/{key}"), "value": value}]);
+        self.mock.node.patch(id(image), patch).await.expect(200);
     }
 
     /// Releases a version, runs `sync`, and returns the new record.

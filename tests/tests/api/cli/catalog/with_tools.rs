@@ -1,11 +1,11 @@
-//! Tests of signed catalogs, which need `gpg` and `gpgv`.
+//! Tests of catalogs that need `gpg`, `gpgv` or `qemu-img`.
 
 mod examples;
 mod signatures;
 
 use std::{fs, process::Command};
 
-use glimpse_tests::{Random, eventually, sha512_hex};
+use glimpse_tests::{Random, Setup, samples, sha512_hex};
 use tempfile::TempDir;
 
 use super::{
@@ -89,17 +89,8 @@ async fn catalog_sync_survives_kills_and_bad_releases() {
         };
         for _ in 0..3 {
             fixture
-                .run_and_kill(&["sync", "catalog.toml", "--prune"], random.below(12))
+                .run_and_kill(&["sync", "catalog.toml", "--prune"], random.below(16))
                 .await;
-            // The next run must not race with the import, or a seed would not replay.
-            eventually("no import is running", async || {
-                fixture
-                    .list("os_hidden=true&status=importing")
-                    .await
-                    .is_empty()
-                    .then_some(())
-            })
-            .await;
             for image in fixture.all_images().await {
                 let is_verified = verified.iter().any(|hash| image["os_hash_value"] == *hash);
                 assert!(is_verified || image["visibility"] == "private", "{image}");
@@ -163,4 +154,22 @@ async fn catalog_rejects_unsigned_untrusted_or_outdated_checksums() {
     let armored = signer.gpg(0, &["--armor", "--export", "trusted"]);
     fixture.write("keyring.gpg", &String::from_utf8(armored).unwrap());
     fixture.sync(&[], 1, "gpg --dearmor").await;
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img"]
+async fn catalog_converts_qcow2_for_a_raw_entry() {
+    let setup = Setup::new()
+        .set("import.plugins", vec!["image_conversion"])
+        .set("import.conversion.output_format", "raw");
+    let fixture = CatalogFixture::start_with(setup, "").await;
+    for (format, size) in [("raw", 1 << 20), ("qcow2", 2 << 20)] {
+        fixture.edit(&format!("disk_format = '{format}'"));
+        fixture.offer("disk.img", &samples::qcow2(size), 0);
+        fixture.sync(&[], 0, "import").await;
+        let image = fixture.find_by_name().await.remove(0);
+        assert_eq!(image["disk_format"], "raw");
+        assert_eq!(image["size"], size);
+        fixture.sync(&[], 0, "current").await;
+    }
 }

@@ -1,0 +1,219 @@
+//! What the catalog must remember about an entry even if its images are deleted.
+//!
+//! The history is stored in a private metadata definition namespace. Every Image API has those, only admins can write
+//! them, and writing one changes no image. A history that is missing is rebuilt from the images that still exist.
+
+use std::collections::BTreeSet;
+
+use glimpse_client::{Client, header_text};
+use glimpse_protocol::catalog::{HISTORY_OBJECT, NAMESPACE_PREFIX, SyncStatus};
+use http::{HeaderMap, StatusCode};
+use jiff::Timestamp;
+use reqwest::{Method, RequestBuilder};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{CONCURRENT_RUN, builds::KnownBuild, records::if_match};
+use crate::{
+    json::text,
+    output::{CommandError, print_message},
+};
+
+const NAMESPACES: &str = "/v2/metadefs/namespaces";
+/// The size above which the oldest builds are dropped. Glance's database has 64 KiB for a description.
+const MAX_BYTES: usize = 60_000;
+const MAX_ERROR_CHARS: usize = 500;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct History {
+    #[serde(flatten)]
+    status: SyncStatus,
+    /// The projects with whose login the catalog has published versions.
+    pub(super) owners: BTreeSet<String>,
+    /// The builds that were published, in the order of their first publication.
+    pub(super) builds: Vec<KnownBuild>,
+    /// The digests of the builds that were rolled back.
+    pub(super) skipped: BTreeSet<String>,
+    /// The names of all properties that the catalog file has ever set.
+    pub(super) properties: BTreeSet<String>,
+    #[serde(skip)]
+    stored: Stored,
+}
+
+/// What is known about the server's copy of a history.
+#[derive(Default)]
+struct Stored {
+    text: Option<String>,
+    condition: HeaderMap,
+    is_read_only: bool,
+    /// The server's time when the history was read.
+    read_at: Option<Timestamp>,
+}
+
+impl History {
+    /// Reads an entry's history. In a dry run, it is never saved.
+    pub(super) async fn load(
+        client: &Client,
+        name: &str,
+        is_dry_run: bool,
+    ) -> Result<Self, CommandError> {
+        let response = client
+            .call(Method::GET, &object_path(name), |request| request)
+            .await?;
+        let mut history = Self::default();
+        if is_unavailable(response.status) {
+            history.status.name = name.to_owned();
+            history.status.synced_at = Timestamp::now().as_second();
+        } else {
+            let stored = text(&response.json()?["description"]).to_owned();
+            history = serde_json::from_str(&stored).map_err(|cause| {
+                format!("its history is damaged ({cause}); `glimpse catalog forget` removes it")
+            })?;
+            history.stored.text = Some(stored);
+            history.stored.condition = if_match(&response.headers);
+        }
+
+        history.stored.is_read_only = is_dry_run;
+        history.stored.read_at = header_text(&response.headers, "date")
+            .and_then(|date| httpdate::parse_http_date(date).ok())
+            .and_then(|time| Timestamp::try_from(time).ok());
+        Ok(history)
+    }
+
+    /// Returns the server's time when the history was read, or this machine's time if the server did not send one.
+    pub(super) fn server_time(&self) -> Timestamp {
+        self.stored.read_at.unwrap_or_else(Timestamp::now)
+    }
+
+    /// Records how a sync has ended, for `glimpse doctor` and the metrics.
+    pub(super) fn set_result(&mut self, error: Option<&str>) {
+        if error.is_none() {
+            self.status.synced_at = self.server_time().as_second();
+        }
+        self.status.error = error.map(|error| {
+            // The API rejects characters of four bytes.
+            let allowed = error.chars().filter(|character| character.len_utf8() < 4);
+            allowed.take(MAX_ERROR_CHARS).collect()
+        });
+    }
+
+    /// Writes the history if it has changed. Fails if another run has written it since it was read.
+    pub(super) async fn save(&mut self, client: &Client) -> Result<(), CommandError> {
+        let encoded = self.encode();
+        let is_unchanged = match &self.stored.text {
+            Some(stored) => *stored == encoded,
+            None => self.builds.is_empty() && self.properties.is_empty(),
+        };
+        if is_unchanged || self.stored.is_read_only {
+            return Ok(());
+        }
+
+        let name = &self.status.name;
+        let object = json!({"name": HISTORY_OBJECT, "description": encoded});
+        let is_new = self.stored.text.is_none();
+        let (method, path, body) = if is_new {
+            let namespace = json!({
+                "namespace": namespace_name(name),
+                "description": format!("The history of \"{name}\" for `glimpse catalog`. Do not change it."),
+                "visibility": "private",
+                "objects": [object],
+            });
+            (Method::POST, NAMESPACES.to_owned(), namespace)
+        } else {
+            (Method::PUT, object_path(name), object)
+        };
+        let condition = self.stored.condition.clone();
+        let with = |request: RequestBuilder| request.headers(condition.clone()).json(&body);
+        let response = client.call(method, &path, with).await?;
+
+        if is_new && is_unavailable(response.status) {
+            print_message(&format!(
+                "warning: this login cannot write metadata definitions, so {name} has no history: a deleted build can \
+                 be imported again, and `glimpse doctor` does not report failed syncs"
+            ));
+            self.stored.is_read_only = true;
+            return Ok(());
+        }
+        if matches!(
+            response.status,
+            StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED
+        ) {
+            return Err(CONCURRENT_RUN.into());
+        }
+        response
+            .json()
+            .map_err(|cause| format!("cannot save its history: {cause}"))?;
+
+        self.stored.condition = if_match(&response.headers);
+        if is_new {
+            // That entity tag was the namespace's, and later writes need the object's.
+            let created = Self::load(client, name, false).await?.stored;
+            if created.text.as_ref() != Some(&encoded) {
+                return Err(CONCURRENT_RUN.into());
+            }
+            self.stored.condition = created.condition;
+        }
+        self.stored.text = Some(encoded);
+        Ok(())
+    }
+
+    /// Returns the history as JSON, with as many of the latest builds as fit.
+    fn encode(&self) -> String {
+        let mut history = json!(self);
+        let mut excess = history.to_string().len().saturating_sub(MAX_BYTES);
+        if let Some(builds) = history["builds"].as_array_mut() {
+            while excess > 0 && !builds.is_empty() {
+                excess = excess.saturating_sub(builds.remove(0).to_string().len());
+            }
+        }
+        history.to_string()
+    }
+
+    pub(super) async fn delete(client: &Client, name: &str) -> Result<(), CommandError> {
+        let path = format!("{NAMESPACES}/{}", namespace_name(name));
+        let response = client
+            .call(Method::DELETE, &path, |request| request)
+            .await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Err(format!("the catalog has no history of {name}").into());
+        }
+        Ok(response.require_success()?)
+    }
+}
+
+fn is_unavailable(status: StatusCode) -> bool {
+    matches!(status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN)
+}
+
+/// An entry's name can be too long for a namespace, so its hash is used.
+fn namespace_name(name: &str) -> String {
+    let hash = blake3::hash(name.as_bytes()).to_hex();
+    format!("{NAMESPACE_PREFIX}{:.32}", hash.as_str())
+}
+
+fn object_path(name: &str) -> String {
+    format!(
+        "{NAMESPACES}/{}/objects/{HISTORY_OBJECT}",
+        namespace_name(name)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_history_keeps_its_latest_builds() {
+        let mut history = History::default();
+        for number in 0..1000 {
+            let image =
+                json!({"id": number.to_string(), "os_hash_value": format!("{number:0128}")});
+            history.builds.push(KnownBuild::from_image(&image));
+        }
+        let encoded = history.encode();
+        assert!(encoded.len() <= MAX_BYTES);
+        let builds = serde_json::from_str::<History>(&encoded).unwrap().builds;
+        assert!(builds.len() > 100);
+        assert_eq!(builds.last().unwrap().image, "999");
+    }
+}

@@ -1,0 +1,205 @@
+//! Makes another image the current version of an entry.
+//!
+//! The API cannot change two images at once. But openstacksdk and `glimpse image` look for a name among the hidden
+//! images if no visible one has it, so they find exactly one image after each of these steps:
+//!
+//! 1. The new version becomes public and gets the name, but stays hidden. The name finds the old version.
+//! 2. The old version is renamed and hidden. The name finds the new version.
+//! 3. The new version becomes visible.
+//!
+//! Each run first completes a rotation that was interrupted.
+
+use glimpse_client::escape;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{
+    CONCURRENT_RUN, CatalogRun,
+    file::Entry,
+    format::find_wrong_label,
+    records::patch_image_if_unchanged,
+    versions::{CHECKSUM, HIDDEN_AT, PENDING, Versions},
+};
+use crate::{image::id, json::text, output::CommandError};
+
+impl CatalogRun<'_> {
+    pub(super) async fn roll_back(&mut self, name: &str) -> Result<(), CommandError> {
+        let mut versions = Versions::load(self.client, name, false).await?;
+        let current = versions.current().cloned();
+        self.finish_rotation(&mut versions).await?;
+        // Repeating an interrupted rollback must not go back a second version.
+        if let Some(image) = &current
+            && image[PENDING] == "restore"
+        {
+            self.add_report_line(image, "restore", &format!("build {}", build_date(image)));
+            return Ok(());
+        }
+        if versions.published.is_empty() {
+            return Err(format!("the catalog has no image {name} in this login's project").into());
+        }
+
+        let previous = self.find_previous(&versions).await?;
+        let previous = previous.ok_or_else(|| format!("{name} has no earlier active version"))?;
+        let digest = current.as_ref().and_then(|image| image[CHECKSUM].as_str());
+        self.restore(&previous, &mut versions, digest).await
+    }
+
+    /// Completes an interrupted rotation, and replaces a current version that was deleted or is no longer public.
+    pub(super) async fn repair(
+        &mut self,
+        entry: &Entry,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
+        self.finish_rotation(versions).await?;
+        if versions.current().is_none()
+            && let Some(previous) = self.find_previous(versions).await?
+            && self
+                .find_conflict(entry, versions, &previous)
+                .await?
+                .is_none()
+        {
+            // The lists miss an image that another run makes visible between them.
+            self.reload(versions).await?;
+            self.restore(&previous, versions, None).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the entry's state again. Fails if it has another current version now.
+    pub(super) async fn reload(&self, versions: &mut Versions) -> Result<(), CommandError> {
+        if self.is_dry_run {
+            return Ok(());
+        }
+        let mut latest = Versions::load(self.client, &versions.name, false).await?;
+        if latest.current().map(id) != versions.current().map(id) {
+            return Err(CONCURRENT_RUN.into());
+        }
+        latest
+            .history
+            .properties
+            .append(&mut versions.history.properties);
+        *versions = latest;
+        Ok(())
+    }
+
+    /// Returns the latest version, other than the current one, that is neither withdrawn nor mislabeled.
+    async fn find_previous(&self, versions: &Versions) -> Result<Option<Value>, CommandError> {
+        for image in &versions.published {
+            if versions.current().map(id) != Some(id(image))
+                && versions.is_usable(image)
+                && find_wrong_label(self.client, image).await?.is_none()
+            {
+                return Ok(Some(image.clone()));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) async fn restore(
+        &mut self,
+        image: &Value,
+        versions: &mut Versions,
+        rolled_back: Option<&str>,
+    ) -> Result<(), CommandError> {
+        let fields = versions.fields_to_publish(image, "restore", rolled_back);
+        let image = self.update_image_fields(image, &fields).await?;
+        self.add_report_line(&image, "restore", &format!("build {}", build_date(&image)));
+        versions.set_current(image);
+        self.finish_rotation(versions).await
+    }
+
+    /// Describes a public image, other than `next`, that the entry does not manage and users could confuse with its own.
+    pub(super) async fn find_conflict(
+        &self,
+        entry: &Entry,
+        versions: &Versions,
+        next: &Value,
+    ) -> Result<Option<String>, CommandError> {
+        let by_name = format!("name=eq:{}", escape(&entry.name));
+        for query in [by_name].into_iter().chain(entry.same_generic_os_query()) {
+            let path = format!("/v2/images?visibility=public&{query}");
+            for image in self.client.list(&path, "images", usize::MAX).await? {
+                if !versions
+                    .published
+                    .iter()
+                    .chain([next])
+                    .any(|own| id(own) == id(&image))
+                {
+                    return Ok(Some(format!(
+                        "the public image {} ({}) of project {} has the same name or is the same generic system; hide \
+                         it first. If it has the data of this build, --adopt with that project's login keeps its ID",
+                        text(&image["name"]),
+                        id(&image),
+                        text(&image["owner"])
+                    )));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Saves the history, and makes the current version the only visible one.
+    pub(super) async fn finish_rotation(
+        &mut self,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
+        versions.history.save(self.client).await?;
+        let current = versions.current().cloned();
+
+        for index in 0..versions.published.len() {
+            let image = &versions.published[index];
+            // A version that is no longer public only has to give up the name to its successor.
+            let is_in_the_way = image["visibility"] == "public"
+                || (current.is_some() && image["name"] == versions.name);
+            if is_in_the_way
+                && current.as_ref().map(id) != Some(id(image))
+                && !versions.is_retired(image)
+            {
+                let fields = fields_to_retire(versions, image);
+                let image = self.update_image_fields(image, &fields).await?;
+                self.add_report_line(&image, "hide", "replaced");
+                versions.published[index] = image;
+            }
+        }
+
+        if let Some(current) = current
+            && current[PENDING].is_string()
+        {
+            let fields = json!({"os_hidden": false, PENDING: null});
+            versions.set_current(self.update_image_fields(&current, &fields).await?);
+        }
+        Ok(())
+    }
+
+    /// Updates an image and returns its new record. A dry run only computes that record.
+    pub(super) async fn update_image_fields(
+        &self,
+        image: &Value,
+        fields: &Value,
+    ) -> Result<Value, CommandError> {
+        if !self.is_dry_run {
+            return patch_image_if_unchanged(self.client, image, fields).await;
+        }
+        let mut record = image.as_object().cloned().unwrap_or_default();
+        record.extend(fields.as_object().cloned().unwrap_or_default());
+        Ok(Value::Object(record))
+    }
+}
+
+fn fields_to_retire(versions: &Versions, image: &Value) -> Value {
+    let dated = format!("{} {}", versions.name, build_date(image).replace('-', ""));
+    let mut name = dated.clone();
+    let mut number = 1;
+    while image["name"] != name && versions.published.iter().any(|other| other["name"] == name) {
+        number += 1;
+        name = format!("{dated}.{number}");
+    }
+
+    // One clock that is behind must not shorten the time until the version may be deleted.
+    let now = Timestamp::now().max(versions.history.server_time());
+    json!({"name": name, "os_hidden": true, HIDDEN_AT: now.to_string()})
+}
+
+fn build_date(image: &Value) -> &str {
+    text(&image["image_build_date"]).get(..10).unwrap_or("old")
+}
