@@ -7,7 +7,9 @@ mod bootstrap;
 mod cache_space;
 pub(crate) mod clocks;
 mod components;
+mod cpu_limit;
 mod error;
+mod monitor;
 mod peers;
 mod shutdown;
 mod signals;
@@ -179,7 +181,9 @@ impl Node {
                 data_dir: data_dir.root().to_owned(),
                 started,
                 stopping: stopping.clone(),
-                disks: Disks::from_config(&app.config).with_stores(&app.stores),
+                disks: Disks::from_config(&app.config)
+                    .with_stores(&app.stores)
+                    .with_cluster(app.cluster.clone()),
                 saving: tokio::sync::Mutex::default(),
                 examining: crate::admin::doctor::new_doctor_semaphore(),
                 workers: workers.controls(),
@@ -191,6 +195,10 @@ impl Node {
         tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
         tokio::spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),
+            stopping.clone(),
+        ));
+        tokio::spawn(monitor::watch_node(
+            Arc::clone(&app.plane),
             stopping.clone(),
         ));
         tokio::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));

@@ -1,16 +1,24 @@
 //! Checks for `/ready` that the node's directories are writable and that the Raft log has disk space. The check has a
-//! short timeout, so a hung disk cannot block it.
+//! short timeout, so a hung disk cannot block it. The faults for which a member leaves the load balancer count too.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_data::stores::named::Stores;
-use glimpse_host::{disk_space::DiskSpace, metrics::Metrics};
+use glimpse_data::stores::named::{NamedStore, Stores};
+use glimpse_host::{
+    disk_space::DiskSpace,
+    faults::{Fault, FaultKind},
+    metrics::Metrics,
+};
 use rustix::fs::Access;
 use tokio::sync::Semaphore;
 
 /// The node is not ready if the disk checks take longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason that the node gives in that case.
+const UNRESPONSIVE: &str = "the disks are not responding";
 
 /// The directories that a node writes to.
 pub struct Disks {
@@ -19,10 +27,15 @@ pub struct Disks {
     stores: Stores,
     /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
     check_limiter: Arc<Semaphore>,
+    /// The same for the stores, whose shares can hang while the data directory works.
+    store_limiter: Arc<Semaphore>,
+    cluster: Option<Arc<Cluster>>,
 }
 
 struct WatchedDir {
     label: String,
+    /// The name of the store that the directory belongs to, if any.
+    store: Option<String>,
     path: PathBuf,
     /// The free space that the directory must have. It is zero except for the directory of the Raft log.
     min_free_bytes: u64,
@@ -45,6 +58,7 @@ impl Disks {
         let data_dir = &config.node.data_dir;
         let required = |label: &str, path: PathBuf| WatchedDir {
             label: label.to_owned(),
+            store: None,
             path,
             min_free_bytes: 0,
             is_required: true,
@@ -67,13 +81,18 @@ impl Disks {
         for store in &config.stores {
             let label = format!("store {:?}", store.name);
             for (path, _) in store.weighted_directories() {
-                watched.push(required(&label, path.to_owned()));
+                watched.push(WatchedDir {
+                    store: Some(store.name.clone()),
+                    ..required(&label, path.to_owned())
+                });
             }
         }
         Self {
             watched: watched.into(),
             stores: Stores::default(),
             check_limiter: Arc::new(Semaphore::new(1)),
+            store_limiter: Arc::new(Semaphore::new(1)),
+            cluster: None,
         }
     }
 
@@ -96,6 +115,11 @@ impl Disks {
         self.with_stores(stores)
     }
 
+    /// Adds the cluster, whose other members decide which of this node's faults make it not ready.
+    pub(crate) fn with_cluster(self, cluster: Option<Arc<Cluster>>) -> Self {
+        Self { cluster, ..self }
+    }
+
     /// Copies the free space of the required directories into the metrics.
     pub(crate) async fn update_disk_space_metrics(&self, metrics: Arc<Metrics>, keep_free: u64) {
         let required = self.watched.iter().filter(|dir| dir.is_required);
@@ -106,42 +130,93 @@ impl Disks {
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
     pub async fn check_directories(&self) -> Found {
-        let watched = Arc::clone(&self.watched);
-        let limiter = Arc::clone(&self.check_limiter);
-        let stores = self.stores.clone();
-        let look = async move {
-            // The semaphore is never closed.
-            let permit = limiter.acquire_owned().await.ok()?;
-            let look = tokio::task::spawn_blocking(move || {
-                let closed = stores.by_name.values().filter_map(|named| {
-                    let problem = named.store.problem()?;
-                    Some(format!("store {:?} is closed: {problem}", named.name))
-                });
-                let mut found = Found::default();
-                for watched in watched.iter() {
-                    let list = if watched.is_required {
-                        &mut found.reasons
-                    } else {
-                        &mut found.warnings
-                    };
-                    list.extend(watched.find_problem());
-                }
-                found.reasons.extend(closed);
-                drop(permit);
-                found
-            });
-            look.await.ok()
-        };
-        match tokio::time::timeout(CHECK_TIMEOUT, look).await {
-            Ok(Some(found)) => found,
-            Ok(None) | Err(_) => {
-                let unresponsive = vec!["the disks are not responding".to_owned()];
-                Found {
-                    reasons: unresponsive.clone(),
-                    warnings: unresponsive,
-                }
+        let (mut found, stores) = tokio::join!(self.check_own_directories(), self.check_stores());
+        found.reasons.extend(stores);
+        found.reasons.dedup();
+
+        let faults = self.cluster.iter().flat_map(|it| it.disabling_faults());
+        for fault in faults {
+            // `/ready` lists the outage of a store's server as `degraded`.
+            let named = self
+                .stores
+                .get(&fault.subject)
+                .filter(|_| is_store_fault(&fault));
+            let is_server = named.is_some_and(|named| named.store.capabilities().one_server);
+            if !is_server && !found.reasons.contains(&fault.cause) {
+                found.reasons.push(fault.cause);
             }
         }
+        found
+    }
+
+    async fn check_own_directories(&self) -> Found {
+        let watched = Arc::clone(&self.watched);
+        let check = run_check(&self.check_limiter, move || {
+            let mut found = Found::default();
+            for dir in watched.iter().filter(|dir| dir.store.is_none()) {
+                let list = if dir.is_required {
+                    &mut found.reasons
+                } else {
+                    &mut found.warnings
+                };
+                list.extend(dir.find_problem());
+            }
+            found
+        });
+        check.await.unwrap_or_else(|| Found {
+            reasons: vec![UNRESPONSIVE.to_owned()],
+            warnings: vec![UNRESPONSIVE.to_owned()],
+        })
+    }
+
+    /// Returns the problems of the file stores, except for those that a peer has too.
+    async fn check_stores(&self) -> Vec<String> {
+        let cluster = self
+            .cluster
+            .as_ref()
+            .filter(|it| !it.others(None).is_empty());
+        let mut shared = Vec::new();
+        if let Some(cluster) = cluster {
+            let mut faults = cluster.faults().list();
+            faults.retain(|fault| is_store_fault(fault) && cluster.is_shared_fault(fault));
+            shared.extend(faults.into_iter().map(|fault| fault.subject));
+        }
+
+        // With peers, a hang counts only as a disabling fault, because they may be about to notice it too.
+        let hung = self.stores.by_name.values().find(|it| it.health.is_hung());
+        if let Some(NamedStore { name, .. }) = hung {
+            return Vec::from_iter(
+                cluster
+                    .is_none()
+                    .then(|| format!("{UNRESPONSIVE}: store {name:?} hangs")),
+            );
+        }
+
+        let watched = Arc::clone(&self.watched);
+        let stores = self.stores.clone();
+        let check = run_check(&self.store_limiter, move || {
+            let mut reasons = Vec::new();
+            for dir in watched.iter() {
+                if dir
+                    .store
+                    .as_ref()
+                    .is_some_and(|name| !shared.contains(name))
+                {
+                    reasons.extend(dir.find_problem());
+                }
+            }
+            for (name, named) in &stores.by_name {
+                if !shared.contains(name)
+                    && let Some(problem) = named.store.problem()
+                {
+                    reasons.push(format!("store {name:?} is closed: {problem}"));
+                }
+            }
+            reasons
+        });
+        let reasons = check.await;
+        reasons
+            .unwrap_or_else(|| Vec::from_iter(cluster.is_none().then(|| UNRESPONSIVE.to_owned())))
     }
 
     /// The released name of [`Self::check_directories`].
@@ -149,6 +224,27 @@ impl Disks {
     pub async fn look(&self) -> Found {
         self.check_directories().await
     }
+}
+
+fn is_store_fault(fault: &Fault) -> bool {
+    matches!(fault.kind, FaultKind::Store | FaultKind::StoreWrites)
+}
+
+/// Runs a blocking check with a permit from `limiter`. Returns `None` if it takes too long.
+async fn run_check<T: Send + 'static>(
+    limiter: &Arc<Semaphore>,
+    check: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let checking = async move {
+        // The semaphore is never closed.
+        let permit = Arc::clone(limiter).acquire_owned().await.ok()?;
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            check()
+        });
+        task.await.ok()
+    };
+    tokio::time::timeout(CHECK_TIMEOUT, checking).await.ok()?
 }
 
 impl WatchedDir {
@@ -231,6 +327,7 @@ mod tests {
     async fn hung_disk_fails_readiness() {
         let disks = Disks::from_config(&Config::default());
         let _hung = disks.check_limiter.acquire().await.unwrap();
+        let _hung_store = disks.store_limiter.acquire().await.unwrap();
         assert_eq!(
             disks.check_directories().await.reasons,
             ["the disks are not responding"]

@@ -34,6 +34,8 @@ pub mod state;
 mod tasks;
 pub mod transfer;
 
+#[doc(hidden)]
+pub use discovery::healthcheck::can_serve;
 pub use service::Api as ImageApi;
 
 /// The result of a handler or of one of its steps.

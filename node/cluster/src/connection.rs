@@ -21,6 +21,26 @@ use crate::wire::{self, ConnectionPurpose, Hello, Reply};
 /// one system call for each record. Larger reads without TLS bypass it.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
+/// The socket priority that Linux queues ahead of ordinary traffic (`TC_PRIO_INTERACTIVE`).
+const CONTROL_PRIORITY: u32 = 6;
+
+/// The minimum time for which a peer may accept no data of a copy before the kernel closes the connection.
+const MIN_COPY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The number of keepalives that may go unanswered. A full link can lose several in a row.
+const KEEPALIVE_RETRIES: u32 = 10;
+
+/// What a connection carries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    /// Raft messages or commands, which must not wait behind image data.
+    Control,
+    /// Copies of uploads. Their sender decides from the peer's health when to give up.
+    Copies,
+    /// Any other requests.
+    Requests,
+}
+
 /// A byte stream, either plain TCP or TLS.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
@@ -56,12 +76,33 @@ pub(crate) async fn connect_to_node(
     timeout: Duration,
     wants: impl FnOnce() -> ConnectionPurpose,
 ) -> io::Result<(Box<dyn Io>, Reply)> {
+    connect_for(Traffic::Control, name, address, tls, timeout, wants).await
+}
+
+/// Like [`connect_to_node`], with the socket options that suit `traffic`.
+pub(crate) async fn connect_for(
+    traffic: Traffic,
+    name: &str,
+    address: &str,
+    tls: Option<Arc<ClientConfig>>,
+    timeout: Duration,
+    wants: impl FnOnce() -> ConnectionPurpose,
+) -> io::Result<(Box<dyn Io>, Reply)> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
-    socket.set_tcp_user_timeout(Some(timeout))?;
+    socket.set_tcp_user_timeout(Some(match traffic {
+        Traffic::Copies => timeout.max(MIN_COPY_TIMEOUT),
+        Traffic::Control | Traffic::Requests => timeout,
+    }))?;
+    resend_without_backoff(&stream);
+    if traffic == Traffic::Control {
+        // The connection also works where a sandbox refuses this.
+        drop(socket.set_priority(CONTROL_PRIORITY));
+    }
     // Keepalive also detects a dead peer while this node is only waiting for data.
     socket.set_tcp_keepalive(&keepalive_settings(timeout))?;
+
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let mut stream: Box<dyn Io> = match tls {
         None => Box::new(stream),
@@ -80,6 +121,13 @@ pub(crate) async fn connect_to_node(
     Ok((stream, reply))
 }
 
+/// Keeps the kernel from doubling its delay after each loss while only a few packets are in flight. On a link that
+/// transfers fill, three losses in a row would otherwise silence a leader for longer than an election timeout.
+fn resend_without_backoff(stream: &TcpStream) {
+    // The connection also works where a sandbox refuses this.
+    drop(SockRef::from(stream).set_tcp_thin_linear_timeouts(true));
+}
+
 /// Returns TCP keepalive settings that start probing once the connection has been idle for the given time.
 fn keepalive_settings(timeout: Duration) -> TcpKeepalive {
     // The kernel counts in whole seconds and does not accept 0.
@@ -87,7 +135,7 @@ fn keepalive_settings(timeout: Duration) -> TcpKeepalive {
     TcpKeepalive::new()
         .with_time(timeout.max(every))
         .with_interval(every)
-        .with_retries(3)
+        .with_retries(KEEPALIVE_RETRIES)
 }
 
 /// Returns true if the caller's first byte is that of a TLS handshake. The byte stays in the stream.
@@ -106,6 +154,7 @@ pub(crate) async fn accept_peer_connection(
 ) -> io::Result<(Box<dyn Io>, PeerIdentity)> {
     // With Nagle's algorithm, the end of a chunk or a short message would wait for the peer's delayed acknowledgement.
     stream.set_nodelay(true)?;
+    resend_without_backoff(&stream);
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive_settings(timeout))?;
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);

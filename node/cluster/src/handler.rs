@@ -72,7 +72,7 @@ pub(crate) async fn serve_peer_http(
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         } else if request.uri().path() == "/" {
             crate::clocks::with_clock_headers(
-                probes::build_health_probe_response(registry),
+                probes::build_health_probe_response(cluster, registry),
                 registry,
             )
         } else if request.uri().path().starts_with("/snapshots/") {

@@ -46,7 +46,8 @@ pub struct PeerReport {
 pub struct Quorum {
     /// The number of voters.
     pub voters: u32,
-    /// The number of voters that this node reaches, including itself. Voters whose registry has stopped do not count.
+    /// The number of voters that this node reaches, including itself. A voter does not count if its registry has
+    /// stopped, cannot write or is far behind.
     pub reachable: u32,
     /// The number of further voters that may fail. Negative if the reachable voters are no quorum.
     pub margin: i64,
@@ -176,10 +177,14 @@ impl Cluster {
             let (error, not_serving, lag) = probe.map_or((None, None, None), |probe| {
                 (probe.error, probe.not_serving, probe.lag)
             });
+            let condition = self.condition_of(node.raft_id).filter(|it| it.has_left);
+            let causes = condition.map(|it| {
+                Vec::from_iter(it.faults.iter().map(|fault| fault.cause.as_str())).join("; ")
+            });
             let report = PeerReport {
                 reachable: error.is_none(),
                 error,
-                not_serving,
+                not_serving: not_serving.or(causes),
                 behind: lag.map(|lag| lag.entries),
                 far_behind: lag.is_some_and(|lag| lag.time > self.config.timeout),
                 version: build::split_version_and_commit(&node.version).0,
@@ -201,9 +206,14 @@ impl Cluster {
             let has_address = self.members.get(voter.raft_id).is_some();
             voters += 1;
             let can_vote = if voter.raft_id == self.members.own_id {
-                status.stopped.is_none()
+                status.stopped.is_none() && !self.condition().is_log_blocked
             } else {
-                probe.is_none_or(|probe| probe.error.is_none() && !probe.is_stopped)
+                probe.is_none_or(|probe| {
+                    probe.error.is_none()
+                        && !probe.is_stopped
+                        && probe.lag.is_none_or(|lag| lag.time <= self.config.timeout)
+                        && probe.condition.is_none_or(|it| !it.is_log_blocked)
+                })
             };
             reachable += u32::from(has_address && can_vote);
         }

@@ -11,8 +11,10 @@
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
+mod activity;
 mod admin;
 mod clocks;
+mod condition;
 mod connection;
 mod credentials;
 mod former_member;
@@ -22,6 +24,7 @@ pub mod health;
 mod init;
 mod joining;
 mod leader_log;
+mod link_quality;
 mod listener;
 mod members;
 pub mod membership_controller;
@@ -92,6 +95,7 @@ pub struct Cluster {
     unresponsive: UnresponsivePeers,
     slow_peers: SlowPeers,
     probes: probes::Probes,
+    own_condition: condition::OwnCondition,
     peers: PeerQueues,
     pools: PeerPools,
     snapshot_receiver: SnapshotReceiver,
@@ -126,6 +130,7 @@ impl Cluster {
             unresponsive: UnresponsivePeers::default(),
             slow_peers: SlowPeers::default(),
             probes: probes::Probes::default(),
+            own_condition: condition::OwnCondition::default(),
             peers: PeerQueues::default(),
             pools: PeerPools::default(),
             snapshot_receiver: SnapshotReceiver::new(data_dir.root()),

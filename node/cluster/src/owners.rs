@@ -90,18 +90,19 @@ impl UnresponsivePeers {
 
 impl Cluster {
     /// Returns the peers to ask for the chunk or image `key`: those that rendezvous hashing ranks above this node, best
-    /// first. Unresponsive and recently slow peers are skipped. If none is left, this node does the work itself.
+    /// first. Unresponsive, slow and faulty peers are skipped. If none is left, this node does the work itself.
     pub fn owners(self: &Arc<Self>, key: &[u8]) -> Vec<Peer> {
         let mut peers = self.others(None);
         let above = rendezvous::rank(key, self.members.own_id, &mut peers, |peer| peer.raft_id);
         peers.truncate(above);
-        peers.retain(|peer| self.is_peer_healthy(peer));
+        peers.retain(|peer| self.is_peer_healthy(peer) && !self.has_left_service(peer));
         peers
     }
 
     /// Returns true if a peer is responsive and was not recently slow.
     pub fn is_peer_healthy(self: &Arc<Self>, peer: &Peer) -> bool {
-        !self.slow_peers.contains(peer.raft_id) && self.is_responsive(peer)
+        let is_slow = self.has_left_service(peer) && self.is_member_slow(peer.raft_id);
+        !is_slow && !self.slow_peers.contains(peer.raft_id) && self.is_responsive(peer)
     }
 
     /// Returns true if a peer is believed to be responsive. Probes an unresponsive peer in the background when a probe

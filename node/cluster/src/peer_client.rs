@@ -28,7 +28,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Cluster, members::Member, raft_sender, wire::ConnectionPurpose};
+use crate::{
+    Cluster, activity::WatchedStream, connection::Traffic, members::Member, raft_sender,
+    wire::ConnectionPurpose,
+};
 
 /// The purpose of a request to a peer. Each purpose has its own concurrency limit, so that one cannot starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -156,7 +159,7 @@ impl Cluster {
             let is_new = idle.is_none();
             let mut sender = match idle {
                 Some(sender) => sender,
-                None => timeout(limit, self.open_peer_http_connection(node)).await??,
+                None => timeout(limit, self.open_peer_http_connection(node, purpose)).await??,
             };
             // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
             let ready = timeout(limit, sender.ready()).await;
@@ -219,11 +222,19 @@ impl Cluster {
     fn open_peer_http_connection(
         self: &Arc<Self>,
         node: u64,
+        purpose: RequestPurpose,
     ) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
         Box::pin(async move {
             let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
+            let traffic = if purpose == RequestPurpose::Copy {
+                Traffic::Copies
+            } else {
+                Traffic::Requests
+            };
             let stream =
-                raft_sender::connect_to_member(&peer, self, ConnectionPurpose::Call).await?;
+                raft_sender::connect_to_member(&peer, self, ConnectionPurpose::Call, traffic)
+                    .await?;
+            let stream = WatchedStream::new(stream, self.probes.activity(node));
             let (sender, connection) = http1::handshake(TokioIo::new(stream))
                 .await
                 .map_err(io::Error::other)?;

@@ -21,7 +21,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::{Cluster, RequestPurpose, peer_client::Peer};
+use crate::{
+    Cluster, RequestPurpose, activity::LastActivity, condition::Condition, peer_client::Peer,
+};
 
 /// The pause between two probes of a peer.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -35,13 +37,21 @@ const STOPPED_HEADER: HeaderName = HeaderName::from_static("registry-stopped");
 /// Response header with the reason why the peer's registry is unavailable.
 const UNAVAILABLE_HEADER: HeaderName = HeaderName::from_static("registry-unavailable");
 
+/// Response header with the peer's [`Condition`] in JSON. Releases up to 8cb8618e neither send nor read it.
+const CONDITION_HEADER: HeaderName = HeaderName::from_static("node-condition");
+
+/// The maximum number of faults in that header.
+const MAX_FAULTS: usize = 64;
+
 /// The maximum length of a reason in a header.
 const MAX_REASON_CHARS: usize = 300;
 
 /// The result of the last probe of a peer.
 #[derive(Debug, Clone)]
 pub(crate) struct Probe {
-    sent_at: Instant,
+    pub(crate) sent_at: Instant,
+    /// What the peer said about itself.
+    pub(crate) condition: Option<Arc<Condition>>,
     /// Why the peer is unreachable, or `None` if it answered.
     pub(crate) error: Option<String>,
     /// `None` if the peer did not report its position in the log.
@@ -76,19 +86,27 @@ impl Lag {
     }
 }
 
-/// The last probe of each peer, by Raft id.
+/// The last probe and the last activity of each peer, by Raft id.
 #[derive(Default)]
-pub(crate) struct Probes(Mutex<HashMap<u64, Probe>>);
+pub(crate) struct Probes {
+    results: Mutex<HashMap<u64, Probe>>,
+    activity: Mutex<HashMap<u64, LastActivity>>,
+}
 
 impl Probes {
+    /// Returns the record of a peer's last activity.
+    pub(crate) fn activity(&self, raft_id: u64) -> LastActivity {
+        Arc::clone(self.activity.lock().entry(raft_id).or_default())
+    }
+
     /// Returns the last probe of a peer, or `None` if the first one has not ended yet.
     pub(crate) fn last(&self, raft_id: u64) -> Option<Probe> {
-        self.0.lock().get(&raft_id).cloned()
+        self.results.lock().get(&raft_id).cloned()
     }
 }
 
 /// Answers another node's probe.
-pub(crate) fn build_health_probe_response(registry: &Registry) -> Response {
+pub(crate) fn build_health_probe_response(cluster: &Cluster, registry: &Registry) -> Response {
     let status = registry.status();
     let mut response = StatusCode::OK.into_response();
     // A node with a database backend has no log.
@@ -104,7 +122,25 @@ pub(crate) fn build_health_probe_response(registry: &Registry) -> Response {
             response.headers_mut().insert(name, value);
         }
     }
+    if let Some(value) = encode_condition_header(cluster.condition()) {
+        response.headers_mut().insert(CONDITION_HEADER, value);
+    }
     response
+}
+
+fn encode_condition_header(mut condition: Condition) -> Option<HeaderValue> {
+    condition.faults.truncate(MAX_FAULTS);
+    for fault in &mut condition.faults {
+        fault.cause = encode_reason_header(&fault.cause)?
+            .to_str()
+            .ok()?
+            .to_owned();
+    }
+    HeaderValue::from_bytes(&serde_json::to_vec(&condition).ok()?).ok()
+}
+
+fn parse_condition_header(headers: &HeaderMap) -> Option<Condition> {
+    serde_json::from_slice(headers.get(CONDITION_HEADER)?.as_bytes()).ok()
 }
 
 /// Shortens a reason, and replaces the characters that a header cannot carry with spaces.
@@ -129,19 +165,41 @@ pub(crate) async fn probe_peer_periodically(raft_id: u64, cluster: &Arc<Cluster>
         probe_peer(cluster, raft_id).await;
         sleep(INTERVAL).await;
     }
-    cluster.probes.0.lock().remove(&raft_id);
+    cluster.probes.results.lock().remove(&raft_id);
+    cluster.probes.activity.lock().remove(&raft_id);
 }
 
 async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     let sent_at = Instant::now();
     let committed = cluster.raft_status().committed;
     let answer = timeout(cluster.config.timeout, send_probe_request(cluster, raft_id)).await;
-    let answer =
-        answer.unwrap_or_else(|_| Err(io::Error::other("no response within cluster.timeout")));
+    let answer = answer.unwrap_or_else(|_| {
+        Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            "no response within cluster.timeout",
+        ))
+    });
+
+    // A peer that has moved data in the meantime is reachable, so its previous answer stands.
+    let is_late = answer.as_ref().is_err_and(|error| {
+        matches!(
+            error.kind(),
+            io::ErrorKind::TimedOut | io::ErrorKind::ResourceBusy
+        )
+    });
+    let last_activity = *cluster.probes.activity(raft_id).lock();
+    if is_late && last_activity > Some(sent_at) {
+        return;
+    }
+
     let error = answer.as_ref().err().map(ToString::to_string);
     let headers = answer.unwrap_or_default();
     let applied = glimpse_http::fields::integer(&headers, &APPLIED_HEADER);
-    let mut probes = cluster.probes.0.lock();
+    if let Some(applied) = applied {
+        cluster.members.record_applied(raft_id, applied);
+    }
+
+    let mut probes = cluster.probes.results.lock();
     let before = probes.get(&raft_id);
     if before.is_some_and(|before| before.sent_at > sent_at) {
         return;
@@ -149,6 +207,7 @@ async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     let before = before.and_then(|before| before.lag);
     let probe = Probe {
         sent_at,
+        condition: parse_condition_header(&headers).map(Arc::new),
         error,
         lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
         not_serving: parse_peer_unavailable_reason(&headers),
@@ -157,7 +216,10 @@ async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     probes.insert(raft_id, probe);
 }
 
-async fn send_probe_request(cluster: &Arc<Cluster>, raft_id: u64) -> io::Result<HeaderMap> {
+pub(crate) async fn send_probe_request(
+    cluster: &Arc<Cluster>,
+    raft_id: u64,
+) -> io::Result<HeaderMap> {
     let request = Request::head("/").body(Body::empty());
     let request = request.map_err(io::Error::other)?;
     let response = cluster
@@ -176,7 +238,7 @@ impl Cluster {
         join_all(peers.iter().map(|peer| probe_peer(self, peer.raft_id))).await;
     }
 
-    /// Probes a peer now, and returns true if it answers within `cluster.timeout`.
+    /// Probes a peer now, and returns true if it answers or moves data within `cluster.timeout`.
     #[doc(hidden)]
     pub async fn answers_probe(self: &Arc<Self>, peer: &Peer) -> bool {
         probe_peer(self, peer.raft_id).await;

@@ -15,7 +15,8 @@ use tokio::{
 
 use crate::{
     Cluster,
-    connection::{self, Io, PeerIdentity},
+    connection::{self, Io, PeerIdentity, Traffic},
+    link_quality,
     members::Member,
     probes, snapshots,
     wire::{self, ConnectionPurpose, Greeting, Reply},
@@ -62,6 +63,7 @@ impl PeerQueues {
                         send_queued_messages(raft_id, &cluster, waiting),
                         snapshots::send_queued_snapshots(raft_id, &cluster, snapshot_receiver),
                         probes::probe_peer_periodically(raft_id, &cluster),
+                        link_quality::measure_periodically(raft_id, &cluster),
                     )
                 }));
                 Queues {
@@ -102,7 +104,7 @@ async fn send_queued_messages(
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
-        let opening = connect_to_member(&peer, cluster, ConnectionPurpose::Send);
+        let opening = connect_to_member(&peer, cluster, ConnectionPurpose::Send, Traffic::Control);
         let opened = timeout(cluster.config.timeout, opening).await;
         match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(stream) => {
@@ -142,12 +144,13 @@ pub(crate) async fn connect_to_member(
     peer: &Member,
     cluster: &Arc<Cluster>,
     wants: fn(Greeting) -> ConnectionPurpose,
+    traffic: Traffic,
 ) -> io::Result<Box<dyn Io>> {
     let tls = cluster.tls_configs().map(|tls| tls.client);
     let limit = cluster.config.timeout;
     let wants = || wants(cluster.build_handshake_message(peer.raft_id));
     let (stream, reply) =
-        connection::connect_to_node(&peer.name, &peer.address, tls, limit, wants).await?;
+        connection::connect_for(traffic, &peer.name, &peer.address, tls, limit, wants).await?;
     if let Reply::Refused(cause) = reply {
         let cause = format!("the peer rejected this node: {cause}");
         return Err(io::Error::other(cause));

@@ -9,6 +9,7 @@ use glimpse_auth::{
 use glimpse_cache::{Cache, Manifests};
 use glimpse_cluster::Cluster;
 use glimpse_config::LiveConfig;
+use glimpse_host::faults::{Fault, Faults};
 use glimpse_http::{outbound::Outbound, slots::Slots};
 use glimpse_registry::{Registry, image::ImageId, task::STAGING};
 
@@ -54,6 +55,22 @@ impl DataPlane {
     pub async fn allowed(&self, owner: Option<&str>) -> Result<OwnerQuota, keystone::Error> {
         let bytes = self.config.limits.user_storage_quota;
         self.quotas.for_owner(owner, bytes).await
+    }
+
+    /// Returns this node's faults.
+    #[doc(hidden)]
+    pub fn faults(&self) -> &Faults {
+        self.cluster
+            .as_deref()
+            .map_or(&self.data.faults, Cluster::faults)
+    }
+
+    /// Returns the faults for which this node has left the load balancer. A single node never leaves.
+    #[doc(hidden)]
+    pub fn disabling_faults(&self) -> Vec<Fault> {
+        self.cluster
+            .as_deref()
+            .map_or_else(Vec::new, Cluster::disabling_faults)
     }
 
     /// Looks up the store that a location names, which is either a configured store or the staging area.

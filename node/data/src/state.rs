@@ -8,6 +8,7 @@ use std::{
 
 use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_config::CacheConfig;
+use glimpse_host::faults::Faults;
 use glimpse_registry::image::{ImageId, UploadId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -62,6 +63,8 @@ pub struct DataState {
     pub trails: SequentialReadDetector,
     /// Which chunks the peers have in their caches.
     pub(crate) peer_inventories: PeerInventories,
+    /// The faults of a node without a cluster.
+    pub(crate) faults: Faults,
     /// Counters exported as metrics.
     pub counters: Counters,
     /// Throttles log messages about corrupt data.
@@ -103,6 +106,7 @@ impl DataState {
             runs: MultiChunkReads::default(),
             trails: SequentialReadDetector::default(),
             peer_inventories: PeerInventories::default(),
+            faults: Faults::default(),
             counters: Counters::default(),
             said: LogThrottle::default(),
             reaper_wake: watch::Sender::default(),

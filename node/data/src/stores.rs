@@ -2,12 +2,14 @@
 //!
 //! If the directory of a previously used store is missing, the store starts in a closed state: the node runs and serves
 //! cached data, but does not report ready. Startup fails if data could get mixed up because a directory belongs to
-//! another store, or if a new store points at an unusable directory.
+//! another store, or if a new store points at an unusable directory. A directory that hangs is not touched, and is
+//! used once it responds.
 
 pub mod clustered;
 pub mod fence;
 pub mod health;
 pub mod http;
+mod hung;
 pub mod late_deletes;
 pub mod location_repair;
 pub mod named;
@@ -66,17 +68,23 @@ pub fn open(
     let cluster_id = &data_dir.identity().cluster_id;
     let mut roots = known.clone();
     roots.retain(|_, directories| !directories.is_empty());
+    let hung = hung::find_hung_directories(config);
     let mut by_name = BTreeMap::new();
     for store in &config.stores {
         let refused = |cause: anyhow::Error| StoreOpenError {
             name: store.name.clone(),
             cause: cause.to_string(),
         };
+        let mut health = Health::default();
         let opened: Arc<dyn Store> = match store.kind.as_str() {
             "file" => {
-                reject_missing_known_store_directory(store, known).map_err(refused)?;
+                reject_missing_known_store_directory(store, known, &hung).map_err(refused)?;
                 let known = roots.entry(store.name.clone()).or_default();
-                open_file_store(config, store, known, data_dir).map_err(refused)?
+                let directories =
+                    open_directories(config, store, known, data_dir, &hung).map_err(refused)?;
+                let watched = directories.iter().map(|(_, directory)| directory.health());
+                health = Health::of_directories(store, watched.collect());
+                combine_directories(directories).map_err(refused)?
             }
             "http" => http::open(config, store),
             _ => {
@@ -97,10 +105,9 @@ pub fn open(
             );
         }
 
-        let health = opened
-            .capabilities()
-            .one_server
-            .then(|| Health::new(store, cluster_id));
+        if opened.capabilities().one_server {
+            health = Health::new(store, cluster_id);
+        }
         let meter = Arc::<Meter>::default();
         let opened = traced(around(opened, Arc::clone(&meter)), &store.name);
         let shares = read_store_mount_metadata(store)
@@ -125,9 +132,10 @@ pub fn open(
 
         let named = NamedStore {
             shares,
-            health: Arc::new(health.unwrap_or_default()),
+            // A directory that hangs is most likely a network share.
+            keep: cache_tiers_for_store(store, is_remote || health.is_hung()),
+            health: Arc::new(health),
             meter,
-            keep: cache_tiers_for_store(store, is_remote),
             trusted: store.cache == StoreCache::Trust,
             description: store.description.clone(),
             weight: store.weight,
@@ -200,10 +208,11 @@ fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
 fn reject_missing_known_store_directory(
     store: &StoreConfig,
     known: &StoreRoots,
+    hung: &[PathBuf],
 ) -> anyhow::Result<()> {
     let is_lost = |path: &&Path| {
         let was_used = |path: PathBuf| known.values().flatten().any(|root| *root == path);
-        !path.exists() && absolute(path).is_ok_and(was_used)
+        !hung.contains(&path.to_path_buf()) && !path.exists() && absolute(path).is_ok_and(was_used)
     };
     let mut directories = store.weighted_directories().map(|(path, _)| path);
     match directories.find(is_lost) {
@@ -215,25 +224,31 @@ fn reject_missing_known_store_directory(
     }
 }
 
-/// Opens a file store and adds its directories to `roots`, the list of those it has ever used. An empty list means a
-/// new store.
-fn open_file_store(
+/// Opens the directories of a file store, and returns them with their weights. Adds them to `roots`, the list of those
+/// that the store has ever used. An empty list means a new store.
+fn open_directories(
     config: &Config,
     store: &StoreConfig,
     roots: &mut Vec<PathBuf>,
     data_dir: &DataDir,
-) -> anyhow::Result<Arc<dyn Store>> {
+    hung: &[PathBuf],
+) -> anyhow::Result<Vec<(i64, FileStore)>> {
     let before = roots.clone();
     let mut opened = Vec::new();
     for (path, weight) in store.weighted_directories() {
-        let directory = open_store_directory(config, store, path, &before, data_dir)?;
+        let directory = open_store_directory(config, store, path, &before, data_dir, hung)?;
         for root in directory.roots() {
-            if !roots.contains(root) {
+            // A new directory that hangs has not been claimed, and must still count as new at the next start.
+            if !directory.health().is_hung() && !roots.contains(root) {
                 roots.push(root.clone());
             }
         }
         opened.push((weight, directory));
     }
+    Ok(opened)
+}
+
+fn combine_directories(mut opened: Vec<(i64, FileStore)>) -> anyhow::Result<Arc<dyn Store>> {
     if opened.len() > 1 {
         return Ok(Arc::new(SpreadStore::new(opened)));
     }
@@ -248,11 +263,24 @@ fn open_store_directory(
     path: &Path,
     roots: &[PathBuf],
     data_dir: &DataDir,
+    hung: &[PathBuf],
 ) -> anyhow::Result<FileStore> {
     let mut owner = Owner {
         cluster: data_dir.identity().cluster_id.clone(),
         store: store.name.clone(),
     };
+    if hung.contains(&path.to_path_buf()) {
+        tracing::error!(
+            store = store.name,
+            path = %path.display(),
+            "a store's directory is not responding; starting without it"
+        );
+        return Ok(FileStore::open_hung(file::Config {
+            owner: Some(owner),
+            ..directory_config(store, path, roots, hung)
+        })?);
+    }
+
     match owner.claim(path, !roots.is_empty()) {
         Ok(()) => {}
         Err(NotOurs::Other { owner: other, .. }) if is_store_renamed(config, &owner, &other) => {
@@ -271,7 +299,8 @@ fn open_store_directory(
     }
     Ok(FileStore::open(file::Config {
         owner: Some(owner),
-        ..file_config(config, store, path, roots, data_dir.root())
+        keep_free: bytes_to_keep_free(config, path, data_dir.root()),
+        ..directory_config(store, path, roots, hung)
     })?)
 }
 
@@ -283,13 +312,31 @@ pub fn file_config(
     roots: &[PathBuf],
     data_dir: &Path,
 ) -> file::Config {
+    file::Config {
+        keep_free: bytes_to_keep_free(config, path, data_dir),
+        ..directory_config(store, path, roots, &[])
+    }
+}
+
+/// Returns the part of [`file_config`] that needs no access to `path` or to the `hung` directories.
+fn directory_config(
+    store: &StoreConfig,
+    path: &Path,
+    roots: &[PathBuf],
+    hung: &[PathBuf],
+) -> file::Config {
     // `earlier_roots` lists the paths from which this directory may have moved. Leave out the store's other current
     // directories, because each of those serves its own files.
     let others = store
         .weighted_directories()
         .filter(|(other, _)| *other != path);
     let others: Vec<PathBuf> = others
-        .flat_map(|(other, _)| [absolute(other), other.canonicalize()])
+        .flat_map(|(other, _)| {
+            let responds = !hung.contains(&other.to_path_buf());
+            [absolute(other)]
+                .into_iter()
+                .chain(responds.then(|| other.canonicalize()))
+        })
         .flatten()
         .collect();
     let earlier = roots.iter().filter(|root| !others.contains(root));
@@ -299,7 +346,7 @@ pub fn file_config(
         earlier_roots: earlier.cloned().collect(),
         thin_provisioning: store.thin_provisioning,
         file_mode: store.file_mode,
-        keep_free: bytes_to_keep_free(config, path, data_dir),
+        keep_free: 0,
         threads: store.threads,
         timeout: store.timeout,
     }

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum FaultKind {
-    /// A store is hung, very slow or unavailable. The subject is its name.
+    /// A store is hung or unavailable. The subject is its name.
     Store,
-    /// A store can be read, but is full or read-only. The subject is its name.
+    /// A store can be read, but is full, read-only or very slow. The subject is its name.
     StoreWrites,
     /// The registry's disk is hung, slow, read-only or nearly full.
     Registry,
@@ -77,6 +77,13 @@ pub struct Fault {
     pub subject: String,
     /// What is wrong, as a clause that names the part: `store "local" is full`.
     pub cause: String,
+}
+
+impl Fault {
+    /// Returns true if the node cannot be expected to read from `store`.
+    pub fn prevents_reads_of(&self, store: &str) -> bool {
+        self.kind == FaultKind::Store && self.subject == store
+    }
 }
 
 /// Faults by kind and subject, each with its cause and the time when it began.

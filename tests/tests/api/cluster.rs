@@ -6,6 +6,7 @@ mod clocks;
 mod data_loss;
 pub(crate) mod durable_uploads;
 mod erased_disks;
+mod faulty_stores;
 mod health;
 mod join_tokens;
 mod last_copy;

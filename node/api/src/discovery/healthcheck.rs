@@ -1,6 +1,6 @@
 //! `GET` and `HEAD /healthcheck`, which need no token. The check fails if the node cannot use its registry, and so can
-//! serve nothing. Unlike `/ready` on the admin listener, it ignores an ordinary election, a panic and the state of the
-//! stores, which could take all nodes out of a load balancer at once.
+//! serve nothing, or if it has a fault that a peer does not have. Unlike `/ready` on the admin listener, it ignores an
+//! ordinary election and a panic, which could take all nodes out of a load balancer at once.
 
 use std::net::IpAddr;
 
@@ -32,6 +32,21 @@ const MAX_ELECTION_TIMEOUTS: u32 = 4;
 /// Returns why the node cannot serve requests. It reads only local state. The reasons name no details, because the
 /// caller has no token.
 pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
+    let is_degraded = !plane.disabling_faults().is_empty();
+    registry_failure(plane).or(is_degraded.then_some("NODE DEGRADED"))
+}
+
+/// Returns true if the health check passes when the node's faults are ignored, so that a peer may leave its clients to
+/// this node.
+pub async fn can_serve(plane: &DataPlane) -> bool {
+    registry_failure(plane).is_none()
+        && health_marker_file_failure(&plane.config.api)
+            .await
+            .is_none()
+}
+
+/// Returns why the node cannot use its registry.
+fn registry_failure(plane: &DataPlane) -> Option<&'static str> {
     let (registry, config) = (&plane.registry, &plane.config.registry);
     let status = registry.status();
     let ticks = u32::try_from(config.election_ticks).unwrap_or(u32::MAX);

@@ -63,7 +63,7 @@ glimpse_text::section! {
         pub concurrent_calls: usize = 64 => min(1);
         /// Remote: time between health checks; at most 10s while the server is down and therefore tried last.
         pub probe_interval: Duration = Duration::from_secs(10), with "values::duration";
-        /// Remote: time after which a chunk is also requested from the next copy. Empty disables it.
+        /// Time after which a chunk is also requested from the next copy; file: time without data. Empty disables it.
         pub hedge_after: Option<Duration> = Some(Duration::from_secs(2)), with "values::optional_duration";
         /// s3, swift: upload part size, raised to fit 10,000 parts; 0 means 16MiB. rbd: object size, a power of two; 0
         /// means 8MiB.

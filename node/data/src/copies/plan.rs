@@ -61,10 +61,11 @@ pub async fn plan(
         let Some(mut plan) = upload.plan_peer_copies(policy, size, registry.clock()) else {
             return Ok(None);
         };
-        let is_unlikely = |peer: &Peer| {
-            roster.is_full(&peer.name, &store.name) || !clustered.cluster.is_reachable(peer)
-        };
-        plan.peers.sort_by_cached_key(is_unlikely);
+        plan.peers.sort_by_cached_key(|peer| {
+            let is_unlikely =
+                roster.is_full(&peer.name, &store.name) || !clustered.cluster.is_reachable(peer);
+            (is_unlikely, clustered.faults_of(&peer.name).len())
+        });
         if plan.peers.len() >= plan.needed {
             return Ok(Some(plan));
         }

@@ -18,10 +18,7 @@ use glimpse_cluster::Peer;
 use glimpse_registry::{command::UploadedData, copies::HOLDER, image::Location};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Stored, Write};
-use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
-};
+use tokio::{sync::mpsc, time::timeout};
 
 use super::{
     plan::CopyPlan,
@@ -34,9 +31,6 @@ const MAX_REPLY_BYTES: usize = 64 << 10;
 
 /// How long to wait for the reply of a peer that did not take all of the data.
 const FAILED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The pause between probes of a peer whose reply is outstanding.
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The copies of one upload on peers, from the first byte until they are durable.
 pub struct PeerCopies {
@@ -151,12 +145,16 @@ impl PeerCopies {
         &self,
         peer: &Peer,
     ) -> Result<(PeerStream, PendingReply), CopyFailure> {
-        let (mut stream, body) = PeerStream::new(self.store.peer_timeout);
+        let (mut stream, body) = PeerStream::new(Arc::clone(&self.store), peer.clone());
         let request = self.request.to_http(body);
         let request = request.map_err(|_| CopyFailure::Failed)?;
         let call = self.store.cluster.call(peer.raft_id, request);
-        let response = timeout(self.store.peer_timeout, call).await;
-        match response.unwrap_or_else(|late| Err(late.into())) {
+        let response = tokio::select! {
+            biased;
+            response = call => response,
+            () = self.store.wait_until_stalled(peer) => Err(io::ErrorKind::TimedOut.into()),
+        };
+        match response {
             Ok(response) if response.status().is_success() => {
                 stream.is_unneeded = response.status() == ALREADY_STORED;
                 let body = response.into_body().into();
@@ -188,7 +186,7 @@ impl PeerCopies {
         let reply = tokio::select! {
             biased;
             reply = timeout(limit, reply) => reply,
-            () = self.wait_until_unresponsive(peer) => return Err(CopyFailure::Unreachable),
+            () = self.store.wait_until_failed(peer) => return Err(CopyFailure::Unreachable),
         };
         let Ok(Ok(reply)) = reply else {
             return Err(CopyFailure::Unreachable);
@@ -203,17 +201,6 @@ impl PeerCopies {
         copy.url = stored.url;
         copy.metadata.insert(HOLDER.to_owned(), peer.name.clone());
         Ok(copy)
-    }
-
-    /// Resolves once the peer no longer answers probes. A peer that only waits for its disk still does, and has the
-    /// store's longer timeout for its reply.
-    async fn wait_until_unresponsive(&self, peer: &Peer) {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            if !self.store.cluster.answers_probe(peer).await {
-                return;
-            }
-        }
     }
 
     fn record_failure(&mut self, peer: &Peer, failure: CopyFailure) {
@@ -237,14 +224,15 @@ impl PeerCopies {
 struct PeerStream {
     /// Carries the data, and then `None` to end the body.
     pieces: mpsc::Sender<Option<Bytes>>,
-    timeout: Duration,
+    store: Arc<ClusteredFileStore>,
+    peer: Peer,
     /// Whether the peer already has the copy, so that nothing is sent.
     is_unneeded: bool,
     is_sent: Arc<AtomicBool>,
 }
 
 impl PeerStream {
-    fn new(timeout: Duration) -> (Self, Body) {
+    fn new(store: Arc<ClusteredFileStore>, peer: Peer) -> (Self, Body) {
         // Each queued piece occupies one of the upload's buffers, and an upload has only a few. With a longer queue, a
         // stalled peer could hold all of them.
         let (pieces, queue) = mpsc::channel(1);
@@ -256,7 +244,8 @@ impl PeerStream {
         });
         let stream = Self {
             pieces,
-            timeout,
+            store,
+            peer,
             is_unneeded: false,
             is_sent: Arc::default(),
         };
@@ -265,7 +254,14 @@ impl PeerStream {
 
     /// Returns false if the peer has failed or accepts no data.
     async fn send(&self, piece: Option<Bytes>) -> bool {
-        self.is_unneeded || self.pieces.send_timeout(piece, self.timeout).await.is_ok()
+        if self.is_unneeded {
+            return true;
+        }
+        tokio::select! {
+            biased;
+            sent = self.pieces.send(piece) => sent.is_ok(),
+            () = self.store.wait_until_stalled(&self.peer) => false,
+        }
     }
 
     /// Tells the peer that the data is complete. A failure shows in the peer's reply.

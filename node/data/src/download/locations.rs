@@ -1,7 +1,7 @@
 //! Orders an image's locations for reading.
 //!
-//! Preferred stores come first, then the rest by weight. Stores that are down or were recently slow come after those,
-//! and copies known to be corrupt come last.
+//! Preferred stores come first, then the rest by weight. Copies whose store or directory is down or has recently
+//! stalled come after those, and copies known to be corrupt come last.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -30,6 +30,8 @@ pub struct ReadLocation {
     pub health: Arc<Health>,
     /// Whether data from this location is served without verification.
     trusted: bool,
+    /// The peer that is asked first. `None` if this node first tries to read the object itself.
+    pub(super) peer: Option<String>,
 }
 
 /// The locations of one image, in the order they are tried.
@@ -70,7 +72,7 @@ impl Locations {
             let preferred = prefer.iter().position(|name| *name == location.store);
             (
                 location.defect().is_some(),
-                store.health.is_doubtful(),
+                store.is_copy_doubtful(store.peer_with(location)),
                 preferred.unwrap_or(usize::MAX),
                 std::cmp::Reverse(store.weight),
                 store.distance_to(location),
@@ -84,7 +86,8 @@ impl Locations {
             .any(|(_, named)| named.store.capabilities().is_remote());
 
         let place = |(location, named): (&Location, &NamedStore)| {
-            let place = |store, keep| ReadLocation {
+            let place = |store, keep, peer: Option<&str>| ReadLocation {
+                peer: peer.map(str::to_owned),
                 name: named.name.clone(),
                 store,
                 url: location.url.clone(),
@@ -94,8 +97,12 @@ impl Locations {
             };
             // Add a fallback that reads from other nodes, in case this node has a different object under the same name.
             let away = named.peer_only_driver(location);
-            let away = away.map(|store| place(store, Keep::Both));
-            let first = place(named.driver_for(location), named.keep_of(location));
+            let away = away.map(|store| place(store, Keep::Both, location.holder()));
+            let first = place(
+                named.driver_for(location),
+                named.keep_of(location),
+                named.peer_with(location),
+            );
             std::iter::once(first).chain(away)
         };
 

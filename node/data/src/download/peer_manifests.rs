@@ -24,7 +24,14 @@ pub(crate) async fn fetch_manifest_from_peers(
         .length
         .div_ceil(u64::from(reference.chunk_size.max(1)));
     let max_bytes = usize::try_from(OVERHEAD + chunks * 40).ok()?;
-    for node in cluster.others(holder) {
+    let mut peers = cluster.others(holder);
+    peers.sort_by_cached_key(|peer| {
+        (
+            cluster.has_failed_probe(peer),
+            cluster.has_left_service(peer),
+        )
+    });
+    for node in peers {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
         let request = get_body_from_peer(cluster, &node, &uri, max_bytes);
         let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, request).await else {

@@ -2,7 +2,7 @@
 //!
 //! In a cluster the chunk comes from its owner, the node chosen to read it for all nodes (`peers`). Otherwise it comes
 //! from the image's locations in order (`locations`). If a location fails or returns data that fails verification, the
-//! next one is tried. If it is slow, a hedged request goes to the next one.
+//! next one is tried. If a server is slow, or a file stops delivering data, a hedged request goes to the next one.
 
 use std::{
     future,
@@ -19,12 +19,12 @@ use bytes::Bytes;
 use futures_util::{
     StreamExt,
     future::{Either, select},
-    stream::FuturesUnordered,
+    stream::{BoxStream, FuturesUnordered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::Peer;
 use glimpse_http::outbound::redact_url;
-use glimpse_store::StoreError;
+use glimpse_store::{Pieces, StoreError};
 use glimpse_trace::{Span, TraceContext};
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -66,6 +66,8 @@ pub struct ChunkSource {
     /// Index of the location to try first on the next read. It is the one after the location that last returned data,
     /// because the cache reads again only if that data failed verification.
     next: AtomicUsize,
+    /// Whether a file store has delivered part of the chunk since the last decision about a hedged request.
+    has_progress: AtomicBool,
     /// The trace of the request that missed the chunk. The cache runs the fill in another task.
     trace: TraceContext,
 }
@@ -110,6 +112,7 @@ impl ChunkSource {
             damaged: Mutex::default(),
             supplied_by: Mutex::default(),
             next: AtomicUsize::new(0),
+            has_progress: AtomicBool::new(false),
             trace: TraceContext::current(),
         }
     }
@@ -219,7 +222,7 @@ impl ChunkSource {
         };
 
         let mut order = self.ordered_locations().into_iter().peekable();
-        let mut pending = Vec::<&ReadLocation>::new();
+        let mut pending = Vec::<(usize, &ReadLocation)>::new();
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
@@ -230,21 +233,30 @@ impl ChunkSource {
             if let Some((index, location)) = order.next_if(should_try) {
                 let read = self.read_from_location(index, location, len);
                 reads.push(async move { (index, location, read.await) });
-                pending.push(location);
+                pending.push((index, location));
                 time_limit = location.health.hedge_after;
             }
 
-            match timeout(time_limit.unwrap_or(Duration::MAX), reads.next()).await {
+            // While data arrives, a second request would only compete for the same link.
+            let next = loop {
+                let next = timeout(time_limit.unwrap_or(Duration::MAX), reads.next()).await;
+                if next.is_ok() || !self.has_progress.swap(false, Ordering::Relaxed) {
+                    break next;
+                }
+            };
+
+            match next {
                 Ok(Some((index, location, Ok(bytes)))) => {
-                    let before = pending
-                        .iter()
-                        .take_while(|other| other.name != location.name);
-                    before.for_each(|other| other.health.note_late());
+                    for (_, earlier) in pending.iter().take_while(|(other, _)| *other != index) {
+                        if earlier.name != location.name || earlier.peer != location.peer {
+                            earlier.health.record_stall(earlier.peer.as_deref());
+                        }
+                    }
                     self.next.store(index.wrapping_add(1), Ordering::Relaxed);
                     return Ok(bytes);
                 }
-                Ok(Some((_, location, Err(cause)))) => {
-                    pending.retain(|other| other.name != location.name);
+                Ok(Some((index, location, Err(cause)))) => {
+                    pending.retain(|(other, _)| *other != index);
                     failure = format!("store {}: {cause}", location.name);
                 }
                 Ok(None) => bail!(failure),
@@ -266,7 +278,10 @@ impl ChunkSource {
                 .outage_table_for(location)
                 .is_some_and(|(outages, request)| outages.is_copy_suspect(&request));
             let is_damaged = damaged.contains(index);
-            (is_damaged, is_suspect, location.health.is_doubtful())
+            let named = self.plane.stores.get(&location.name);
+            let is_doubtful =
+                named.is_some_and(|named| named.is_copy_doubtful(location.peer.as_deref()));
+            (is_damaged, is_suspect, is_doubtful)
         });
         order
     }
@@ -300,7 +315,7 @@ impl ChunkSource {
                 return chunk;
             }
             let stream = store.get(url, offset..offset + u64::from(len)).await?;
-            collect_chunk(stream, offset, len).await
+            collect_chunk(self.watch_progress(location, stream), offset, len).await
         });
         let too_slow =
             || StoreError::Unavailable(format!("a chunk took longer than {time_limit:?}"));
@@ -328,7 +343,9 @@ impl ChunkSource {
         if let Some((outages, request)) = outages.filter(|_| !is_overloaded) {
             outages.record(&request, read.as_ref().err());
         }
-        if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_))) {
+        if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_)))
+            || read.as_ref().is_err_and(StoreError::is_failed_disk_read)
+        {
             self.report_suspect_copy(location);
         }
 
@@ -352,6 +369,20 @@ impl ChunkSource {
             limiter.record_latency(self.began.elapsed());
         }
         Ok(bytes)
+    }
+
+    /// Makes each piece from a file store set `has_progress`.
+    fn watch_progress(
+        &self,
+        location: &ReadLocation,
+        pieces: Pieces,
+    ) -> BoxStream<'_, Result<Bytes, StoreError>> {
+        if location.store.capabilities().is_remote() {
+            return pieces;
+        }
+        pieces
+            .inspect(move |_| self.has_progress.store(true, Ordering::Relaxed))
+            .boxed()
     }
 
     /// Returns the table of recent failures and this read's key in it, if the location is on an external server. Other

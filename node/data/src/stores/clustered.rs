@@ -13,11 +13,12 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
+use glimpse_host::faults::{Fault, FaultKind};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
 use http::{HeaderName, Method, Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Response header with the object's size in bytes.
 pub(crate) const SIZE_HEADER: HeaderName = HeaderName::from_static("object-size");
@@ -26,6 +27,9 @@ pub(crate) const FOREIGN_HEADER: HeaderName = HeaderName::from_static("object-fo
 
 /// Timeout for a peer's disk if the store has no `timeout` configured.
 const DEFAULT_DISK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often a wait for a peer looks at the peer's health.
+const HEALTH_POLL: Duration = Duration::from_millis(500);
 
 /// The cluster operations that `ClusteredFileStore` needs. The cluster simulation has its own implementation.
 #[async_trait]
@@ -38,10 +42,20 @@ pub trait Peers: Send + Sync {
     fn is_reachable(&self, peer: &Peer) -> bool;
     /// Records that a peer did not respond, so that it is believed to be unreachable for a while.
     fn record_unreachable(&self, _peer: &Peer, _error: &io::Error) {}
-    /// Returns whether a peer's process answers a probe now, however busy its disks are.
+    /// Returns whether a peer's process answers probes or moves data, however busy its disks are.
     #[doc(hidden)]
     async fn answers_probe(&self, _peer: &Peer) -> bool {
         true
+    }
+    /// Returns the faults that a peer has reported.
+    #[doc(hidden)]
+    fn faults_of(&self, _peer: &Peer) -> Vec<Fault> {
+        Vec::new()
+    }
+    /// Returns whether a peer says that its log and its directory of a store make progress, if it says anything.
+    #[doc(hidden)]
+    fn makes_progress(&self, _peer: &Peer, _store: &str) -> Option<bool> {
+        None
     }
     /// Sends a request to a peer, where `peer_server` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
@@ -66,7 +80,16 @@ impl Peers for Arc<Cluster> {
     }
 
     async fn answers_probe(&self, peer: &Peer) -> bool {
-        Cluster::answers_probe(self, peer).await
+        // The peer may have returned since its last probe.
+        !Cluster::has_failed_probe(self, peer) || Cluster::answers_probe(self, peer).await
+    }
+
+    fn faults_of(&self, peer: &Peer) -> Vec<Fault> {
+        Cluster::faults_of(self, peer.raft_id)
+    }
+
+    fn makes_progress(&self, peer: &Peer, store: &str) -> Option<bool> {
+        Cluster::makes_progress(self, peer, store)
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {
@@ -156,6 +179,47 @@ impl ClusteredFileStore {
         others
             .iter()
             .any(|peer| peer.name == node && !self.cluster.is_reachable(peer))
+    }
+
+    /// Returns the faults of the peer `node` that can affect its copies in this store.
+    pub(crate) fn faults_of(&self, node: &str) -> Vec<Fault> {
+        let others = self.cluster.peers(None);
+        let peer = others.iter().find(|peer| peer.name == node);
+        let mut faults = peer.map_or_else(Vec::new, |peer| self.cluster.faults_of(peer));
+        faults.retain(|fault| {
+            matches!(
+                fault.kind,
+                FaultKind::Registry | FaultKind::Cpu | FaultKind::Network
+            ) || matches!(fault.kind, FaultKind::Store | FaultKind::StoreWrites)
+                && fault.subject == self.name
+        });
+        faults
+    }
+
+    /// Resolves once a wait for a peer to accept data should end. That is after `peer_timeout`, but up to `timeout` for
+    /// a peer that is reachable and makes progress, because it is then only busy.
+    pub(crate) async fn wait_until_stalled(&self, peer: &Peer) {
+        let began = Instant::now();
+        sleep(self.peer_timeout).await;
+        while began.elapsed() < self.timeout
+            && self.cluster.makes_progress(peer, &self.name) == Some(true)
+        {
+            sleep(HEALTH_POLL).await;
+        }
+    }
+
+    /// Resolves once a peer is unreachable, or reports that it makes no progress.
+    pub(crate) async fn wait_until_failed(&self, peer: &Peer) {
+        let began = Instant::now();
+        loop {
+            sleep(HEALTH_POLL).await;
+            // The report may be out of date, or be about another directory of the store.
+            let is_stuck = began.elapsed() >= self.peer_timeout
+                && self.cluster.makes_progress(peer, &self.name) == Some(false);
+            if is_stuck || !self.cluster.answers_probe(peer).await {
+                return;
+            }
+        }
     }
 
     /// Returns whether any peer is known to be unreachable.
@@ -421,7 +485,56 @@ impl Store for ClusteredFileStore {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_store::{
+        file::{Config, FileStore},
+        testing::SimDisk,
+    };
+
     use super::*;
+
+    /// A peer that reports progress until the given time.
+    struct BusyPeer(Instant);
+
+    #[async_trait]
+    impl Peers for BusyPeer {
+        fn name(&self) -> String {
+            String::new()
+        }
+        fn peers(&self, _: Option<&str>) -> Vec<Peer> {
+            Vec::new()
+        }
+        fn is_reachable(&self, _: &Peer) -> bool {
+            true
+        }
+        fn makes_progress(&self, _: &Peer, _: &str) -> Option<bool> {
+            Some(Instant::now() < self.0)
+        }
+        async fn call(&self, _: u64, _: Request<Body>) -> io::Result<Response> {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn busy_peer_is_awaited_while_it_makes_progress() {
+        let peer = Peer {
+            raft_id: 1,
+            name: String::new(),
+        };
+        for (busy, waited) in [(0, 5), (30, 30), (3600, 65)] {
+            let began = Instant::now();
+            let local = FileStore::with_disk(Config::new("/images"), Arc::new(SimDisk::new()));
+            let peers = Arc::new(BusyPeer(began + Duration::from_secs(busy)));
+            let store = ClusteredFileStore::new(
+                "local",
+                Arc::new(local),
+                peers,
+                None,
+                Duration::from_secs(5),
+            );
+            store.wait_until_stalled(&peer).await;
+            assert_eq!(began.elapsed().as_secs(), waited);
+        }
+    }
 
     #[test]
     fn store_errors_round_trip_through_status() {

@@ -3,6 +3,7 @@
 //!
 //! Only periodic probes decide whether a store is down, because a failed download may be due to one corrupt object.
 
+mod faults;
 pub(super) mod state;
 
 use std::time::Duration;
@@ -10,6 +11,8 @@ use std::time::Duration;
 use glimpse_store::{Store, StoreError};
 use tokio::time::{sleep, timeout};
 
+#[doc(hidden)]
+pub use self::faults::record_store_faults;
 pub use self::state::Health;
 use super::fence;
 use crate::stores::named::NamedStore;

@@ -88,13 +88,34 @@ impl NamedStore {
     }
 
     /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
-    /// and 2 for a copy on an unreachable peer.
+    /// and 2 for a copy on a peer that is unreachable or has a fault.
     pub fn distance_to(&self, copy: &Location) -> u8 {
         let holder = copy.holder().filter(|_| copy.is_exact());
         match self.elsewhere.as_ref().zip(holder) {
-            Some((all, node)) if node != all.node() => 1 + u8::from(all.is_unreachable(node)),
+            Some((all, node)) if node != all.node() => {
+                1 + u8::from(all.is_unreachable(node) || !all.faults_of(node).is_empty())
+            }
             Some(_) | None => 0,
         }
+    }
+
+    /// Returns the peer that has a copy, unless this node looks for the copy in its own directory or on a server.
+    pub(crate) fn peer_with<'a>(&self, copy: &'a Location) -> Option<&'a str> {
+        let all = self.elsewhere.as_ref()?;
+        copy.holder()
+            .filter(|node| copy.is_exact() && *node != all.node())
+    }
+
+    /// Returns true if other copies should be tried before one on `peer`, or before one that this node reads itself.
+    pub(crate) fn is_copy_doubtful(&self, peer: Option<&str>) -> bool {
+        let has_fault = match self.elsewhere.as_ref().zip(peer) {
+            Some((all, node)) => all
+                .faults_of(node)
+                .iter()
+                .any(|fault| fault.prevents_reads_of(&self.name)),
+            None => self.health.is_doubtful() || self.health.is_hung(),
+        };
+        has_fault || self.health.has_stalled(peer)
     }
 
     /// Returns a driver that looks for a location's object only on other nodes. Returns `None` unless another node

@@ -122,7 +122,8 @@ pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capaciti
     timeout(MEASURE_TIMEOUT, measure).await.unwrap_or_default()
 }
 
-fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
+/// Measures the room for uploads in this node's directories of a store. Blocks.
+pub(crate) fn measure_store_capacity(plane: &DataPlane, store: &StoreConfig) -> Option<Capacity> {
     // The directory of an unmounted disk would show the space of another file system.
     if plane.stores.get(&store.name)?.store.problem().is_some() {
         return None;

@@ -7,6 +7,7 @@
 mod config;
 pub mod disk;
 mod free_space;
+mod health;
 mod location;
 mod owner;
 mod spread;
@@ -46,6 +47,8 @@ use crate::{
 pub use config::Config;
 #[doc(hidden)]
 pub use free_space::{reclaim_space, set_space_reclaimer};
+#[doc(hidden)]
+pub use health::{DirectoryFault, DirectoryHealth};
 pub use owner::{MARKER, NotOurs, Owner};
 pub use spread::SpreadStore;
 
@@ -61,7 +64,7 @@ const TEMP_PREFIX: &str = ".upload-";
 /// A store of files in a directory.
 pub struct FileStore {
     disk: Arc<dyn Disk>,
-    limiter: BlockingLimiter,
+    health: Arc<DirectoryHealth>,
     locations: Arc<Locations>,
     config: Config,
     free_space: Arc<FreeSpace>,
@@ -78,18 +81,40 @@ impl FileStore {
         if config.owner.is_none() {
             make_folder(&config.path, 0o777).map_err(store_error)?;
         }
-        let path = absolute(&config.path).map_err(store_error)?;
-        let mut disk = RealDisk::open(&config.path).map_err(store_error)?;
-        if let Some(mode) = config.file_mode {
-            // Another user could open a new file before its mode is set. The owner needs write access until then.
-            disk.file_mode = mode | 0o600;
-        }
-        let real = disk.root.clone();
-        let store = Self::build(config, [path, real], Arc::new(disk));
+        let disk = RealDisk::open(&config.path).map_err(store_error)?;
+        let store = Self::on_real_disk(config, disk.root)?;
         // Log a full disk now rather than at the first upload. Ignore other errors: `problem` reports a missing disk.
         let checked = store.free_space.require_space_for(0);
         drop(store.free_space.warn_if_full(checked));
         Ok(store)
+    }
+
+    /// Opens the store without touching its directory, which hangs. The store is unavailable until
+    /// [`DirectoryHealth::watch`] finds that the directory responds.
+    #[doc(hidden)]
+    pub fn open_hung(config: Config) -> Result<Self> {
+        let root = absolute(&config.path).map_err(|error| StoreError::from_io(&error))?;
+        let store = Self::on_real_disk(config, root)?;
+        store.health.set_hung();
+        Ok(store)
+    }
+
+    fn on_real_disk(config: Config, root: PathBuf) -> Result<Self> {
+        let path = absolute(&config.path).map_err(|error| StoreError::from_io(&error))?;
+        // Another user could open a new file before its mode is set. The owner needs write access until then.
+        let file_mode = config.file_mode.map_or(0o666, |mode| mode | 0o600);
+        let roots = [path, root.clone()];
+        Ok(Self::build(
+            config,
+            roots,
+            Arc::new(RealDisk { root, file_mode }),
+        ))
+    }
+
+    /// Returns the health of the directory.
+    #[doc(hidden)]
+    pub fn health(&self) -> Arc<DirectoryHealth> {
+        Arc::clone(&self.health)
     }
 
     /// Creates a store on a custom disk implementation. `config.path` is then used only in URLs.
@@ -103,11 +128,11 @@ impl FileStore {
         let others = std::iter::once(real).chain(&config.earlier_roots).cloned();
         let locations = Locations::from_roots(path, others);
         Self {
+            health: Arc::new(DirectoryHealth::new(&config, real)),
             roots,
             free_space: Arc::new(FreeSpace::new(&config, Arc::clone(&disk))),
             closed_log: Arc::new(Mutex::new(LogThrottle::new(LOG_INTERVAL))),
             disk,
-            limiter: BlockingLimiter::new(config.threads, config.timeout),
             locations: Arc::new(locations),
             config,
         }
@@ -127,37 +152,38 @@ impl FileStore {
     /// Checks the directory's owner, and then runs blocking `work` on it.
     async fn run_after_owner_check<T: Send + 'static>(
         &self,
+        limiter: &BlockingLimiter,
         work: impl FnOnce(&dyn Disk) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         self.check_directory_owner().await?;
         let disk = Arc::clone(&self.disk);
-        self.limiter.run(move || work(&*disk)).await
+        limiter.run(move || work(&*disk)).await
     }
 
     /// Fails if the directory is missing or has another owner, so that an empty mount point is never mistaken for the
     /// store. Returns the time up to which files predate the store's claim on the directory (`None` without an owner).
     async fn check_directory_owner(&self) -> Result<Option<SystemTime>> {
+        // Uploads and workers that waited here would be missing for the other stores.
+        if self.health.is_hung() {
+            return Err(StoreError::unavailable(
+                "its disk or share is not responding",
+            ));
+        }
         let Some(owner) = self.config.owner.clone() else {
             return Ok(None);
         };
         let [_, real] = self.roots.clone();
-        let checked = self.limiter.run(move || Ok(owner.check(&real))).await?;
+        let checked = self
+            .health
+            .reads
+            .run(move || Ok(owner.check(&real)))
+            .await?;
         checked.map(Some).map_err(|problem| {
             if self.closed_log.lock().record(Instant::now()).is_some() {
                 tracing::error!(%problem, "a store is closed");
             }
             StoreError::unavailable("its directory is missing or does not belong to it")
         })
-    }
-
-    async fn open_object(&self, url: &str, direct: bool) -> Result<(Arc<dyn File>, u64)> {
-        let key = self.locations.key_from_url(url)?;
-        let disk = Arc::clone(&self.disk);
-        let open = move || {
-            let file = disk.open(&key, direct)?;
-            file.size().map(|size| (file, size))
-        };
-        self.limiter.run(open).await
     }
 }
 
@@ -178,6 +204,9 @@ impl Store for FileStore {
 
     fn problem(&self) -> Option<String> {
         let [_, real] = &self.roots;
+        if self.health.is_hung() {
+            return Some(format!("{} is not responding", real.display()));
+        }
         let owner = self.config.owner.as_ref()?;
         owner.check(real).err().map(|problem| problem.to_string())
     }
@@ -196,11 +225,14 @@ impl Store for FileStore {
         // Bypass the page cache for long reads. The chunk cache already keeps their data, so the page cache would only
         // be polluted, and the read would cost twice as much.
         let direct = range.end.saturating_sub(range.start) >= MIN_DIRECT_READ_BYTES;
-        let (file, _) = self.open_object(url, direct).await?;
-        let limiter = self.limiter.clone();
-        let pieces = stream::try_unfold(range, move |rest| {
-            let limiter = limiter.clone();
-            let file = Arc::clone(&file);
+        let key = self.locations.key_from_url(url)?;
+        let disk = Arc::clone(&self.disk);
+        let open = move || disk.open(&key, direct).map(|file| OpenFile(Some(file)));
+        let file = self.health.reads.run(open).await?;
+
+        let health = self.health();
+        let pieces = stream::try_unfold((file, range), move |(mut file, rest)| {
+            let health = Arc::clone(&health);
             async move {
                 let left = rest.end.saturating_sub(rest.start);
                 if left == 0 {
@@ -208,11 +240,18 @@ impl Store for FileStore {
                 }
                 let len = left.min(PIECE_BYTES as u64) as usize;
                 let start = rest.start;
-                let read = move || match file.read_at(start, len) {
-                    Err(error) if is_disk_media_error(&error) => Ok(Err(error)),
-                    read => read.map(Ok),
+                let limiter = health.reads.clone();
+                let read = move || {
+                    let open = file.0.take().ok_or(io::ErrorKind::UnexpectedEof)?;
+                    let piece = health.measure(len, || open.read_at(start, len));
+                    // The last read closes the file, which saves another blocking call.
+                    file.0 = (left > len as u64).then_some(open);
+                    match piece {
+                        Err(error) if is_disk_media_error(&error) => Ok(Err(error)),
+                        piece => piece.map(|piece| Ok((piece, file))),
+                    }
                 };
-                let piece = limiter
+                let (piece, file) = limiter
                     .run(read)
                     .await?
                     .map_err(|error| StoreError::failed_disk_read(start, &error))?;
@@ -221,7 +260,7 @@ impl Store for FileStore {
                     return Err(StoreError::too_short(end, rest.end));
                 }
                 let next = start.saturating_add(len as u64)..rest.end;
-                Ok(Some((piece, next)))
+                Ok(Some((piece, (file, next))))
             }
         });
         Ok(pieces.boxed())
@@ -229,14 +268,20 @@ impl Store for FileStore {
 
     async fn stat(&self, url: &str) -> Result<Stat> {
         let since = self.check_directory_owner().await?;
-        let (_, size) = self.open_object(url, false).await?;
+        let key = self.locations.key_from_url(url)?;
+        let disk = Arc::clone(&self.disk);
+        let size = self
+            .health
+            .reads
+            .run(move || disk.open(&key, false)?.size())
+            .await?;
         let foreign = match since {
             None => false,
             Some(since) => {
                 let key = self.locations.key_from_url(url)?;
                 let [_, real] = self.roots.clone();
                 let check_foreign = move || Owner::file_predates_claim(&real, &key, since);
-                self.limiter.run(check_foreign).await?
+                self.health.reads.run(check_foreign).await?
             }
         };
         Ok(Stat {
@@ -259,18 +304,22 @@ impl Store for FileStore {
             // File systems without hard links fail with many different errors, so treat any other error as unsupported.
             Err(_) => Ok(Err(StoreError::Unsupported("the file cannot be linked"))),
         };
-        self.run_after_owner_check(link).await?
+        self.run_after_owner_check(&self.health.writes, link)
+            .await?
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
         let key = self.locations.key_from_url(url)?;
         let remove = move |disk: &dyn Disk| disk.remove(&key).and_then(|()| disk.sync());
-        self.run_after_owner_check(remove).await
+        self.run_after_owner_check(&self.health.writes, remove)
+            .await
     }
 
     async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        let entries = self.run_after_owner_check(|disk| disk.list()).await?;
-        let limiter = self.limiter.clone();
+        let entries = self
+            .run_after_owner_check(&self.health.reads, |disk| disk.list())
+            .await?;
+        let limiter = self.health.reads.clone();
         let locations = Arc::clone(&self.locations);
         let batches = stream::try_unfold(Some(entries), move |entries| {
             let limiter = limiter.clone();
@@ -289,7 +338,21 @@ impl Store for FileStore {
     }
 
     async fn remove_unfinished(&self) -> Result<u64> {
-        self.run_after_owner_check(remove_abandoned_uploads).await
+        self.run_after_owner_check(&self.health.writes, remove_abandoned_uploads)
+            .await
+    }
+}
+
+/// A file that is never closed on an async thread, because closing waits for the server of a share.
+struct OpenFile(Option<Arc<dyn File>>);
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        if let Some(file) = self.0.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            drop(runtime.spawn_blocking(move || drop(file)));
+        }
     }
 }
 

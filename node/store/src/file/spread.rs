@@ -39,7 +39,7 @@ impl SpreadStore {
         for (weight, store) in &self.directories {
             // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
             let free = store
-                .run_after_owner_check(|disk| disk.free())
+                .run_after_owner_check(&store.health.reads, |disk| disk.free())
                 .await
                 .unwrap_or(0);
             ranked.push((Reverse((*weight, free)), store));
@@ -60,6 +60,8 @@ impl SpreadStore {
                 }
             }
         }
+        // The object may be in a directory that hangs, so another one must not report it missing.
+        matching.sort_by_key(|store| !store.health.is_hung());
         matching.first().copied().ok_or(StoreError::BadLocation)
     }
 }

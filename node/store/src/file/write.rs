@@ -9,13 +9,12 @@ use rustix::io::Errno;
 use tokio::{runtime::Handle, task::JoinHandle};
 
 use super::{
-    FileStore, TEMP_PREFIX,
+    DirectoryHealth, FileStore, TEMP_PREFIX,
     disk::{Disk, File},
     free_space::FreeSpace,
 };
 use crate::{
     Result, StoreError, Stored, Write,
-    blocking_limiter::BlockingLimiter,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
     upload::{SizeCheck, nonzero_ranges},
 };
@@ -31,6 +30,8 @@ const MAX_CREATE_RETRIES: u32 = 10;
 struct TempFileGuard {
     disk: Arc<dyn Disk>,
     name: Option<String>,
+    /// Keeps the file open, so that it is closed on a blocking thread. Closing waits for the server of a share.
+    file: Option<Arc<dyn File>>,
 }
 
 impl TempFileGuard {
@@ -66,7 +67,9 @@ impl Drop for TempFileGuard {
             return;
         };
         let disk = Arc::clone(&self.disk);
+        let file = self.file.take();
         let remove = move || {
+            let _file = file;
             if let Err(error) = disk.remove(&name) {
                 tracing::warn!(%error, name, "cannot remove an unfinished object");
             }
@@ -134,7 +137,7 @@ impl WriteData {
 
 /// An upload in progress to the `file` store.
 pub(super) struct FileWrite {
-    limiter: BlockingLimiter,
+    health: Arc<DirectoryHealth>,
     file: Arc<dyn File>,
     temporary: TempFileGuard,
     key: String,
@@ -168,7 +171,7 @@ impl FileWrite {
         let object = key.to_owned();
         let path = config.path.join(key);
 
-        let create = store.limiter.run(move || {
+        let create = store.health.writes.run(move || {
             // Fail early if the key exists. The authoritative check is the final rename.
             match disk.open(&object, false) {
                 Ok(_) => return Err(Errno::EXIST.into()),
@@ -193,14 +196,14 @@ impl FileWrite {
             let direct = declared.is_none_or(|size| size >= BLOCK as u64);
             let (file, name) = create_temp_file(&*disk, &object, direct)?;
             let name = Some(name);
-            let temporary = TempFileGuard { disk, name };
+            let temporary = TempFileGuard { disk, name, file: Some(Arc::clone(&file)) };
             let prepared = mode.map_or(Ok(()), |mode| file.set_mode(mode));
             Ok((file, temporary.remove_on_error(prepared)?))
         });
         let (file, temporary) = create.await.map_err(not_found_as_unavailable)?;
 
         Ok(Self {
-            limiter: store.limiter.clone(),
+            health: store.health(),
             file,
             temporary,
             key: key.to_owned(),
@@ -226,13 +229,16 @@ impl FileWrite {
             Some(data) => WriteData::ZeroCopy(data),
             None => WriteData::Copied(std::mem::replace(&mut self.block, free)),
         };
-        let limiter = self.limiter.clone();
+        let health = Arc::clone(&self.health);
+        let limiter = health.writes.clone();
         let file = Arc::clone(&self.file);
         let plan = self.plan_write(buffer.as_slice().len());
         let space = Arc::clone(&self.free_space);
         self.writing = Some(tokio::spawn(async move {
             let call = limiter.run(move || {
-                space.warn_if_full(plan.write(&*file, &space, buffer.as_slice()))?;
+                let data = buffer.as_slice();
+                let written = health.measure(data.len(), || plan.write(&*file, &space, data));
+                space.warn_if_full(written)?;
                 // The caller's buffer is released at once, so that it can be filled again.
                 Ok(match buffer {
                     WriteData::Copied(block) => Some(block),
@@ -327,7 +333,8 @@ impl Write for FileWrite {
         // This guard is dropped with the future, which tells the blocking thread that the caller has given up.
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
-        let finish = this.limiter.run(move || {
+        let health = Arc::clone(&this.health);
+        let finish = this.health.writes.run(move || {
             let publish = |object: &mut TempFileGuard| {
                 space.warn_if_full(plan.write(&*file, &space, block.as_slice()))?;
                 if thin {
@@ -345,7 +352,7 @@ impl Write for FileWrite {
                 object.disk.sync()
             };
 
-            let published = publish(&mut object);
+            let published = health.measure(block.as_slice().len(), || publish(&mut object));
             object.remove_on_error(published).map(drop)
         });
 
@@ -359,7 +366,8 @@ impl Write for FileWrite {
     async fn abort(mut self: Box<Self>) -> Result<()> {
         let _ = self.await_previous_write().await;
         let temporary = self.temporary;
-        self.limiter.run(move || temporary.remove()).await
+        drop(self.file);
+        self.health.writes.run(move || temporary.remove()).await
     }
 }
 

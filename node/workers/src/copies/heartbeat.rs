@@ -1,6 +1,6 @@
 //! The worker that tells the other nodes that this node is up, and which disks it has.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use glimpse_data::{
     copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, heartbeat_key, read_heartbeat},
@@ -12,10 +12,17 @@ use crate::{
     Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
 };
 
+/// How often to check whether a directory has returned.
+const DIRECTORY_POLL: Duration = Duration::from_secs(1);
+
 /// The worker that writes this node's heartbeat and tracks which other nodes are silent.
 pub(crate) struct HeartbeatWorker {
     storage: Arc<StorageContext>,
     has_written: bool,
+    /// The file stores whose directories were missing from the last heartbeat.
+    missing: Vec<String>,
+    /// Whether the next heartbeat is ahead of its time, and so does not count as one that other nodes have missed.
+    is_early: bool,
 }
 
 impl HeartbeatWorker {
@@ -24,10 +31,12 @@ impl HeartbeatWorker {
         storage.node.is_some().then_some(Self {
             storage,
             has_written: false,
+            missing: Vec::new(),
+            is_early: false,
         })
     }
 
-    async fn write_heartbeat(&self) -> Result<(), Error> {
+    async fn write_heartbeat(&mut self) -> Result<(), Error> {
         let registry = &self.storage.registry;
         let mut disks = BTreeMap::new();
         for (name, named) in &self.storage.stores.by_name {
@@ -35,7 +44,11 @@ impl HeartbeatWorker {
                 disks.insert(name.clone(), self.storage.machine.disks(name).await);
             }
         }
-        disks.retain(|_, ids| !ids.is_empty());
+        self.missing = disks
+            .extract_if(.., |_, ids| ids.is_empty())
+            .map(|(name, _)| name)
+            .collect();
+
         let full = {
             let mut full = self.storage.worker_state.full_stores.lock();
             full.retain(|_, at| at.elapsed() < self.storage.config.quarantine);
@@ -51,6 +64,19 @@ impl HeartbeatWorker {
             zone: self.storage.zone.clone(),
         };
         notes::write_json_to_registry(registry, &heartbeat_key(registry.node()), &heartbeat).await
+    }
+
+    /// Resolves once a missing directory has returned. Uploads to it fail until a heartbeat lists it again.
+    async fn wait_for_directory(&self) {
+        while !self.missing.is_empty() {
+            tokio::time::sleep(DIRECTORY_POLL).await;
+            for name in &self.missing {
+                if !self.storage.machine.disks(name).await.is_empty() {
+                    return;
+                }
+            }
+        }
+        std::future::pending().await
     }
 
     fn track_missed_heartbeats(&self) -> Result<(), Error> {
@@ -88,7 +114,9 @@ impl Worker for HeartbeatWorker {
                 Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
                 written => written?,
             }
-            self.track_missed_heartbeats()?;
+            if !std::mem::take(&mut self.is_early) {
+                self.track_missed_heartbeats()?;
+            }
             self.has_written = true;
         }
         Ok(Progress::Idle)
@@ -102,7 +130,9 @@ impl Worker for HeartbeatWorker {
         } else {
             config.first_backoff.min(interval)
         };
-        tokio::time::sleep(pause).await;
+        self.is_early = tokio::time::timeout(pause, self.wait_for_directory())
+            .await
+            .is_ok();
     }
 
     fn report(&self) -> Report {

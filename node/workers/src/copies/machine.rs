@@ -61,6 +61,24 @@ impl Machine for Arc<Services> {
         cluster.map_or_else(Vec::new, |cluster| cluster.unreachable_peers())
     }
 
+    fn unreadable_directories(&self) -> Vec<(String, String)> {
+        let cluster = self.cluster.as_ref();
+        let mut members = cluster
+            .map(|cluster| cluster.peer_faults())
+            .unwrap_or_default();
+        members.insert(self.config.node.name.clone(), self.faults().list());
+
+        let mut directories = Vec::new();
+        for store in self.config.stores.iter().filter(|it| it.kind == "file") {
+            for (node, faults) in &members {
+                if faults.iter().any(|it| it.prevents_reads_of(&store.name)) {
+                    directories.push((node.clone(), store.name.clone()));
+                }
+            }
+        }
+        directories
+    }
+
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         let hashing = cpu_throttle::spawn_blocking_metered(move || chunk_digest(&chunk));
         Box::pin(async { hashing.await.map_err(StoreError::unavailable) })
@@ -87,6 +105,10 @@ impl Machine for Arc<Services> {
     }
 
     async fn disks(&self, store: &str) -> BTreeSet<String> {
+        // Each call would leave one more thread stuck.
+        if self.stores.get(store).is_some_and(|it| it.health.is_hung()) {
+            return BTreeSet::new();
+        }
         let configured = self.config.stores.iter().filter(|one| one.name == store);
         let paths =
             configured.flat_map(|one| one.weighted_directories().map(|(path, _)| path.to_owned()));

@@ -91,6 +91,10 @@ pub(crate) trait Machine: Send + Sync {
     fn unreachable_nodes(&self) -> Vec<String> {
         Vec::new()
     }
+    /// Returns the node and the store of each directory that hangs or is closed now. They too are only reported.
+    fn unreadable_directories(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
     /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
     /// not exist yet and `is_needed` is false.
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;

@@ -1,5 +1,5 @@
 //! Decides which copies of an image count. The metrics, `status`, `doctor` and the console all use this one rule: a
-//! copy counts if it has no known defect, and its store and its node are reachable.
+//! copy counts if it has no known defect, and its store and its node work now.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -27,6 +27,8 @@ use crate::{
 pub(super) struct Outages {
     pub(super) nodes: Vec<String>,
     pub(super) stores: Vec<String>,
+    /// The node and the store of each directory that hangs or is closed.
+    pub(super) directories: Vec<(String, String)>,
 }
 
 impl Outages {
@@ -36,6 +38,7 @@ impl Outages {
         let failing = stores.filter(|named| named.health.check().is_err());
         Self {
             nodes: storage.machine.unreachable_nodes(),
+            directories: storage.machine.unreadable_directories(),
             stores: failing.map(|named| named.name.clone()).collect(),
         }
     }
@@ -57,7 +60,17 @@ impl Outages {
         if self.stores.contains(&named.name) {
             return Some(format!("store {name:?} is unavailable"));
         }
-        let node = copy.holder().filter(|_| roster.is_per_node_store(name))?;
+
+        let holder = copy.holder().filter(|_| roster.is_per_node_store(name));
+        // This node reads a shared directory itself.
+        let reader = holder.or(roster.me.as_deref());
+        for (node, store) in &self.directories {
+            if *store == named.name && reader.is_none_or(|reader| reader == node) {
+                return Some(format!("store {name:?} is unavailable on node {node}"));
+            }
+        }
+
+        let node = holder?;
         if roster.has_holder_left(copy) {
             return Some(format!("node {node} was removed"));
         }

@@ -124,7 +124,12 @@ pub(super) fn describe_missing_copies(
     let holders = copies.iter().filter_map(Location::holder);
     let unreachable_holders =
         Vec::from_iter(holders.filter(|node| is_unreachable(node))).join(", ");
-    let remedy = if outages.stores.iter().any(|name| name == facts.store) {
+    let remedy = if outages.stores.iter().any(|name| name == facts.store)
+        || outages
+            .directories
+            .iter()
+            .any(|(_, name)| name == facts.store)
+    {
         "make the store available again"
     } else if !unreachable_holders.is_empty() {
         "bring the node back; after workers.node_down_timeout, the replicator replaces its copies where it can"

@@ -18,7 +18,7 @@ async fn start_with_local_disks(count: usize, copies: i64) -> Vec<Node> {
 }
 
 /// Waits until a scrape has the given line.
-async fn wait_for_series(node: &Node, series: &str) {
+pub(super) async fn wait_for_series(node: &Node, series: &str) {
     eventually(series, async || {
         let text = node.admin().get("/metrics").await.expect(200).text();
         text.lines().any(|line| line == series).then_some(())
@@ -34,7 +34,7 @@ async fn wait_for_doctor_to_pass(node: &Node) {
     .await;
 }
 
-async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
+pub(super) async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     eventually(reason, async || {
         let response = node.client().get("/healthcheck").await;
         (response.status == status && response.json()["reasons"] == json!([reason])).then_some(())
@@ -42,7 +42,7 @@ async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     .await;
 }
 
-async fn wait_for_output(node: &Node, args: &[&str], text: &str) {
+pub(super) async fn wait_for_output(node: &Node, args: &[&str], text: &str) {
     eventually(text, async || {
         node.command(args).await.stdout.contains(text).then_some(())
     })

@@ -1,15 +1,19 @@
 //! What is known about the health of one store.
 
 use std::{
-    sync::OnceLock,
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use glimpse_config::StoreConfig;
-use glimpse_store::StoreError;
+use glimpse_store::{StoreError, file::DirectoryHealth};
 use parking_lot::Mutex;
 
-/// The health of one store. A store without a server is always healthy.
+/// For how long the copies in a node's directory are tried last after a read of one has stalled.
+const STALL_MEMORY: Duration = Duration::from_secs(15);
+
+/// The health of one store: of its server, or of this node's directories.
 #[derive(Debug, Default)]
 pub struct Health {
     /// Why the last probe failed.
@@ -18,6 +22,10 @@ pub struct Health {
     pub(super) reached: OnceLock<()>,
     /// When the store was last slow to deliver a chunk.
     last_slow_at: Mutex<Option<Instant>>,
+    /// This node's directories of a file store.
+    pub(super) directories: Vec<Arc<DirectoryHealth>>,
+    /// When a read of a file store last stalled, by the name of the peer. The name is empty for this node.
+    stalls: Mutex<BTreeMap<String, Instant>>,
     pub(super) probe_interval: Duration,
     pub(super) timeout: Duration,
     /// This cluster's ID, with which probes check that no restore has handed the store to another cluster.
@@ -38,7 +46,41 @@ impl Health {
         }
     }
 
-    /// Returns the error of the last probe, if it failed.
+    /// Creates the health state for a file store.
+    pub(crate) fn of_directories(
+        store: &StoreConfig,
+        directories: Vec<Arc<DirectoryHealth>>,
+    ) -> Self {
+        Self {
+            directories,
+            hedge_after: store.hedge_after,
+            ..Self::default()
+        }
+    }
+
+    /// Returns true if one of this node's directories hangs, so that a blocking call on it would not return.
+    #[doc(hidden)]
+    pub fn is_hung(&self) -> bool {
+        self.directories.iter().any(|directory| directory.is_hung())
+    }
+
+    /// Records that another copy was faster than the one on `peer`, or than the one that this node reads itself.
+    pub(crate) fn record_stall(&self, peer: Option<&str>) {
+        if self.directories.is_empty() {
+            return self.note_late();
+        }
+        let mut stalls = self.stalls.lock();
+        stalls.retain(|_, at| at.elapsed() < STALL_MEMORY);
+        stalls.insert(peer.unwrap_or_default().to_owned(), Instant::now());
+    }
+
+    /// Returns true if a read from the directory of `peer`, or of this node, has stalled recently.
+    pub(crate) fn has_stalled(&self, peer: Option<&str>) -> bool {
+        let last = self.stalls.lock().get(peer.unwrap_or_default()).copied();
+        last.is_some_and(|at| at.elapsed() < STALL_MEMORY)
+    }
+
+    /// Returns the error of the last probe of the store's server, if it failed.
     pub fn check(&self) -> Result<(), StoreError> {
         self.failure.lock().clone().map_or(Ok(()), Err)
     }

@@ -1,0 +1,249 @@
+//! What the members tell each other about themselves, and the decision to leave the load balancer.
+//!
+//! A member leaves only if a peer can serve and has strictly fewer faults. The members with the fewest faults therefore
+//! always stay, and a fault that all share takes none out.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use glimpse_host::faults::{Fault, FaultKind, Faults};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::{Cluster, Peer};
+
+/// What a member says about itself in the answer to a probe.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Condition {
+    pub(crate) faults: Vec<Fault>,
+    /// Whether the member passes its health check if its faults are ignored.
+    can_serve: bool,
+    /// Whether the member has left the load balancer because of its faults.
+    pub(crate) has_left: bool,
+    /// Whether the member cannot append to its log, so that it does not count for a quorum.
+    pub(crate) is_log_blocked: bool,
+    /// The Raft ids of the peers to which the link loses or delays packets.
+    poor_links: BTreeSet<u64>,
+}
+
+impl Condition {
+    fn has(&self, fault: &Fault) -> bool {
+        contains(&self.faults, fault)
+    }
+
+    /// Returns true if this member can serve, and has no fault that affects clients other than those in `faults`.
+    fn is_no_worse_than(&self, faults: &[Fault]) -> bool {
+        let mut own = self.faults.iter();
+        self.can_serve && own.all(|fault| !fault.kind.affects_clients() || contains(faults, fault))
+    }
+}
+
+fn contains(faults: &[Fault], fault: &Fault) -> bool {
+    faults
+        .iter()
+        .any(|other| other.kind == fault.kind && other.subject == fault.subject)
+}
+
+/// Returns true if one of the faults slows down everything that a member does.
+fn slows_member(faults: &[Fault]) -> bool {
+    faults
+        .iter()
+        .any(|fault| matches!(fault.kind, FaultKind::Cpu | FaultKind::Network))
+}
+
+/// What this node knows about itself.
+#[derive(Default)]
+pub(crate) struct OwnCondition {
+    faults: Faults,
+    can_serve: AtomicBool,
+    poor_links: Mutex<BTreeSet<u64>>,
+}
+
+impl OwnCondition {
+    pub(crate) fn set_poor_link(&self, raft_id: u64, is_poor: bool) {
+        let mut links = self.poor_links.lock();
+        if is_poor {
+            links.insert(raft_id);
+        } else {
+            links.remove(&raft_id);
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns this node's faults.
+    #[doc(hidden)]
+    pub fn faults(&self) -> &Faults {
+        &self.own_condition.faults
+    }
+
+    /// Returns the faults of a member. A peer has none if it is unreachable or its version reports none.
+    #[doc(hidden)]
+    pub fn faults_of(&self, raft_id: u64) -> Vec<Fault> {
+        if raft_id == self.members.own_id {
+            return self.faults().list();
+        }
+        let condition = self.condition_of(raft_id);
+        condition.map_or_else(Vec::new, |condition| condition.faults.clone())
+    }
+
+    /// Returns the faults of the peers that have any, by name.
+    #[doc(hidden)]
+    pub fn peer_faults(&self) -> BTreeMap<String, Vec<Fault>> {
+        let peers = self.others(None).into_iter();
+        let all = peers.map(|peer| (peer.name, self.faults_of(peer.raft_id)));
+        all.filter(|(_, faults)| !faults.is_empty()).collect()
+    }
+
+    /// Tells the peers whether this node passes its health check if its faults are ignored.
+    #[doc(hidden)]
+    pub fn set_can_serve(&self, can_serve: bool) {
+        self.own_condition
+            .can_serve
+            .store(can_serve, Ordering::Relaxed);
+    }
+
+    /// Returns the faults for which this node should leave its clients to a peer.
+    #[doc(hidden)]
+    pub fn disabling_faults(&self) -> Vec<Fault> {
+        let own = self.faults().list();
+        if own.is_empty() {
+            return own;
+        }
+        for peer in self.others(None) {
+            if let Some(probe) = self.probes.last(peer.raft_id)
+                && let Some(condition) = &probe.condition
+                && condition.is_no_worse_than(&own)
+            {
+                // Only an answer that is newer than a fault shows that the peer does not have it too.
+                let mut faults = self.faults().older_than(probe.sent_at.elapsed());
+                faults.retain(|fault| fault.kind.affects_clients() && !condition.has(fault));
+                if !faults.is_empty() {
+                    return faults;
+                }
+            }
+        }
+        Vec::new()
+    }
+
+    /// Returns true if a peer has the same fault.
+    #[doc(hidden)]
+    pub fn is_shared_fault(&self, fault: &Fault) -> bool {
+        self.peer_faults()
+            .values()
+            .any(|faults| contains(faults, fault))
+    }
+
+    /// Returns true if a peer has left the load balancer because of its faults.
+    #[doc(hidden)]
+    pub fn has_left_service(&self, peer: &Peer) -> bool {
+        self.condition_of(peer.raft_id)
+            .is_some_and(|it| it.has_left)
+    }
+
+    /// Returns whether a peer says that its log and its directory of `store` make progress, or `None` if it says
+    /// nothing.
+    #[doc(hidden)]
+    pub fn makes_progress(&self, peer: &Peer, store: &str) -> Option<bool> {
+        let condition = self.condition_of(peer.raft_id)?;
+        let is_hung = condition
+            .faults
+            .iter()
+            .any(|fault| fault.prevents_reads_of(store));
+        Some(!is_hung && !condition.is_log_blocked)
+    }
+
+    /// Returns true if a member lacks CPU time or has a poor link.
+    #[doc(hidden)]
+    pub fn is_member_slow(&self, raft_id: u64) -> bool {
+        slows_member(&self.faults_of(raft_id))
+    }
+
+    /// Returns true if a peer can serve and has no fault that affects clients.
+    #[doc(hidden)]
+    pub fn is_peer_faultless(&self, raft_id: u64) -> bool {
+        self.condition_of(raft_id)
+            .is_some_and(|it| it.is_no_worse_than(&[]))
+    }
+
+    /// Returns true if the links to all peers are poor, while two of the peers have a good link between them.
+    #[doc(hidden)]
+    pub fn has_poor_link(&self) -> bool {
+        let own_id = self.members.own_id;
+        let mut links = BTreeMap::from([(own_id, self.own_condition.poor_links.lock().clone())]);
+        for peer in self.others(None) {
+            if let Some(condition) = self.condition_of(peer.raft_id) {
+                links.insert(peer.raft_id, condition.poor_links.clone());
+            }
+        }
+        is_cause_of_poor_links(own_id, &links)
+    }
+
+    /// Returns what a peer last said about itself, unless it is unreachable or its version says nothing.
+    pub(crate) fn condition_of(&self, raft_id: u64) -> Option<Arc<Condition>> {
+        self.probes.last(raft_id)?.condition
+    }
+
+    /// Returns what this node tells its peers.
+    pub(crate) fn condition(&self) -> Condition {
+        let impairment = self.registry.get().and_then(|it| it.impairment());
+        let poor_links = self.own_condition.poor_links.lock().clone();
+        Condition {
+            faults: self.faults().list(),
+            can_serve: self.own_condition.can_serve.load(Ordering::Relaxed),
+            has_left: !self.disabling_faults().is_empty(),
+            is_log_blocked: impairment.is_some_and(|it| !it.can_commit()),
+            poor_links,
+        }
+    }
+}
+
+/// Implements [`Cluster::has_poor_link`]. `links` has the poor links that each member has found.
+fn is_cause_of_poor_links(member: u64, links: &BTreeMap<u64, BTreeSet<u64>>) -> bool {
+    let has_found = |from: u64, to: u64| links.get(&from).is_some_and(|poor| poor.contains(&to));
+    let is_poor = |a: u64, b: u64| has_found(a, b) || has_found(b, a);
+    let peers = Vec::from_iter(links.keys().copied().filter(|id| *id != member));
+    peers.iter().all(|peer| is_poor(member, *peer))
+        && peers
+            .iter()
+            .any(|a| peers.iter().any(|b| a != b && !is_poor(*a, *b)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn poor_links_are_blamed_only_on_their_common_member() {
+        let blamed = |found: &[&[u64]]| {
+            let found = found
+                .iter()
+                .map(|poor| BTreeSet::from_iter(poor.iter().copied()));
+            let links = BTreeMap::from_iter((0_u64..).zip(found));
+            Vec::from_iter(
+                links
+                    .keys()
+                    .copied()
+                    .filter(|id| is_cause_of_poor_links(*id, &links)),
+            )
+        };
+        assert_eq!(blamed(&[&[1], &[], &[0]]), [0]);
+        assert!(blamed(&[&[1], &[0], &[]]).is_empty());
+        assert!(blamed(&[&[1], &[2], &[0]]).is_empty());
+        assert!(blamed(&[&[1], &[0]]).is_empty());
+    }
+
+    #[test]
+    fn condition_of_later_version_is_understood() {
+        let text = r#"{"can_serve": true, "new": 1, "faults": [{"kind": "new", "subject": "", "cause": "why"}]}"#;
+        let condition: Condition = serde_json::from_str(text).unwrap();
+        assert_eq!(condition.faults[0].kind, FaultKind::Other);
+        assert!(condition.is_no_worse_than(&[]));
+    }
+}

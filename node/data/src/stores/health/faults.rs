@@ -1,0 +1,90 @@
+//! Keeps the node's list of faults up to date with the health of its stores.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use glimpse_host::faults::FaultKind;
+use glimpse_store::Capacity;
+use parking_lot::Mutex;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use super::Health;
+use crate::{plane::DataPlane, stores::named::NamedStore, usage::exchange::measure_store_capacity};
+
+/// The pause between updates.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A file store is nearly full if it has less room than this, and less than [`MIN_ROOM_PERCENT`] of its size.
+const MIN_ROOM_BYTES: u64 = 1 << 30;
+const MIN_ROOM_PERCENT: u64 = 5;
+
+/// Watches all stores forever.
+pub async fn record_store_faults(plane: Arc<DataPlane>) {
+    let stores = plane.stores.by_name.values();
+    let watches = Vec::from_iter(stores.map(|named| watch_store(&plane, named)));
+    join_all(watches).await;
+}
+
+async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
+    let name = &named.name;
+    let health = &named.health;
+    // Only a member of a cluster can spare its clients a fault by finding it early.
+    let tests_when_idle = plane.cluster.is_some();
+    let directories = health.directories.iter();
+    let checks = Vec::from_iter(directories.map(|it| Arc::clone(it).watch(tests_when_idle)));
+
+    // This has its own loop, because it waits for as long as the disk hangs.
+    let capacity = Mutex::new(None);
+    let measure = async {
+        while !health.directories.is_empty() {
+            let measured = measure_capacity(Arc::clone(plane), name.clone()).await;
+            *capacity.lock() = measured;
+            sleep(INTERVAL).await;
+        }
+    };
+
+    let record = async {
+        loop {
+            let measured = *capacity.lock();
+            let reads = read_fault(health);
+            let writes = write_fault(health, measured).filter(|_| reads.is_none());
+            for (kind, fault) in [(FaultKind::Store, reads), (FaultKind::StoreWrites, writes)] {
+                let cause = fault.map(|fault| format!("store {name:?} {fault}"));
+                plane.faults().set(kind, name, cause);
+            }
+            sleep(INTERVAL).await;
+        }
+    };
+    let (_, (), ()) = tokio::join!(join_all(checks), measure, record);
+}
+
+async fn measure_capacity(plane: Arc<DataPlane>, name: String) -> Option<Capacity> {
+    let measuring = spawn_blocking(move || {
+        let store = plane.config.stores.iter().find(|it| it.name == name)?;
+        measure_store_capacity(&plane, store)
+    });
+    measuring.await.ok()?
+}
+
+/// Returns why some of a store's objects cannot be read.
+fn read_fault(health: &Health) -> Option<String> {
+    if let Err(error) = health.check() {
+        return Some(format!("fails its health check: {error}"));
+    }
+    let mut faults = health.directories.iter().filter_map(|it| it.fault());
+    Some(faults.find(|fault| fault.prevents_reads())?.to_string())
+}
+
+/// Returns why none of a store's directories is fit for uploads.
+fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<String> {
+    if let Some(Capacity { free, total }) = capacity
+        && free < MIN_ROOM_BYTES.min(total / 100 * MIN_ROOM_PERCENT)
+    {
+        return Some(format!(
+            "is full or nearly full: it has room for {} MiB",
+            free >> 20
+        ));
+    }
+    let faults = health.directories.iter().map(|it| it.fault());
+    let faults = faults.collect::<Option<Vec<_>>>()?;
+    faults.first().map(ToString::to_string)
+}

@@ -1,0 +1,98 @@
+//! Records the node's faults, tells its peers whether it can serve, and gives up the leadership while it is slow.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join4;
+use glimpse_cluster::Cluster;
+use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
+use glimpse_host::faults::FaultKind;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::cpu_limit::cpu_limit_percent;
+
+/// The pause between updates.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A member of a cluster has a fault if it may use less of one CPU. Its load is not considered, because that falls as
+/// soon as it leaves the load balancer.
+const MIN_CPU_PERCENT: u64 = 20;
+/// The pause after an attempt to hand over the leadership, during which writes have to wait.
+const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
+
+/// Watches the node until `stopping` is cancelled.
+pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToken) {
+    let cluster = plane.cluster.as_deref();
+    let all = join4(
+        record_store_faults(Arc::clone(&plane)),
+        record_faults(&plane),
+        report_ability_to_serve(&plane, cluster),
+        hand_over_while_slow(&plane, cluster),
+    );
+    stopping.run_until_cancelled(all).await;
+    if let Some(cluster) = cluster {
+        cluster.set_can_serve(false);
+    }
+}
+
+async fn record_faults(plane: &DataPlane) {
+    let faults = plane.faults();
+    loop {
+        let cause = plane.registry.impairment().map(|it| it.to_string());
+        faults.set(FaultKind::Registry, "", cause);
+
+        if let Some(cluster) = &plane.cluster {
+            let limit = cpu_limit_percent().filter(|limit| *limit < MIN_CPU_PERCENT);
+            let cause =
+                limit.map(|limit| format!("the process is limited to {limit} % of one CPU"));
+            faults.set(FaultKind::Cpu, "", cause);
+
+            // A process that waits for its share of the CPU answers late on any link.
+            let is_poor = limit.is_none() && cluster.has_poor_link();
+            let cause = is_poor.then(|| "the network link loses or delays packets".to_owned());
+            faults.set(FaultKind::Network, "", cause);
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn report_ability_to_serve(plane: &DataPlane, cluster: Option<&Cluster>) {
+    let Some(cluster) = cluster else { return };
+    loop {
+        let mut check = Box::pin(glimpse_api::can_serve(plane));
+        if let Ok(can_serve) = timeout(cluster.request_timeout(), &mut check).await {
+            cluster.set_can_serve(can_serve);
+        } else {
+            // A marker file is on a share that hangs. Another check would leave another thread stuck.
+            cluster.set_can_serve(false);
+            check.await;
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+/// Every request on every member waits for the leader, so a slow leader must do more than leave the load balancer.
+async fn hand_over_while_slow(plane: &DataPlane, cluster: Option<&Cluster>) {
+    let Some(cluster) = cluster else { return };
+    let registry = &plane.registry;
+    loop {
+        sleep(INTERVAL).await;
+        let status = registry.status();
+        if !status.leads || !cluster.is_member_slow(registry.node()) {
+            continue;
+        }
+        let successor = status
+            .members
+            .iter()
+            .find(|it| it.votes && cluster.is_peer_faultless(it.raft_id));
+        if let Some(successor) = successor.map(|it| it.raft_id) {
+            tracing::warn!(
+                peer.id = successor,
+                "this node is slow; handing over the leadership"
+            );
+            registry
+                .hand_over(Some(successor), registry.election())
+                .await;
+            sleep(HAND_OVER_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Judges a store's directory by the progress of its calls.
+//!
+//! A periodic check waits for a thread like any other call. The directory is hung if neither the check nor any call of
+//! the same kind returns. So a long queue or one long fsync is no fault, as long as work gets done.
+
+use std::{
+    fs, io,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use rustix::fs::OFlags;
+use tokio::time::{sleep, timeout};
+
+use super::{Config, Owner, TEMP_PREFIX};
+use crate::{Result, StoreError, blocking_limiter::BlockingLimiter};
+
+/// The pause between checks.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// A directory is hung after this many intervals without progress. They are counted, so that a pause of the whole
+/// process is only one.
+const HUNG_INTERVALS: u32 = 10;
+/// The time between test writes to a directory that shows no sign of a fault.
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// The size of a test write that only shows whether writes work.
+const SMALL_WRITE_BYTES: usize = 4 << 10;
+/// The size of a test write that measures the disk's speed.
+const LARGE_WRITE_BYTES: usize = 1 << 20;
+/// A disk is slow if it needs longer than this for each MiB, counting all reads and writes together.
+const MAX_TIME_PER_MIB: Duration = Duration::from_millis(250);
+/// For how long all measurements must agree before a disk counts as slow, or as fast again.
+const SPEED_PERIOD: Duration = Duration::from_secs(8);
+
+/// What is wrong with a directory. The messages follow the name of its store.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DirectoryFault {
+    /// Calls do not return.
+    #[error("is not responding: its disk or share hangs")]
+    Hung,
+    /// The directory is missing, or belongs to another store.
+    #[error("is closed: {0}")]
+    Closed(String),
+    /// Writes fail.
+    #[error("cannot be written: {0}")]
+    Unwritable(String),
+    /// The disk works, but very slowly.
+    #[error("is slow: its disk moves less than 4 MiB/s")]
+    Slow,
+}
+
+impl DirectoryFault {
+    /// Returns true if the objects in the directory cannot be relied on.
+    pub fn prevents_reads(&self) -> bool {
+        matches!(self, Self::Hung | Self::Closed(_))
+    }
+}
+
+/// The threads of one directory, and what their work shows about it. It has no fault unless [`Self::watch`] runs.
+#[derive(Debug)]
+pub struct DirectoryHealth {
+    pub(super) reads: BlockingLimiter,
+    /// Writes cannot take all threads, so that a disk that has stopped writing can still be read.
+    pub(super) writes: BlockingLimiter,
+    path: PathBuf,
+    owner: Option<Owner>,
+    moved_bytes: AtomicU64,
+    slow_calls: AtomicU64,
+    fault: Mutex<Option<DirectoryFault>>,
+}
+
+impl DirectoryHealth {
+    pub(super) fn new(config: &Config, path: &Path) -> Self {
+        let reads = BlockingLimiter::new(config.threads, config.timeout);
+        Self {
+            writes: reads.with_share(config.threads - config.threads.div_ceil(5)),
+            reads,
+            path: path.to_owned(),
+            owner: config.owner.clone(),
+            moved_bytes: AtomicU64::new(0),
+            slow_calls: AtomicU64::new(0),
+            fault: Mutex::default(),
+        }
+    }
+
+    /// Returns the result of the last check.
+    pub fn fault(&self) -> Option<DirectoryFault> {
+        self.fault.lock().clone()
+    }
+
+    /// Returns true if a call on the directory would probably not return.
+    pub fn is_hung(&self) -> bool {
+        *self.fault.lock() == Some(DirectoryFault::Hung)
+    }
+
+    pub(super) fn set_hung(&self) {
+        *self.fault.lock() = Some(DirectoryFault::Hung);
+    }
+
+    /// Runs a blocking call that reads or writes `bytes`, and records its speed.
+    pub(super) fn measure<T>(&self, bytes: usize, call: impl FnOnce() -> T) -> T {
+        let began = Instant::now();
+        let result = call();
+        if began.elapsed() > MAX_TIME_PER_MIB {
+            self.slow_calls.fetch_add(1, Ordering::Relaxed);
+        }
+        self.moved_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        result
+    }
+
+    /// Checks the directory forever. With `tests_when_idle`, it finds a disk that cannot write before an upload does.
+    /// Otherwise a healthy, unused disk gets no test writes.
+    pub async fn watch(self: Arc<Self>, tests_when_idle: bool) {
+        let mut speed = Speed::default();
+        let mut last_write = Instant::now();
+        loop {
+            let is_suspect = self.slow_calls.swap(0, Ordering::Relaxed) > 0;
+            let is_due = last_write.elapsed() >= WRITE_INTERVAL;
+            let bytes = if is_suspect || speed.needs_measurement() {
+                LARGE_WRITE_BYTES
+            } else if self.fault().is_some() || is_due && (tests_when_idle || self.writes.is_busy())
+            {
+                SMALL_WRITE_BYTES
+            } else {
+                0
+            };
+
+            let fault = self.check(bytes, &mut speed).await.err();
+            *self.fault.lock() = fault.or(speed.is_slow.then_some(DirectoryFault::Slow));
+            if bytes > 0 {
+                last_write = Instant::now();
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Reads the directory's marker, and then writes `bytes` unless that is 0.
+    async fn check(
+        self: &Arc<Self>,
+        bytes: usize,
+        speed: &mut Speed,
+    ) -> Result<(), DirectoryFault> {
+        let this = Arc::clone(self);
+        let read = move || this.owner.as_ref()?.check(&this.path).err();
+        if let Ok(Some(problem)) = self.run_watched(&self.reads, read).await {
+            return Err(DirectoryFault::Closed(problem.to_string()));
+        }
+        if bytes == 0 {
+            return Ok(());
+        }
+
+        let this = Arc::clone(self);
+        match self
+            .run_watched(&self.writes, move || this.is_write_slow(bytes))
+            .await
+        {
+            Ok(Err(error)) => return Err(DirectoryFault::Unwritable(error.to_string())),
+            Ok(Ok(is_slow)) if bytes == LARGE_WRITE_BYTES => speed.record(is_slow, Instant::now()),
+            Ok(Ok(_)) | Err(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Runs `call`, and marks the directory as hung if none of the limiter's calls returns in the meantime.
+    async fn run_watched<T: Send + 'static>(
+        &self,
+        limiter: &BlockingLimiter,
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let limiter = limiter.without_timeout();
+        let mut running = pin!(limiter.run(move || Ok(call())));
+        let mut stalled: u32 = 0;
+        loop {
+            let before = limiter.completed();
+            if let Ok(result) = timeout(INTERVAL, &mut running).await {
+                return result;
+            }
+            stalled = if limiter.completed() == before {
+                stalled.saturating_add(1)
+            } else {
+                0
+            };
+            if stalled >= HUNG_INTERVALS {
+                self.set_hung();
+            }
+        }
+    }
+
+    /// Writes and syncs `bytes`. Returns true if the disk did too little in that time, including its other work.
+    fn is_write_slow(&self, bytes: usize) -> io::Result<bool> {
+        let data = vec![0xa5; bytes];
+        let before = self.moved_bytes.load(Ordering::Relaxed);
+        let began = Instant::now();
+        self.measure(bytes, || write_test_file(&self.path, &data))?;
+        let moved = self
+            .moved_bytes
+            .load(Ordering::Relaxed)
+            .wrapping_sub(before);
+        let mebibytes = u32::try_from(moved >> 20).unwrap_or(u32::MAX);
+        Ok(began.elapsed() > MAX_TIME_PER_MIB.saturating_mul(mebibytes))
+    }
+}
+
+/// Writes and syncs a file that leaves nothing behind.
+fn write_test_file(directory: &Path, data: &[u8]) -> io::Result<()> {
+    let write = |file: fs::File| file.write_all_at(data, 0).and_then(|()| file.sync_data());
+    let mut options = fs::OpenOptions::new();
+    options.write(true).mode(0o600);
+    let flags = OFlags::TMPFILE.bits().cast_signed();
+    if let Ok(file) = options.clone().custom_flags(flags).open(directory) {
+        return write(file);
+    }
+
+    // NFS has no unnamed files. The cleanup of unfinished uploads may remove this one first, or does so after a crash.
+    let path = directory.join(format!("{TEMP_PREFIX}test-{:016x}", rand::random::<u64>()));
+    let written = write(options.create_new(true).open(&path)?);
+    drop(fs::remove_file(path));
+    written
+}
+
+/// Whether a disk counts as slow.
+#[derive(Default)]
+struct Speed {
+    is_slow: bool,
+    /// Since when all measurements have said otherwise.
+    contradicted_since: Option<Instant>,
+}
+
+impl Speed {
+    fn needs_measurement(&self) -> bool {
+        self.is_slow || self.contradicted_since.is_some()
+    }
+
+    fn record(&mut self, is_slow: bool, now: Instant) {
+        let since = *self.contradicted_since.get_or_insert(now);
+        if is_slow == self.is_slow || now.duration_since(since) >= SPEED_PERIOD {
+            self.is_slow = is_slow;
+            self.contradicted_since = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_change_of_speed_counts() {
+        let start = Instant::now();
+        let mut speed = Speed::default();
+        for (second, measured, expected) in [
+            (0, true, false),
+            (7, false, false),
+            (9, true, false),
+            (17, true, true),
+            (18, false, true),
+            (26, false, false),
+        ] {
+            speed.record(measured, start + Duration::from_secs(second));
+            assert_eq!(speed.is_slow, expected, "at {second} s");
+        }
+    }
+
+    #[tokio::test]
+    async fn test_write_finds_fault_and_leaves_no_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("images");
+        let health = Arc::new(DirectoryHealth::new(&Config::new(&path), &path));
+        let mut speed = Speed::default();
+        let missing = health.check(SMALL_WRITE_BYTES, &mut speed).await;
+        assert!(matches!(missing, Err(DirectoryFault::Unwritable(_))));
+
+        fs::create_dir(&path).unwrap();
+        assert_eq!(health.check(SMALL_WRITE_BYTES, &mut speed).await, Ok(()));
+        assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+    }
+}
