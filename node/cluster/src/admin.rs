@@ -127,7 +127,7 @@ pub struct NodeStatus {
     /// Whether the node has lacked a committed entry for longer than `cluster.timeout`.
     #[serde(default)]
     pub far_behind: bool,
-    /// Whether the node is reachable, but its registry has stopped or is unavailable.
+    /// Whether the node is reachable, but its registry is unavailable or a fault has taken it out of service.
     #[serde(default)]
     pub not_serving: bool,
     /// Whether the node is being drained.
@@ -456,7 +456,8 @@ fn add_health_to_status(
         node.unreachable = unreachable.contains(&node.name);
         let peer = health.peers.get(&node.name);
         node.far_behind = peer.is_some_and(|peer| peer.far_behind);
-        node.not_serving = peer.is_some_and(|peer| peer.not_serving.is_some());
+        node.not_serving = peer.is_some_and(|peer| peer.not_serving.is_some())
+            || node.raft_id == cluster.members.own_id && cluster.condition().has_left;
         node.draining = draining.contains(&node.name);
     }
 }
