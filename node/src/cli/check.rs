@@ -3,13 +3,16 @@
 use std::process::ExitCode;
 
 use glimpse_auth::policy::{Policy, Sources};
-use glimpse_cli::arguments::{ConfigAndOutput, EXIT_USAGE};
+use glimpse_cli::{
+    arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
+    packaged::{EDGE_FILE, NODE_FILE},
+};
 use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_workers::notifier;
 use serde::Serialize;
 
-use super::{host_checks, running_node::RunningNode};
+use super::{host_checks, running_node::RunningNode, service_user};
 use crate::dropped_stores;
 
 /// The output of `-o json`.
@@ -27,7 +30,8 @@ struct CheckReport<'a> {
 
 pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     common.config.print_packaged_config_hint();
-    let (mut problems, config) = match common.config.load() {
+    let mut warnings = Vec::new();
+    let (mut problems, config) = match load_as_service_user(&common.config, &mut warnings) {
         Ok(config) => (Vec::new(), Some(config)),
         Err(ConfigError::Invalid(problems)) => (problems, None),
         Err(error @ (ConfigError::Unreadable { .. } | ConfigError::Syntax { .. })) => {
@@ -35,9 +39,8 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
         }
     };
 
-    let mut warnings = Vec::new();
     if let Some(config) = &config {
-        warnings = config.warnings();
+        warnings.extend(config.warnings());
         // Policy problems show up only when the policy file is loaded.
         match Policy::load(Sources::from_config(&config.auth)) {
             Ok(policy) => warnings.extend(policy.warnings()),
@@ -75,6 +78,33 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     let code = if report.ok { 0 } else { EXIT_USAGE };
     let text = || format_config_check_report(&report);
     common.output().print(&report, code, text)
+}
+
+/// Loads the configuration. Root loads it again as the service's user, who must be able to read every file in it.
+fn load_as_service_user(
+    file: &ConfigFile,
+    warnings: &mut Vec<Problem>,
+) -> Result<Config, ConfigError> {
+    service_user::enter_working_directory(file.path().as_deref());
+    let config = file.load()?;
+    if !service_user::limit_access(&config) {
+        return Ok(config);
+    }
+
+    let is_installed = file
+        .path()
+        .is_some_and(|path| path.ends_with(NODE_FILE) || path.ends_with(EDGE_FILE));
+    match file.load() {
+        // Tools such as Ansible validate a private copy before they install it.
+        Err(error @ ConfigError::Unreadable { .. }) if !is_installed => {
+            warnings.push(Problem::new(
+                "--config",
+                format!("the service's user cannot read {error}"),
+            ));
+            Ok(config)
+        }
+        result => result,
+    }
 }
 
 fn format_config_check_report(report: &CheckReport<'_>) -> String {

@@ -12,6 +12,7 @@ mod registry;
 mod running_node;
 mod scheduled_snapshots;
 mod serve;
+mod service_user;
 mod store;
 #[cfg(test)]
 mod tests;

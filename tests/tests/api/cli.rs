@@ -10,6 +10,7 @@ mod edge;
 mod from_glance;
 mod image;
 mod replicate;
+mod service_user;
 mod store;
 mod text_files;
 mod warnings;

@@ -22,6 +22,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use self::opened_store::OpenedStore;
+use super::service_user;
 
 #[derive(Debug, Args)]
 pub(super) struct StoreCommand {
@@ -68,7 +69,15 @@ enum Action {
 
 pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
     let file = command.common.config.or_packaged_config();
+    let is_check = matches!(command.action, Action::Check { .. } | Action::List);
+    if is_check {
+        service_user::enter_working_directory(file.path().as_deref());
+    }
     let config = file.load_node()?;
+    if is_check {
+        service_user::limit_access(&config);
+    }
+
     let mut stores = Vec::from_iter(&config.stores);
     stores.sort_by_key(|store| Reverse(store.weight));
     if let Action::Check { name: Some(name) } = &command.action {

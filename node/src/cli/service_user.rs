@@ -1,0 +1,163 @@
+//! Makes a command that root runs use the identity of the service's user. Otherwise it would create files that the
+//! service cannot open, and pass checks that the service fails.
+//!
+//! Linux keeps the identity per thread, and a new thread inherits it. Switch before starting any thread.
+
+use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path};
+
+use glimpse_cli::{
+    arguments::ConfigFile,
+    output::print_message,
+    packaged::{EDGE_FILE, NODE_FILE},
+};
+use glimpse_config::Config;
+use rustix::{
+    process::{Gid, Uid, geteuid},
+    thread,
+};
+
+use super::running_node::RunningNode;
+
+/// The group that every packaged unit runs with, whichever user it has.
+const PACKAGE_GROUP: &str = "glimpse";
+
+/// The working directory of the unit that reads each packaged file.
+const WORKING_DIRECTORIES: [(&str, &str); 2] = [
+    (NODE_FILE, "/var/lib/glimpse"),
+    (EDGE_FILE, "/var/lib/glimpse-edge"),
+];
+
+/// Makes the service's user own the files that this command creates. The command keeps root's access, so it can still
+/// read a backup or a token that belongs to root.
+pub(super) fn own_new_files(file: &ConfigFile) {
+    // The command itself reports an invalid configuration.
+    if let Ok(config) = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())
+        && let Some(user) = ServiceUser::find(&config.node.data_dir)
+    {
+        user.report(user.set_effective_ids());
+    }
+}
+
+/// Gives up root's access for that of the service's user. Returns true if it did.
+pub(super) fn limit_access(config: &Config) -> bool {
+    ServiceUser::find(&config.node.data_dir).is_some_and(|user| user.report(user.set_all_ids()))
+}
+
+/// Changes to the service's working directory if root has named a packaged file, so that its relative paths mean the
+/// same as for the service. A directory that has a node of its own is not left.
+pub(super) fn enter_working_directory(file: Option<&Path>) {
+    for (packaged, directory) in WORKING_DIRECTORIES {
+        if file == Some(Path::new(packaged))
+            && geteuid().is_root()
+            && !Config::default().node.data_dir.exists()
+        {
+            // The directory may not exist before the first start.
+            let _ = std::env::set_current_dir(directory);
+        }
+    }
+}
+
+struct ServiceUser {
+    name: String,
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
+}
+
+impl ServiceUser {
+    /// Returns the user of the service that has `data_dir`, if this process runs as root and the service does not.
+    fn find(data_dir: &Path) -> Option<Self> {
+        if !geteuid().is_root() {
+            return None;
+        }
+        let user = match RunningNode::find(data_dir) {
+            Some(node) => Self::from_process(&node),
+            None => Self::from_owner(data_dir),
+        };
+        user.filter(|user| !user.uid.is_root())
+    }
+
+    fn from_process(node: &RunningNode) -> Option<Self> {
+        Some(Self::new(
+            *node.ids("Uid:").first()?,
+            *node.ids("Gid:").first()?,
+            node.ids("Groups:"),
+        ))
+    }
+
+    /// Returns the owner of the data, or else of the directory in which the data will be created.
+    fn from_owner(data_dir: &Path) -> Option<Self> {
+        let format = std::path::absolute(data_dir.join("FORMAT")).ok()?;
+        let owner = format.ancestors().find_map(|path| path.metadata().ok())?;
+        let Some([name, _, _, gid, _, _, shell]) = passwd_entry(owner.uid()) else {
+            return format
+                .exists()
+                .then(|| Self::new(owner.uid(), owner.gid(), Vec::new()));
+        };
+        // Someone who uses sudo in their own directory will start the node with sudo too.
+        if !(format.exists() || shell.ends_with("/nologin") || shell.ends_with("/false")) {
+            return None;
+        }
+
+        let mut groups = Vec::new();
+        for [group, _, id, members] in read_entries::<4>("/etc/group") {
+            if group == PACKAGE_GROUP || members.split(',').any(|member| member == name) {
+                groups.extend(id.parse::<u32>().ok());
+            }
+        }
+        Some(Self::new(owner.uid(), gid.parse().ok()?, groups))
+    }
+
+    fn new(uid: u32, gid: u32, groups: Vec<u32>) -> Self {
+        Self {
+            name: passwd_entry(uid).map_or_else(|| uid.to_string(), |[name, ..]| name),
+            uid: Uid::from_raw_unchecked(uid),
+            gid: Gid::from_raw_unchecked(gid),
+            groups: groups.into_iter().map(Gid::from_raw_unchecked).collect(),
+        }
+    }
+
+    fn set_all_ids(&self) -> io::Result<()> {
+        thread::set_thread_groups(&self.groups)?;
+        thread::set_thread_gid(self.gid)?;
+        Ok(thread::set_thread_uid(self.uid)?)
+    }
+
+    fn set_effective_ids(&self) -> io::Result<()> {
+        let capabilities = thread::capabilities(None)?;
+        thread::set_thread_groups(&self.groups)?;
+        thread::set_thread_gid(self.gid)?;
+        thread::set_thread_res_uid(Uid::ROOT, self.uid, Uid::ROOT)?;
+        // The change of the effective user has turned them off.
+        Ok(thread::set_capabilities(None, capabilities)?)
+    }
+
+    /// Prints the result of a switch, and returns true if it succeeded. Root may lack the right in a container.
+    fn report(&self, result: io::Result<()>) -> bool {
+        let name = &self.name;
+        print_message(&match &result {
+            Ok(()) => format!("running as the service's user {name}"),
+            Err(cause) => format!("warning: cannot switch to the service's user {name}: {cause}"),
+        });
+        result.is_ok()
+    }
+}
+
+fn passwd_entry(uid: u32) -> Option<[String; 7]> {
+    let uid = uid.to_string();
+    read_entries::<7>("/etc/passwd")
+        .into_iter()
+        .find(|entry| entry[2] == uid)
+}
+
+/// Reads the lines of a file that have `N` fields separated by colons.
+fn read_entries<const N: usize>(path: &str) -> Vec<[String; N]> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.lines()
+        .filter_map(|line| {
+            Vec::from_iter(line.split(':').map(str::to_owned))
+                .try_into()
+                .ok()
+        })
+        .collect()
+}
