@@ -16,13 +16,15 @@ use std::{
     time::Duration,
 };
 
+use glimpse_host::data_dir::DataDirError;
+use glimpse_store::StoreError;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::{
     data::EdgePlane,
-    state_file::{read_checksummed_json, write_checksummed_json},
+    state_file::{parse_checksummed_json, write_checksummed_json},
 };
 
 pub(crate) const AUTHORIZATIONS_FILE: &str = "RIGHTS";
@@ -35,11 +37,25 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
-/// deleted.
-pub(crate) fn prepare_state_directory(data_dir: &Path, upstream: &str) -> PathBuf {
+/// deleted. Fails if the disk cannot tell whose state it is, because an offline edge could not fetch it again.
+pub(crate) fn prepare_state_directory(
+    data_dir: &Path,
+    upstream: &str,
+) -> Result<PathBuf, DataDirError> {
     let folder = data_dir.join("edge");
+    let path = folder.join(UPSTREAM);
+    let saved = match std::fs::read(&path) {
+        Err(cause)
+            if cause.kind() != io::ErrorKind::NotADirectory
+                && matches!(StoreError::from_io(&cause), StoreError::Unavailable(_)) =>
+        {
+            return Err(DataDirError::Io { path, cause });
+        }
+        read => parse_checksummed_json::<String>(&read.unwrap_or_default()),
+    };
+
     let create = || {
-        if read_checksummed_json::<String>(&folder, UPSTREAM).as_deref() == Some(upstream) {
+        if saved.as_deref() == Some(upstream) {
             return Ok(());
         }
         drop(std::fs::remove_dir_all(&folder));
@@ -55,7 +71,7 @@ pub(crate) fn prepare_state_directory(data_dir: &Path, upstream: &str) -> PathBu
              check node.data_dir"
         );
     }
-    folder
+    Ok(folder)
 }
 
 /// Saves the edge's state to its directory. Only one save runs at a time.
@@ -114,5 +130,22 @@ impl StateSaver {
         changed.map_or(Ok(()), |value| {
             write_checksummed_json(&self.folder, name, &value)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_error_does_not_delete_the_edge_state() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let folder = prepare_state_directory(data_dir.path(), "upstream").unwrap();
+        std::fs::write(folder.join(DOCUMENTS), "kept").unwrap();
+        std::fs::remove_file(folder.join(UPSTREAM)).unwrap();
+        // Reading the start of this file fails with EIO.
+        std::os::unix::fs::symlink("/proc/self/mem", folder.join(UPSTREAM)).unwrap();
+        prepare_state_directory(data_dir.path(), "upstream").unwrap_err();
+        assert!(folder.join(DOCUMENTS).exists());
     }
 }

@@ -253,7 +253,7 @@ fn build_edge(
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
     let pseudonym = headers::generate_via_pseudonym();
-    let folder = persistence::prepare_state_directory(data_dir.root(), &config.edge.upstream);
+    let folder = persistence::prepare_state_directory(data_dir.root(), &config.edge.upstream)?;
     let offline = match config.auth.mode {
         AuthMode::Keystone => Some(OfflineAuthorizer {
             auth: Auth::new(&config.auth, &metrics)?,

@@ -6,7 +6,11 @@ use glimpse_host::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
-    let text = std::fs::read_to_string(folder.join(name)).ok()?;
+    parse_checksummed_json(&std::fs::read(folder.join(name)).ok()?)
+}
+
+pub(crate) fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let text = std::str::from_utf8(bytes).ok()?;
     let (hash, json) = text.split_once('\n')?;
     serde_json::from_str(json)
         .ok()

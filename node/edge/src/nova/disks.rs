@@ -23,7 +23,7 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
     let mut found = BackingFiles::new();
     for folder in fs::read_dir(instances)? {
         let folder = folder?.path();
-        if !folder.is_dir() || folder.ends_with("lost+found") {
+        if folder.ends_with("lost+found") || !has_type(&folder, fs::Metadata::is_dir)? {
             continue;
         }
         let files = not_found_as_none(fs::read_dir(&folder))
@@ -31,8 +31,10 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
         for file in files.into_iter().flatten() {
             let file = file?;
             let path = file.path();
-            if file.file_type().is_ok_and(|kind| kind.is_symlink())
-                && let Some(name) = fs::read_link(&path).ok().as_deref().and_then(linked_image)
+            if not_found_as_none(file.file_type())?.is_some_and(|kind| kind.is_symlink())
+                && let Some(name) = not_found_as_none(fs::read_link(&path))?
+                    .as_deref()
+                    .and_then(linked_image)
             {
                 let entry = nova_cache_file_name(name.id);
                 if !path.ends_with(&entry) {
@@ -41,7 +43,9 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
                 }
                 continue;
             }
-            if !file.file_name().as_encoded_bytes().starts_with(b"disk") || !path.is_file() {
+            if !file.file_name().as_encoded_bytes().starts_with(b"disk")
+                || !has_type(&path, fs::Metadata::is_file)?
+            {
                 continue;
             }
             let header = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
@@ -56,6 +60,13 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
         }
     }
     Ok(found)
+}
+
+/// Unlike `Path::is_dir` and `Path::is_file`, this does not take an error for absence.
+fn has_type(path: &Path, is_wanted: fn(&fs::Metadata) -> bool) -> io::Result<bool> {
+    let metadata = not_found_as_none(fs::metadata(path))
+        .map_err(|cause| read_error_with_path(path, &cause))?;
+    Ok(metadata.as_ref().is_some_and(is_wanted))
 }
 
 fn read_error_with_path(path: &Path, cause: &io::Error) -> io::Error {
@@ -95,5 +106,23 @@ fn parse_qcow2_backing_format(header: &[u8]) -> Option<String> {
             return Some(String::from_utf8_lossy(data).into_owned());
         }
         at += 8 + data.len().next_multiple_of(8);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_instance_is_not_taken_for_absent() {
+        for name in ["other", "instance/disk"] {
+            let instances = tempfile::tempdir().unwrap();
+            fs::create_dir(instances.path().join("instance")).unwrap();
+            assert!(find_instance_backing_files(instances.path()).is_ok());
+            // A link to itself cannot be examined, even by root.
+            let path = instances.path().join(name);
+            std::os::unix::fs::symlink(&path, &path).unwrap();
+            assert!(find_instance_backing_files(instances.path()).is_err());
+        }
     }
 }
