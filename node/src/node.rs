@@ -172,6 +172,7 @@ impl Node {
             data_dir.identity().cluster_id.clone(),
         );
         let stopping = service.stopping();
+        crate::logins::start_watching(&app, &stopping).await;
         let workers = glimpse_workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
             let routes = Admin {
