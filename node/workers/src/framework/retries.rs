@@ -111,7 +111,7 @@ impl<K: Ord + Hash> RetryTable<K> {
             Finding::new(
                 subject(item),
                 format!("failed {} times: {}", failing.count, failing.cause),
-                "the worker retries it periodically; to retry now, use `glimpse worker run`",
+                "the worker retries it periodically; to retry now, use `glimpse worker run WORKER`",
             )
         };
         let told = self.quarantined().take(Report::MOST_FINDINGS).map(finding);

@@ -74,7 +74,9 @@ async fn count_data_left_to_drain(
             let (available, wanted) = (choice.holders.len(), choice.holders.len() + choice.missing);
 
             let obstacle = if !is_reachable(node) {
-                "the node is unreachable, and it must be running to release its copies. If it is lost, use `glimpse cluster remove`".to_owned()
+                format!(
+                    "the node is unreachable, and it must be running to release its copies. If it is lost, use `glimpse cluster remove {node}`"
+                )
             } else if is_suspended {
                 "the replicator is paused or in a dry run".to_owned()
             } else if !roster.has_reported(node, &store) {

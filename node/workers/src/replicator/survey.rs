@@ -191,10 +191,16 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     let mut short = Vec::new();
     for node in &roster.members {
         let (wrong, remedy) = match (node.is_down, node.is_draining) {
-            (true, _) => ("is down", "bring it back, replace it or remove it"),
+            (true, _) => (
+                "is down",
+                "bring it back, replace it or remove it".to_owned(),
+            ),
             (false, true) => (
                 "is being drained",
-                "remove it once it holds no copies, or run `glimpse cluster drain --cancel`",
+                format!(
+                    "remove it once it holds no copies, or run `glimpse cluster drain --cancel {}`",
+                    node.name
+                ),
             ),
             (false, false) => continue,
         };
