@@ -5,6 +5,7 @@
 //! ID other content, also after a crash, and lets a repeated command continue.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, Read},
     path::Path,
@@ -27,7 +28,6 @@ use glimpse_protocol::{
 };
 use glimpse_registry::{
     Registry,
-    cluster::FEATURES,
     command::ImageData,
     image::{Image, ImageId, Member, Visibility},
     restoring,
@@ -115,8 +115,11 @@ impl SavedImage {
         let existing = view.image(id)?;
         let is_reserved = view.note(&reservation)?.is_some();
         // An older node would ignore the reservation.
-        let is_upgraded = view.cluster()?.live().all(|node| node.features >= FEATURES);
-        ensure!(is_upgraded, "upgrade all nodes first");
+        let versions = BTreeSet::from_iter(view.cluster()?.live().map(|node| node.version.clone()));
+        ensure!(
+            versions.len() <= 1,
+            "the nodes run different versions; finish the upgrade first"
+        );
         drop(view);
 
         match existing {

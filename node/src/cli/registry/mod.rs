@@ -224,6 +224,12 @@ fn load_and_run_registry_action(
     file: &ConfigFile,
     options: &RegistryOptions,
 ) -> CommandResult {
+    if matches!(
+        action,
+        Action::Restore { .. } | Action::Import(_) | Action::Reopen { .. }
+    ) {
+        super::service_user::own_new_files(file);
+    }
     if matches!(action, Action::Restore { .. }) {
         ensure_ca_for_restore(file)?;
     }
