@@ -456,7 +456,7 @@ fn add_health_to_status(
         node.unreachable = unreachable.contains(&node.name);
         let peer = health.peers.get(&node.name);
         node.far_behind = peer.is_some_and(|peer| peer.far_behind);
-        node.not_serving = peer.is_some_and(|peer| peer.not_serving.is_some())
+        node.not_serving = peer.is_some_and(|peer| peer.reachable && peer.not_serving.is_some())
             || node.raft_id == cluster.members.own_id && cluster.condition().has_left;
         node.draining = draining.contains(&node.name);
     }

@@ -43,7 +43,7 @@ pub(crate) async fn remove_member(
             }
             if let Some(images) = found.map_err(anyhow::Error::msg)? {
                 bail!(
-                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain`), or pass \
+                    "only {name} has the data of {images}: drain it first (`glimpse cluster drain {name}`), or pass \
                      --lose-data"
                 );
             }

@@ -18,7 +18,7 @@ use glimpse_host::{data_dir::DataDir, timestamp};
 use glimpse_registry::image::Timestamp;
 use serde_json::json;
 
-use crate::cli::host_checks::check_directory_writable_or_creatable;
+use crate::cli::{host_checks::check_directory_writable_or_creatable, service_user};
 
 /// The number of tokens that `init` prints, which makes a cluster of three nodes.
 const INITIAL_TOKENS: usize = 2;
@@ -58,6 +58,7 @@ pub(super) fn create_ca_and_join_tokens(
     common: &ConfigAndOutput,
     replace_ca: bool,
 ) -> CommandResult {
+    service_user::own_new_files(&common.config.or_packaged_config());
     let config = load_config_allowing_missing_ca(common)?;
     create_ca(&config, replace_ca)?;
     let root = crate::node::format_absolute_path(&config.node.data_dir);
@@ -130,6 +131,7 @@ fn require_writable_data_dir(config: &Config) -> Result<(), CommandError> {
 
 impl Join {
     pub(super) async fn run(&self) -> CommandResult {
+        service_user::own_new_files(&self.common.config.or_packaged_config());
         let (config, message) = match &self.member {
             Some(member) => {
                 let config = self.common.config.or_packaged_config().load()?;
