@@ -130,7 +130,11 @@ impl Quorum {
 impl PeerReport {
     fn problem(&self, name: &str) -> Option<ClusterProblem> {
         let (description, remedy) = match (&self.error, &self.not_serving, self.behind) {
-            (Some(error), _, _) => (
+            (Some(error), Some(reason), _) => (
+                format!("is unreachable: {error}; it last reported that {reason}"),
+                "read its log, repair the cause and start it; if it is lost, replace it or remove it (docs/cluster.md)",
+            ),
+            (Some(error), None, _) => (
                 format!("is unreachable: {error}"),
                 "start it or repair the network; if it is lost, replace it or remove it (docs/cluster.md)",
             ),

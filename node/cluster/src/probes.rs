@@ -204,14 +204,17 @@ async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {
     if before.is_some_and(|before| before.sent_at > sent_at) {
         return;
     }
+    // A peer exits after its registry has failed, so keep the cause until it answers again.
+    let stopped = before.filter(|before| before.is_stopped && error.is_some());
+    let last_cause = stopped.and_then(|before| before.not_serving.clone());
     let before = before.and_then(|before| before.lag);
     let probe = Probe {
         sent_at,
         condition: parse_condition_header(&headers).map(Arc::new),
         error,
         lag: applied.map(|applied| Lag::measure(before, applied, committed, sent_at)),
-        not_serving: parse_peer_unavailable_reason(&headers),
-        is_stopped: headers.contains_key(STOPPED_HEADER),
+        is_stopped: last_cause.is_some() || headers.contains_key(STOPPED_HEADER),
+        not_serving: last_cause.or_else(|| parse_peer_unavailable_reason(&headers)),
     };
     probes.insert(raft_id, probe);
 }

@@ -1,6 +1,6 @@
 //! Runs a node until it is told to stop, and then stops its components in the reverse order of their start.
 
-use std::{fmt::Display, sync::Arc};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_replication::Peer;
@@ -9,6 +9,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Node, error::RunError};
 use crate::app::App;
+
+/// How long a member whose registry has failed still answers probes, so that its peers learn the cause.
+const FAULT_REPORT_TIME: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order.
@@ -53,6 +56,7 @@ impl Node {
     /// which the registry gets at least half.
     pub(super) async fn stop(self) -> Result<(), RunError> {
         let max_wait = self.app.config.limits.drain_timeout;
+        let has_failed = self.app.registry.status().stopped.is_some();
         self.stopping.cancel();
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
@@ -119,6 +123,9 @@ impl Node {
             Err(late) => record("the cache", &late),
         }
 
+        if has_failed && self.app.cluster.is_some() {
+            tokio::time::sleep(FAULT_REPORT_TIME).await;
+        }
         if let Some(admin) = self.admin
             && let Err(cause) = admin.stop().await
         {
