@@ -1,12 +1,17 @@
 //! The worker that tells the other nodes that this node is up, and which disks it has.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use glimpse_data::{
     copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, heartbeat_key, read_heartbeat},
     worker_state::MissedHeartbeats,
 };
 use glimpse_registry::Error;
+use tokio::time::Instant;
 
 use crate::{
     Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
@@ -19,6 +24,8 @@ const DIRECTORY_POLL: Duration = Duration::from_secs(1);
 pub(crate) struct HeartbeatWorker {
     storage: Arc<StorageContext>,
     has_written: bool,
+    /// The IDs of each file store's directories, and when they were last read.
+    last_read: BTreeMap<String, (BTreeSet<String>, Instant)>,
     /// The file stores whose directories were missing from the last heartbeat.
     missing: Vec<String>,
     /// Whether the next heartbeat is ahead of its time, and so does not count as one that other nodes have missed.
@@ -31,6 +38,7 @@ impl HeartbeatWorker {
         storage.node.is_some().then_some(Self {
             storage,
             has_written: false,
+            last_read: BTreeMap::new(),
             missing: Vec::new(),
             is_early: false,
         })
@@ -40,9 +48,21 @@ impl HeartbeatWorker {
         let registry = &self.storage.registry;
         let mut disks = BTreeMap::new();
         for (name, named) in &self.storage.stores.by_name {
-            if named.elsewhere.is_some() {
-                disks.insert(name.clone(), self.storage.machine.disks(name).await);
+            if named.elsewhere.is_none() {
+                continue;
             }
+            let mut ids = self.storage.machine.disks(name).await;
+            if !ids.is_empty() {
+                self.last_read
+                    .insert(name.clone(), (ids.clone(), Instant::now()));
+            } else if named.health.is_hung()
+                && let Some((known, at)) = self.last_read.get(name)
+                && at.elapsed() < self.storage.config.absence
+            {
+                // The peers replace the copies of a missing directory. Give it as long to return as a stopped node.
+                ids.clone_from(known);
+            }
+            disks.insert(name.clone(), ids);
         }
         self.missing = disks
             .extract_if(.., |_, ids| ids.is_empty())
