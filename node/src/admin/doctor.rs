@@ -74,6 +74,10 @@ const CHECKS: &[(&str, CheckFn)] = &[
         let found = glimpse_workers::notifier::diagnose_notifications(&admin.app, &admin.workers);
         Box::pin(async { Ok(found) })
     }),
+    ("catalog", |admin| {
+        let found = super::catalog::diagnose(&admin.app.registry).map_err(StepError::from);
+        Box::pin(async { found })
+    }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),
