@@ -123,6 +123,7 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
         ClusterCommand::Snapshot(command) => {
             if let SnapshotCommand::Restore { common, .. } = command {
                 common.config.print_packaged_config_hint();
+                super::service_user::own_new_files(&common.config);
                 setup::ensure_ca_for_restore(&common.config)?;
             }
             backup::run_snapshot_command(command)
