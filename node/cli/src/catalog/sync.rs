@@ -123,6 +123,14 @@ impl CatalogRun<'_> {
             return Ok(());
         }
 
+        // If `url` has only a new name for a known build, later builds must still be compared with it.
+        let offered = KnownBuild::from_upstream(build);
+        for known in &mut versions.history.builds {
+            if known.is_same(&offered) && known.is_other_file_than(entry) {
+                known.source.clone_from(&offered.source);
+            }
+        }
+
         // An import may have shown that this is a known build with another digest.
         let reason = match decide(entry, build, versions)? {
             Decision::Restore(image) => {

@@ -38,7 +38,14 @@ async fn lagging_mirror_causes_no_downgrade() {
 
     fixture.offer("disk-11.img", &disk(11), 1);
     fixture.sync(&[], 0, "import").await;
-    fixture.offer("disk-11.img", &disk(9), 0);
+    fixture.write(
+        "catalog.toml",
+        &fixture.catalog("").replace("disk*", "latest"),
+    );
+    fixture.offer("latest.img", &disk(11), 1);
+    fixture.sync(&[], 0, "current").await;
+    fixture.offer("latest.img", &disk(9), 0);
+    fixture.sync(&[], 0, "an earlier version").await;
     fixture.mock.state.lock().omits_date = true;
     fixture.sync(&[], 1, "no Last-Modified").await;
     fixture.assert_current(11).await;
