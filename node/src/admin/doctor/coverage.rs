@@ -27,10 +27,10 @@ pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Findi
         "audit" => {
             let name = StoreAuditor::NAME;
             let problem = "has not finished a pass, so it is unknown whether the data is intact";
-            Vec::from_iter(
-                paused_worker_finding(admin, name)
-                    .or_else(|| warn_if_worker_never_finished(admin, name, problem)),
-            )
+            Vec::from_iter(paused_worker_finding(admin, name).or_else(|| {
+                warn_if_worker_never_finished(admin, name, problem)
+                    .filter(|_| !is_first_audit_on_schedule(admin))
+            }))
         }
         "upkeep" => [Updater::NAME, Purger::NAME]
             .into_iter()
@@ -39,6 +39,20 @@ pub(super) fn incomplete_check_warnings(admin: &Admin, check: &str) -> Vec<Findi
         "objects" | "orphans" => unreachable_node_findings(admin),
         _ => Vec::new(),
     }
+}
+
+/// Returns true until the first audit is overdue. It begins one interval after the oldest image was created, and has
+/// another interval to finish.
+fn is_first_audit_on_schedule(admin: &Admin) -> bool {
+    let registry = &admin.app.registry;
+    let interval = admin.app.config.workers.store_auditor.interval;
+    let Ok(oldest) = registry.read_local().images_from(0, 1) else {
+        return false;
+    };
+    let age = oldest
+        .first()
+        .map(|image| registry.clock().since(image.created_at));
+    age.unwrap_or_default() < interval.saturating_mul(2)
 }
 
 fn missing_snapshot_finding(admin: &Admin) -> Option<Finding> {

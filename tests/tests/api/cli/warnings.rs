@@ -78,3 +78,18 @@ async fn doctor_prints_commands_that_select_the_same_node() {
     assert_eq!(glimpse(node.folder(), &args, &[]).await.code, Some(0));
     node.command_ok(&["doctor", "workers"]).await;
 }
+
+#[tokio::test]
+async fn doctor_does_not_warn_of_an_audit_that_is_not_due() {
+    for (interval, result) in [("30d", "audit: OK"), ("0s", "audit: 1 warning")] {
+        let node = Setup::new()
+            .set("workers.store_auditor.interval", interval)
+            .start()
+            .await;
+        node.client()
+            .create_active(serde_json::json!({}), "data")
+            .await;
+        let report = node.command_ok(&["doctor", "audit"]).await;
+        assert!(report.starts_with(result), "{report}");
+    }
+}
