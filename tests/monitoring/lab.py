@@ -16,7 +16,7 @@ T = TypeVar("T")
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_until(probe: Callable[[], T], what: str) -> T:
+def wait_until(probe: Callable[[], T], what: str, pause: float = 0.2) -> T:
     """Returns the first true result of `probe`. An OSError, such as a refused connection, counts as false."""
     deadline = time.monotonic() + DEADLINE_SECONDS
     while True:
@@ -28,7 +28,7 @@ def wait_until(probe: Callable[[], T], what: str) -> T:
             last = str(error)
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting until {what}; last result: {last}")
-        time.sleep(0.2)
+        time.sleep(pause)
 
 
 def request(url: str, method: str = "GET", body: bytes | None = None, kind: str = "application/json") -> bytes:

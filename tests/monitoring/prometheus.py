@@ -27,11 +27,12 @@ def check_files(_lab: Lab) -> None:
     assert set(sections) == set(alerts), f"alerts and runbook sections differ: {set(sections) ^ set(alerts)}"
 
 
-def start(lab: Lab) -> None:
-    """Starts Prometheus. Only the targets' network, the intervals and the `for` durations differ from the files."""
-    lab.write("alerts.yml", re.sub(r"for: \w+", "for: 3s", (FILES / "alerts.yml").read_text()))
-    config = (FILES / "prometheus.yml").read_text().replace("10.0.0.", "127.0.0.")
-    lab.write("prometheus.yml", re.sub(r"_interval: \w+", "_interval: 1s", config))
+def start(lab: Lab, network: str = "127.0.0.", seconds: int = 1) -> None:
+    """Starts Prometheus. Only the targets' network, the intervals and the alerts' delays differ from the files."""
+    rules = re.sub(r"for: \w+", "for: 3s", (FILES / "alerts.yml").read_text())
+    lab.write("alerts.yml", re.sub(r"(node_faults\S*)\[1m]", r"\1[8s]", rules))
+    config = (FILES / "prometheus.yml").read_text().replace("10.0.0.", network)
+    lab.write("prometheus.yml", re.sub(r"_interval: \w+", f"_interval: {seconds}s", config))
     options = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={ADDRESS}"]
     lab.spawn("prometheus", "prometheus", *options)
 
@@ -62,7 +63,7 @@ def check_rule_metrics() -> None:
     groups = json.loads(request(f"http://{ADDRESS}/api/v1/rules"))["data"]["groups"]
     for rule in (rule for group in groups for rule in group["rules"]):
         assert rule["health"] == "ok", rule
-        for metric in re.findall(r"\b[a-z]+(?:_[a-z]+)+\b", rule["query"]):
+        for metric in re.findall(r"\b[a-z]+(?:_[a-z]+)+\b(?!\()", rule["query"]):
             assert query(metric), f"{rule['name']} uses {metric}, which no target reports"
 
 

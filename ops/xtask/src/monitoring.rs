@@ -1,4 +1,5 @@
-//! Stage `monitoring`: runs the scripts in `tests/monitoring` with a real Prometheus, HAProxy and systemd-journald.
+//! Stages `monitoring` and `degraded-*`: run the scripts in `tests/monitoring` with a real Prometheus, HAProxy and
+//! systemd-journald.
 
 use std::process::Command;
 
@@ -12,11 +13,13 @@ use crate::{
 };
 
 /// The programs that the scenarios need, each with its Debian package.
-const PROGRAMS: [(&str, &str); 8] = [
+const PROGRAMS: [(&str, &str); 10] = [
     ("fusermount3", "fuse3"),
     ("haproxy", "haproxy"),
     ("ip", "iproute2"),
     ("journalctl", "systemd"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("nft", "nftables"),
     ("openssl", "openssl"),
     ("prometheus", "prometheus"),
     ("promtool", "prometheus"),
@@ -25,6 +28,15 @@ const PROGRAMS: [(&str, &str); 8] = [
 
 /// Tests the alert rules, the dashboards, the PROXY protocol and the destinations of the log.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    run_script(workspace, "run.py", &[])
+}
+
+/// Gives one of three members the faults whose names begin with one of `prefixes`.
+pub(crate) fn run_degraded(workspace: &Workspace, prefixes: &[&str]) -> Result<Outcome> {
+    run_script(workspace, "degraded.py", prefixes)
+}
+
+fn run_script(workspace: &Workspace, script: &str, selected: &[&str]) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("monitoring", "its namespaces need root"));
     }
@@ -34,7 +46,10 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut scenarios = Command::new("python3");
     scenarios.arg("-B");
-    scenarios.arg(workspace.path("tests/monitoring/run.py"));
+    scenarios.arg(workspace.path("tests/monitoring").join(script));
+    for name in selected {
+        scenarios.arg("--scenario").arg(name);
+    }
     scenarios.arg("--binary").arg(workspace.binary());
     scenarios.arg("--dir").arg(workspace.folder("monitoring")?);
     command::run_capturing_stderr(&mut scenarios)?;

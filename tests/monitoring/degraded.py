@@ -1,0 +1,187 @@
+"""Stages `degraded-*`: one slow, full or hung member harms no client, and the checks say so. Needs root.
+
+Each scenario has its own cluster, in namespaces as in `run.py`. FAULT:leader and FAULT:follower give one member a fault
+under mixed load. `healthy` expects no warning. `uploads:idle` and `uploads:busy` fill all links.
+"""
+
+import argparse
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import prometheus
+from degraded_cluster import Member, servers_in_balancer, start_cluster
+from degraded_faults import FAULTS, MIB
+from degraded_load import Load, call, create_image, random_disk
+from lab import Lab, wait_until
+from run import run_isolated
+
+SCENARIOS = [f"{fault}:{role}" for fault in FAULTS for role in ("leader", "follower")]
+SCENARIOS += ["healthy", "uploads:idle", "uploads:busy"]
+# Requests that start within this time after a fault may fail.
+GRACE_SECONDS = 30
+MEASURED_SECONDS = 15
+MIN_THROUGHPUT = 0.8
+UPLOADS, UPLOAD_BYTES, BUSY_PROCESSES = 30, 32 * MIB, 20
+
+
+def wait_for_report(read: Callable[[], list[str]], pattern: str | None, what: str) -> None:
+    """Waits until a line of a report matches `pattern`, or until the report is empty if that is None."""
+
+    def matches() -> bool:
+        lines = read()
+        if any(re.search(pattern, line) for line in lines) if pattern else not lines:
+            return True
+        raise OSError(lines)
+
+    wait_until(matches, what, pause=2)
+
+
+def alerts(member: Member, labels: str) -> list[str]:
+    firing = prometheus.query(f'ALERTS{{alertstate="firing", instance="{member.address}:9295", {labels}}}')
+    return [sample["metric"]["alertname"] for sample in firing]
+
+
+def choose(members: list[Member], role: str) -> Member:
+    return next(member for member in members if member.is_leader() == (role == "leader"))
+
+
+def run_load(load: Load) -> float:
+    """Lets the load run for the grace period and the measurement, and returns when the latter began."""
+    start = time.monotonic() + GRACE_SECONDS
+    time.sleep(GRACE_SECONDS + MEASURED_SECONDS)
+    assert load.between(start, time.monotonic()), "all clients hang"
+    return start
+
+
+def expect_no_failure(load: Load, start: float, name: str) -> None:
+    results = load.between(start, time.monotonic())
+    errors = [f"{it.started - start + GRACE_SECONDS:.0f} s: {it.error}" for it in results if it.error]
+    early = sum(bool(it.error) for it in load.between(0, start))
+    print(f"{name}: {len(errors)} of {len(results)} requests failed; {early} in the grace period", flush=True)
+    assert not errors, errors[:5]
+
+
+def test_fault(lab: Lab, members: list[Member], name: str, role: str) -> None:
+    fault, load = FAULTS[name], Load(clients=3, pause=0.4)
+    member = choose(members, role)
+    other = next(it for it in members if it is not member)
+
+    with fault.apply(member):
+        start = run_load(load)
+        load.stop()
+        expect_no_failure(load, start, f"{name}:{role}")
+        wait_for_report(partial(other.findings, "cluster"), f"{member.name} .*{fault.cause}", "doctor names the fault")
+        wait_for_report(partial(alerts, member, fault.alert), ".", "an alert fires")
+
+    for it in members:
+        wait_for_report(partial(it.findings, "node cluster"), None, f"doctor finds nothing on {it.name}")
+    for it in members:
+        wait_for_report(partial(alerts, it, 'alertname=~"GlimpseNode.*"'), None, "the alert has cleared")
+    wait_until(lambda: len(servers_in_balancer(lab)) == 3, "all members are in the load balancer")
+
+
+def benchmark_fault(members: list[Member], name: str, role: str) -> None:
+    load = Load(clients=8, pause=0)
+    member = choose(members, role)
+    with FAULTS[name].apply(member):
+        with_fault = run_load(load)
+    member.stop()
+    without_member = run_load(load)
+    load.stop()
+
+    results = [load.between(start, start + MEASURED_SECONDS) for start in (with_fault, without_member)]
+    degraded, stopped = (len(part) / MEASURED_SECONDS for part in results)
+    print(f"{name}:{role}: {degraded:.0f} requests/s, {stopped:.0f} with the member stopped: {degraded / stopped:.2f}")
+    errors = [it.error for part in results for it in part if it.error]
+    assert not errors, errors[:5]
+    assert degraded >= MIN_THROUGHPUT * stopped
+
+
+def test_healthy(members: list[Member]) -> None:
+    call("PUT", f"{create_image()}/file", random_disk(MIB))
+    for member in members:
+        wait_for_report(partial(member.findings, ""), None, f"doctor finds nothing on {member.name}")
+        # The console shows the warnings of `status`.
+        for command in ("check", "status"):
+            warnings = member.glimpse(command)["warnings"]
+            assert not warnings, (command, warnings)
+
+
+def test_uploads(lab: Lab, members: list[Member], is_busy: bool) -> None:
+    paths, data = [create_image() for _ in range(UPLOADS)], random_disk(UPLOAD_BYTES)
+    for number in range(BUSY_PROCESSES if is_busy else 0):
+        lab.spawn(f"busy-{number}", "timeout", "400", "sh", "-c", "while :; do :; done")
+
+    with ThreadPoolExecutor(UPLOADS) as pool:
+        uploads = [pool.submit(call, "PUT", f"{path}/file", data, 400) for path in paths]
+    errors = [upload.exception() for upload in uploads if upload.exception()]
+    records = [record for member in members for record in lab.log_records(member.name)]
+    restarts = [record for record in records if record["message"] == "cannot write a copy to a peer"]
+    sent = sum(member.bytes_sent() for member in members) / UPLOAD_BYTES
+    print(f"uploads: {len(errors)} failed, {len(restarts)} copies started again, {sent:.1f} images sent", flush=True)
+    assert not errors and not restarts, (errors[:3], restarts[:3])
+    # Each upload is sent once, plus headers and acknowledgements. This does not depend on the log's wording.
+    assert sent < UPLOADS * 1.2
+
+
+def run_inside(scenario: str, lab: Lab) -> None:
+    if os.getpid() != 1:
+        sys.exit("--inside is only for the script's own use")
+    try:
+        members = start_cluster(lab)
+        match scenario.split(":"):
+            case ["healthy"]:
+                test_healthy(members)
+            case ["uploads", cpus]:
+                test_uploads(lab, members, cpus == "busy")
+            case [name, role]:
+                test_fault(lab, members, name, role)
+            case [name, role, _]:
+                benchmark_fault(members, name, role)
+    except Exception:
+        lab.print_logs()
+        print(f"{scenario}: {traceback.format_exc()}", flush=True)
+        # Do not wait for the threads of the load.
+        os._exit(1)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, epilog=f"Faults: {', '.join(FAULTS)}")
+    for option, meaning in (("--binary", "the glimpse binary"), ("--dir", "a directory for temporary files")):
+        parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
+    parser.add_argument("--scenario", action="append", help="run those whose names begin so (can be repeated)")
+    parser.add_argument("--benchmark", action="store_true", help="compare the throughput with that of two members")
+    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.inside:
+        run_inside(options.scenario[0], Lab(options.dir, options.binary))
+        return 0
+
+    selected = [name for name in SCENARIOS if name.startswith(tuple(options.scenario or [""]))]
+    # The light load lets two clusters run side by side.
+    paired = [name for name in selected if name.partition(":")[0] in FAULTS]
+    alone = [name for name in selected if name not in paired]
+    if options.benchmark:
+        paired, alone = [], [f"{name}:benchmark" for name in paired]
+    if not paired + alone:
+        parser.error("no scenario has such a name")
+
+    with tempfile.TemporaryDirectory(prefix="glimpse-degraded-", dir=options.dir) as options.dir:
+        cleanup = ["sh", Path(__file__).with_name("degraded_cleanup.sh"), options.dir]
+        with subprocess.Popen(cleanup, stdin=subprocess.PIPE, start_new_session=True), ThreadPoolExecutor(2) as pool:
+            results = list(pool.map(partial(run_isolated, options=options), paired))
+            results += [run_isolated(name, options) for name in alone]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,172 @@
+"""Three nodes behind the guide's HAProxy. Each has its own link, two disks and control groups."""
+
+import json
+import re
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import prometheus
+from lab import ROOT, Lab, request, wait_until
+
+BALANCER = "10.0.0.10"
+LINK = "root tbf rate 100mbit burst 256k latency 20ms"
+PASSWORD = "correct"
+CGROUPS = Path("/sys/fs/cgroup")
+IS_CGROUP_V2 = (CGROUPS / "cgroup.controllers").exists()
+
+
+def shell(script: str) -> str:
+    done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True)
+    if done.returncode != 0:
+        raise OSError(f"{script}: {done.stderr}")
+    return done.stdout
+
+
+def guide_block(language: str) -> str:
+    section = (ROOT / "docs/openstack.md").read_text().partition("## Add a load balancer")[2]
+    return section.partition(f"```{language}\n")[2].partition("```")[0]
+
+
+class Keystone(BaseHTTPRequestHandler):
+    """Accepts one password, and every token as an admin's."""
+
+    refusals = 0
+
+    def respond(self, status: int) -> None:
+        who = {"id": "a" * 32, "name": "admin", "domain": {"id": "default"}}
+        roles = [{"name": name} for name in ("admin", "member", "reader")]
+        token = {"expires_at": "2999-01-01T00:00:00.000000Z", "user": who, "project": who, "roles": roles}
+        body = json.dumps({"token": token}).encode()
+        self.send_response_only(status)
+        self.send_header("X-Subject-Token", "token")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_GET(self) -> None:
+        self.respond(200)
+
+    def do_POST(self) -> None:
+        is_correct = PASSWORD.encode() in self.rfile.read(int(self.headers["Content-Length"]))
+        Keystone.refusals += not is_correct
+        self.respond(201 if is_correct else 401)
+
+
+class Member:
+    def __init__(self, lab: Lab, number: int) -> None:
+        self.lab, self.name, self.address = lab, f"node-{number}", f"10.0.0.{number}"
+        self.disks = {kind: self.create_disk(kind) for kind in ("store", "registry")}
+        self.password = lab.write(f"{self.name}.password", PASSWORD)
+        self.config = lab.write(f"{self.name}.toml", self.settings())
+
+        # Unlike `ip netns exec`, nsenter keeps the mounts, so the node sees a remount and its control groups.
+        namespace = lab.write(f"{self.name}.net", "")
+        self.enter = f"nsenter --net={namespace}"
+        shell(f"""
+            unshare --net={namespace} ip link add eth0 type veth peer name {self.name} netns 1
+            ip link set {self.name} master hub up
+            tc qdisc add dev {self.name} {LINK}
+            {self.enter} ip link set lo up
+            {self.enter} ip address add {self.address}/24 dev eth0
+            {self.enter} ip link set eth0 up
+            {self.enter} tc qdisc add dev eth0 {LINK}
+        """)
+
+    def create_disk(self, kind: str) -> Path:
+        path = self.lab.directory / f"{self.name}-{kind}"
+        shell(f"""
+            mkdir {path}
+            truncate --size=6G {path}.disk
+            mkfs.ext4 -q -m 0 -E lazy_journal_init=1 {path}.disk
+            mount -o loop,noinit_itable {path}.disk {path}
+        """)
+        return path
+
+    def settings(self) -> str:
+        return f"""
+            node = {{name = "{self.name}", data_dir = "{self.disks["registry"]}/data"}}
+            stores = [{{name = "local", type = "file", path = "{self.disks["store"]}/images"}}]
+            admin.listen = "{self.address}:9295"
+            cluster.listen = "{self.address}:9393"
+            cache = {{size = "64MiB", pinned_size = "8MiB", memory = "16MiB"}}
+            log.access = false
+            auth.mode = "keystone"
+            auth.keystone = {{auth_url = "http://{BALANCER}:5000/v3", password_file = "{self.password}"}}
+            workers.snapshotter = {{schedule = "@daily", directory = "{self.lab.directory}/snapshots"}}
+            {guide_block("toml").replace("10.0.0.1", self.address).replace("/etc/glimpse", str(self.lab.directory))}
+        """
+
+    def glimpse(self, arguments: str) -> Any:
+        """Runs a command on this member, and returns its JSON output whatever the exit code."""
+        command = f"{self.enter} {self.lab.binary} {arguments} --config {self.config} --output json"
+        done = subprocess.run(command.split(), capture_output=True, text=True, timeout=60)
+        if not done.stdout:
+            raise OSError(f"glimpse {arguments}: {done.stderr}")
+        return json.loads(done.stdout)
+
+    def findings(self, checks: str) -> list[str]:
+        found = []
+        for name, result in self.glimpse(f"doctor {checks} --timeout 20s")["checks"].items():
+            found += [f"{name}: {result['error']}"] if "error" in result else []
+            found += [f"{finding['subject']} {finding['wrong']}" for finding in result.get("findings", [])]
+        return found
+
+    def start(self) -> None:
+        self.lab.spawn(self.name, *self.enter.split(), self.lab.binary, "serve", "--config", self.config)
+
+    @property
+    def process(self) -> subprocess.Popen[bytes]:
+        return self.lab.processes[self.name]
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.process.wait(90)
+
+    def is_leader(self) -> bool:
+        status = json.loads(request(f"http://{self.address}:9295/status"))
+        return bool(status["registry"]["leader"] == status["raft_id"])
+
+    def bytes_sent(self) -> int:
+        return int(json.loads(shell(f"ip -json -statistics link show {self.name}"))[0]["stats64"]["rx"]["bytes"])
+
+    def cgroup(self, controller: str) -> Path:
+        """Moves the node into a new control group. Its name lets `degraded_cleanup.sh` find it."""
+        name = f"{self.lab.directory.parent.name}-{self.lab.directory.name}"
+        group = (CGROUPS if IS_CGROUP_V2 else CGROUPS / controller) / name
+        if IS_CGROUP_V2:
+            (CGROUPS / "cgroup.subtree_control").write_text("+cpu +io")
+        group.mkdir()
+        (group / "cgroup.procs").write_text(str(self.process.pid))
+        return group
+
+
+def servers_in_balancer(lab: Lab) -> set[str]:
+    states = dict(re.findall(r"Server glance_api/(\S+) is (UP|DOWN)", lab.log("haproxy").read_text()))
+    return {name for name in ("node-1", "node-2", "node-3") if states.get(name) != "DOWN"}
+
+
+def start_cluster(lab: Lab) -> list[Member]:
+    shell(f"""
+        ip link set lo up
+        ip link add hub address 02:00:00:00:00:10 up type bridge
+        ip address add {BALANCER}/24 dev hub
+        mkdir {lab.directory}/snapshots
+    """)
+    threading.Thread(target=ThreadingHTTPServer((BALANCER, 5000), Keystone).serve_forever, daemon=True).start()
+
+    members = [Member(lab, number) for number in (1, 2, 3)]
+    tokens = members[0].glimpse("cluster init")["tokens"]
+    for member in members:
+        if member is not members[0]:
+            member.glimpse(f"cluster join --token {tokens.pop()}")
+        member.start()
+        lab.wait_until_ready(member.address)
+    wait_until(lambda: members[0].glimpse("cluster status")["quorum"]["margin"] == 1, "all members vote")
+
+    lab.spawn("haproxy", "haproxy", "-db", "-n", "500", "-f", lab.write("haproxy.cfg", guide_block("haproxy")))
+    wait_until(lambda: request(f"http://{BALANCER}:9292/healthcheck"), "HAProxy responds")
+    prometheus.start(lab, network="10.0.0.", seconds=3)
+    return members

@@ -1,0 +1,94 @@
+"""Clients that list, show, upload, download and delete images through the load balancer. They never retry."""
+
+import http.client
+import json
+import os
+import random
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass
+
+from degraded_cluster import BALANCER
+
+# A request that makes no progress for this many seconds has failed.
+TIMEOUT = 20
+IMAGE_BYTES = 256 << 10
+NEW_IMAGE = json.dumps({"disk_format": "raw", "container_format": "bare"}).encode()
+
+
+def call(method: str, path: str, body: bytes | None = None, timeout: int = TIMEOUT) -> bytes:
+    kind = "application/octet-stream" if method == "PUT" else "application/json"
+    with closing(http.client.HTTPConnection(BALANCER, 9292, timeout)) as connection:
+        try:
+            connection.request(method, path, body, {"X-Auth-Token": "user", "Content-Type": kind})
+            response = connection.getresponse()
+            data = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            raise OSError(f"{method} {path}: {error!r}") from None
+    if response.status >= 300:
+        raise OSError(f"{method} {path}: {response.status} {data[:300]!r}")
+    return data
+
+
+def create_image() -> str:
+    return str(json.loads(call("POST", "/v2/images", NEW_IMAGE))["self"])
+
+
+def random_disk(size: int) -> bytes:
+    """The zeros keep the data from looking like another disk format."""
+    return bytes(4096) + os.urandom(size - 4096)
+
+
+@dataclass
+class Result:
+    started: float
+    error: str | None
+
+
+class Load:
+    def __init__(self, clients: int, pause: float) -> None:
+        # Most of these are first read after the fault has begun, so they come from a store.
+        self.images = [(create_image(), random_disk(IMAGE_BYTES)) for _ in range(40)]
+        for path, data in self.images:
+            call("PUT", f"{path}/file", data)
+        self.results: list[Result] = []
+        self.pause = pause
+        self.stopping = threading.Event()
+        pool = ThreadPoolExecutor(clients)
+        self.clients = [pool.submit(self.run_client) for _ in range(clients)]
+
+    def send(self, method: str, path: str, body: bytes | None = None) -> bytes:
+        self.stopping.wait(self.pause)
+        result = Result(time.monotonic(), None)
+        self.results.append(result)
+        try:
+            return call(method, path, body)
+        except OSError as error:
+            result.error = str(error)
+            raise
+
+    def run_client(self) -> None:
+        while not self.stopping.is_set():
+            try:
+                path, data = random.choice(self.images)
+                self.send("GET", "/v2/images?limit=5")
+                self.send("GET", path)
+                assert self.send("GET", f"{path}/file") == data, f"{path} has wrong data"
+
+                path, data = json.loads(self.send("POST", "/v2/images", NEW_IMAGE))["self"], random_disk(IMAGE_BYTES)
+                self.send("PUT", f"{path}/file", data)
+                assert self.send("GET", f"{path}/file") == data, f"{path} has wrong data"
+                self.send("DELETE", path)
+            except OSError:
+                self.stopping.wait(0.1)
+
+    def stop(self) -> None:
+        """Waits for the running requests, after which the results are final."""
+        self.stopping.set()
+        for client in self.clients:
+            client.result()
+
+    def between(self, start: float, end: float) -> list[Result]:
+        return [result for result in self.results if start <= result.started < end]
