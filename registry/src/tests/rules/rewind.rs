@@ -1,10 +1,9 @@
 //! Tests of setting the registry's time back.
 
-use glimpse_replication::StateMachine as _;
-
 use crate::{
     cluster::ClusterCommand,
-    command::{COMMAND_FORMAT, Command},
+    command::Command,
+    encoding::{decode_envelope, encode_command},
     image::Timestamp,
     rewind::REWIND_NOTE,
     testing::{attributes, begin},
@@ -19,6 +18,14 @@ fn rewind(to: u64) -> Command {
 }
 
 #[test]
+fn rewind_keeps_its_own_command_format() {
+    let bytes = b"\x81\x01\x02\x03\x04\x14\x04\x0ftime-rewound-to\x01\x015\0\0\0\0";
+    let envelope = decode_envelope(bytes).unwrap();
+    assert_eq!(envelope.command, rewind(5));
+    assert_eq!(encode_command(&envelope).unwrap(), bytes);
+}
+
+#[test]
 fn rewind_redates_all_future_records_before_it_lowers_the_time() {
     let mut node = Node::new();
     let old = node.create(1, attributes());
@@ -30,9 +37,7 @@ fn rewind_redates_all_future_records_before_it_lowers_the_time() {
     node.run(begin(2, 1, 0, None, Timestamp(future + 60 * SECOND)));
 
     node.clock = now;
-    let entry = node.entry(u64::MAX, rewind(now));
-    assert_ne!(entry.command[0], COMMAND_FORMAT);
-    node.store.apply(&[entry]).unwrap();
+    node.run(rewind(now));
     assert!(node.view().time().0 > future);
     node.run(rewind(now));
     assert_eq!(node.view().time().0, now);
