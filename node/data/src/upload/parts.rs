@@ -5,7 +5,7 @@
 //! left beyond the offset is truncated when the next part arrives.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     fs,
     io::{self, SeekFrom},
     path::{Path, PathBuf},
@@ -167,6 +167,8 @@ pub struct ResumableUploads {
     space: Arc<StagingSpace>,
     keep_free: u64,
     open: Mutex<HashMap<ImageId, Arc<ResumableUpload>>>,
+    /// The images whose upload the disk failed to read at startup. Their files stay until the upload's lease ends.
+    unreadable: HashSet<ImageId>,
 }
 
 impl ResumableUploads {
@@ -185,6 +187,7 @@ impl ResumableUploads {
         let files = FileStore::open(file::Config::new(&dir))?;
 
         let mut open = HashMap::new();
+        let mut unreadable = HashSet::new();
         for entry in fs::read_dir(&dir).map_err(with_path)? {
             let entry = entry.map_err(with_path)?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -198,22 +201,17 @@ impl ResumableUploads {
             let Some(Ok(image)) = name.strip_suffix(STATE_SUFFIX).map(str::parse) else {
                 continue;
             };
-            // The reaper deletes the parts of an upload that is not loaded, so a disk error must not look like absence.
-            let state =
-                none_unless_disk_fails(&entry.path(), read_resumable_upload_state(&dir, image))?;
-            let Some(state) = state.flatten().filter(|state| state.ended.is_none()) else {
-                continue;
-            };
-            // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
-            let file = dir.join(image.to_string());
-            if none_unless_disk_fails(&file, fs::metadata(&file))?
-                .is_some_and(|file| file.len() >= state.offset)
-            {
-                let bytes = state.length.unwrap_or(state.offset);
-                space.count(&staging_reservation_key(image), bytes);
-                open.insert(image, ResumableUpload::new(image, state));
-            } else {
-                tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
+            match load_open_upload(&dir, image) {
+                Ok(Some(state)) => {
+                    let bytes = state.length.unwrap_or(state.offset);
+                    space.count(&staging_reservation_key(image), bytes);
+                    open.insert(image, ResumableUpload::new(image, state));
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(image.id = %image, file = %entry.path().display(), %error, "cannot read a resumable upload; it is kept until it expires, and a restart reads it again");
+                    unreadable.insert(image);
+                }
             }
         }
 
@@ -223,6 +221,7 @@ impl ResumableUploads {
             space,
             keep_free,
             open: Mutex::new(open),
+            unreadable,
         })
     }
 
@@ -243,9 +242,12 @@ impl ResumableUploads {
         self.open.lock().get(&image).cloned()
     }
 
-    /// Returns `None` if `upload` is not the image's open upload, and otherwise `Some(true)` if it has ended.
+    /// Returns `None` if `upload` is not the image's open upload, and otherwise `Some(true)` if it has ended. An upload
+    /// that could not be read counts as open.
     pub fn holds(&self, image: ImageId, upload: UploadId) -> Option<bool> {
-        let part = self.get(image)?;
+        let Some(part) = self.get(image) else {
+            return self.unreadable.contains(&image).then_some(false);
+        };
         (part.upload == upload).then(|| part.is_over())
     }
 
@@ -542,17 +544,20 @@ fn read_resumable_upload_state(dir: &Path, image: ImageId) -> io::Result<Option<
     Ok(state.inspect_err(report).ok())
 }
 
-/// Returns `None` for a file that is missing or unusable, and an error if the failure may be temporary.
-fn none_unless_disk_fails<T>(path: &Path, result: io::Result<T>) -> anyhow::Result<Option<T>> {
-    match result {
-        Err(cause) if matches!(StoreError::from_io(&cause), StoreError::Unavailable(_)) => {
-            bail!(
-                "{}: {cause}; if the error persists, remove the file, which ends its upload",
-                path.display()
-            )
-        }
-        result => Ok(result.ok()),
+/// Returns the state of the image's upload, or `None` if it has ended or is certainly lost.
+fn load_open_upload(dir: &Path, image: ImageId) -> io::Result<Option<ResumableState>> {
+    let Some(state) =
+        read_resumable_upload_state(dir, image)?.filter(|state| state.ended.is_none())
+    else {
+        return Ok(None);
+    };
+    let file = dir.join(image.to_string());
+    // If the file is shorter than the acknowledged offset, the upload is lost and is left to the reaper.
+    if !file.try_exists()? || file.metadata()?.len() < state.offset {
+        tracing::error!(image.id = %image, file = %file.display(), "the file of a resumable upload is missing or too short: the client must start again");
+        return Ok(None);
     }
+    Ok(Some(state))
 }
 
 /// Returns a file's name and whether it was last modified more than `max_age` ago.

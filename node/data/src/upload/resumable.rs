@@ -353,7 +353,10 @@ impl AppendTask {
             return Some(outcome_for_retry(request, state));
         }
         let parts = &self.plane.staging.parts;
-        if parts.holds(self.upload.image, state.upload) != Some(false) {
+        if parts
+            .get(self.upload.image)
+            .is_none_or(|open| open.upload != state.upload || open.is_over())
+        {
             return Some(AppendOutcome::Gone);
         }
         let needs_hashes = state.needs_hashes || request.is_delta;

@@ -379,11 +379,13 @@ mod tests {
         Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
         let state = format!(".parts/{}.json", ImageId([1; 16]));
         // Reading the start of this file fails with EIO.
-        std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(&state)).unwrap();
-        let error = Staging::open(dir.path(), "one", 1000, 0, 100)
-            .err()
-            .unwrap();
-        assert!(error.contains(&state), "{error}");
+        std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(state)).unwrap();
+        let parts = Staging::open(dir.path(), "one", 1000, 0, 100)
+            .unwrap()
+            .parts;
+        let upload = glimpse_registry::image::UploadId(1);
+        assert_eq!(parts.holds(ImageId([1; 16]), upload), Some(false));
+        assert_eq!(parts.holds(ImageId([2; 16]), upload), None);
     }
 
     #[test]
