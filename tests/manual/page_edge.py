@@ -74,7 +74,7 @@ def serve_and_prefetch(lab: Lab) -> None:
 
 def prefetch(upstream: Machine, a: Machine, b: Machine) -> None:
     named = upload(upstream, "debian-13", url=UPSTREAM)
-    matching = upload(upstream, "debian-12", url=UPSTREAM, os_distro="debian")
+    matching = upload(upstream, "debian-12", url=UPSTREAM, os_distro="debian", visibility="public")
     size = len(named.data) + len(matching.data)
     received = edge_status(a)["link"]["bytes"]
     # The command waits for 03:00, so its clock starts shortly before.

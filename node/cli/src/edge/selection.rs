@@ -21,8 +21,8 @@ pub(crate) struct ImageSelection {
     /// Image names or IDs
     #[arg(value_name = "IMAGE")]
     images: Vec<String>,
-    /// Select the active images with this property. If repeated, all properties must match. Without --visibility, only
-    /// public images and those of your project
+    /// Select the active images with this property. If repeated, all properties must match. Any project can set a
+    /// property, so add --visibility
     #[arg(long = "property", value_name = "NAME=VALUE", value_parser = parse_pair)]
     properties: Vec<(String, String)>,
     /// Select the active images with this visibility: public, community, shared, private or all
@@ -84,17 +84,20 @@ impl ImageSelection {
             .finish();
         let path = format!("{ACTIVE}&{query}");
         let listed = client.list(&path, "images", usize::MAX).await?;
-        if self.all || self.visibility.is_some() {
-            return Ok(listed);
-        }
 
-        // Any project can set a property on its own images, and an admin's list includes them.
-        let mut selected = Vec::new();
-        for image in listed {
-            if !is_foreign(client, &image).await? {
-                selected.push(image);
+        // An admin's list includes the images of all projects. They must not delay the user's own and the public ones.
+        let mut preferred = Vec::new();
+        let mut others = Vec::new();
+        let mut listed = listed.into_iter();
+        while let Some(image) = listed.next() {
+            match is_foreign(client, &image).await {
+                Ok(true) => others.push(image),
+                Ok(false) => preferred.push(image),
+                // The order is not worth waiting for Keystone again.
+                Err(_) => others.extend([image].into_iter().chain(listed.by_ref())),
             }
         }
-        Ok(selected)
+        preferred.extend(others);
+        Ok(preferred)
     }
 }

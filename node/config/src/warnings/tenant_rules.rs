@@ -6,9 +6,9 @@ use glimpse_registry::query::{Filter, ListQuery, TextColumn, VisibilityFilter};
 use crate::{AuthMode, Config, Problems};
 
 impl Config {
-    /// Returns true if a pinned set selects only public images, because any project could otherwise enter it.
+    /// Returns true if any project can make its own images match a pinned set, and the set does not ask for that.
     #[doc(hidden)]
-    pub fn pins_only_public_images(&self, set: &ListQuery) -> bool {
+    pub fn is_open_to_all_projects(&self, set: &ListQuery) -> bool {
         let names_images =
             |filter: &Filter| matches!(filter, Filter::Id(_) | Filter::Text(TextColumn::Owner, _));
         self.auth.mode != AuthMode::None
@@ -19,15 +19,14 @@ impl Config {
     pub(super) fn warn_tenant_rules(&self, found: &mut Problems) {
         for set in &self.workers.prefetcher.pinned_sets {
             let query = list_query::image_set_query(set, &self.limits);
-            if query.is_ok_and(|query| self.pins_only_public_images(&query)) {
+            if query.is_ok_and(|query| self.is_open_to_all_projects(&query)) {
                 let message = format!(
-                    "{set:?} has no visibility, owner or id, so it pins only public images"
+                    "{set:?} has no visibility, owner or id, so any project can get its images pinned"
                 );
                 found.add("workers.prefetcher.pinned_sets", message);
             }
         }
 
-        // A placement rule is not narrowed, because images that rely on it would lose copies.
         for (index, rule) in self.placement.iter().enumerate() {
             let is_open = rule.project.is_empty() && rule.visibility.is_empty();
             if self.auth.mode != AuthMode::None && is_open && !rule.properties.is_empty() {

@@ -8,7 +8,7 @@ use glimpse_protocol::list_query;
 use glimpse_registry::{
     View,
     image::{ImageId, Visibility},
-    query::VisibilityFilter,
+    query::{ListQuery, VisibilityFilter},
 };
 
 use crate::{StepError, cleaner::run_blocking};
@@ -23,8 +23,10 @@ pub(super) async fn update_pins_from_queries(services: &Arc<Services>) -> Result
     let services = Arc::clone(services);
     run_blocking(move || {
         let cached = &services.data.cached;
-        let members = find_images_matching_pin_queries(&services, &view)?;
+        let [preferred, others] = find_images_matching_pin_queries(&services, &view)?;
+        let members = [preferred.as_slice(), others.as_slice()].concat();
         let mut wanted = cached.pin_sets(&members);
+        cached.move_pins_last(&others);
         // Also queue the images that the prefetcher had given up on, to try them again.
         wanted.extend(cached.failures().iter().map(|failure| failure.image));
         cached::apply_pins(&services, &view, &[])?;
@@ -48,7 +50,7 @@ pub(super) async fn find_images_to_pin(
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     run_blocking(move || {
-        let mut members = find_images_matching_pin_queries(&services, &view)?;
+        let mut members = find_images_matching_pin_queries(&services, &view)?.concat();
         let pins = services.data.cached.pins();
         members.retain(|id| !pins.contains(id));
         Ok(members)
@@ -57,27 +59,43 @@ pub(super) async fn find_images_to_pin(
 }
 
 /// Returns the images that match `workers.prefetcher.pinned_sets`, in the order in which the sets are configured. Cache
-/// space is allocated in that order.
+/// space is allocated in that order. The second list has the images that any project could have made match, which get
+/// only the space that the first list leaves.
 fn find_images_matching_pin_queries(
     services: &Services,
     view: &View,
-) -> Result<Vec<ImageId>, glimpse_registry::Error> {
-    let mut members = Vec::new();
+) -> Result<[Vec<ImageId>; 2], glimpse_registry::Error> {
+    let mut preferred = Vec::new();
+    let mut others = Vec::new();
     let sets = services.config.workers.prefetcher.pinned_sets.iter();
     // `ok()` hides no errors here, because a configuration with an invalid set is rejected.
     for mut query in
         sets.filter_map(|set| list_query::image_set_query(set, &services.config.limits).ok())
     {
-        if services.config.pins_only_public_images(&query) {
+        glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
+        if services.config.is_open_to_all_projects(&query) {
+            add_matches(services, view, &query, &mut others)?;
+            // Ask again, so that other images cannot push the public ones beyond the query's limit.
             query.visibility = VisibilityFilter::Only(Visibility::Public);
         }
-        glimpse_config::apply_name_match(&mut query, services.config.api.name_match);
-        for image in view.list(&query)? {
-            let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
-            if is_kept && !members.contains(&image.id) {
-                members.push(image.id);
-            }
+        add_matches(services, view, &query, &mut preferred)?;
+    }
+
+    others.retain(|id| !preferred.contains(id));
+    Ok([preferred, others])
+}
+
+fn add_matches(
+    services: &Services,
+    view: &View,
+    query: &ListQuery,
+    members: &mut Vec<ImageId>,
+) -> Result<(), glimpse_registry::Error> {
+    for image in view.list(query)? {
+        let is_kept = Locations::of(&image, &services.stores, &[]).keep() != Keep::Memory;
+        if is_kept && !members.contains(&image.id) {
+            members.push(image.id);
         }
     }
-    Ok(members)
+    Ok(())
 }

@@ -136,10 +136,11 @@ async fn restored_cluster_changes_no_remote_store_until_confirmed() {
     let mut drill = restore_copy(&setup().start().await, setup(), &[]).await;
     drill.restart().await;
     let client = drill.client().with_header("x-image-meta-store", "bucket");
-    client
+    let refused = client
         .upload(&client.create_queued(json!({})).await, "data")
-        .await
-        .expect(503);
+        .await;
+    assert!(refused.expect(503).text().contains(CONFIRM));
+    drill.client().create_active(json!({}), "local").await;
     assert_eq!(*writes.lock(), Vec::<String>::new());
 
     // A cluster that is restored from an unconfirmed one replaces both that and the original.

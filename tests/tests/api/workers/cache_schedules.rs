@@ -147,26 +147,22 @@ async fn invalid_schedule_settings_are_rejected() {
 }
 
 #[tokio::test]
-async fn tenant_cannot_pin_an_image_by_tagging_it() {
+async fn tenants_tag_does_not_displace_a_public_pin() {
     let rule: toml::Table = "properties = {tier = 'gold'}\nstore = 'local'"
         .parse()
         .unwrap();
     let node = Setup::trusted()
-        .set(
-            "workers.prefetcher.pinned_sets",
-            vec!["tag=golden", "tag=open&visibility=all"],
-        )
+        .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
+        .set("cache.pinned_size", "1MiB")
         .set("workers.prefetcher.schedule", EACH_SECOND)
         .set("placement", vec![rule])
         .start()
         .await;
     let tenant = node.client_of(&Persona::member("tenant"));
-    tenant
+    let tagged = tenant
         .create_active(json!({"tags": ["golden"]}), "tagged")
         .await;
-    let allowed = tenant
-        .create_active(json!({"tags": ["open"]}), "allowed")
-        .await;
+    wait_for_cached(&node, &[(&tagged, true)]).await;
     let admin = node.client_of(&Persona::admin());
     let public = admin
         .create_active(
@@ -174,10 +170,10 @@ async fn tenant_cannot_pin_an_image_by_tagging_it() {
             "public",
         )
         .await;
-    wait_for_cached(&node, &[(&allowed, true), (&public, true)]).await;
+    wait_for_cached(&node, &[(&tagged, false), (&public, true)]).await;
 
     let status = node.command_ok(&["status"]).await;
-    for warning in ["pins only public images", "placement[0].properties"] {
+    for warning in ["can get its images pinned", "placement[0].properties"] {
         assert!(status.contains(warning), "{status}");
     }
 }

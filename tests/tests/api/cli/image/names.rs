@@ -130,7 +130,7 @@ async fn image_is_shared_by_project_name() {
 }
 
 #[tokio::test]
-async fn prefetch_by_property_leaves_out_other_projects_images() {
+async fn prefetch_by_property_takes_other_projects_images_last() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
     let own = client
@@ -144,22 +144,16 @@ async fn prefetch_by_property_leaves_out_other_projects_images() {
 
     let keystone = start_keystone().await;
     let environment = [&[("OS_AUTH_URL", keystone.as_str())][..], &PASSWORD].concat();
-    for (more, selects_theirs) in [("", false), (" --visibility all", true)] {
-        let line = format!(
-            "edge prefetch --property k=v -o json --edge http://{}{more}",
-            edge.address()
-        );
-        let output = glimpse(
-            cli.folder.path(),
-            &Vec::from_iter(line.split(' ')),
-            &environment,
-        )
-        .await;
-        assert!(output.stdout.contains(&own), "{output:?}");
-        assert_eq!(
-            output.stdout.contains(&theirs),
-            selects_theirs,
-            "{output:?}"
-        );
-    }
+    let line = format!(
+        "edge prefetch --property k=v -o json --edge http://{}",
+        edge.address()
+    );
+    let output = glimpse(
+        cli.folder.path(),
+        &Vec::from_iter(line.split(' ')),
+        &environment,
+    )
+    .await;
+    let [own, theirs] = [own, theirs].map(|id| output.stdout.find(&id));
+    assert!(own.is_some() && own < theirs, "{output:?}");
 }
