@@ -124,3 +124,20 @@ async fn quarantined_object_stays_while_another_image_uses_it() {
     rig.reaper().step().await.unwrap();
     assert_eq!(rig.quarantined_contents(), ["used"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn orphan_stays_while_its_image_is_being_restored() {
+    let rig = TestNode::new();
+    let registry = &rig.app.registry;
+    let id = queued_image_with_orphan(&rig).await;
+    registry.delete_image(id, None).await.unwrap();
+    let key = glimpse_registry::restoring::image_key(id);
+    let mut reaper = rig.reaper();
+    for (reservation, files) in [(Some("{}".to_owned()), 1), (None, 0)] {
+        registry.put_note(&key, reservation).await.unwrap();
+        for _ in 0..3 {
+            reaper.step().await.unwrap();
+        }
+        assert_eq!(rig.store_files().len(), files);
+    }
+}

@@ -8,7 +8,7 @@ use glimpse_data::{
     stores::{named::NamedStore, objects, references::References},
     upload::staging,
 };
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{image::ImageId, restoring};
 use glimpse_store::Listed;
 
 use super::{
@@ -207,6 +207,13 @@ impl Collector {
                 .map_err(|error| StepError::store(name, error));
             let blocks_upload = store.projects().is_none() || urls?.contains(url);
             return Ok(blocks_upload && self.quarantine_and_remove_orphan(name, id).await?);
+        }
+        drop(view);
+
+        // The scan for references takes long, and an operator may have begun to restore the image from a backup.
+        let view = self.storage.registry.read().await?;
+        if view.image(id)?.is_some() || view.note(&restoring::image_key(id))?.is_some() {
+            return Ok(false);
         }
         drop(view);
 
