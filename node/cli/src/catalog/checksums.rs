@@ -170,13 +170,23 @@ pub(super) fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
 /// Returns a key that compares the numbers in a name, so that `9.10` sorts after `9.9`.
 pub(super) fn version_sort_key(name: &str) -> Vec<u128> {
     let mut key = Vec::new();
-    for version in name.split(|character: char| !character.is_ascii_digit() && character != '.') {
+    let name = name.to_ascii_lowercase();
+    let mut rest = name.as_str();
+    while let Some(start) = rest.find(|character: char| character.is_ascii_digit()) {
+        let text = &rest[start..];
+        rest = text
+            .trim_start_matches(|character: char| character.is_ascii_digit() || character == '.');
+        let version = &text[..text.len() - rest.len()];
         let numbers = version.split('.').flat_map(str::parse::<u128>);
-        key.extend(numbers.map(|number| number.saturating_add(1)));
-        // A zero ends each dotted version, so that `9.9.1-x86` sorts after `9.9-x86`.
-        if key.last().is_some_and(|last: &u128| *last != 0) {
-            key.push(0);
-        }
+        key.extend(numbers.map(|number| number.saturating_add(2)));
+
+        // Each dotted version ends with 0 or 1, which gives the order `9.9-rc1`, `9.9-x86`, `9.9.0-x86`.
+        let suffix = rest.trim_start_matches(['-', '_', '~']);
+        let word = suffix
+            .split(|character: char| !character.is_ascii_alphabetic())
+            .next();
+        let is_prerelease = matches!(word, Some("alpha" | "beta" | "pre" | "rc"));
+        key.push(u128::from(!is_prerelease));
     }
     key
 }
@@ -247,6 +257,13 @@ mod tests {
         find_newest_file(&file, "os-latest-arm.img").unwrap();
         let error = find_newest_file(&file, "os-latest-x86.img").unwrap_err();
         assert!(error.to_string().contains("os-7-arm.img"), "{error}");
+    }
+
+    #[test]
+    fn release_sorts_between_its_candidates_and_its_updates() {
+        let versions = ["1.9", "2.0-rc1", "2.0.RC2", "2.0", "2.0.1", "2.10"];
+        let keys = versions.map(|version| version_sort_key(&format!("os-{version}.x86_64.img")));
+        assert!(keys.is_sorted_by(|lower, higher| lower < higher));
     }
 
     #[test]

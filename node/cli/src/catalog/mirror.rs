@@ -77,9 +77,11 @@ pub(super) fn decode_path(path: &str) -> Cow<'_, str> {
 }
 
 pub(super) async fn fetch_last_modified(url: &Url) -> Option<Timestamp> {
-    let response = send_request(Method::HEAD, url, REQUEST_TIMEOUT)
-        .await
-        .ok()?;
+    let response = match send_request(Method::HEAD, url, REQUEST_TIMEOUT).await {
+        Ok(response) => response,
+        // Some servers refuse HEAD. The body is not read.
+        Err(_) => send_request(Method::GET, url, REQUEST_TIMEOUT).await.ok()?,
+    };
     let time = httpdate::parse_http_date(header_text(response.headers(), "last-modified")?);
     Timestamp::try_from(time.ok()?).ok()
 }
