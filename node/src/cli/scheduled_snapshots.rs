@@ -52,9 +52,9 @@ pub(super) fn fetch_scheduled_snapshot(
         };
         let store = destination.store.as_ref();
         get::download_object_to_file(store, &stored.url, stored.size, file, |copy| {
-            backup::inspect(copy)
-                .map(drop)
-                .map_err(|error| format!("{error}; the file was removed: fetch an older snapshot"))
+            backup::inspect(copy).map(drop).map_err(|error| {
+                format!("{name}: {error}; the file was removed: fetch an older snapshot")
+            })
         })
         .await?;
         let report = json!({"file": file.to_string_lossy(), "bytes": stored.size});
