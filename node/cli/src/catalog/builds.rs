@@ -17,6 +17,7 @@ use crate::{image::id, json::text};
 
 /// A build as the history stores it. Times are seconds since the Unix epoch.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct KnownBuild {
     /// The ID of the image that was made from it.
     pub(super) image: String,

@@ -7,6 +7,7 @@ use glimpse_client::{
     Client,
     transfer::{Hashes, TransferError, open_download, stream_response_body},
 };
+use glimpse_format::detect_compression;
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
@@ -36,7 +37,8 @@ pub(super) struct Import<'a> {
     entry: &'a Entry,
     build: &'a Build,
     /// The format to declare. If it is not the entry's, the server has to convert the file.
-    pub(super) format: &'a str,
+    format: &'a str,
+    compression: Option<&'static str>,
 }
 
 impl<'a> Import<'a> {
@@ -64,7 +66,21 @@ impl<'a> Import<'a> {
             entry,
             build,
             format,
+            compression: detect_compression(&head),
         })
+    }
+
+    /// Names the server settings that the import depends on, which a dry run cannot check.
+    pub(super) fn describe_needs(&self) -> String {
+        match self.compression {
+            Some(name) => format!(
+                "; it is a {name} file, so it may need \"image_decompression\" in import.plugins"
+            ),
+            None if self.format != self.entry.disk_format => {
+                format!("; it is {}, so it needs {CONVERSION_SETTINGS}", self.format)
+            }
+            None => String::new(),
+        }
     }
 
     /// Returns an active, verified candidate that is in all stores of `previous`. A candidate that fails is removed.

@@ -9,7 +9,7 @@ use super::{
     adopt::Adoptable,
     builds::KnownBuild,
     file::Entry,
-    format::{CONVERSION_SETTINGS, find_wrong_format},
+    format::find_wrong_format,
     import::{Import, discard_candidate, image_data_matches_checksum},
     settings::changed_settings,
     sync::is_available,
@@ -39,12 +39,7 @@ impl CatalogRun<'_> {
         let mut detail = describe(build);
         self.record_property_names(entry, versions).await?;
         let candidate = if self.is_dry_run {
-            if import.format != entry.disk_format {
-                detail = format!(
-                    "{detail}; it is {}, so it needs {CONVERSION_SETTINGS}",
-                    import.format
-                );
-            }
+            detail.push_str(&import.describe_needs());
             json!({"owner": versions.current().map(|image| &image["owner"]), "status": "active"})
         } else {
             build.verify_image_signature().await?;

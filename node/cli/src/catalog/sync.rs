@@ -215,6 +215,11 @@ pub(super) fn is_available(image: &Value) -> bool {
     image["status"] == "active" && image["os_hidden"] != true
 }
 
+/// Returns whether the catalog file itself selects the build, so that its age does not matter.
+fn is_chosen_by_operator(entry: &Entry, build: &Build, last: &KnownBuild) -> bool {
+    build.is_pinned || (!entry.url.path().contains('*') && last.is_other_file_than(entry))
+}
+
 fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision, CommandError> {
     let offered = KnownBuild::from_upstream(build);
     let current = versions.current().map(|image| versions.build_of(image));
@@ -242,13 +247,12 @@ fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision,
     // A known build keeps the dates that it first had, because a mirror can give an old file a new date.
     let known = versions.find_known(&offered);
     let order = match current.as_ref().or(versions.history.builds.last()) {
-        Some(last) if !build.is_pinned && !last.is_other_file_than(entry) => {
+        Some(last) if !is_chosen_by_operator(entry, build, last) => {
             known.unwrap_or(&offered).compare(last, entry.url.path())
         }
-        // This is the first build, or the operator has chosen it.
         Some(_) | None => Some(Ordering::Greater),
     };
-    let earlier = Decision::Skip("upstream offers an earlier version");
+    let earlier = Decision::Skip("upstream offers an earlier version; set digest if you want it");
     let Some(known) = known else {
         return match order {
             Some(Ordering::Less) => Ok(earlier),

@@ -279,6 +279,8 @@ async fn dry_run_names_and_checks_the_file() {
     fixture.sync(&["--dry-run"], 0, "/disk-7.img").await;
     fixture.edit("disk_format = 'raw'");
     fixture.sync(&["--dry-run"], 0, "image_conversion").await;
+    fixture.offer("disk-7.img", &gzip(&disk(7)), 0);
+    fixture.sync(&["--dry-run"], 0, "image_decompression").await;
     fixture.mock.state.lock().files.remove("/disk-7.img");
     fixture.sync(&["--dry-run"], 1, "404").await;
 
