@@ -138,9 +138,13 @@ impl SavedImage {
                     .await?;
                 free_id(registry, id).await?;
                 key_deletion::remove_pending_deletion(services, id).await?;
-                registry
-                    .create_image(id, self.image.attributes.clone())
-                    .await?;
+
+                // The upload makes the image active, so one that was withdrawn must be private until it is deactivated.
+                let mut attributes = self.image.attributes.clone();
+                if self.image.status == Status::Deactivated {
+                    attributes.visibility = Visibility::Private;
+                }
+                registry.create_image(id, attributes).await?;
             }
         }
 
@@ -160,7 +164,10 @@ impl SavedImage {
             self.upload(services, image, data).await?;
         }
         if self.image.status == Status::Deactivated {
-            registry.set_status(id, Status::Deactivated).await?;
+            let image = registry.set_status(id, Status::Deactivated).await?;
+            registry
+                .update_image(id, image.version, self.image.attributes.clone())
+                .await?;
         }
 
         // The node may be configured for another algorithm by now, but clients know the image by its recorded hash.

@@ -77,11 +77,13 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
 }
 
 /// Returns true if other machines may be using a store's directory, because it is on a network file system that does
-/// not also hold this node's data directory. Blocks.
+/// not also hold this node's data directory. An unknown file system counts as one. Blocks.
 #[doc(hidden)]
 pub fn may_be_shared(directory: &Path, data_dir: &Path) -> bool {
     let found = rustix::fs::statfs(directory);
-    found.is_ok_and(|found| NETWORK_FILE_SYSTEMS.contains(&found.f_type))
+    found
+        .ok()
+        .is_none_or(|found| NETWORK_FILE_SYSTEMS.contains(&found.f_type))
         && !same_file_system(directory, data_dir)
 }
 

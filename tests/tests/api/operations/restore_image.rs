@@ -89,6 +89,7 @@ async fn interrupted_image_restore_accepts_no_other_data() {
         "run the command again",
     );
     let client = node.client();
+    assert_eq!(client.show(&id).await.json()["visibility"], "private");
     let url = format!("http://{}/versions", node.address());
     let location =
         json!([{"op": "add", "path": "/locations/-", "value": {"url": url, "metadata": {}}}]);
@@ -112,5 +113,6 @@ async fn interrupted_image_restore_accepts_no_other_data() {
     node.restart().await;
     assert_result(&restore(&node, &id, b"data").await, 0, "deactivated");
     let after = node.client().show(&id).await.json();
+    assert_eq!(after["visibility"], before["visibility"]);
     assert_eq!(after["os_hash_value"], before["os_hash_value"]);
 }
