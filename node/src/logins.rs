@@ -12,7 +12,7 @@ use crate::app::App;
 /// The time between checks. Most of them make no call.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest that the first check delays the start.
+/// The longest that the first check, or asking the peers after a failure, delays the start.
 const START_WAIT: Duration = Duration::from_secs(2);
 
 /// Checks the logins until the node stops. Waits briefly for the first result, so that a node with a wrong password
@@ -25,6 +25,13 @@ pub(crate) async fn start_watching(app: &Arc<App>, stopping: &CancellationToken)
     let watching = watch(Arc::clone(app), Arc::clone(&checked));
     tokio::spawn(stopping.clone().run_until_cancelled_owned(watching));
     let _ = tokio::time::timeout(START_WAIT, checked.notified()).await;
+
+    // The node is ready until it knows that a peer can log in, and a rolling restart would continue in that time.
+    if let Some(cluster) = &app.cluster
+        && !app.faults().list().is_empty()
+    {
+        let _ = tokio::time::timeout(START_WAIT, cluster.probe_peers()).await;
+    }
 }
 
 async fn watch(app: Arc<App>, checked: Arc<Notify>) {

@@ -79,6 +79,7 @@ def test_fault(lab: Lab, members: list[Member], name: str, role: str) -> None:
         start = run_load(load)
         load.stop()
         expect_no_failure(load, start, f"{name}:{role}")
+        assert len(servers_in_balancer(lab) - {member.name}) == 2, "a healthy member has left the load balancer"
         wait_for_report(partial(other.findings, "cluster"), f"{member.name} .*{fault.cause}", "doctor names the fault")
         wait_for_report(partial(alerts, member, fault.alert), ".", "an alert fires")
 

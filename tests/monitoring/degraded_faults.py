@@ -106,6 +106,8 @@ def wrong_password(member: Member) -> Iterator[None]:
     member.password.write_text("wrong")
     member.stop()
     member.start()
+    for _ in range(20):
+        assert not member.glimpse("status")["ready"], "a rolling restart would continue"
     if was_leader:
         wait_until(lambda: member.glimpse(f"cluster transfer {member.name}"), "the member leads again")
     yield

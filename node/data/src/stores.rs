@@ -9,7 +9,8 @@ pub mod clustered;
 pub mod fence;
 pub mod health;
 pub mod http;
-mod hung;
+#[doc(hidden)]
+pub mod hung;
 pub mod late_deletes;
 pub mod location_repair;
 pub mod named;

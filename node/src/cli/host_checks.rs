@@ -35,10 +35,18 @@ pub(super) fn check_config_against_machine(
         check_directory_writable_or_creatable(data_dir, false).or(invalid),
     );
 
+    let hung = stores::hung::find_hung_directories(config);
     for (index, store) in config.stores.iter().enumerate() {
         let key = |name: &str| format!("stores[{index}].{name}");
         warn(&key("metadata_file"), stores::metadata_problem(store));
         for (path, _) in store.weighted_directories() {
+            if hung.iter().any(|it| it == path) {
+                warn(
+                    &key("path"),
+                    Some(format!("{} is not responding", path.display())),
+                );
+                continue;
+            }
             let problem = check_directory_writable_or_creatable(path, true);
             let message = problem.or_else(|| {
                 // Skip the ownership check if the data directory is invalid, because the cluster ID is then unknown.

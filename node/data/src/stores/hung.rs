@@ -14,7 +14,7 @@ use glimpse_store::file::MARKER;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the directories of file stores that do not respond. Each keeps one thread until it does. Blocks.
-pub(super) fn find_hung_directories(config: &Config) -> Vec<PathBuf> {
+pub fn find_hung_directories(config: &Config) -> Vec<PathBuf> {
     let mut pending = Vec::new();
     for (path, _) in config
         .stores
