@@ -46,7 +46,7 @@ pub(super) async fn reset_clock(State(admin): State<Arc<Admin>>, request: Reques
 
     let previous = timestamp::text(app.registry.time().max(app.registry.clock()));
     clock.accept_system_clock();
-    clocks::save(app, clock).await;
+    drop(clocks::save(app, clock).await);
     match timeout(MAX_REWIND_TIME, app.registry.rewind_time()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return service_unavailable_response(error),

@@ -9,7 +9,10 @@ use std::{
 use glimpse_host::{data_dir::clock_file, faults::FaultKind, timestamp};
 use glimpse_registry::clock::{MAX_SKEW, Reading, TrustedClock};
 use indicatif::HumanDuration;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::{
+    task::{JoinHandle, spawn_blocking},
+    time::sleep,
+};
 
 use crate::app::App;
 
@@ -22,6 +25,11 @@ const FIRST_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an unchanged trusted time is saved. A reboot of a single node delays expiries by up to this much more
 /// than its downtime.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// How long a node whose registry could be written waits for a peer's clock before it starts from its own. Without
+/// other voters, the peers may all be down.
+const WAIT_FOR_VOTERS: Duration = Duration::from_secs(60);
+const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
 
 type PeerClocks = BTreeMap<String, Option<Reading>>;
 
@@ -39,15 +47,31 @@ pub(super) async fn run(app: Arc<App>) {
         return;
     };
     let mut saved_at: Option<Instant> = None;
+    let mut saving: Option<JoinHandle<()>> = None;
+    let mut leaderless_at = Instant::now();
     loop {
-        let has_leader = app.registry.status().leader != 0;
         let peers = read_peer_clocks(&app).await;
         let readings = Vec::from_iter(peers.values().flatten().copied());
-        // Wait for a second clock as long as the registry cannot be written anyway.
         let was_set = clock.is_set();
-        if !was_set && !has_leader && readings.is_empty() {
-            sleep(FIRST_INTERVAL).await;
-            continue;
+        if !was_set && readings.is_empty() {
+            let status = app.registry.status();
+            if status.leader == 0 {
+                leaderless_at = Instant::now();
+            }
+            let has_other_voters = !app.config.registry.is_database()
+                && status
+                    .members
+                    .iter()
+                    .any(|member| member.votes && member.raft_id != app.registry.node());
+            let max_wait = if has_other_voters {
+                WAIT_FOR_VOTERS
+            } else {
+                WAIT_FOR_OTHERS
+            };
+            if status.leader == 0 || !peers.is_empty() && leaderless_at.elapsed() < max_wait {
+                sleep(FIRST_INTERVAL).await;
+                continue;
+            }
         }
 
         let before = app.registry.clock();
@@ -65,8 +89,10 @@ pub(super) async fn run(app: Arc<App>) {
         }
         report_faults(&app, clock, &peers);
 
-        if has_changed || saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
-            save(&app, clock).await;
+        // Do not wait for the disk, which may hang.
+        saved_at = saved_at.filter(|at| !has_changed && at.elapsed() < SAVE_INTERVAL);
+        if saved_at.is_none() && saving.as_ref().is_none_or(JoinHandle::is_finished) {
+            saving = Some(save(&app, clock));
             saved_at = Some(Instant::now());
         }
         sleep(INTERVAL).await;
@@ -74,11 +100,13 @@ pub(super) async fn run(app: Arc<App>) {
 }
 
 /// Saves the trusted time. A failure is only logged, because an older file cannot make anything expire early.
-pub(crate) async fn save(app: &App, clock: &Arc<TrustedClock>) {
+pub(crate) fn save(app: &App, clock: &Arc<TrustedClock>) -> JoinHandle<()> {
     let (root, clock) = (app.config.node.data_dir.clone(), Arc::clone(clock));
-    if let Ok(Err(error)) = spawn_blocking(move || clock_file::save(&root, &clock)).await {
-        tracing::warn!(%error, "cannot save this node's time");
-    }
+    spawn_blocking(move || {
+        if let Err(error) = clock_file::save(&root, &clock) {
+            tracing::warn!(%error, "cannot save this node's time");
+        }
+    })
 }
 
 /// Records or clears the faults of this node's clock, of the peers' clocks and of the registry's time.
@@ -99,7 +127,7 @@ pub(crate) fn report_faults(app: &App, clock: &TrustedClock, peers: &PeerClocks)
 
     let cause = app.registry.time_ahead().map(|ahead| {
         let ahead = HumanDuration(ahead);
-        format!("the registry's time is {ahead} ahead of the clock; see `glimpse clock reset`")
+        format!("the registry's time is {ahead} ahead of the clock: correct the clock or, if it is right, run `glimpse clock reset`")
     });
     app.faults().set(FaultKind::Clock, "registry", cause);
 }

@@ -66,7 +66,7 @@ impl Registry {
         if let Some(clock) = self.trusted_clock().filter(|clock| !clock.is_set()) {
             // A node must register before it can ask its peers. Such a command leaves the time as it is.
             if matches!(command, Command::Cluster(_)) {
-                return Ok(self.time());
+                return Ok(Timestamp(0));
             }
             let began = Instant::now();
             while !clock.is_set() {
