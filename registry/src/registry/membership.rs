@@ -11,6 +11,7 @@ use crate::{
     Result,
     cluster::{Cluster, ClusterCommand, Node},
     command::{Bounds, Command, CommandId, Envelope},
+    image::Timestamp,
     machine::{StateView, add_or_update_cluster_node},
     outcome::Rejection,
 };
@@ -96,7 +97,8 @@ impl Registry {
             let envelope = Envelope {
                 id: CommandId { client, sequence },
                 proposer: self.node(),
-                time: self.time(),
+                // This leaves the registry's time as it is.
+                time: Timestamp(0),
                 command: Command::Cluster(command.clone()),
                 bounds: Bounds::default(),
                 only_at: None,
@@ -114,7 +116,6 @@ mod tests {
 
     use super::*;
     use crate::{
-        image::Timestamp,
         mirror::Draft,
         testing::{cluster_node, single_node_config},
     };
