@@ -45,12 +45,11 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
     let record = async {
         loop {
             let measured = *capacity.lock();
-            let reads = read_fault(health);
+            let reads = read_fault(named);
             let writes = write_fault(health, measured).filter(|_| reads.is_none());
-            for (kind, fault) in [(FaultKind::Store, reads), (FaultKind::StoreWrites, writes)] {
-                let cause = fault.map(|fault| format!("store {name:?} {fault}"));
-                plane.faults().set(kind, name, cause);
-            }
+            let writes = writes.map(|fault| format!("store {name:?} {fault}"));
+            plane.faults().set(FaultKind::Store, name, reads);
+            plane.faults().set(FaultKind::StoreWrites, name, writes);
             sleep(INTERVAL).await;
         }
     };
@@ -66,12 +65,14 @@ async fn measure_capacity(plane: Arc<DataPlane>, name: String) -> Option<Capacit
 }
 
 /// Returns why some of a store's objects cannot be read.
-fn read_fault(health: &Health) -> Option<String> {
+fn read_fault(named: &NamedStore) -> Option<String> {
+    let NamedStore { name, health, .. } = named;
     if let Err(error) = health.check() {
-        return Some(format!("fails its health check: {error}"));
+        return Some(format!("store {name:?}: {error}"));
     }
     let mut faults = health.directories.iter().filter_map(|it| it.fault());
-    Some(faults.find(|fault| fault.prevents_reads())?.to_string())
+    let fault = faults.find(|fault| fault.prevents_reads())?;
+    Some(format!("store {name:?} {fault}"))
 }
 
 /// Returns why none of a store's directories is fit for uploads.
