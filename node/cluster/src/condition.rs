@@ -1,7 +1,7 @@
 //! What the members tell each other about themselves, and the decision to leave the load balancer.
 //!
-//! A member leaves only if a peer can serve and has strictly fewer faults. The members with the fewest faults therefore
-//! always stay, and a fault that all share takes none out.
+//! A member leaves only if a peer can serve and has strictly fewer severe faults, or strictly fewer faults altogether.
+//! That order has no cycles, so the best members always stay, and a fault that all share takes none out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,15 +33,25 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
-    fn has(&self, fault: &Fault) -> bool {
-        contains(&self.faults, fault)
+    /// Returns true if a member with the faults `all` should leave its clients to this one because of `fault`.
+    fn is_better_than(&self, all: &[Fault], fault: &Fault) -> bool {
+        let is_acceptable = |own: &Fault| {
+            !own.kind.affects_clients() || contains(all, own) || is_severe(fault) && !is_severe(own)
+        };
+        self.can_serve
+            && fault.kind.affects_clients()
+            && !contains(&self.faults, fault)
+            && self.faults.iter().all(is_acceptable)
     }
 
-    /// Returns true if this member can serve, and has no fault that affects clients other than those in `faults`.
-    fn is_no_worse_than(&self, faults: &[Fault]) -> bool {
-        let mut own = self.faults.iter();
-        self.can_serve && own.all(|fault| !fault.kind.affects_clients() || contains(faults, fault))
+    fn is_faultless(&self) -> bool {
+        self.can_serve && !self.faults.iter().any(|it| it.kind.affects_clients())
     }
+}
+
+/// Returns true for a fault that can fail reads too.
+fn is_severe(fault: &Fault) -> bool {
+    matches!(fault.kind, FaultKind::Login | FaultKind::Store)
 }
 
 fn contains(faults: &[Fault], fault: &Fault) -> bool {
@@ -117,16 +127,22 @@ impl Cluster {
             return own;
         }
         for peer in self.others(None) {
-            if let Some(probe) = self.probes.last(peer.raft_id)
-                && let Some(condition) = &probe.condition
-                && condition.is_no_worse_than(&own)
-            {
-                // Only an answer that is newer than a fault shows that the peer does not have it too.
-                let mut faults = self.faults().older_than(probe.sent_at.elapsed());
-                faults.retain(|fault| fault.kind.affects_clients() && !condition.has(fault));
-                if !faults.is_empty() {
-                    return faults;
+            let Some(probe) = self.probes.last(peer.raft_id) else {
+                continue;
+            };
+            // Only an answer that is newer than a fault shows that the peer does not have it too.
+            let mut faults = self.faults().older_than(probe.sent_at.elapsed());
+            faults.retain(|fault| match &probe.condition {
+                Some(condition) => condition.is_better_than(&own, fault),
+                // An older release reports no faults, and never leaves. A wrong password must still stop its upgrade.
+                None => {
+                    fault.kind == FaultKind::Login
+                        && probe.error.is_none()
+                        && probe.not_serving.is_none()
                 }
+            });
+            if !faults.is_empty() {
+                return faults;
             }
         }
         Vec::new()
@@ -169,7 +185,7 @@ impl Cluster {
     #[doc(hidden)]
     pub fn is_peer_faultless(&self, raft_id: u64) -> bool {
         self.condition_of(raft_id)
-            .is_some_and(|it| it.is_no_worse_than(&[]))
+            .is_some_and(|it| it.is_faultless())
     }
 
     /// Returns true if the links to all peers are poor, while two of the peers have a good link between them.
@@ -219,6 +235,46 @@ fn is_cause_of_poor_links(member: u64, links: &BTreeMap<u64, BTreeSet<u64>>) -> 
 mod tests {
     use super::*;
 
+    /// Returns which members stay. Each has a bit mask of the faults login, store, store_writes and cpu.
+    fn staying(masks: [u32; 3]) -> [bool; 3] {
+        let kinds = [
+            FaultKind::Login,
+            FaultKind::Store,
+            FaultKind::StoreWrites,
+            FaultKind::Cpu,
+        ];
+        let members = masks.map(|mask| {
+            let faults = Faults::default();
+            for (bit, kind) in kinds.into_iter().enumerate() {
+                faults.set(kind, "", (mask & (1 << bit) != 0).then(String::new));
+            }
+            Condition {
+                faults: faults.list(),
+                can_serve: true,
+                ..Condition::default()
+            }
+        });
+        members.each_ref().map(|member| {
+            let own = &member.faults;
+            !members
+                .iter()
+                .any(|peer| own.iter().any(|fault| peer.is_better_than(own, fault)))
+        })
+    }
+
+    #[test]
+    fn best_members_always_stay() {
+        assert_eq!(staying([0, 4, 8]), [true, false, false]);
+        assert_eq!(staying([1, 4, 4]), [false, true, true]);
+        assert_eq!(staying([1, 1, 5]), [true, true, false]);
+        for all in 0..16 * 16 * 16 {
+            assert!(
+                staying([all % 16, all / 16 % 16, all / 256]).contains(&true),
+                "{all:x}"
+            );
+        }
+    }
+
     #[test]
     fn poor_links_are_blamed_only_on_their_common_member() {
         let blamed = |found: &[&[u64]]| {
@@ -244,6 +300,6 @@ mod tests {
         let text = r#"{"can_serve": true, "new": 1, "faults": [{"kind": "new", "subject": "", "cause": "why"}]}"#;
         let condition: Condition = serde_json::from_str(text).unwrap();
         assert_eq!(condition.faults[0].kind, FaultKind::Other);
-        assert!(condition.is_no_worse_than(&[]));
+        assert!(condition.is_faultless());
     }
 }
