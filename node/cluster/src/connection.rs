@@ -15,7 +15,10 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::wire::{self, ConnectionPurpose, Hello, Reply};
+use crate::{
+    raft_io::MovableSocket,
+    wire::{self, ConnectionPurpose, Hello, Reply},
+};
 
 /// Size of a connection's read buffer in bytes. The buffer is below TLS, because rustls would otherwise make at least
 /// one system call for each record. Larger reads without TLS bypass it.
@@ -157,7 +160,7 @@ pub(crate) async fn accept_peer_connection(
     resend_without_backoff(&stream);
     // A peer that disappears without closing the connection must not keep occupying a connection slot.
     SockRef::from(&stream).set_tcp_keepalive(&keepalive_settings(timeout))?;
-    let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+    let stream = BufReader::with_capacity(READ_BUFFER_BYTES, MovableSocket::new(stream));
     let Some(tls) = tls else {
         return Ok((Box::new(stream), PeerIdentity::Unauthenticated));
     };

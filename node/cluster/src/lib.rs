@@ -33,6 +33,7 @@ mod owners;
 mod peer_client;
 mod plan;
 mod probes;
+mod raft_io;
 mod raft_sender;
 mod removal;
 mod rollback;

@@ -25,7 +25,7 @@ use crate::{
     handler::{self, HandlerSlot},
     joining, membership_controller,
     peer_client::RequestPurpose,
-    rollback,
+    raft_io, rollback,
     wire::{self, ConnectionPurpose, Hello, MIN_VERSION, Reply, VERSION},
 };
 
@@ -253,6 +253,27 @@ async fn serve_connection(
         return handler::serve_peer_http(stream, from, cluster, registry, served).await;
     }
 
+    let receiving = receive_raft_messages(stream, from, Arc::clone(cluster), registry.clone());
+    let Some(ended) = raft_io::spawn(receiving).await.map_err(io::Error::other)? else {
+        return Ok(());
+    };
+
+    if let Some(peer) = cluster.members.get(from)
+        && is_peer_port_closed(&peer.address, limit).await
+    {
+        tracing::info!(peer.name, "a peer's process has exited");
+        registry.report_peer_exit(from);
+    }
+    ended
+}
+
+/// Passes a peer's messages to the registry until the connection ends. Returns `None` if this node has ended it.
+async fn receive_raft_messages(
+    mut stream: Box<dyn Io>,
+    from: u64,
+    cluster: Arc<Cluster>,
+    registry: Registry,
+) -> Option<io::Result<()>> {
     let messages = async {
         while let Some(body) =
             wire::read_length_prefixed_message(&mut stream, cluster.config.max_message).await?
@@ -265,21 +286,13 @@ async fn serve_connection(
                 snapshot: None,
             });
         }
-        Ok(())
+        io::Result::Ok(())
     };
-    let ended = tokio::select! {
-        ended = messages => ended,
+    tokio::select! {
+        ended = messages => Some(ended),
         // The peer was removed or rolled back, so close the connection. It is told why when it reconnects.
-        () = cluster.members.wait_until_excluded(from) => return Ok(()),
-    };
-
-    if let Some(peer) = cluster.members.get(from)
-        && is_peer_port_closed(&peer.address, limit).await
-    {
-        tracing::info!(peer.name, "a peer's process has exited");
-        registry.report_peer_exit(from);
+        () = cluster.members.wait_until_excluded(from) => None,
     }
-    ended
 }
 
 /// Sends the last reply of a connection.

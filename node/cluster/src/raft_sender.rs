@@ -18,7 +18,7 @@ use crate::{
     connection::{self, Io, PeerIdentity, Traffic},
     link_quality,
     members::Member,
-    probes, snapshots,
+    probes, raft_io, snapshots,
     wire::{self, ConnectionPurpose, Greeting, Reply},
 };
 
@@ -58,9 +58,15 @@ impl PeerQueues {
                 let (snapshots, snapshot_receiver) = mpsc::channel(1);
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
                 tokio::spawn(ended.run_until_cancelled_owned(async move {
+                    let [first, waiting] = [first, waiting].map(|queue| {
+                        let cluster = Arc::clone(&cluster);
+                        raft_io::spawn(async move {
+                            send_queued_messages(raft_id, &cluster, queue).await
+                        })
+                    });
                     tokio::join!(
-                        send_queued_messages(raft_id, &cluster, first),
-                        send_queued_messages(raft_id, &cluster, waiting),
+                        first,
+                        waiting,
                         snapshots::send_queued_snapshots(raft_id, &cluster, snapshot_receiver),
                         probes::probe_peer_periodically(raft_id, &cluster),
                         link_quality::measure_periodically(raft_id, &cluster),
