@@ -187,8 +187,8 @@ impl Run {
             sleep(DAY).await;
             reap(&mut self.members).await;
             self.images.assert_nothing_went_early(&site, &self.members);
+            self.backups.rotate(&mut self.members[0]).await;
         }
-        self.backups.rotate(&mut self.members[0]).await;
         self.backups.assert_expired_are_deleted();
         self.images
             .assert_records_are_purged(&self.members, Instant::now());
