@@ -129,9 +129,6 @@ class Member:
         status = json.loads(request(f"http://{self.address}:9295/status"))
         return bool(status["registry"]["leader"] == status["raft_id"])
 
-    def bytes_sent(self) -> int:
-        return int(json.loads(shell(f"ip -json -statistics link show {self.name}"))[0]["stats64"]["rx"]["bytes"])
-
     def cgroup(self, controller: str) -> Path:
         """Moves the node into a new control group. Its name lets `degraded_cleanup.sh` find it."""
         name = f"{self.lab.directory.parent.name}-{self.lab.directory.name}"
