@@ -142,3 +142,21 @@ async fn audit_marks_image_lost_until_recheck_succeeds() {
     assert_eq!(rig.app.metrics.audit_defective.get(), 0);
     assert!(!rig.record(lost).is_lost());
 }
+
+#[tokio::test]
+async fn unreadable_copy_is_reported_and_marked_only_once_it_is_removed() {
+    let fault = Fault::Fails(StoreError::unavailable("a bad sector"));
+    let (rig, faults) = node_with_read_fault(fault.clone()).await;
+    finish_pass(triggered_auditor(&rig)).await;
+    faults.plan(Operation::Get, [fault]);
+    recheck_finding(&rig).await;
+    let id = rig.app.registry.read_local().images_from(0, 1).unwrap()[0].id;
+    assert_eq!(rig.app.metrics.audit_defective.get(), 1);
+    assert!(!rig.record(id).is_lost());
+
+    std::fs::remove_file(rig.dir.path().join("images").join(id.to_string())).unwrap();
+    for _ in 0..2 {
+        recheck_finding(&rig).await;
+    }
+    assert!(rig.record(id).is_lost());
+}

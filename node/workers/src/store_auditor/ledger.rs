@@ -189,7 +189,10 @@ impl AuditLedger {
             };
             let remedy = match (one.certainty, one.confirmed_defect()) {
                 (Certainty::Suspected, _) => "the copy will be rechecked",
-                (Certainty::Confirmed, None) => "check the store; its response is in the log",
+                (Certainty::Confirmed, None) => {
+                    "check the store; its response is in the log. If the file has a bad sector and another copy \
+                     is intact, move the file out of the store, and the replicator rebuilds it"
+                }
                 (_, Some(_)) => "the replicator rebuilds the copy if it finds the data",
             };
             let wrong = format!("{}, {certainty}", one.defect.as_str());
