@@ -56,7 +56,7 @@ async fn recover(node: &Node, id: &str) {
     let [get, upload] = &commands[..] else {
         panic!("{doctor:?}");
     };
-    let got = node.command(get).await;
+    let got = glimpse(node.folder(), get, &[]).await;
     assert_eq!(got.code, Some(0), "{got:?}");
     let endpoint = format!("http://{}", node.address());
     let cloud = [("OS_AUTH_TYPE", "none"), ("OS_ENDPOINT", &endpoint)];
