@@ -136,13 +136,19 @@ pub(crate) fn run_metadefs_stage(workspace: &Workspace, _budget: Budget) -> Resu
     Ok(Outcome::Passed)
 }
 
+/// Compares `glimpse catalog sync` with a model, over seeded histories.
+pub(crate) fn run_catalog_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    workspace.build()?;
+    let mut histories = black_box_command(workspace);
+    histories.args(["--test", "api", "--", "--ignored", "catalog::histories::"]);
+    command::run_tests(&mut histories, 1, &[])?;
+    Ok(Outcome::Passed)
+}
+
 /// Runs the unit and API tests that need external programs.
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     run_with_tools(black_box_command(workspace).args(["--test", "api", "--"]))?;
-    let mut histories = black_box_command(workspace);
-    histories.args(["--test", "api", "--", "--ignored", "catalog::histories::"]);
-    command::run_tests(&mut histories, 1, &[])?;
     let with_git = ["git::tests::", "runner::tests::"];
     let mut tests = crate_test_command(workspace);
     tests.args(["--", "--ignored"]).args(with_git);

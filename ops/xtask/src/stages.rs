@@ -93,9 +93,17 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "tools",
         description: "the unit and API tests that run git, gpg, curl, zip and qemu-img",
         kind: Kind::Tools,
-        seconds: 540,
+        seconds: 300,
         setup_seconds: 30,
         run: rust_tests::with_tools,
+    },
+    Stage {
+        name: "catalog",
+        description: "500 histories of a catalog, compared with a model",
+        kind: Kind::Tools,
+        seconds: 360,
+        setup_seconds: 0,
+        run: rust_tests::run_catalog_stage,
     },
     Stage {
         name: "harness",
