@@ -5,10 +5,11 @@
 //! remote stores are fenced (`stores::fence`), so that any old nodes that are still running cannot modify them.
 
 pub(crate) mod image;
+pub(crate) mod opened;
 
 use std::{
     ffi::OsStr,
-    fs::{self, File},
+    fs,
     io::{self, BufReader, BufWriter, Read, Write as _},
     os::unix::{ffi::OsStrExt as _, fs::DirBuilderExt as _},
     path::{Path, PathBuf},
@@ -157,7 +158,7 @@ pub(crate) fn remove_previous(data_dir: &Path) {
 pub(crate) fn open_backup(path: &Path) -> Result<(Head, impl Read + use<>), BackupError> {
     let mut from = BufReader::with_capacity(
         BUFFER_BYTES,
-        File::open(path).map_err(map_io_error_with_path(path))?,
+        opened::open(path).map_err(map_io_error_with_path(path))?,
     );
     let head = Head::read(&mut from).map_err(map_io_error_with_path(path))?;
     let unknown = || BackupError::Unknown {

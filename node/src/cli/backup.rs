@@ -110,7 +110,7 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
         } => {
             let config = if *salvage {
                 let config_file = common.config.or_packaged_config();
-                super::service_user::own_new_files(&config_file);
+                super::service_user::switch(&config_file);
                 config_file.load_node()?
             } else {
                 find_usable_config(common.config.load_node()?, &[NODE_FILE], admin_is_listening)

@@ -121,9 +121,10 @@ pub(super) enum ClusterCommand {
 pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
     match command {
         ClusterCommand::Snapshot(command) => {
-            if let SnapshotCommand::Restore { common, .. } = command {
+            if let SnapshotCommand::Restore { file, common } = command {
+                crate::backup::opened::keep_open(file);
                 common.config.print_packaged_config_hint();
-                super::service_user::own_new_files(&common.config);
+                super::service_user::switch(&common.config);
                 setup::ensure_ca_for_restore(&common.config)?;
             }
             backup::run_snapshot_command(command)

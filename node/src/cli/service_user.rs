@@ -18,6 +18,14 @@ use rustix::{
 
 use super::running_node::RunningNode;
 
+/// Where a package or the installation from source puts the node's unit, and the user in it.
+const NODE_UNITS: [&str; 3] = [
+    "/usr/lib/systemd/system/glimpse.service",
+    "/lib/systemd/system/glimpse.service",
+    "/etc/systemd/system/glimpse.service",
+];
+const PACKAGE_USER: &str = "glimpse";
+
 /// The group that every packaged unit runs with, whichever user it has.
 const PACKAGE_GROUP: &str = "glimpse";
 
@@ -27,20 +35,19 @@ const WORKING_DIRECTORIES: [(&str, &str); 2] = [
     (EDGE_FILE, "/var/lib/glimpse-edge"),
 ];
 
-/// Makes the service's user own the files that this command creates. The command keeps root's access, so it can still
-/// read a backup or a token that belongs to root.
-pub(super) fn own_new_files(file: &ConfigFile) {
+/// Becomes the user of the service that `file` configures. Load the configuration afterwards, so that a file which that
+/// user cannot read is an error.
+pub(super) fn switch(file: &ConfigFile) {
     // The command itself reports an invalid configuration.
     if let Ok(config) = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())
-        && let Some(user) = ServiceUser::find(&config.node.data_dir)
     {
-        user.report(user.set_effective_ids());
+        limit_access(&config);
     }
 }
 
 /// Gives up root's access for that of the service's user. Returns true if it did.
 pub(super) fn limit_access(config: &Config) -> bool {
-    ServiceUser::find(&config.node.data_dir).is_some_and(|user| user.report(user.set_all_ids()))
+    ServiceUser::find(config).is_some_and(|user| user.report(user.set_all_ids()))
 }
 
 /// Changes to the service's working directory if root has named a packaged file, so that its relative paths mean the
@@ -65,14 +72,17 @@ struct ServiceUser {
 }
 
 impl ServiceUser {
-    /// Returns the user of the service that has `data_dir`, if this process runs as root and the service does not.
-    fn find(data_dir: &Path) -> Option<Self> {
+    /// Returns the user of the service, if this process runs as root and the service does not.
+    fn find(config: &Config) -> Option<Self> {
         if !geteuid().is_root() {
             return None;
         }
+        let data_dir = &config.node.data_dir;
         let user = match RunningNode::find(data_dir) {
             Some(node) => Self::from_process(&node),
-            None => Self::from_owner(data_dir),
+            None => Self::from_owner(data_dir)
+                .filter(|user| !user.uid.is_root())
+                .or_else(|| Self::from_package(config)),
         };
         user.filter(|user| !user.uid.is_root())
     }
@@ -98,14 +108,28 @@ impl ServiceUser {
         if !(format.exists() || shell.ends_with("/nologin") || shell.ends_with("/false")) {
             return None;
         }
+        Self::from_account(&name, owner.uid(), &gid)
+    }
 
+    /// Returns the user of the installed unit, who will fail on a data directory that belongs to root.
+    fn from_package(config: &Config) -> Option<Self> {
+        let has_unit = NODE_UNITS.iter().any(|unit| Path::new(unit).exists());
+        if !has_unit || config.file.as_deref() != Some(Path::new(NODE_FILE)) {
+            return None;
+        }
+        let mut accounts = read_entries::<7>("/etc/passwd").into_iter();
+        let [name, _, uid, gid, ..] = accounts.find(|entry| entry[0] == PACKAGE_USER)?;
+        Self::from_account(&name, uid.parse().ok()?, &gid)
+    }
+
+    fn from_account(name: &str, uid: u32, gid: &str) -> Option<Self> {
         let mut groups = Vec::new();
         for [group, _, id, members] in read_entries::<4>("/etc/group") {
             if group == PACKAGE_GROUP || members.split(',').any(|member| member == name) {
                 groups.extend(id.parse::<u32>().ok());
             }
         }
-        Some(Self::new(owner.uid(), gid.parse().ok()?, groups))
+        Some(Self::new(uid, gid.parse().ok()?, groups))
     }
 
     fn new(uid: u32, gid: u32, groups: Vec<u32>) -> Self {
@@ -121,15 +145,6 @@ impl ServiceUser {
         thread::set_thread_groups(&self.groups)?;
         thread::set_thread_gid(self.gid)?;
         Ok(thread::set_thread_uid(self.uid)?)
-    }
-
-    fn set_effective_ids(&self) -> io::Result<()> {
-        let capabilities = thread::capabilities(None)?;
-        thread::set_thread_groups(&self.groups)?;
-        thread::set_thread_gid(self.gid)?;
-        thread::set_thread_res_uid(Uid::ROOT, self.uid, Uid::ROOT)?;
-        // The change of the effective user has turned them off.
-        Ok(thread::set_capabilities(None, capabilities)?)
     }
 
     /// Prints the result of a switch, and returns true if it succeeded. Root may lack the right in a container.

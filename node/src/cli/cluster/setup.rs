@@ -58,7 +58,7 @@ pub(super) fn create_ca_and_join_tokens(
     common: &ConfigAndOutput,
     replace_ca: bool,
 ) -> CommandResult {
-    service_user::own_new_files(&common.config.or_packaged_config());
+    service_user::switch(&common.config.or_packaged_config());
     let config = load_config_allowing_missing_ca(common)?;
     create_ca(&config, replace_ca)?;
     let root = crate::node::format_absolute_path(&config.node.data_dir);
@@ -131,18 +131,21 @@ fn require_writable_data_dir(config: &Config) -> Result<(), CommandError> {
 
 impl Join {
     pub(super) async fn run(&self) -> CommandResult {
-        service_user::own_new_files(&self.common.config.or_packaged_config());
+        let file = self.common.config.or_packaged_config();
         let (config, message) = match &self.member {
             Some(member) => {
-                let config = self.common.config.or_packaged_config().load()?;
+                service_user::switch(&file);
+                let config = file.load()?;
                 require_writable_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join(&config, member, self.replace).await?;
                 (config, message)
             }
             None => {
-                let config = load_config_allowing_missing_ca(&self.common)?;
+                // The token's file may belong to root.
                 let token = self.read_token()?;
+                service_user::switch(&file);
+                let config = load_config_allowing_missing_ca(&self.common)?;
                 require_writable_data_dir(&config)?;
                 let _notice = WaitNotice::start(ADMISSION);
                 let message = join_with_token(&config, &token, self.replace).await?;

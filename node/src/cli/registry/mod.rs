@@ -224,11 +224,14 @@ fn load_and_run_registry_action(
     file: &ConfigFile,
     options: &RegistryOptions,
 ) -> CommandResult {
+    if let Action::Restore { file, .. } = action {
+        crate::backup::opened::keep_open(file);
+    }
     if matches!(
         action,
         Action::Restore { .. } | Action::Import(_) | Action::Reopen { .. }
     ) {
-        super::service_user::own_new_files(file);
+        super::service_user::switch(file);
     }
     if matches!(action, Action::Restore { .. }) {
         ensure_ca_for_restore(file)?;

@@ -91,7 +91,7 @@ async fn restore_and_salvage_as_root_create_files_of_the_service() {
         run(&folder, args, 0).await;
         run(
             &folder,
-            &["cluster", "snapshot", "save", "--salvage", "saved"],
+            &["cluster", "snapshot", "save", "--salvage", "state/saved"],
             0,
         )
         .await;
@@ -114,6 +114,9 @@ async fn checks_as_root_have_only_the_access_of_the_service() {
             .stdout
             .contains("password_file")
     );
+
+    let refused = run(&folder, &["cluster", "join", "--token", "unused"], 2).await;
+    assert!(refused.stderr.contains("password_file"), "{refused:?}");
 
     set_mode(&password, 0o644);
     let images = folder.path().join("images");
