@@ -1,5 +1,5 @@
 //! Checks for `/ready` that the node's directories are writable and that the Raft log has disk space. The check has a
-//! short timeout, so a hung disk cannot block it. The faults for which a member leaves the load balancer count too.
+//! short timeout, so a hung disk cannot block it. A failed login or file store counts too, unless peers share it.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -136,13 +136,13 @@ impl Disks {
 
         let faults = self.cluster.iter().flat_map(|it| it.disabling_faults());
         for fault in faults {
-            // `/ready` lists the outage of a store's server as `degraded`.
-            let named = self
-                .stores
-                .get(&fault.subject)
-                .filter(|_| is_store_fault(&fault));
-            let is_server = named.is_some_and(|named| named.store.capabilities().one_server);
-            if !is_server && !found.reasons.contains(&fault.cause) {
+            // A member that can still serve reads must not hold up a rolling upgrade. The outage of a store's server is
+            // listed as `degraded`.
+            let named = self.stores.get(&fault.subject);
+            let is_file_store = named.is_some_and(|it| !it.store.capabilities().one_server);
+            let counts =
+                fault.kind == FaultKind::Login || fault.kind == FaultKind::Store && is_file_store;
+            if counts && !found.reasons.contains(&fault.cause) {
                 found.reasons.push(fault.cause);
             }
         }
@@ -171,10 +171,7 @@ impl Disks {
 
     /// Returns the problems of the file stores, except for those that a peer has too.
     async fn check_stores(&self) -> Vec<String> {
-        let cluster = self
-            .cluster
-            .as_ref()
-            .filter(|it| !it.others(None).is_empty());
+        let cluster = self.cluster.as_ref().filter(|it| it.can_compare_faults());
         let mut shared = Vec::new();
         if let Some(cluster) = cluster {
             let mut faults = cluster.faults().list();

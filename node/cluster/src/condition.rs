@@ -1,7 +1,8 @@
 //! What the members tell each other about themselves, and the decision to leave the load balancer.
 //!
-//! A member leaves only if a peer can serve and has strictly fewer severe faults, or strictly fewer faults altogether.
-//! That order has no cycles, so the best members always stay, and a fault that all share takes none out.
+//! A peer is better than a member if it has strictly fewer severe faults, or strictly fewer faults altogether. That
+//! order has no cycles, so the best members always stay. A member leaves only if at least half of the serving members
+//! are better, because a single one may be idle or new, and not be in the load balancer at all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use glimpse_host::faults::{Fault, FaultKind, Faults};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, Peer};
+use crate::{Cluster, Peer, probes::Probe};
 
 /// What a member says about itself in the answer to a probe.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -47,6 +48,12 @@ impl Condition {
     fn is_faultless(&self) -> bool {
         self.can_serve && !self.faults.iter().any(|it| it.kind.affects_clients())
     }
+}
+
+/// Given whether each serving peer is better, returns true if those are at least half of them and this node together.
+fn are_enough_better(peers: impl Iterator<Item = bool>) -> bool {
+    let (better, others): (Vec<bool>, Vec<bool>) = peers.partition(|is_better| *is_better);
+    better.len() > others.len()
 }
 
 /// Returns true for a fault that can fail reads too.
@@ -126,26 +133,39 @@ impl Cluster {
         if own.is_empty() {
             return own;
         }
-        for peer in self.others(None) {
-            let Some(probe) = self.probes.last(peer.raft_id) else {
-                continue;
-            };
-            // Only an answer that is newer than a fault shows that the peer does not have it too.
-            let mut faults = self.faults().older_than(probe.sent_at.elapsed());
-            faults.retain(|fault| match &probe.condition {
-                Some(condition) => condition.is_better_than(&own, fault),
-                // An older release reports no faults, and never leaves. A wrong password must still stop its upgrade.
-                None => {
-                    fault.kind == FaultKind::Login
-                        && probe.error.is_none()
-                        && probe.not_serving.is_none()
-                }
-            });
-            if !faults.is_empty() {
-                return faults;
-            }
-        }
-        Vec::new()
+        let peers = self.others(None).into_iter();
+        let probes = Vec::from_iter(peers.filter_map(|peer| self.probes.last(peer.raft_id)));
+        let mut disabling = own.clone();
+        disabling.retain(|fault| {
+            are_enough_better(
+                probes
+                    .iter()
+                    .filter_map(|probe| self.is_peer_better(probe, &own, fault)),
+            )
+        });
+        disabling
+    }
+
+    /// Returns whether a peer is better than this node because of `fault`, one of `own`. Returns `None` if the peer
+    /// does not serve, or cannot be compared.
+    fn is_peer_better(&self, probe: &Probe, own: &[Fault], fault: &Fault) -> Option<bool> {
+        let Some(condition) = &probe.condition else {
+            // An older release reports no faults, and never leaves. A wrong password must still stop its upgrade.
+            let serves = probe.error.is_none() && probe.not_serving.is_none();
+            return (serves && fault.kind == FaultKind::Login).then_some(true);
+        };
+        // Only an answer that is newer than a fault shows that the peer does not have it too.
+        let is_newer = contains(&self.faults().older_than(probe.sent_at.elapsed()), fault);
+        let is_better = is_newer && condition.is_better_than(own, fault);
+        condition.can_serve.then_some(is_better)
+    }
+
+    /// Returns true if any peer is reachable and of a version that reports its faults.
+    #[doc(hidden)]
+    pub fn can_compare_faults(&self) -> bool {
+        self.others(None)
+            .iter()
+            .any(|peer| self.condition_of(peer.raft_id).is_some())
     }
 
     /// Returns true if a peer has the same fault.
@@ -256,15 +276,17 @@ mod tests {
         });
         members.each_ref().map(|member| {
             let own = &member.faults;
-            !members
-                .iter()
-                .any(|peer| own.iter().any(|fault| peer.is_better_than(own, fault)))
+            !own.iter().any(|fault| {
+                let peers = members.iter().filter(|peer| !std::ptr::eq(*peer, member));
+                are_enough_better(peers.map(|peer| peer.is_better_than(own, fault)))
+            })
         })
     }
 
     #[test]
     fn best_members_always_stay() {
-        assert_eq!(staying([0, 4, 8]), [true, false, false]);
+        assert_eq!(staying([0, 0, 8]), [true, true, false]);
+        assert_eq!(staying([0, 1, 1]), [true; 3]);
         assert_eq!(staying([1, 4, 4]), [false, true, true]);
         assert_eq!(staying([1, 1, 5]), [true, true, false]);
         for all in 0..16 * 16 * 16 {

@@ -327,8 +327,7 @@ async fn upload_without_peer_returns_retryable_503() {
     wait_until_nothing_is_left(&nodes[..1], &id).await;
 
     nodes[1].configure("node.keep_free", "1024TiB");
-    nodes[1].restart_until(503).await;
-    cluster::health::wait_for_healthcheck(&nodes[1], 503, "NODE DEGRADED").await;
+    nodes[1].restart().await;
     assert_refused(client.upload(&id, "data").await, "node two has no space");
     // The reaper removes the temporary file of the killed process.
     eventually("the peer has no file", async || {

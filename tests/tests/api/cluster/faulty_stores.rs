@@ -126,6 +126,14 @@ async fn shared_fault_takes_no_member_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hung_store_fails_readiness_while_no_peer_reports() {
+    let mut nodes = start_two(|_| setup()).await;
+    nodes[1].kill();
+    let _hang = Hang::begin(&nodes[0].store_dir());
+    wait_for_readiness(&nodes[0], 503, "the disks are not responding").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn full_member_leaves_only_while_a_peer_serves() {
     let mut nodes = start_two(|_| {
         let setup = setup();
@@ -135,9 +143,10 @@ async fn full_member_leaves_only_while_a_peer_serves() {
     .await;
     nodes[1].stop().await;
     nodes[1].configure("node.keep_free", "1024TiB");
-    nodes[1].restart_until(503).await;
-    wait_for_readiness(&nodes[1], 503, "is full or nearly full").await;
+    nodes[1].restart().await;
     wait_for_healthcheck(&nodes[1], 503, "NODE DEGRADED").await;
+    wait_for_output(&nodes[1], &["doctor", "node"], "is full or nearly full").await;
+    wait_for_readiness(&nodes[1], 200, "").await;
 
     fs::write(nodes[0].folder().join("disabled"), "").unwrap();
     wait_for_healthcheck(&nodes[1], 200, "OK").await;

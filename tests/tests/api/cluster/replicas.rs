@@ -235,8 +235,7 @@ async fn placement_skips_node_with_full_disk() {
     let mut nodes = start_each(3, setup).await;
     nodes[2].stop().await;
     nodes[2].configure("node.keep_free", "1024TiB");
-    nodes[2].restart_until(503).await;
-    super::health::wait_for_healthcheck(&nodes[2], 503, "NODE DEGRADED").await;
+    nodes[2].restart().await;
     cluster::wait_for_leader(&nodes).await;
     let images = upload(&nodes[..2], 16).await;
     wait_for_copies(&nodes, &images, 2).await;
