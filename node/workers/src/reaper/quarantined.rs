@@ -55,6 +55,7 @@ impl Collector {
     ) -> Result<(), StepError> {
         let period = self.config.orphan_quarantine;
         let now = self.storage.registry.expiry_clock(period);
+        let mut scanned: Option<References> = None;
         for at in (0..objects.len()).rev() {
             let Listed { key, url, .. } = &objects[at];
             let Some(expired) = Quarantined::from_key(key).filter(|it| it.expiry(period) < now)
@@ -71,7 +72,10 @@ impl Collector {
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;
             }
-            let references = References::scan(&view, named).await?;
+            if scanned.is_none() {
+                scanned = Some(References::scan(&view, named).await?);
+            }
+            let references = scanned.get_or_insert_default();
             if references
                 .other_image(&view, named, url, expired.image)?
                 .is_some()
