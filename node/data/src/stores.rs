@@ -170,31 +170,16 @@ fn read_store_mount_metadata(store: &StoreConfig) -> anyhow::Result<Shares> {
         .map_err(|cause| anyhow!("{}: {cause}", file.display()))
 }
 
-/// The statfs(2) `f_type` values of network file systems: NFS, SMB and CIFS, CephFS, FUSE, Lustre, GPFS, AFS, 9p,
-/// BeeGFS and OrangeFS.
-const NETWORK_FILE_SYSTEMS: [i64; 13] = [
-    0x6969,
-    0x517B,
-    0xFE53_4D42,
-    0xFF53_4D42,
-    0x00C3_6400,
-    0x6573_5546,
-    0x0BD0_0BD0,
-    0x4750_4653,
-    0x5346_414F,
-    0x6B41_4653,
-    0x0102_1997,
-    0x1983_0326,
-    0x2003_0528,
-];
-
 /// Decides which cache tiers keep data read from a store.
 fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
     let near = |(path, _): (&Path, i64)| {
         // Require the store's marker file. Without it, the directory may be a network share that is not mounted yet.
         let is_there = path.join(file::MARKER).exists();
-        let found = rustix::fs::statfs(path);
-        is_there && found.is_ok_and(|found| !NETWORK_FILE_SYSTEMS.contains(&found.f_type))
+        is_there
+            && matches!(
+                glimpse_host::disk_space::is_on_network_file_system(path),
+                Ok(false)
+            )
     };
     match store.cache {
         StoreCache::None => Keep::Memory,

@@ -1,4 +1,4 @@
-//! Measures the size and the free space of a file system.
+//! Measures the size and the free space of a file system, and tells whether machines can share it.
 
 use std::{io, path::Path};
 
@@ -25,4 +25,29 @@ impl DiskSpace {
             is_read_only: system.f_flag.contains(StatVfsMountFlags::RDONLY),
         })
     }
+}
+
+/// The statfs(2) types of the file systems that several machines can mount.
+const NETWORK_FILE_SYSTEMS: [u32; 15] = [
+    0x0000_6969, // NFS
+    0x0000_517b, // SMB
+    0xfe53_4d42, // SMB2
+    0xff53_4d42, // CIFS
+    0x00c3_6400, // CephFS
+    0x6573_5546, // FUSE, which GlusterFS uses
+    0x0bd0_0bd0, // Lustre
+    0x4750_4653, // GPFS
+    0x5346_414f, // OpenAFS
+    0x6b41_4653, // kAFS
+    0x0102_1997, // 9p
+    0x1983_0326, // BeeGFS
+    0x2003_0528, // OrangeFS
+    0x0116_1970, // GFS2
+    0x7461_636f, // OCFS2
+];
+
+/// Returns true if `path` is on a network or cluster file system. Blocks on disk I/O.
+#[doc(hidden)]
+pub fn is_on_network_file_system(path: &Path) -> io::Result<bool> {
+    Ok(NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }

@@ -133,10 +133,19 @@ impl SavedImage {
                 "image {id} exists; only a deleted image can be restored"
             ),
             None => {
+                wait_until_id_is_unused(registry, id).await?;
                 registry
                     .put_note(&reservation, Some("{}".to_owned()))
                     .await?;
-                free_id(registry, id).await?;
+                if let Some(deleted_at) = registry.read().await?.deleted_at(id)? {
+                    let before = deleted_at.plus(Duration::from_micros(1));
+                    registry
+                        .upkeep(UpkeepCommand::Purge {
+                            ids: vec![id],
+                            before,
+                        })
+                        .await?;
+                }
                 key_deletion::remove_pending_deletion(services, id).await?;
 
                 // The upload makes the image active, so one that was withdrawn must be private until it is deactivated.
@@ -260,15 +269,12 @@ async fn read_image(registry: &Registry, id: ImageId) -> Result<Arc<Image>> {
     image.context("the image was deleted again")
 }
 
-/// Makes the registry forget that the image was deleted. It refuses while the old data is queued for removal, which
-/// would otherwise remove the new data.
-async fn free_id(registry: &Registry, id: ImageId) -> Result<()> {
+/// Waits until the registry would free a deleted image's ID. It does not while the old data is queued for removal, which
+/// would otherwise remove the new data. Changes nothing.
+async fn wait_until_id_is_unused(registry: &Registry, id: ImageId) -> Result<()> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     loop {
         let view = registry.read().await?;
-        let Some(deleted_at) = view.deleted_at(id)? else {
-            return Ok(());
-        };
         let tasks = view.image_tasks(id, usize::MAX)?;
         if let Some(expiry) = tasks.iter().filter_map(|task| task.expires_at).max() {
             bail!(
@@ -276,21 +282,15 @@ async fn free_id(registry: &Registry, id: ImageId) -> Result<()> {
                 timestamp::text(expiry)
             );
         }
+        if tasks.is_empty() && view.copies_pending_deletion(id)?.is_empty() {
+            return Ok(());
+        }
         drop(view);
+
         ensure!(
             Instant::now() < deadline,
             "the removal of the image's old data has not finished; see `glimpse hold list` and `glimpse worker show reaper`"
         );
-
-        let before = deleted_at.plus(Duration::from_micros(1));
-        registry
-            .upkeep(UpkeepCommand::Purge {
-                ids: vec![id],
-                before,
-            })
-            .await?;
-        if registry.read().await?.deleted_at(id)?.is_some() {
-            sleep(POLL_INTERVAL).await;
-        }
+        sleep(POLL_INTERVAL).await;
     }
 }

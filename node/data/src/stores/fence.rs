@@ -10,6 +10,7 @@ use std::{path::Path, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use glimpse_host::disk_space::is_on_network_file_system;
 use glimpse_registry::restoring;
 use glimpse_store::{
     Result, Store, StoreError,
@@ -17,7 +18,7 @@ use glimpse_store::{
 };
 use uuid::Uuid;
 
-use super::{NETWORK_FILE_SYSTEMS, late_deletes::RegistrySlot, same_file_system};
+use super::{late_deletes::RegistrySlot, same_file_system};
 
 /// Maximum number of fence objects that a restore follows, from each replaced cluster to the one restored from it.
 const MAX_SUCCESSORS: usize = 64;
@@ -76,15 +77,17 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
     ))
 }
 
-/// Returns true if other machines may be using a store's directory, because it is on a network file system that does
-/// not also hold this node's data directory. An unknown file system counts as one. Blocks.
+/// Returns true unless a store's directory is known to be local, or is part of this node's data directory. A share
+/// that is mounted or linked there is not part of it. Blocks.
 #[doc(hidden)]
 pub fn may_be_shared(directory: &Path, data_dir: &Path) -> bool {
-    let found = rustix::fs::statfs(directory);
-    found
-        .ok()
-        .is_none_or(|found| NETWORK_FILE_SYSTEMS.contains(&found.f_type))
-        && !same_file_system(directory, data_dir)
+    if let (Ok(inner), Ok(outer)) = (directory.canonicalize(), data_dir.canonicalize())
+        && inner.starts_with(outer)
+        && same_file_system(directory, data_dir)
+    {
+        return false;
+    }
+    is_on_network_file_system(directory).unwrap_or(true)
 }
 
 /// A store layer that refuses uploads and deletes while the store belongs to another cluster.

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File, TryLockError},
     io,
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::atomic::Ordering,
     time::{Duration, SystemTime},
 };
@@ -27,20 +27,6 @@ use super::{
 
 const PARTIAL: &str = "part";
 pub(super) const TRANSLATION: &str = "translation";
-
-/// The `statfs` types of NFS, SMB, CIFS, SMB2, CephFS, GFS2, OCFS2, Lustre, GPFS and FUSE, which GlusterFS uses.
-const NETWORK_FILE_SYSTEMS: [u32; 10] = [
-    0x6969,
-    0x517b,
-    0xff53_4d42,
-    0xfe53_4d42,
-    0x00c3_6400,
-    0x0116_1970,
-    0x7461_636f,
-    0x0bd0_0bd0,
-    0x4750_4653,
-    0x6573_5546,
-];
 
 /// A seeded file, or the backing file of a lazy image.
 pub(super) struct OwnFile {
@@ -202,8 +188,4 @@ pub(super) fn lock_edge_directory(nova: &Nova) -> io::Result<File> {
         Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use by another edge")),
         Err(TryLockError::Error(cause)) => Err(cause),
     }
-}
-
-pub(super) fn is_on_network_file_system(path: &Path) -> io::Result<bool> {
-    Ok(NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }

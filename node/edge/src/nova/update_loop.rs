@@ -134,7 +134,8 @@ impl NovaCache {
             let opened = blocking(move || {
                 nova.base.create_directories()?;
                 let lock = inventory::lock_edge_directory(&nova)?;
-                let is_on_network = inventory::is_on_network_file_system(&nova.base.instances)?;
+                let is_on_network =
+                    glimpse_host::disk_space::is_on_network_file_system(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
             match opened.await {

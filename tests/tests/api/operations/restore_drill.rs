@@ -1,13 +1,12 @@
 //! Tests that a restored cluster changes nothing outside itself until it is confirmed. The tests of notifications and of
 //! encryption keys cover those.
 
-use std::{fs, sync::Arc};
+use std::fs;
 
 use glimpse_tests::{
-    Database, Node, Setup, eventually, mock_server,
+    Database, Node, Setup, eventually, mock_s3, mock_server,
     sites::{to_site, wait_for_backlog},
 };
-use parking_lot::Mutex;
 use serde_json::json;
 
 const CONFIRM: &str = "glimpse restore --confirm";
@@ -109,27 +108,18 @@ async fn restored_cluster_writes_no_snapshot_or_acl_until_confirmed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_cluster_changes_no_remote_store_until_confirmed() {
-    let writes = Arc::new(Mutex::new(Vec::<String>::new()));
-    let recorded = Arc::clone(&writes);
-    let url = mock_server("etag: \"1\"", move |method, target| {
-        if matches!(method, "GET" | "HEAD") {
-            let is_object = target.starts_with("/b/") && target.len() > 3 && !target.contains('?');
-            return (if is_object { 404 } else { 200 }, String::new());
-        }
-        recorded.lock().push(target.to_owned());
-        (200, String::new())
-    })
-    .await;
+    let (url, objects) = mock_s3().await;
     let bucket = format!(
         "name = 'bucket'\ntype = 's3'\nretries = 0\n\
          s3 = {{endpoint = '{url}', bucket = 'b', access_key = 'a', secret_key = 's'}}"
     );
     let setup = || replicated().with_store(bucket.parse().unwrap());
-    let fences = || {
-        writes
+    let take_fences = || {
+        objects
             .lock()
-            .iter()
-            .filter(|it| it.contains("-fence-"))
+            .unwrap()
+            .drain()
+            .filter(|(path, _)| path.contains("-fence-"))
             .count()
     };
 
@@ -141,15 +131,15 @@ async fn restored_cluster_changes_no_remote_store_until_confirmed() {
         .await;
     assert!(refused.expect(503).text().contains(CONFIRM));
     drill.client().create_active(json!({}), "local").await;
-    assert_eq!(*writes.lock(), Vec::<String>::new());
+    assert!(objects.lock().unwrap().is_empty());
 
     // A cluster that is restored from an unconfirmed one replaces both that and the original.
     let mut second = restore_copy(&drill, setup(), &["--confirm"]).await;
-    assert_eq!(fences(), 2);
+    assert_eq!(take_fences(), 2);
     second.restart().await;
     assert!(!second.command(&["status"]).await.stdout.contains(CONFIRM));
 
     drill.command_ok(&["restore", "--confirm"]).await;
-    assert_eq!(fences(), 3);
+    assert_eq!(take_fences(), 1);
     client.create_active(json!({}), "data").await;
 }

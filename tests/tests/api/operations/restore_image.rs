@@ -116,3 +116,23 @@ async fn interrupted_image_restore_accepts_no_other_data() {
     assert_eq!(after["visibility"], before["visibility"]);
     assert_eq!(after["os_hash_value"], before["os_hash_value"]);
 }
+
+#[tokio::test]
+async fn refused_image_restore_leaves_no_reservation() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    client.stage(&id, "data").await.expect(204);
+    client
+        .import(&id, json!({"method": {"name": "glance-direct"}}))
+        .await
+        .expect(202);
+    client.wait_for_task(&id).await;
+    node.command_ok(&["backup", "saved"]).await;
+    client.remove(&id).await.expect(204);
+
+    assert_result(&restore(&node, &id, b"data").await, 1, "task expires");
+    node.command_ok(&["backup", "after"]).await;
+    let after = fs::read(node.folder().join("after")).unwrap();
+    assert!(!String::from_utf8_lossy(&after).contains("restoring/"));
+}
