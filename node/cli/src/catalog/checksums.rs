@@ -18,6 +18,8 @@ pub(super) struct ListedFile {
     pub(super) checksum: Checksum,
     /// The digests in all algorithms.
     pub(super) digests: Vec<String>,
+    /// Whether the line has exactly the image's name, and no other folder.
+    pub(super) is_exact: bool,
 }
 
 struct Line<'a> {
@@ -65,6 +67,7 @@ pub(super) fn find_newest_file(file: &str, path: &str) -> Result<ListedFile, Com
         name: name.to_owned(),
         checksum: newest.checksum.clone(),
         digests,
+        is_exact: newest.name == name && (newest.folder.is_empty() || newest.is_in(folder)),
     })
 }
 
@@ -139,8 +142,7 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Returns true if `target` is empty, or has the words of `link` in the same order. Without this condition, a mirror
-/// could offer any other product that the publisher has signed.
+/// Returns true if `target` is empty, or has the words of `link` in the same order.
 fn may_link_to(link: &str, target: &str) -> bool {
     const SEPARATORS: [char; 3] = ['-', '.', '_'];
     let mut target_words = target.split(SEPARATORS);

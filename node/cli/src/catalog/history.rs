@@ -36,6 +36,9 @@ pub(super) struct History {
     pub(super) skipped: BTreeSet<String>,
     /// The names of all properties that the catalog file has ever set.
     pub(super) properties: BTreeSet<String>,
+    /// Whether a version shows that a history was stored. A login that is denied access must then not go on without it.
+    #[serde(skip)]
+    pub(super) is_required: bool,
     #[serde(skip)]
     stored: Stored,
 }
@@ -85,6 +88,10 @@ impl History {
         self.stored.read_at.unwrap_or_else(Timestamp::now)
     }
 
+    pub(super) fn is_stored(&self) -> bool {
+        self.stored.text.is_some()
+    }
+
     /// Records how a sync has ended, for `glimpse doctor` and the metrics.
     pub(super) fn set_result(&mut self, error: Option<&str>) {
         if error.is_none() {
@@ -127,6 +134,9 @@ impl History {
         let response = client.call(method, &path, with).await?;
 
         if is_new && is_unavailable(response.status) {
+            if self.is_required {
+                return Err(format!("cannot access its history ({}); this login must be allowed to read and write metadata definitions", response.status).into());
+            }
             print_message(&format!(
                 "warning: this login cannot write metadata definitions, so {name} has no history: a deleted build can \
                  be imported again, and `glimpse doctor` does not report failed syncs"

@@ -18,7 +18,7 @@ use super::{
     file::Entry,
     format::find_wrong_label,
     records::patch_image_if_unchanged,
-    versions::{CHECKSUM, HIDDEN_AT, PENDING, Versions},
+    versions::{CHECKSUM, HAS_HISTORY, HIDDEN_AT, PENDING, Versions},
 };
 use crate::{image::id, json::text, output::CommandError};
 
@@ -197,7 +197,11 @@ fn fields_to_retire(versions: &Versions, image: &Value) -> Value {
 
     // One clock that is behind must not shorten the time until the version may be deleted.
     let now = Timestamp::now().max(versions.history.server_time());
-    json!({"name": name, "os_hidden": true, HIDDEN_AT: now.to_string()})
+    let mut fields = json!({"name": name, "os_hidden": true, HIDDEN_AT: now.to_string()});
+    if versions.history.is_stored() {
+        fields[HAS_HISTORY] = "true".into();
+    }
+    fields
 }
 
 fn build_date(image: &Value) -> &str {

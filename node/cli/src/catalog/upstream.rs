@@ -126,6 +126,11 @@ async fn read_checksum_file(
     let text =
         glimpse_text::decode(&file).unwrap_or_else(|_| String::from_utf8_lossy(&file).into_owned());
     let listed = find_newest_file(&text, &mirror::decode_path(image.path()))?;
+    // Otherwise a mirror could offer any other image that the same key has signed.
+    if signed_at.is_some() && !listed.is_exact {
+        return Err(format!("the signed checksum file does not list exactly {}; put the name that it lists into url, with * for the \
+             version", listed.name).into());
+    }
     Ok((listed, signed_at))
 }
 

@@ -35,6 +35,9 @@ pub(super) const SERIAL: &str = "glimpse_catalog_serial";
 /// The property with the digests of the builds that were rolled back. Each new version inherits it.
 const SKIPPED: &str = "glimpse_catalog_skipped";
 
+/// The property of a version that was published or retired while the entry had a history.
+pub(super) const HAS_HISTORY: &str = "glimpse_catalog_has_history";
+
 pub(super) struct Versions {
     pub(super) name: String,
     /// The versions, highest serial number first. Those that were withdrawn may no longer be public.
@@ -69,6 +72,7 @@ impl Versions {
         published.retain(|image| history.owners.contains(text(&image["owner"])));
 
         for image in &published {
+            history.is_required |= image[HAS_HISTORY].is_string();
             let skipped = text(&image[SKIPPED]).split_whitespace();
             history.skipped.extend(skipped.map(str::to_owned));
             if !history.builds.iter().any(|build| build.image == id(image)) {
@@ -159,6 +163,9 @@ impl Versions {
         fields["visibility"] = "public".into();
         fields[PENDING] = action.into();
         fields[SERIAL] = self.next_serial().to_string().into();
+        if self.history.is_stored() {
+            fields[HAS_HISTORY] = "true".into();
+        }
         if self.current().is_some() {
             fields["os_hidden"] = true.into();
         }

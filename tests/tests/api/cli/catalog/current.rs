@@ -370,3 +370,19 @@ async fn login_that_cannot_store_a_history_still_syncs() {
     fixture.sync(&[], 0, "has no history").await;
     fixture.assert_current(1).await;
 }
+
+#[tokio::test]
+async fn denied_access_to_a_history_is_not_taken_for_its_absence() {
+    let fixture = CatalogFixture::start("").await;
+    let client = fixture.node.client();
+    client.create_active(version_record(1), disk(1)).await;
+    let image = fixture.publish(2).await;
+    client.remove(id(&image)).await.expect(204);
+    let before = fixture.all_images().await;
+
+    fixture.mock.state.lock().forbids_metadefs = true;
+    fixture.sync(&[], 1, "cannot access its history").await;
+    assert_eq!(fixture.all_images().await, before);
+    fixture.mock.state.lock().forbids_metadefs = false;
+    fixture.sync(&[], 0, "withdrawn").await;
+}

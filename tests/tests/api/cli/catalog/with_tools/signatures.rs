@@ -90,3 +90,26 @@ async fn image_must_match_its_own_signature() {
     }
     fixture.assert_current(1).await;
 }
+
+#[tokio::test]
+#[ignore = "needs gpg and gpgv"]
+async fn signed_checksum_of_another_variant_is_refused() {
+    let fixture = CatalogFixture::start("").await;
+    let signer = Signer::new(&fixture);
+    let catalog = fixture.catalog("keyring = 'keyring.gpg'").replace('*', "");
+    fixture.write("catalog.toml", &catalog);
+    fixture.release(1);
+    for (name, code, message) in [
+        ("disk-minimal.img", 1, "does not list exactly"),
+        ("arm/disk.img", 1, "does not list exactly"),
+        ("", 1, "does not list exactly"),
+        ("disk.img", 0, "signature good"),
+    ] {
+        let text = checksums(1).replace("disk.img", name);
+        fixture.serve(
+            "/SUMS",
+            signer.sign_data(&["trusted"], "--clearsign", 1, text.as_bytes()),
+        );
+        fixture.sync(&[], code, message).await;
+    }
+}
