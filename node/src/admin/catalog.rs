@@ -19,8 +19,8 @@ pub(super) fn diagnose(registry: &Registry) -> Result<Vec<Finding>> {
             None => continue,
         };
         let subject = format!("catalog entry \"{}\"", status.name);
-        let remedy = "run `glimpse catalog sync`, and check glimpse-catalog.timer; for an entry that you no longer \
-            follow, run `glimpse catalog forget NAME`";
+        let remedy = "fix any error, run `glimpse catalog sync FILE`, and check glimpse-catalog.timer; for an entry \
+            that you no longer follow, run `glimpse catalog forget NAME`";
         found.push(Finding::new(subject, problem, remedy));
     }
     Ok(found)

@@ -33,7 +33,7 @@ use self::{file::Catalog, history::History, nova::Clouds};
 use crate::{
     client::ServerOptions,
     json::text,
-    output::{CommandResult, Output, format_columns},
+    output::{CommandResult, Output, format_columns, print_message},
 };
 
 macro_rules! example {
@@ -212,6 +212,12 @@ impl<'a> CatalogRun<'a> {
             ]
         };
         let rows = Vec::from_iter(self.lines.iter().map(row));
-        output.print(&self.lines, code, || format_columns(&rows))
+        let exit = output.print(&self.lines, code, || format_columns(&rows));
+        if self.is_dry_run {
+            print_message(
+                "dry run: nothing was changed, and the server's URL filter was not checked",
+            );
+        }
+        exit
     }
 }

@@ -157,7 +157,13 @@ impl CatalogRun<'_> {
             {
                 let fields = fields_to_retire(versions, image);
                 let image = self.update_image_fields(image, &fields).await?;
-                self.add_report_line(&image, "hide", "replaced");
+                let is_bootable = image["status"] == "active" && image["visibility"] == "public";
+                let detail = if is_bootable && versions.is_rolled_back(&versions.build_of(&image)) {
+                    "rolled back; still usable by its ID"
+                } else {
+                    "replaced"
+                };
+                self.add_report_line(&image, "hide", detail);
                 versions.published[index] = image;
             }
         }

@@ -155,9 +155,12 @@ impl CatalogRun<'_> {
             .into());
         };
         if !is_available(current) {
-            return Err(
-                "the current version is deactivated or hidden; undo that, or roll back".into(),
-            );
+            let undo = if current["status"] == "active" {
+                "openstack image set --unhidden"
+            } else {
+                "glimpse image reactivate"
+            };
+            return Err(format!("the current version is deactivated or hidden; run `{undo} {}`, or `glimpse catalog rollback \"{}\"`", id(current), entry.name).into());
         }
         if let Some(problem) = wrong_format.or(unreadable) {
             return Err(format!("the current version {}: {problem}", id(current)).into());

@@ -81,6 +81,7 @@ async fn catalog_dry_run_predicts_sync_without_changes() {
     let before = fixture.all_images().await;
     let planned = fixture.sync(&["--prune", "--dry-run"], 0, "delete").await;
     assert_eq!(fixture.all_images().await, before);
+    assert!(planned.stderr.contains("nothing was changed"));
     assert_eq!(
         fixture.sync(&["--prune"], 0, "hide").await.stdout,
         planned.stdout
@@ -205,7 +206,9 @@ async fn catalog_never_reimports_rolled_back_build() {
     fixture.publish(2).await;
     let bad = fixture.publish(3).await;
     fixture.run_and_kill(&["rollback", NAME], 1).await;
-    fixture.run(&["rollback", NAME], 0, "hide").await;
+    fixture
+        .run(&["rollback", NAME], 0, "still usable by its ID")
+        .await;
     fixture.assert_current(2).await;
     fixture.node.client().remove(id(&bad)).await.expect(204);
     fixture.sync(&[], 0, "rolled back").await;
