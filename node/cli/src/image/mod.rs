@@ -200,7 +200,13 @@ pub fn run(command: &ImageCommand) -> CommandResult {
             let restore = async |image: &str| -> Result<(), CommandError> {
                 let id: ImageId = image.parse().map_err(|_| "not a valid image ID")?;
                 let path = format!("/v2/images/{id}/actions/restore");
-                client.change(Method::POST, &path, None).await?;
+let response = client.call(Method::POST, &path, |request| request).await?;
+let hint = if response.status == reqwest::StatusCode::NOT_FOUND {
+    " (if it is no longer retained, use `glimpse restore FILE --image ID --data FILE`)"
+} else {
+    ""
+};
+response.json().map_err(|cause| cause + hint)?;
                 Ok(())
             };
             run_and_report_each(images, "restored", output, restore).await
