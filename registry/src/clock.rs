@@ -153,7 +153,9 @@ impl TrustedClock {
         let is_skewed = own.abs_diff(now) > MAX_SKEW;
         let since = state.skewed_since.unwrap_or(monotonic);
         state.skewed_since = is_skewed.then_some(since);
-        let has_lasted = monotonic.saturating_sub(since) >= JUMP_DELAY && !self.is_database;
+        // A step back cannot move the time of other nodes on the same database.
+        let may_follow = !self.is_database || own < now;
+        let has_lasted = monotonic.saturating_sub(since) >= JUMP_DELAY && may_follow;
         let target = match majority {
             Some(time) => time,
             None if members == 1 && (!is_skewed || has_lasted) => own,

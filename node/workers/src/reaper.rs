@@ -192,10 +192,7 @@ impl Reaper {
         let me = self.own_id_if_leader();
         let view = self.services.registry.read().await?;
         let now = view.time();
-        // A row does not say which kind of lease it has, so assume the longer one.
         let limits = &self.services.config.limits;
-        let longest = limits.upload_lease.max(limits.resumable_max_age);
-        let clock = self.services.registry.expiry_clock(longest);
         let mut overdue = false;
         let mut dead = Vec::new();
         let mut after = None;
@@ -220,6 +217,22 @@ impl Reaper {
                 let live = self.services.data.is_live(upload.id);
                 let parts = self.services.staging.parts.holds(row.image_id, upload.id);
                 let of_this_node = me == Some(upload.node);
+                // Starting an upload updates the image. So may a client while a resumable upload is paused.
+                let began = image.as_ref().map(|image| {
+                    if parts.is_some() {
+                        image.created_at
+                    } else {
+                        image.updated_at
+                    }
+                });
+                let span = began.map_or(Duration::ZERO, |began| upload.lease_until.since(began));
+                let lease = decide::longest_possible_lease(
+                    span,
+                    limits.upload_lease,
+                    limits.resumable_max_age,
+                );
+                let clock = self.services.registry.expiry_clock(lease);
+
                 let state = decide::classify_upload_liveness(&UploadFacts {
                     from_this_node: of_this_node,
                     from_this_process: upload.incarnation == self.services.registry.incarnation(),

@@ -113,3 +113,14 @@ fn restarts_do_not_confirm_a_jump() {
         assert_eq!(clock.expiry_time(WEEK), timestamp(day(400)));
     }
 }
+
+#[test]
+fn database_node_that_booted_ahead_follows_the_correction() {
+    let (machine, clock) = boot(day(430), true);
+    clock.compare(&[], 1);
+    *machine.booted_at.lock() = day(400);
+    assert!(!clock.compare(&[], 1));
+    machine.uptime.advance(day(1));
+    clock.compare(&[], 1);
+    assert_eq!(clock.wall(), day(401));
+}

@@ -60,6 +60,16 @@ pub(crate) fn classify_upload_liveness(facts: &UploadFacts) -> UploadState {
     })
 }
 
+/// Returns how long an upload's lease can be, which its row does not say. `span` is the time from the upload's start to
+/// the end of its lease. A jump of the clock before the start thus does not prolong the lease.
+pub(super) fn longest_possible_lease(
+    span: Duration,
+    ordinary: Duration,
+    resumable: Duration,
+) -> Duration {
+    span.min(resumable).max(ordinary)
+}
+
 /// The classification of a stored object according to the registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectClass {
@@ -121,6 +131,17 @@ pub(crate) fn exceeds_orphan_limit(orphans: u64, objects: u64, config: &ReaperCo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lease_of_a_recent_upload_is_short() {
+        for (span, expected) in [(0, 5), (7, 7), (9000, 1440)] {
+            let [span, ordinary, resumable] = [span, 5, 1440].map(Duration::from_secs);
+            assert_eq!(
+                longest_possible_lease(span, ordinary, resumable).as_secs(),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn abandoned_uploads_are_classified_dead() {
