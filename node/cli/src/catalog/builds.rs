@@ -78,8 +78,8 @@ impl KnownBuild {
         }
     }
 
-    /// Returns `Less` if this build is the older one, or `None` if it lacks the date that would tell. The first of these
-    /// that differs decides: the version in the address, the time of the signature, the date of the file.
+    /// Returns `Less` if this build is the older one, or `None` if it lacks the date that would tell. The first of
+    /// these that differs decides: the version in the address, the time of the signature, the date of the file.
     pub(super) fn compare(&self, other: &Self, url_pattern: &str) -> Option<Ordering> {
         let order = compare_known(self.version(url_pattern), other.version(url_pattern))
             .then(compare_known(self.signed_at, other.signed_at));

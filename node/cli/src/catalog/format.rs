@@ -17,7 +17,8 @@ use crate::{
 
 /// The number of bytes that identify a format.
 pub(super) const HEAD_BYTES: usize = 512;
-pub(super) const CONVERSION_SETTINGS: &str = "\"image_conversion\" in the server's import.plugins, with import.conversion.output_format = \"raw\"";
+pub(super) const CONVERSION_SETTINGS: &str = "\"image_conversion\" in the server's import.plugins, with \
+    import.conversion.output_format = \"raw\"";
 /// The formats that always begin with a header. A fixed VHD has only a footer.
 const FORMATS_WITH_HEADER: [&str; 4] = ["qcow2", "vdi", "vhdx", "vmdk"];
 

@@ -135,8 +135,12 @@ impl History {
 
         if is_new && is_unavailable(response.status) {
             if self.is_required {
-                return Err(format!("cannot access its history ({}); this login must be allowed to read and write metadata \
-                     definitions", response.status).into());
+                return Err(format!(
+                    "cannot access its history ({}); this login must be allowed to read and \
+                     write metadata definitions",
+                    response.status
+                )
+                .into());
             }
             print_message(&format!(
                 "warning: this login cannot write metadata definitions, so {name} has no history: a deleted build can \

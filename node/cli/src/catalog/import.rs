@@ -163,7 +163,11 @@ impl<'a> Import<'a> {
         if self.format != "raw" || !error.to_string().contains(" qcow2") {
             return error;
         }
-        format!("{error}; set disk_format = \"qcow2\". The image still becomes raw if there is {CONVERSION_SETTINGS}").into()
+        format!(
+            "{error}; set disk_format = \"qcow2\". The image still becomes raw if there is \
+             {CONVERSION_SETTINGS}"
+        )
+        .into()
     }
 }
 

@@ -108,7 +108,7 @@ impl CatalogRun<'_> {
         self.finish_rotation(versions).await
     }
 
-    /// Describes a public image, other than `next`, that the entry does not manage and users could confuse with its own.
+    /// Describes a public image, other than `next`, that the entry does not manage and users could take for its own.
     pub(super) async fn find_conflict(
         &self,
         entry: &Entry,

@@ -160,7 +160,13 @@ impl CatalogRun<'_> {
             } else {
                 "glimpse image reactivate"
             };
-            return Err(format!("the current version is deactivated or hidden; run `{undo} {}`, or `glimpse catalog rollback \"{}\"`", id(current), entry.name).into());
+            return Err(format!(
+                "the current version is deactivated or hidden; run `{undo} {}`, or \
+                 `glimpse catalog rollback \"{}\"`",
+                id(current),
+                entry.name
+            )
+            .into());
         }
         if let Some(problem) = wrong_format.or(unreadable) {
             return Err(format!("the current version {}: {problem}", id(current)).into());

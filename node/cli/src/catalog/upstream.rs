@@ -128,8 +128,12 @@ async fn read_checksum_file(
     let listed = find_newest_file(&text, &mirror::decode_path(image.path()))?;
     // Otherwise a mirror could offer any other image that the same key has signed.
     if signed_at.is_some() && !listed.is_exact {
-        return Err(format!("the signed checksum file does not list exactly {}; put the name that it lists into url, with * for \
-             the version", listed.name).into());
+        return Err(format!(
+            "the signed checksum file does not list exactly {}; put the name that it lists \
+             into url, with * for the version",
+            listed.name
+        )
+        .into());
     }
     Ok((listed, signed_at))
 }
