@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// soon as it leaves the load balancer.
 const MIN_CPU_PERCENT: u64 = 20;
 /// The number of updates in a row that must find a poor link. When all links fill up, one is noticed first.
-const POOR_LINK_UPDATES: u32 = 6;
+const POOR_LINK_UPDATES: u32 = 10;
 /// The pause after an attempt to hand over the leadership, during which writes have to wait.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
 
