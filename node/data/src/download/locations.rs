@@ -9,10 +9,14 @@ use glimpse_cache::Keep;
 use glimpse_registry::image::{Image, ImageId, Location, Version};
 use glimpse_store::Store;
 
-use crate::stores::{
-    Health,
-    named::{NamedStore, Stores},
-    read_limiter::{self, ReadLimiter, Reader},
+use crate::{
+    plane::DataPlane,
+    stores::{
+        Health,
+        named::{NamedStore, Stores},
+        read_limiter::{self, ReadLimiter, Reader},
+    },
+    worker_state::SuspectCopy,
 };
 
 /// One location of an image, with the store that serves it.
@@ -32,6 +36,20 @@ pub struct ReadLocation {
     trusted: bool,
     /// The peer that is asked first. `None` if this node first tries to read the object itself.
     pub(super) peer: Option<String>,
+}
+
+impl ReadLocation {
+    /// Reports a missing or corrupt copy to the store auditor, whose regular scan might not reach that copy for weeks.
+    pub(crate) fn report_as_suspect(&self, image: ImageId, plane: &DataPlane) {
+        let copy = SuspectCopy {
+            image,
+            store: self.name.clone(),
+            holder: None,
+        };
+        let max_queued = plane.config.workers.store_auditor.max_findings;
+        let workers = &plane.data.worker_state;
+        workers.report_suspect_copy(copy, max_queued);
+    }
 }
 
 /// The locations of one image, in the order they are tried.

@@ -39,7 +39,6 @@ use crate::{
     peers::{chunks, hedge::HedgeTimer},
     plane::DataPlane,
     stores::read_limiter::{ReadPriority, Reader},
-    worker_state::SuspectCopy,
 };
 
 /// The source from which the cache fills one chunk of an image.
@@ -346,7 +345,7 @@ impl ChunkSource {
         if matches!(read, Err(StoreError::NotFound | StoreError::Damaged(_)))
             || read.as_ref().is_err_and(StoreError::is_failed_disk_read)
         {
-            self.report_suspect_copy(location);
+            location.report_as_suspect(self.locations.image, &self.plane);
         }
 
         let bytes = read.inspect_err(|error| {
@@ -439,24 +438,12 @@ impl ChunkSource {
         let Some(location) = self.last_read_location() else {
             return;
         };
-        self.report_suspect_copy(location);
+        location.report_as_suspect(self.locations.image, &self.plane);
         if let Some((outages, request)) = self.outage_table_for(location) {
             let error =
                 StoreError::Damaged("the object does not match the image's data".to_owned());
             outages.record(&request, Some(&error));
         }
-    }
-
-    /// Reports a missing or corrupt copy to the store auditor, whose regular scan might not reach that copy for weeks.
-    fn report_suspect_copy(&self, location: &ReadLocation) {
-        let copy = SuspectCopy {
-            image: self.locations.image,
-            store: location.name.clone(),
-            holder: None,
-        };
-        let max_queued = self.plane.config.workers.store_auditor.max_findings;
-        let workers = &self.plane.data.worker_state;
-        workers.report_suspect_copy(copy, max_queued);
     }
 
     fn passes_log_throttle(&self, what: &'static str) -> bool {

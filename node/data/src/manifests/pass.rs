@@ -168,6 +168,9 @@ impl ManifestPass {
                 failure,
                 "cannot compute the manifest from this location"
             );
+            if reference.is_some() {
+                location.report_as_suspect(image.id, plane);
+            }
         }
 
         Err(match (differs, unavailable) {

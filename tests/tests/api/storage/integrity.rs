@@ -414,6 +414,10 @@ async fn manifest_is_not_built_from_corrupt_data() {
             client.range(&id, "bytes=0-0").await.expect(503);
         }
         assert_eq!(client.show(&id).await.expect(200).field("status"), "active");
+        node.wait_for_worker("store-auditor", |status| {
+            status["report"]["details"]["findings"][0]["image"] == id
+        })
+        .await;
     }
 }
 
