@@ -11,6 +11,8 @@ HIDDEN_FLAGS = [("metadefs load", "--prefer_new", "--merge")]
 def parse_help(text):
     """Returns the flags with their aliases and values, and the names of the subcommands."""
     facts, subcommands, section, flag, takes_value = set(), [], "", "", None
+    # clap wraps a long list of values.
+    text = re.sub(r"\[possible values: [^\]]*", lambda listed: " ".join(listed[0].split()), text)
     for line in text.splitlines():
         if re.match(r"\S.*:$", line):
             section, flag = line, ""
