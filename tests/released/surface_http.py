@@ -145,9 +145,12 @@ def admin_facts(node, request):
 
 def start_stopped_fixture(sandbox):
     sandbox.release.unpack("stopped")
-    # `doctor` has a finding until the first audit, which would be due once the fixture is 30 days old.
+    # Otherwise the first audit would be due once the fixture is 30 days old.
     no_audit = {"WORKERS__STORE_AUDITOR__INTERVAL": "36500d"}
-    return Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none", **no_audit).start()
+    node = Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none", **no_audit).start()
+    # This gives `doctor audit` a finding.
+    node.admin("/workers/store-auditor/pause", "POST")
+    return node
 
 
 def collect_admin_routes(sandbox, inventory):
