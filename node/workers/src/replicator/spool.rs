@@ -97,7 +97,12 @@ impl JobExecution {
         let id = self.image.id;
         if let Some((spool, copies)) = storage.locate_in_spool(id).await? {
             for copy in copies {
-                match self.is_copy_healthy(&copy, Arc::clone(&spool)).await? {
+                let mut is_healthy = self.is_copy_healthy(&copy, Arc::clone(&spool)).await?;
+                if is_healthy == Some(false) {
+                    // One wrong read must not remove the file, because writing it again can fail.
+                    is_healthy = self.is_copy_healthy(&copy, Arc::clone(&spool)).await?;
+                }
+                match is_healthy {
                     Some(true) => {
                         storage.mark_spooled(id);
                         return Ok(());
