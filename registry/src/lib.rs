@@ -57,9 +57,9 @@ mod registry;
 mod repair;
 mod replicated;
 mod rescue;
-mod rewind;
 #[doc(hidden)]
 pub mod restoring;
+mod rewind;
 #[doc(hidden)]
 pub mod shares;
 pub mod snapshot;
