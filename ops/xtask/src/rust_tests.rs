@@ -205,7 +205,7 @@ pub(crate) fn run_damage_stage(workspace: &Workspace, budget: Budget) -> Result<
     let mut rounds = black_box_command(workspace);
     rounds
         .args(["--test", "damage", "--", "--nocapture"])
-        .env("GLIMPSE_DAMAGE_ROUNDS", budget.select(("300", "10000")));
+        .env("GLIMPSE_DAMAGE_ROUNDS", budget.select(("324", "10000")));
     command::run_tests(&mut rounds, 1, &[])?;
     Ok(Outcome::Passed)
 }
