@@ -19,9 +19,10 @@ use serde_json::Value;
 use self::token::{Refusal, TokenSource};
 use crate::{
     arguments::{ConfigFile, OutputFormat},
-    edge::status::is_edge_status,
     output::{CommandError, Output},
     packaged::{EDGE_FILE, NODE_FILE, admin_is_listening, find_usable_config},
+    reports,
+    status::StatusOutline,
 };
 
 /// The timeout for each step of an admin request: connecting, writing and, by default, reading.
@@ -101,7 +102,9 @@ impl AdminOptions {
 fn edge_is_running(config: &Config) -> bool {
     let response =
         AdminListener::from_config(config).call_node_or_edge("GET /status", ADMIN_TIMEOUT);
-    response.is_ok_and(|(_, status)| is_edge_status(&status))
+    response.is_ok_and(|(_, status)| {
+        reports::parse::<StatusOutline>(&status).is_ok_and(|status| status.is_edge())
+    })
 }
 
 /// The admin listener of a node or an edge.
@@ -152,11 +155,12 @@ impl AdminListener {
             .map_err(|cause| no_response_message(&name, &cause))?;
         match send_admin_request(stream, "GET /status", "", ADMIN_TIMEOUT)
             .and_then(parse_json_response_body)
+            .map(|(code, status)| (code, reports::parse::<StatusOutline>(&status)))
         {
-            Ok((200, status)) if status["not_ready"].is_array() => Ok(Self {
+            Ok((200, Ok(status))) => Ok(Self {
                 address: Some(address),
                 name,
-                is_edge: is_edge_status(&status),
+                is_edge: status.is_edge(),
                 registry_timeout: ASSUMED_REGISTRY_TIMEOUT,
                 token: TokenSource::default(),
             }),

@@ -27,6 +27,7 @@ pub mod policy;
 pub mod progress;
 pub mod reload;
 pub mod replicate;
+mod reports;
 pub mod status;
 pub mod task;
 #[doc(hidden)]

@@ -2,14 +2,29 @@
 
 mod node;
 
+use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     edge::status as edge_status,
-    output::{CommandError, CommandResult, Output, print_json},
+    output::{CommandError, CommandResult, Output, print, print_json},
     progress::WaitNotice,
+    reports::{self, edge::EdgeStatus},
 };
+
+/// The fields by which a command recognizes the status of a node or an edge of any version.
+#[derive(Deserialize)]
+pub(crate) struct StatusOutline {
+    not_ready: Vec<String>,
+    edge: Option<IgnoredAny>,
+}
+
+impl StatusOutline {
+    pub(crate) fn is_edge(&self) -> bool {
+        self.edge.is_some()
+    }
+}
 
 /// Runs `glimpse status`.
 pub fn run(options: &AdminOptions) -> CommandResult {
@@ -20,9 +35,9 @@ pub fn run(options: &AdminOptions) -> CommandResult {
 /// Runs `glimpse edge status`.
 pub fn run_for_edge(options: &AdminOptions) -> CommandResult {
     let status = options.edge_listener().and_then(|admin| {
-        let status = fetch_status(&admin)?;
-        if edge_status::is_edge_status(&status) {
-            Ok(status)
+        let (outline, json) = fetch_status(&admin)?;
+        if outline.is_edge() {
+            Ok((outline, json))
         } else {
             Err(format!("the node at {admin} is not an edge; use `glimpse status`").into())
         }
@@ -31,8 +46,11 @@ pub fn run_for_edge(options: &AdminOptions) -> CommandResult {
 }
 
 /// Prints a status. The exit code is 1 if the node is not ready.
-fn print_status(status: Result<Value, CommandError>, output: Output) -> CommandResult {
-    let status = match status {
+fn print_status(
+    status: Result<(StatusOutline, Value), CommandError>,
+    output: Output,
+) -> CommandResult {
+    let (outline, json) = match status {
         Ok(status) => status,
         Err(error) if output == Output::Json => {
             let report = json!({"ready": false, "error": error.to_string()});
@@ -40,27 +58,45 @@ fn print_status(status: Result<Value, CommandError>, output: Output) -> CommandR
         }
         Err(error) => return Err(error),
     };
-    let text = || {
-        if edge_status::is_edge_status(&status) {
-            edge_status::format_edge_status(&status)
-        } else {
-            node::format_node_status(&status)
+
+    let ready = outline.not_ready.is_empty();
+    let code = u8::from(!ready);
+    let text = match output {
+        Output::Json => return Ok(print_json(&with_derived_fields(json, ready), code)),
+        Output::Table if outline.is_edge() => {
+            edge_status::format_edge_status(&reports::parse(&json)?)
         }
+        Output::Table => node::format_node_status(&with_derived_fields(json, ready)),
     };
-    Ok(output.print(&status, u8::from(status["ready"] != true), text))
+    Ok(print(&text, code))
 }
 
-/// Fetches the node's status and adds a `ready` field to it.
-fn fetch_status(admin: &AdminListener) -> Result<Value, CommandError> {
-    let _notice = WaitNotice::start(format!("the status from {admin}"));
-    let mut status = match admin.call_node_or_edge("GET /status", ADMIN_TIMEOUT)? {
-        (200, status) => status,
-        (other, _) => return Err(format!("{admin} returned status {other}").into()),
-    };
-    let ready = status["not_ready"].as_array().is_some_and(Vec::is_empty);
-    if let Some(fields) = status.as_object_mut() {
-        fields.insert("ready".to_owned(), ready.into());
+/// Adds `ready` to a status, and `edge.hit_ratio` to that of an edge. All other fields pass through.
+fn with_derived_fields(mut json: Value, ready: bool) -> Value {
+    if let Ok(status) = reports::parse::<EdgeStatus>(&json) {
+        let ratio = edge_status::hit_ratio(&status.edge);
+        merge(&mut json, json!({"edge": {"hit_ratio": ratio}}));
     }
-    edge_status::add_hit_ratio(&mut status);
-    Ok(status)
+    merge(&mut json, json!({ "ready": ready }));
+    json
+}
+
+/// Adds the fields of `additions` to `target`, at any depth.
+fn merge(target: &mut Value, additions: Value) {
+    match (target, additions) {
+        (Value::Object(fields), Value::Object(additions)) => {
+            for (key, value) in additions {
+                merge(fields.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (target, value) => *target = value,
+    }
+}
+
+fn fetch_status(admin: &AdminListener) -> Result<(StatusOutline, Value), CommandError> {
+    let _notice = WaitNotice::start(format!("the status from {admin}"));
+    match admin.call_node_or_edge("GET /status", ADMIN_TIMEOUT)? {
+        (200, json) => Ok((reports::parse(&json)?, json)),
+        (other, _) => Err(format!("{admin} returned status {other}").into()),
+    }
 }

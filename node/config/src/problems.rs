@@ -2,10 +2,10 @@
 
 use std::{fmt, fs::File, path::Path};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// An error or warning about one configuration key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The key in dotted form, or the name of the environment variable.
     pub key: String,

@@ -11,13 +11,19 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use glimpse_host::build;
 use glimpse_http::admin::{blocking, error_response, metrics_response};
 use http::{StatusCode, header::CONTENT_TYPE};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Edge, audit, data::boots, doctor, reload};
+use crate::{
+    Edge,
+    data::boots,
+    doctor, reload,
+    reports::{BootSets, EdgeStatus},
+    status,
+};
 
 /// The error for every other path, such as a node's `/workers` or `/snapshot`. Commands print it.
 const NO_SUCH_ROUTE: &str = "this is an edge, which has no registry and no workers; \
@@ -110,12 +116,12 @@ async fn learn_boot_sets(State(admin): State<Arc<Admin>>) -> Response {
 
 /// Builds a JSON response on a blocking thread, because looking up what is cached is too slow for the threads that
 /// serve requests.
-async fn build_json_off_thread(
+async fn build_json_off_thread<T: Serialize>(
     admin: Arc<Admin>,
-    describe: impl FnOnce(&Admin) -> Value + Send + 'static,
+    describe: impl FnOnce(&Admin) -> T + Send + 'static,
 ) -> Response {
     let headers = [(CONTENT_TYPE, "application/json")];
-    blocking(move || (headers, describe(&admin).to_string()).into_response()).await
+    blocking(move || (headers, json!(describe(&admin)).to_string()).into_response()).await
 }
 
 impl Admin {
@@ -125,59 +131,13 @@ impl Admin {
             .then_some("the edge is stopping")
     }
 
-    fn boot_sets(&self) -> Value {
-        let (sets, _): (Vec<_>, Vec<_>) = boots::list_boot_sets(&self.edge).into_iter().unzip();
-        json!({ "boot_sets": sets })
+    fn boot_sets(&self) -> BootSets {
+        BootSets {
+            boot_sets: boots::list_boot_sets(&self.edge),
+        }
     }
 
-    fn status(&self) -> Value {
-        let metrics = &self.edge.metrics;
-        let upstream = &self.edge.upstream;
-        let addresses = upstream
-            .endpoints
-            .iter()
-            .map(|endpoint| json!({"url": endpoint.url, "up": endpoint.is_up(), "cause": endpoint.down_reason()}));
-        let peers = self.edge.site.iter().flat_map(|site| site.other_peers());
-        let peers = peers.map(|(peer, up)| json!({"url": peer.endpoint.url, "up": up, "cause": peer.endpoint.down_reason()}));
-
-        let images = self.edge.images.all();
-        let sets = boots::list_boot_sets(&self.edge);
-        // The image table and the local `images` list each hold one reference. A third one means that the image is in
-        // use.
-        let transfers = images.iter().filter(|image| Arc::strong_count(image) > 2).map(|image| {
-            let held = self.edge.count_cached_chunks(image, 0..image.chunk_count()) as u64 * u64::from(glimpse_cache::CHUNK_SIZE);
-            json!({"image": image.id.to_string(), "held_bytes": held.min(image.size()), "size": image.size()})
-        });
-
-        json!({
-            "name": self.edge.config.node.name,
-            "version": build::VERSION,
-            "commit": build::commit(),
-            "feature_level": glimpse_registry::cluster::FEATURES,
-            "pid": std::process::id(),
-            "not_ready": self.not_ready_reason().as_slice(),
-            "edge": {
-                "upstream": addresses.collect::<Vec<_>>(),
-                "offline_seconds": upstream.reachability().offline_since.map(|since| since.elapsed().as_secs()),
-                "link": upstream.link.status(),
-                "site": {
-                    "peers": peers.collect::<Vec<_>>(),
-                    "received_bytes": metrics.edge_from_site.get(),
-                    "sent_bytes": metrics.edge_to_site.get(),
-                },
-                "served_bytes": metrics.edge_served.get(),
-                "hit_bytes": metrics.edge_hit.get(),
-                "saved_bytes": metrics.edge_served.get().saturating_sub(metrics.edge_link.get()),
-                "images": images.len(),
-                "rights": self.edge.authorizations.count(),
-                "boot_sets": sets.len(),
-                "boot_sets_held": sets.iter().filter(|(_, is_held)| *is_held).count(),
-                "transfers": transfers.collect::<Vec<_>>(),
-                "cache_audit": audit::cache_audit_status(&self.edge),
-                "nova": self.edge.nova.as_ref().map(|nova| nova.status()),
-                "corrupt_chunks": self.edge.cache.stats().corrupt_slots,
-            },
-            "warnings": reload::config_and_policy_warnings(&self.edge),
-        })
+    fn status(&self) -> EdgeStatus {
+        status::collect(&self.edge, self.not_ready_reason())
     }
 }

@@ -7,13 +7,12 @@ use glimpse_host::{
     cache_audit::{Audited, MIN_BATCH_INTERVAL},
     timestamp,
 };
-use serde_json::{Value, json};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
 };
 
-use crate::{Edge, clock};
+use crate::{Edge, clock, reports::AuditStatus};
 
 /// Audits the cache for as long as the edge runs. Like a node's worker, it stays within `cache.audit_rate` and pauses
 /// longer while clients keep the edge busy.
@@ -44,18 +43,15 @@ pub(crate) async fn audit_cache_loop(edge: Arc<Edge>) {
     }
 }
 
-/// Describes the audit for `/status`. Returns null if auditing is disabled.
-pub(crate) fn cache_audit_status(edge: &Edge) -> Value {
-    let Some(audit) = &edge.audit else {
-        return Value::Null;
-    };
-    let progress = audit.lock().progress();
-    json!({
-        "passes": progress.passes,
-        "last_pass": progress.last_pass.map(timestamp::text),
-        "next_slot": progress.next_slot,
-        "slots": edge.cache.places(),
-        "verified_chunks": edge.cache.stats().audits,
-        "too_slow": progress.is_too_slow,
+/// Describes the audit for `/status`. Returns `None` if auditing is disabled.
+pub(crate) fn cache_audit_status(edge: &Edge) -> Option<AuditStatus> {
+    let progress = edge.audit.as_ref()?.lock().progress();
+    Some(AuditStatus {
+        passes: progress.passes,
+        last_pass: progress.last_pass.map(timestamp::text),
+        next_slot: progress.next_slot,
+        slots: edge.cache.places(),
+        verified_chunks: edge.cache.stats().audits,
+        too_slow: progress.is_too_slow,
     })
 }

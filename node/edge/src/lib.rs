@@ -7,7 +7,7 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
-//! | `doctor` | The checks of `glimpse doctor`. |
+//! | `doctor`, `status` | The checks of `glimpse doctor`, and the report of `glimpse status`. |
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
@@ -20,6 +20,7 @@
 //! | `grants`, `documents` | Cached authorizations, version lists and schemas of the upstream. |
 //! | `upstream` | The upstream's addresses, their health, and the link to them. |
 //! | `caller` | Client identities. |
+//! | `reports` | The types of the admin reports, which the commands share. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
@@ -49,9 +50,12 @@ mod persistence;
 mod prefetch;
 mod proxy;
 mod reload;
+#[path = "../../reports/edge.rs"]
+mod reports;
 mod run;
 mod service;
 mod state_file;
+mod status;
 mod temp_urls;
 mod upstream;
 

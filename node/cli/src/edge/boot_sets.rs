@@ -7,9 +7,12 @@ use serde_json::Value;
 use super::prefetch::{Prefetch, PrefetchScope};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
-    json::{items, text, u64_or_zero},
     output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
+    reports::{
+        self,
+        edge::{BootSetStatus, BootSets},
+    },
 };
 
 /// The subcommands of `glimpse edge bootset`.
@@ -47,15 +50,22 @@ pub fn run(command: &BootSetCommand) -> CommandResult {
         send_edge_admin_request(&admin, "POST /boot-sets/learn")?;
     }
     let response = send_edge_admin_request(&admin, "GET /boot-sets")?;
-    let mut sets: Vec<&Value> = items(&response["boot_sets"]).collect();
-    if let Some(image) = image {
-        sets.retain(|set| set["image"] == image.to_string());
-        if sets.is_empty() {
-            return Err(format!("this edge has no boot set for image {image}").into());
+
+    let mut sets = Vec::new();
+    let mut json = Vec::new();
+    for value in reports::parse::<BootSets<Value>>(&response)?.boot_sets {
+        let set: BootSetStatus = reports::parse(&value)?;
+        if image.is_none_or(|image| set.image == image.to_string()) {
+            sets.push(set);
+            json.push(value);
         }
     }
+    if let Some(image) = image.filter(|_| sets.is_empty()) {
+        return Err(format!("this edge has no boot set for image {image}").into());
+    }
+
     let table = || format_boot_sets(&sets, image.is_some());
-    Ok(common.output().print(&sets, 0, table))
+    Ok(common.output().print(&json, 0, table))
 }
 
 fn send_edge_admin_request(admin: &AdminListener, request: &str) -> Result<Value, CommandError> {
@@ -67,19 +77,19 @@ fn send_edge_admin_request(admin: &AdminListener, request: &str) -> Result<Value
     }
 }
 
-fn format_boot_sets(sets: &[&Value], with_chunks: bool) -> String {
+fn format_boot_sets(sets: &[BootSetStatus], with_chunks: bool) -> String {
     let rows = sets.iter().map(|set| {
         vec![
-            text(&set["image"]).to_owned(),
-            u64_or_zero(&set["boots"]).to_string(),
-            items(&set["chunks"]).count().to_string(),
-            set["held"].to_string(),
-            set["pinned"].to_string(),
+            set.image.clone(),
+            set.boots.to_string(),
+            set.chunks.len().to_string(),
+            set.held.to_string(),
+            set.pinned.to_string(),
         ]
     });
     let mut table = columns_with_header("IMAGE BOOTS CHUNKS CACHED PINNED", rows);
     if let Some(set) = sets.first().filter(|_| with_chunks) {
-        let chunks = items(&set["chunks"]).map(|index| u64_or_zero(index).to_string());
+        let chunks = set.chunks.iter().map(u32::to_string);
         table.push_str(&format!("\n{}\n", Vec::from_iter(chunks).join(" ")));
     }
     table

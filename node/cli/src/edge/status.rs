@@ -3,125 +3,91 @@
 use std::time::Duration;
 
 use indicatif::{BinaryBytes, HumanDuration};
-use serde_json::Value;
 
 use crate::{
-    json::{items, text, u64_or_zero},
     output::{append_cause, format_columns},
+    reports::edge::{AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth},
 };
 
-pub(crate) fn is_edge_status(status: &Value) -> bool {
-    status["edge"].is_object()
+/// Returns the fraction of served bytes that were already cached, or `None` if nothing has been served.
+pub(crate) fn hit_ratio(edge: &EdgeDetails) -> Option<f64> {
+    (edge.served_bytes > 0).then(|| edge.hit_bytes as f64 / edge.served_bytes as f64)
 }
 
-/// Adds `hit_ratio` to an edge's status: the fraction of served bytes that were already cached, or null if nothing has
-/// been served.
-pub(crate) fn add_hit_ratio(status: &mut Value) {
-    if let Some(edge) = status.get_mut("edge").filter(|edge| edge.is_object()) {
-        let hit = u64_or_zero(&edge["hit_bytes"]);
-        let served = u64_or_zero(&edge["served_bytes"]);
-        edge["hit_ratio"] = (served > 0).then(|| hit as f64 / served as f64).into();
-    }
-}
-
-pub(crate) fn format_edge_status(status: &Value) -> String {
-    let edge = &status["edge"];
-    let link = &edge["link"];
-    let site = &edge["site"];
+pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
+    let edge = &status.edge;
     let mut rows = Vec::new();
     let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
 
-    row("name", text(&status["name"]).to_owned());
-    row("version", text(&status["version"]).to_owned());
-    // Release a56125f0 and earlier report neither.
-    if let Some(commit) = status["commit"].as_str() {
-        row("commit", commit.to_owned());
+    row("name", status.name.clone());
+    row("version", status.version.clone());
+    if let Some(commit) = &status.commit {
+        row("commit", commit.clone());
     }
-    if let Some(level) = status["feature_level"].as_u64() {
+    if let Some(level) = status.feature_level {
         row("feature level", level.to_string());
     }
-    row("ready", status["ready"].to_string());
-    for cause in items(&status["not_ready"]) {
-        row("not ready", text(cause).to_owned());
+    row("ready", status.not_ready.is_empty().to_string());
+    for cause in &status.not_ready {
+        row("not ready", cause.clone());
     }
 
-    for upstream in items(&edge["upstream"]) {
+    for upstream in &edge.upstream {
         row("upstream", format_server_health(upstream));
     }
-    row("offline", format_offline_time(&edge["offline_seconds"]));
-    let limit = match u64_or_zero(&link["rate"]) {
-        0 => "no rate limit".to_owned(),
-        rate => format!("at most {}/s", BinaryBytes(rate)),
-    };
-    let [now, max, waiting] =
-        ["in_flight", "parallel", "waiting"].map(|key| u64_or_zero(&link[key]));
-    let received = human_readable_byte_size(&link["bytes"]);
-    row(
-        "link",
-        format!("{received} received, {limit}; {now} of {max} chunks in flight, {waiting} waiting"),
-    );
+    row("offline", format_offline_time(edge.offline_seconds));
+    row("link", format_link(&edge.link));
 
-    for peer in items(&site["peers"]) {
+    for peer in &edge.site.peers {
         row("peer", format_server_health(peer));
     }
-    if items(&site["peers"]).next().is_some() {
-        let received = human_readable_byte_size(&site["received_bytes"]);
-        let sent = human_readable_byte_size(&site["sent_bytes"]);
+    if !edge.site.peers.is_empty() {
+        let received = BinaryBytes(edge.site.received_bytes);
+        let sent = BinaryBytes(edge.site.sent_bytes);
         row("site", format!("{received} received, {sent} sent"));
     }
 
-    let mut served = human_readable_byte_size(&edge["served_bytes"]).to_string();
-    if edge["nova"].is_object() {
+    let mut served = BinaryBytes(edge.served_bytes).to_string();
+    if edge.nova.is_some() {
         // Guests read Nova's files without going through the edge.
         served += ", not counting reads of Nova's image cache";
     }
     row("served", served);
-    let percent = |ratio: f64| format!("{:.1} % of bytes", ratio * 100.0);
-    let hit_ratio = edge["hit_ratio"].as_f64();
-    row("hit ratio", hit_ratio.map_or("-".to_owned(), percent));
-    row(
-        "saved",
-        human_readable_byte_size(&edge["saved_bytes"]).to_string(),
-    );
+    let percent = hit_ratio(edge).map(|ratio| format!("{:.1} % of bytes", ratio * 100.0));
+    row("hit ratio", percent.unwrap_or("-".to_owned()));
+    row("saved", BinaryBytes(edge.saved_bytes).to_string());
 
-    row("images", u64_or_zero(&edge["images"]).to_string());
-    row("authorizations", u64_or_zero(&edge["rights"]).to_string());
-    let held = u64_or_zero(&edge["boot_sets_held"]);
-    let known = u64_or_zero(&edge["boot_sets"]);
-    row("boot sets", format!("{held} of {known} cached"));
-    row("cache audit", format_audit_progress(&edge["cache_audit"]));
+    row("images", edge.images.to_string());
+    row("authorizations", edge.rights.to_string());
     row(
-        "corrupt chunks",
-        format!("{} dropped", u64_or_zero(&edge["corrupt_chunks"])),
+        "boot sets",
+        format!("{} of {} cached", edge.boot_sets_held, edge.boot_sets),
     );
+    let audit = edge.cache_audit.as_ref().map(format_audit_progress);
+    row("cache audit", audit.unwrap_or("off".to_owned()));
+    let corrupt = edge.corrupt_chunks.map(|count| format!("{count} dropped"));
+    row("corrupt chunks", corrupt.unwrap_or("unknown".to_owned()));
 
-    for transfer in items(&edge["transfers"]) {
-        let held = human_readable_byte_size(&transfer["held_bytes"]);
-        let size = human_readable_byte_size(&transfer["size"]);
-        let image = text(&transfer["image"]);
-        row("transfer", format!("{image}: {held} of {size}"));
+    for transfer in &edge.transfers {
+        let held = BinaryBytes(transfer.held_bytes);
+        let size = BinaryBytes(transfer.size);
+        row("transfer", format!("{}: {held} of {size}", transfer.image));
     }
-    for (name, value) in nova_status_rows(&edge["nova"]) {
+    for (name, value) in edge.nova.iter().flat_map(nova_status_rows) {
         row(name, value);
     }
 
-    for warning in items(&status["warnings"]) {
-        let key = text(&warning["key"]);
-        let message = text(&warning["message"]);
-        row("warning", format!("{key}: {message}"));
+    for warning in status.warnings.iter().flatten() {
+        row("warning", format!("{}: {}", warning.key, warning.message));
     }
     format_columns(&rows)
 }
 
-/// Returns the rows for `[edge.nova]`, or none if it is off.
-fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
-    if !nova.is_object() {
-        return Vec::new();
-    }
-
-    let used = human_readable_byte_size(&nova["disk_bytes"]);
-    let budget = human_readable_byte_size(&nova["budget_bytes"]);
-    let mount = if nova["mounted"] == true {
+/// Returns the rows for `[edge.nova]`.
+fn nova_status_rows(nova: &NovaStatus) -> Vec<(&'static str, String)> {
+    let used = BinaryBytes(nova.disk_bytes);
+    let budget = BinaryBytes(nova.budget_bytes);
+    let mount = if nova.mounted {
         "mounted"
     } else {
         "not mounted"
@@ -130,29 +96,28 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
         "nova",
         format!("{used} of {budget} used; the view is {mount}"),
     )];
-    rows.extend(items(&nova["problems"]).map(|problem| ("nova problem", text(problem).to_owned())));
+    for problem in &nova.problems {
+        rows.push(("nova problem", problem.clone()));
+    }
 
-    for image in items(&nova["images"]) {
-        let [id, name, state, reason] =
-            ["id", "name", "state", "reason"].map(|key| text(&image[key]));
-        let title = if name.is_empty() {
-            id.to_owned()
+    for image in &nova.images {
+        let title = if image.name.is_empty() {
+            image.id.clone()
         } else {
-            format!("{id} ({name})")
+            format!("{} ({})", image.id, image.name)
         };
-        let line = format!(
-            "{title} {state}, {} on disk",
-            human_readable_byte_size(&image["disk_bytes"])
-        );
+        let on_disk = BinaryBytes(image.disk_bytes);
+        let line = format!("{title} {}, {on_disk} on disk", image.state);
+        let reason = image.reason.as_deref().unwrap_or_default();
         rows.push(("nova image", append_cause(&line, reason)));
     }
 
-    for boot in items(&nova["boots"]) {
-        let started = jiff::Timestamp::from_second(u64_or_zero(&boot["started_at"]).cast_signed())
-            .unwrap_or_default();
-        let seconds = boot["waited_seconds"].as_f64().unwrap_or(0.0);
-        let waited = human_readable_byte_size(&boot["waited_bytes"]);
-        let image = text(&boot["image"]);
+    for boot in &nova.boots {
+        let started =
+            jiff::Timestamp::from_second(boot.started_at.cast_signed()).unwrap_or_default();
+        let seconds = boot.waited_seconds;
+        let waited = BinaryBytes(boot.waited_bytes);
+        let image = &boot.image;
         rows.push((
             "nova boot",
             format!("{image} at {started:.0} waited {seconds:.1} s for {waited}"),
@@ -161,42 +126,45 @@ fn nova_status_rows(nova: &Value) -> Vec<(&'static str, String)> {
     rows
 }
 
-fn format_server_health(server: &Value) -> String {
-    let url = text(&server["url"]);
-    if server["up"] == true {
-        format!("{url} is up")
-    } else {
-        append_cause(&format!("{url} is down"), text(&server["cause"]))
-    }
+fn format_link(link: &LinkStatus) -> String {
+    let received = BinaryBytes(link.bytes);
+    let limit = match link.rate {
+        0 => "no rate limit".to_owned(),
+        rate => format!("at most {}/s", BinaryBytes(rate)),
+    };
+    format!(
+        "{received} received, {limit}; {} of {} chunks in flight, {} waiting",
+        link.in_flight, link.parallel, link.waiting
+    )
 }
 
-fn format_audit_progress(audit: &Value) -> String {
-    if audit.is_null() {
-        return "off".to_owned();
+fn format_server_health(server: &ServerHealth) -> String {
+    if server.up {
+        return format!("{} is up", server.url);
     }
-    let keys = ["next_slot", "slots", "verified_chunks", "passes"];
-    let [slot, slots, chunks, passes] = keys.map(|key| u64_or_zero(&audit[key]));
+    let cause = server.cause.as_deref().unwrap_or_default();
+    append_cause(&format!("{} is down", server.url), cause)
+}
+
+fn format_audit_progress(audit: &AuditStatus) -> String {
+    let pass = audit.passes.saturating_add(1);
     let mut line = format!(
-        "slot {slot} of {slots} in pass {}, {chunks} chunks verified",
-        passes.saturating_add(1)
+        "slot {} of {} in pass {pass}, {} chunks verified",
+        audit.next_slot, audit.slots, audit.verified_chunks
     );
-    if let Some(time) = audit["last_pass"].as_str() {
+    if let Some(time) = &audit.last_pass {
         line += &format!("; the last pass ended at {time}");
     }
-    if audit["too_slow"] == true {
+    if audit.too_slow {
         line += "; too slow, raise cache.audit_rate";
     }
     line
 }
 
-fn format_offline_time(seconds: &Value) -> String {
-    let Some(time) = seconds.as_u64().map(Duration::from_secs) else {
+fn format_offline_time(seconds: Option<u64>) -> String {
+    let Some(time) = seconds.map(Duration::from_secs) else {
         return "no".to_owned();
     };
     let since = jiff::Timestamp::now().checked_sub(time).unwrap_or_default();
     format!("since {since:.0} ({})", HumanDuration(time))
-}
-
-fn human_readable_byte_size(value: &Value) -> BinaryBytes {
-    BinaryBytes(u64_or_zero(value))
 }

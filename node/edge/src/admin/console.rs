@@ -12,20 +12,7 @@ use glimpse_http::admin::console::{self, History, MAX_ROWS, Totals, cache_summar
 use serde_json::{Value, json};
 
 use super::{Admin, build_json_off_thread, list_checks, run_check};
-use crate::{Edge, clock, data::boots};
-
-/// The fields of the edge's status that are shown without the token. Others, such as `transfers`, name images.
-const PUBLIC_FIELDS: [&str; 9] = [
-    "upstream",
-    "offline_seconds",
-    "link",
-    "site",
-    "served_bytes",
-    "saved_bytes",
-    "images",
-    "boot_sets",
-    "boot_sets_held",
-];
+use crate::{Edge, clock, data::boots, reports::EdgeStatus};
 
 pub(super) fn console_router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let cache = get(async |State(admin)| build_json_off_thread(admin, cached_images).await);
@@ -52,19 +39,40 @@ fn traffic_totals(edge: &Edge) -> Totals {
 async fn serve_summary(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     build_json_off_thread(admin, move |admin| {
-        let mut status = admin.status();
-        if let Some(fields) = status["edge"].as_object_mut() {
-            fields.retain(|key, _| PUBLIC_FIELDS.contains(&key.as_str()));
-        }
         json!({
             "kind": "edge",
             "authorized": authorized,
             "now": clock::unix_seconds(),
-            "status": status,
+            "status": public_status(&admin.status()),
             "cache": cache_summary(&admin.edge.cache),
         })
     })
     .await
+}
+
+/// Returns the part of the status that is shown without the token. Other fields, such as `transfers`, name images.
+fn public_status(status: &EdgeStatus) -> Value {
+    let edge = &status.edge;
+    json!({
+        "name": status.name,
+        "version": status.version,
+        "commit": status.commit,
+        "feature_level": status.feature_level,
+        "pid": status.pid,
+        "not_ready": status.not_ready,
+        "warnings": status.warnings,
+        "edge": {
+            "upstream": edge.upstream,
+            "offline_seconds": edge.offline_seconds,
+            "link": edge.link,
+            "site": edge.site,
+            "served_bytes": edge.served_bytes,
+            "saved_bytes": edge.saved_bytes,
+            "images": edge.images,
+            "boot_sets": edge.boot_sets,
+            "boot_sets_held": edge.boot_sets_held,
+        },
+    })
 }
 
 /// Lists the images that the edge knows, most recently used first.
@@ -83,12 +91,15 @@ fn cached_images(admin: &Admin) -> Value {
 }
 
 fn describe_boots(admin: &Admin) -> Value {
-    let sets = boots::list_boot_sets(&admin.edge)
-        .into_iter()
-        .map(|(mut set, _)| {
-            set["chunks"] = set["chunks"].as_array().map_or(0, Vec::len).into();
-            set
-        });
+    let sets = boots::list_boot_sets(&admin.edge).into_iter().map(|set| {
+        json!({
+            "image": set.image,
+            "boots": set.boots,
+            "chunks": set.chunks.len(),
+            "held": set.held,
+            "pinned": set.pinned,
+        })
+    });
     json!({
         "recordings": boots::list_boot_recordings(&admin.edge),
         "boot_sets": Value::from_iter(sets),
