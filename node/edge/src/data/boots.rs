@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use super::{ChunkStream, EdgePlane, FetchMethod, Reader};
 use crate::{
     caller::{self, CallerKey},
+    reports::BootSetStatus,
     upstream::Priority,
 };
 
@@ -257,21 +258,20 @@ pub(crate) fn list_boot_recordings(plane: &EdgePlane) -> Vec<Value> {
     rows.collect()
 }
 
-/// Returns a JSON description of each boot set for operators, and whether the set is fully cached.
-pub(crate) fn list_boot_sets(plane: &EdgePlane) -> Vec<(Value, bool)> {
+/// Describes each boot set for operators.
+pub(crate) fn list_boot_sets(plane: &EdgePlane) -> Vec<BootSetStatus> {
     let pinned = plane.boots.pinned.lock().clone();
     let listed = plane.images.all().into_iter().filter_map(|image| {
         let set = Some(image.boot_set.lock().clone()).filter(|set| !set.boots.is_empty())?;
         let chunks = set.chunks();
         let cached = plane.count_cached_chunks(&image, chunks.iter().copied());
-        let row = json!({
-            "image": image.id.to_string(),
-            "boots": set.boots.len(),
-            "chunks": chunks,
-            "held": cached,
-            "pinned": pinned.contains(&image.id),
-        });
-        Some((row, cached == chunks.len()))
+        Some(BootSetStatus {
+            image: image.id.to_string(),
+            boots: set.boots.len(),
+            chunks,
+            held: cached,
+            pinned: pinned.contains(&image.id),
+        })
     });
     listed.collect()
 }

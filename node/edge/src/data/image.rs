@@ -141,6 +141,8 @@ pub(crate) struct Image {
     last_used: AtomicU64,
     /// The latest client, if the upstream has not been told of its use yet.
     pub(super) unreported_user: Mutex<Option<Arc<Caller>>>,
+    /// The number of readers that exist for the image.
+    pub(super) transfers: AtomicU64,
     unsaved: AtomicBool,
 }
 
@@ -179,6 +181,7 @@ impl Image {
             project: std::sync::OnceLock::new(),
             last_used: AtomicU64::new(clock::unix_seconds()),
             unreported_user: Mutex::default(),
+            transfers: AtomicU64::new(0),
             unsaved: AtomicBool::new(true),
         }
     }

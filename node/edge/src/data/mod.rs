@@ -20,6 +20,7 @@ pub(crate) mod site;
 mod splitter;
 mod sweep;
 mod tee;
+mod transfer;
 pub(crate) mod use_reports;
 mod verification;
 

@@ -23,7 +23,7 @@ use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin};
+use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin, transfer::Transfer};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -56,6 +56,7 @@ pub(crate) struct Reader {
     pub(crate) for_peer: bool,
     /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
     pub(super) batcher: Option<Arc<Batcher>>,
+    pub(super) _transfer: Transfer,
 }
 
 impl Reader {
@@ -68,6 +69,7 @@ impl Reader {
         Self {
             plane: Arc::clone(plane),
             caller: Arc::clone(caller),
+            _transfer: Transfer::start(&image),
             image,
             priority,
             for_peer: false,

@@ -6,9 +6,9 @@ use glimpse_host::metrics::{Metrics, StateLabel};
 use glimpse_http::admin::doctor::Finding;
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Access, access};
-use serde_json::{Value, json};
 
 use super::{Nova, settings};
+use crate::reports::{BootReport, NovaImage, NovaStatus};
 
 /// The state of one image. `docs/nova.md` explains each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,27 +94,26 @@ impl Report {
         (image.state, image.reason) = (state, reason);
     }
 
-    pub(super) fn to_json(&self, nova: &Nova) -> Value {
-        let images = self.images.iter().map(|(id, image)| {
-            json!({
-                "id": id.to_string(),
-                "name": image.title,
-                "state": image.state.name(),
-                "reason": image.reason,
-                "disk_bytes": image.disk_bytes,
-            })
+    pub(super) fn status(&self, nova: &Nova, boots: Vec<BootReport>) -> NovaStatus {
+        let images = self.images.iter().map(|(id, image)| NovaImage {
+            id: id.to_string(),
+            name: image.title.clone(),
+            state: image.state.name().to_owned(),
+            reason: image.reason.clone(),
+            disk_bytes: image.disk_bytes,
         });
         let problems = self
             .problems
             .iter()
             .map(|found| format!("{}: {}", found.subject, found.wrong));
-        json!({
-            "mounted": self.is_mounted,
-            "disk_bytes": self.disk_bytes,
-            "budget_bytes": nova.config.budget,
-            "problems": Vec::from_iter(problems),
-            "images": Vec::from_iter(images),
-        })
+        NovaStatus {
+            mounted: self.is_mounted,
+            disk_bytes: self.disk_bytes,
+            budget_bytes: nova.config.budget,
+            problems: problems.collect(),
+            images: images.collect(),
+            boots,
+        }
     }
 
     pub(super) fn set_metrics(&self, metrics: &Metrics) {

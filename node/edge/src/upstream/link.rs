@@ -16,10 +16,9 @@ use glimpse_config::LinkConfig;
 use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
 use http::{HeaderMap, HeaderValue};
 use prometheus_client::metrics::counter::Counter;
-use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::caller::Project;
+use crate::{caller::Project, reports::LinkStatus};
 
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
 const MIN_CONCURRENCY: f64 = 2.0;
@@ -146,16 +145,6 @@ impl PermitPolicy for LinkPolicy {
         };
         waiter
     }
-}
-
-/// The link's state as reported by `/status`.
-#[derive(Serialize)]
-pub(crate) struct LinkStatus {
-    bytes: u64,
-    parallel: usize,
-    in_flight: usize,
-    waiting: usize,
-    rate: u64,
 }
 
 /// A permit to fetch one chunk over the link. It is released when dropped.

@@ -8,28 +8,15 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
-use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::clock;
+use crate::{clock, reports::BootReport};
 
 /// Maximum number of boots that are remembered.
 const MAX_BOOTS: usize = 64;
 
 /// How long after a boot's first open further opens of the image belong to that boot.
 const SAME_BOOT_WITHIN: Duration = Duration::from_secs(120);
-
-/// One boot as reported by `/status`.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct BootReport {
-    pub(crate) image: String,
-    /// The time of the first open, in Unix seconds.
-    pub(crate) started_at: u64,
-    /// How long at least one read was waiting for the edge.
-    pub(crate) waited_seconds: f64,
-    /// The size of the chunks that reads waited for.
-    pub(crate) waited_bytes: u64,
-}
 
 /// The statistics of one boot.
 pub(super) struct Boot {
