@@ -156,11 +156,13 @@ pub(crate) fn run_galera_stage(workspace: &Workspace, budget: Budget) -> Result<
     let names: &[&str] = budget.select((
         &[
             "nodes::",
+            "proxies::",
             "migration::round_trip_migration_preserves_all_records",
             "soft_deleted::export_to_original_database_duplicates_no_rows",
         ][..],
         &[
             "nodes::",
+            "proxies::",
             "migration::",
             "soft_deleted::",
             "migration_under_load::",

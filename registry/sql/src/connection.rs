@@ -1,5 +1,9 @@
 //! A single database connection that is opened on demand and dropped whenever its state is uncertain. Every statement
 //! has a timeout.
+//!
+//! Between transactions, a proxy may replace the server's session or lend it to another client. Each transaction
+//! therefore repeats the settings in the message that begins it. `@glimpse`, which makes the triggers ignore a write, is
+//! set only inside write transactions.
 
 use std::{collections::BTreeSet, pin::Pin, time::Duration};
 
@@ -204,18 +208,6 @@ impl Connection {
         if self.dialect() == Dialect::Sqlite {
             return Ok(());
         }
-        // `wait_timeout` ends the session of a node that hangs in a transaction, which releases its locks. The triggers
-        // ignore sessions that set `@glimpse`. `lock_wait_timeout` is short because all of Glance's queries on a table
-        // wait behind a session that waits to lock that table.
-        let seconds = self.timeout.as_secs().max(2);
-        let lock = seconds / 2;
-        let idle = seconds * 3;
-        self.execute_script(&format!(
-            "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, @glimpse = 1, \
-             innodb_lock_wait_timeout = {lock}, lock_wait_timeout = 1, wait_timeout = {idle}; \
-             SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
-        ))
-        .await?;
         let sql = "SHOW VARIABLES WHERE Variable_name IN ('max_allowed_packet', 'wsrep_on')";
         for mut row in self.query(sql, &[]).await? {
             match (row.text_or_empty().as_str(), row.text_or_empty().as_str()) {
@@ -226,41 +218,72 @@ impl Connection {
                 _ => {}
             }
         }
-        if self.is_galera && self.causal_reads {
-            self.execute_script("SET SESSION wsrep_sync_wait = 1")
-                .await?;
+        self.execute_script(&self.session_settings()).await
+    }
+
+    /// Returns the statements that configure a MySQL session.
+    pub(crate) fn session_settings(&self) -> String {
+        // `wait_timeout` ends the session of a node that hangs in a transaction, which releases its locks.
+        // `lock_wait_timeout` is short because all of Glance's queries on a table wait behind a session that waits to
+        // lock that table.
+        let seconds = self.timeout.as_secs().max(2);
+        let lock = seconds / 2;
+        let idle = seconds * 3;
+        let galera = if self.needs_sync_wait() {
+            ", wsrep_sync_wait = 1"
+        } else {
+            ""
+        };
+        format!(
+            "SET SESSION sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, time_zone = '+00:00', \
+             innodb_lock_wait_timeout = {lock}, lock_wait_timeout = 1, wait_timeout = {idle}{galera}, NAMES utf8mb4; \
+             SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+        )
+    }
+
+    const fn needs_sync_wait(&self) -> bool {
+        self.is_galera && self.causal_reads
+    }
+
+    /// Returns a MySQL condition that is true if the session has lost a setting without which a query outside a
+    /// transaction may miss the latest commit.
+    pub(crate) const fn lost_settings_condition(&self) -> &'static str {
+        if self.needs_sync_wait() {
+            "@@autocommit = 0 OR @@wsrep_sync_wait <> 1"
+        } else {
+            "@@autocommit = 0"
         }
-        Ok(())
     }
 
     /// Begins a write transaction.
     pub(crate) async fn begin(&mut self, isolation: Isolation) -> Result<()> {
         self.connect().await?;
-        let begin = match (self.dialect(), isolation) {
-            (Dialect::Sqlite, _) => "BEGIN IMMEDIATE",
-            (Dialect::MySql, Isolation::ReadCommitted) => "BEGIN",
+        let mut begin = match (self.dialect(), isolation) {
+            (Dialect::Sqlite, _) => return self.execute_script("BEGIN IMMEDIATE").await,
+            (Dialect::MySql, Isolation::ReadCommitted) => "BEGIN".to_owned(),
             (Dialect::MySql, Isolation::RepeatableRead) => {
-                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN"
+                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; BEGIN".to_owned()
             }
         };
-        if !self.is_galera {
-            return self.execute_script(begin).await;
+        if self.is_galera {
+            self.has_rollback_guard = true;
+            begin = format!("SET autocommit = 0; {begin}; {ROLLBACK_GUARD_SAVEPOINT}");
         }
-        self.has_rollback_guard = true;
-        let begin = format!("SET autocommit = 0; {begin}; {ROLLBACK_GUARD_SAVEPOINT}");
-        self.execute_script(&begin).await
+        let sql = format!("{}; {begin}; SET @glimpse = 1", self.session_settings());
+        self.execute_script(&sql).await
     }
 
     /// Begins a read-only transaction that sees one snapshot and blocks no other session.
     pub(crate) async fn begin_snapshot(&mut self) -> Result<()> {
         self.connect().await?;
-        self.execute_script(match self.dialect() {
-            Dialect::Sqlite => "BEGIN",
-            Dialect::MySql => {
-                "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY"
-            }
-        })
-        .await
+        let sql = match self.dialect() {
+            Dialect::Sqlite => "BEGIN".to_owned(),
+            Dialect::MySql => format!(
+                "{}; SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; START TRANSACTION READ ONLY",
+                self.session_settings()
+            ),
+        };
+        self.execute_script(&sql).await
     }
 
     /// Fails if Galera has silently rolled the transaction back (see [`ROLLBACK_GUARD_SAVEPOINT`]). Its locks are then
@@ -274,10 +297,13 @@ impl Connection {
     }
 
     pub(crate) async fn commit(&mut self) -> Result<()> {
-        if !self.has_rollback_guard {
+        if self.dialect() == Dialect::Sqlite {
             return self.execute_script("COMMIT").await;
         }
-        let sql = format!("RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT");
+        if !self.has_rollback_guard {
+            return self.execute_script("SET @glimpse = NULL; COMMIT").await;
+        }
+        let sql = format!("SET @glimpse = NULL; RELEASE {ROLLBACK_GUARD_SAVEPOINT}; COMMIT");
         let result = self.execute_script(&sql).await;
         // Reset the session in a separate statement, so that a failure here does not look like a failed commit.
         self.roll_back().await;
@@ -286,10 +312,10 @@ impl Connection {
 
     /// Rolls the transaction back. If that fails, drops the connection, which has the same effect.
     pub(crate) async fn roll_back(&mut self) {
-        let end = if std::mem::take(&mut self.has_rollback_guard) {
-            "ROLLBACK; SET autocommit = 1"
-        } else {
-            "ROLLBACK"
+        self.has_rollback_guard = false;
+        let end = match self.dialect() {
+            Dialect::Sqlite => "ROLLBACK",
+            Dialect::MySql => "ROLLBACK; SET autocommit = 1, @glimpse = NULL",
         };
         if self.open.is_some() && self.execute_script(end).await.is_err() {
             self.open = None;

@@ -90,7 +90,15 @@ impl From<sqlx::Error> for Error {
 }
 
 /// Substrings of errors from the server or rustls, each with advice for the operator.
-const ADVICE: [(&str, &str); 3] = [
+const ADVICE: [(&str, &str); 5] = [
+    (
+        "connection is locked to hostgroup",
+        "Change ProxySQL's query rules so that all of this user's statements go to the writer's hostgroup",
+    ),
+    (
+        "Unknown prepared statement handler",
+        "If this persists, a proxy loses prepared statements: turn off its multiplexing for this user",
+    ),
     (
         "log_bin_trust_function_creators",
         "Set log_bin_trust_function_creators = ON on the server, and keep it on until the cut-over has ended",
@@ -125,6 +133,8 @@ fn classify_mysql_error(number: u16, message: &str) -> fn(String) -> Error {
         // These MySQL errors wrap an error of the operating system, so only the message shows a full disk.
         3 | 1026 | 1030 | 1180 if message.contains("No space left") => Error::Full,
         1040 | 1047 | 1053 | 1158..=1161 | 1180 | 1317 | 1927 | 4031 => Error::Lost,
+        // These come from a proxy: its new session lacks a prepared statement, it has lost the server, or it finds none.
+        1243 | 2002 | 2003 | 2006 | 2013 | 9001 | 9002 => Error::Lost,
         1290 | 1792 | 1836 => Error::ReadOnly,
         1062 => Error::Duplicate,
         1048 | 1153 | 1264..=1267 | 1292 | 1366 | 1406 | 3988 | 4025 => Error::Unstorable,

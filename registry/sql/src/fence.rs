@@ -11,8 +11,8 @@ use crate::{
 
 const FENCE_MESSAGE: &str = "The image registry has moved: see glimpse registry reopen --help";
 
-/// Creates the fence trigger unless it exists. On MySQL, nodes' sessions are exempt from it. SQLite cannot exempt a
-/// session, so nodes drop the trigger inside their own transactions.
+/// Creates the fence trigger unless it exists. On MySQL, nodes' transactions are exempt from it. SQLite has no such
+/// exemption, so nodes drop the trigger inside their own transactions.
 pub(crate) async fn create_write_blocking_trigger(db: &mut Connection) -> Result<()> {
     let triggers = db.schema_object_names("trigger").await?;
     if triggers.contains("glimpse_fence") {

@@ -89,35 +89,46 @@ pub(crate) async fn read_last_commit_if_present(
 }
 
 /// Returns the version of the database's last commit and its stamp, a random number that tells equal versions apart.
-/// Returns `None` if `glimpse_inbox` lists changes by other writers that no node has applied yet.
+/// Returns `None` if `glimpse_inbox` lists changes by other writers that no node has applied yet, or if a proxy has
+/// changed the session so that the result may be stale.
 pub(crate) async fn poll_database_version(
     db: &mut Connection,
     is_replica: bool,
 ) -> Result<Option<(u64, i64)>> {
-    let sql = match db.dialect() {
-        Dialect::Sqlite => {
-            "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox) FROM glimpse_head WHERE id = 1"
-        }
-        Dialect::MySql => {
-            "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), CAST(@@read_only AS CHAR) FROM glimpse_head WHERE id = 1"
-        }
-    };
-    let parse = |mut row: Row| {
-        let commit: (u64, i64) = (row.number(), row.number());
-        let has_pending_inbox = row.flag();
-        let is_read_only = row.text().is_some_and(|it| it != "0" && it != "OFF");
-        ((!has_pending_inbox).then_some(commit), is_read_only)
-    };
-    db.connect().await?;
-    let (commit, is_read_only) = parse(query_last_commit_row(db, sql).await?);
+    let (commit, is_read_only) = query_database_version(db).await?;
     if !is_read_only || is_replica {
         return Ok(commit);
     }
     // A demoted primary keeps its connections but gets no more writes. Reconnecting reaches the new primary.
     db.disconnect();
-    db.connect().await?;
-    let (commit, _) = parse(query_last_commit_row(db, sql).await?);
+    let (commit, _) = query_database_version(db).await?;
     Ok(commit)
+}
+
+/// Returns the result of [`poll_database_version`], and whether the server is read-only.
+async fn query_database_version(db: &mut Connection) -> Result<(Option<(u64, i64)>, bool)> {
+    db.connect().await?;
+    let (read_only, lost_settings) = match db.dialect() {
+        Dialect::Sqlite => ("'0'", "0"),
+        Dialect::MySql => ("CAST(@@read_only AS CHAR)", db.lost_settings_condition()),
+    };
+    let sql = format!(
+        "SELECT version, stamp, EXISTS (SELECT 1 FROM glimpse_inbox), {read_only}, {lost_settings} \
+         FROM glimpse_head WHERE id = 1"
+    );
+
+    let mut row = query_last_commit_row(db, &sql).await?;
+    let commit = (row.number(), row.number());
+    let has_pending_inbox = row.flag();
+    let is_read_only = row.text().is_some_and(|it| it != "0" && it != "OFF");
+    let has_lost_settings = row.flag();
+
+    if has_lost_settings {
+        // Without autocommit the query has begun a transaction, which this ends.
+        db.execute_script(&db.session_settings()).await?;
+    }
+    let is_known = !has_pending_inbox && !has_lost_settings;
+    Ok((is_known.then_some(commit), is_read_only))
 }
 
 /// Returns true if the commit `mark` is in the history.

@@ -1,7 +1,7 @@
 //! Tests for nodes that keep their registry in an SQL database.
 //!
 //! The `database` stage installs Glance and starts a MariaDB server. It also starts a three-node Galera cluster for the
-//! tests in `nodes` and `galera`.
+//! tests in `nodes`, `proxies` and `galera`.
 
 mod alongside_glance;
 mod bulk_load;
@@ -12,6 +12,7 @@ mod kills;
 mod migration;
 mod migration_under_load;
 mod nodes;
+mod proxies;
 mod rows;
 mod schema;
 mod shared_files;

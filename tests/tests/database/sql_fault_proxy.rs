@@ -1,5 +1,5 @@
 //! A TCP proxy in front of a MySQL server. At a chosen client message, it cuts the connection or rolls back the
-//! client's transaction.
+//! client's transaction. Between transactions, it can lend the server's session to another client, or replace it.
 
 use std::sync::Arc;
 
@@ -31,10 +31,17 @@ struct State {
     messages: usize,
     /// The number of commands to forward before injecting a [`ROLLBACK`].
     rollback: Option<usize>,
+    /// What another client runs in a session whenever it is outside a transaction.
+    other_statements: Vec<String>,
+    /// The number of commands outside transactions to forward before injecting a [`RESET`].
+    reset: Option<usize>,
 }
 
-/// A `ROLLBACK` statement as a MySQL packet: length, sequence number, `COM_QUERY` and the text.
-const ROLLBACK: &[u8] = b"\x09\0\0\0\x03ROLLBACK";
+/// Commands of the MySQL protocol. A statement follows the byte of `COM_QUERY`.
+const QUERY: &str = "\x03";
+const ROLLBACK: &str = "\x03ROLLBACK";
+const PING: &str = "\x0e";
+const RESET: &str = "\x1f";
 
 impl SqlFaultProxy {
     pub async fn start(server: u16) -> Self {
@@ -73,6 +80,19 @@ impl SqlFaultProxy {
         self.state.lock().rollback = Some(commands);
     }
 
+    /// Runs `statements` in a session before each of its commands outside a transaction, as another client of a
+    /// multiplexing proxy could.
+    pub fn share_sessions(&self, statements: &[&str]) {
+        self.state.lock().other_statements =
+            statements.iter().map(|it| format!("{QUERY}{it}")).collect();
+    }
+
+    /// Drops a session's variables and prepared statements after `commands` more commands outside transactions, as a
+    /// silent failover does. This counts as a cut.
+    pub fn reset_session_after(&self, commands: usize) {
+        self.state.lock().reset = Some(commands);
+    }
+
     /// Returns whether a cut has happened since the last call.
     pub fn was_cut(&self) -> bool {
         std::mem::take(&mut self.state.lock().was_cut)
@@ -95,10 +115,23 @@ impl SqlFaultProxy {
 }
 
 impl State {
-    fn should_roll_back(&mut self, message: &[u8]) -> bool {
-        // Commands have sequence number 0. Login packets do not.
-        let is_command = message.get(3) == Some(&0);
-        let Some(left) = self.rollback.take_if(|_| is_command) else {
+    fn acts_between_transactions(&self) -> bool {
+        self.reset.is_some() || !self.other_statements.is_empty()
+    }
+
+    fn commands_between_transactions(&mut self) -> Vec<String> {
+        let should_reset = self.reset == Some(0);
+        self.reset = self.reset.and_then(|left| left.checked_sub(1));
+        self.was_cut |= should_reset;
+        if should_reset {
+            vec![RESET.to_owned()]
+        } else {
+            self.other_statements.clone()
+        }
+    }
+
+    fn should_roll_back(&mut self) -> bool {
+        let Some(left) = self.rollback else {
             return false;
         };
         self.rollback = left.checked_sub(1);
@@ -147,9 +180,9 @@ async fn forward_connection(
                     return Ok(());
                 }
                 is_last |= cut.is_some();
-                if state.lock().should_roll_back(message) {
-                    server.write_all(ROLLBACK).await?;
-                    assert_ne!(server.read(&mut down).await?, 0);
+                // Commands have sequence number 0. Login packets do not.
+                if message.get(3) == Some(&0) {
+                    inject_commands(&mut server, &state).await?;
                 }
                 server.write_all(message).await?;
             }
@@ -162,6 +195,39 @@ async fn forward_connection(
             }
         }
     }
+}
+
+async fn inject_commands(server: &mut TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
+    if state.lock().should_roll_back() {
+        run_command(server, ROLLBACK).await?;
+    }
+    if !state.lock().acts_between_transactions() {
+        return Ok(());
+    }
+
+    // The status flags of an OK packet follow its type, the number of rows and the last inserted ID.
+    let is_in_transaction = run_command(server, PING).await?[3] & 1 == 1;
+    if !is_in_transaction {
+        let commands = state.lock().commands_between_transactions();
+        for command in commands {
+            let response = run_command(server, &command).await?;
+            assert_eq!(response[0], 0, "{}", String::from_utf8_lossy(&response));
+        }
+    }
+    Ok(())
+}
+
+/// Sends a command whose response is one packet, and returns that packet without its header.
+async fn run_command(server: &mut TcpStream, command: &str) -> std::io::Result<Vec<u8>> {
+    // A header has three bytes of length and the sequence number.
+    let header = u32::try_from(command.len()).unwrap().to_le_bytes();
+    server
+        .write_all(&[&header, command.as_bytes()].concat())
+        .await?;
+    let length = server.read_u32_le().await? & 0xff_ffff;
+    let mut response = vec![0; length as usize];
+    server.read_exact(&mut response).await?;
+    Ok(response)
 }
 
 impl Drop for SqlFaultProxy {
