@@ -11,7 +11,7 @@ use crate::{
     image::{Image, ImageId},
     layers::{Layer, Value},
     query::Direction,
-    read_cache::{MAX_RECORD_BYTES, ReadCache},
+    read_cache::ReadCache,
     tables::{self, IDS, META, META_KEY, Meta, RECORDS, TableSpec},
 };
 
@@ -120,9 +120,8 @@ impl Base {
             return Ok(None);
         };
         let image = tables::decode_image_record(&value)?;
-        if value.len() <= MAX_RECORD_BYTES {
-            self.cache.insert_record(self.last_applied_index(), &image);
-        }
+        self.cache
+            .insert_record(self.last_applied_index(), &image, &value);
         Ok(Some(image))
     }
 }

@@ -9,7 +9,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
 use glimpse_replication::{Fault, LogIndex};
@@ -21,8 +21,14 @@ use crate::image::{Image, ImageId};
 /// Together they use at most a quarter of that budget, and usually far less.
 const MEMORY_PER_RECORD: usize = 64 << 10;
 const MEMORY_PER_ROW: usize = 512;
-/// Maximum encoded size of a cached record, in bytes. A decoded record takes about three times as much.
-pub(crate) const MAX_RECORD_BYTES: usize = 4 << 10;
+/// The memory for decoded records, in bytes for each slot. A large record uses what smaller ones and empty slots leave.
+const BYTES_PER_SLOT: usize = 12 << 10;
+
+/// Estimates the memory of a decoded record, in bytes. Each property and tag has allocations of its own.
+fn decoded_size(image: &Image, encoded: &[u8]) -> usize {
+    let items = image.attributes.properties.len() + image.attributes.tags.len();
+    size_of::<Image>() + encoded.len() + 96 * items
+}
 
 /// Fixed-size caches of decoded image records and of the row number for each image id.
 pub(crate) struct ReadCache {
@@ -51,10 +57,11 @@ impl ReadCache {
     }
 
     /// Caches a record read from the checkpoint at `index`, if that is still the latest.
-    pub(crate) fn insert_record(&self, index: LogIndex, image: &Arc<Image>) {
-        let image = Arc::clone(image);
-        self.records
-            .put(image.row, image, || self.is_latest_checkpoint(index));
+    pub(crate) fn insert_record(&self, index: LogIndex, image: &Arc<Image>, encoded: &[u8]) {
+        let size = decoded_size(image, encoded);
+        self.records.put(image.row, Arc::clone(image), size, || {
+            self.is_latest_checkpoint(index)
+        });
     }
 
     /// Decodes `bytes`, an image record that has not been checkpointed yet. A later call with the same `Arc` gets the
@@ -70,10 +77,9 @@ impl ReadCache {
             return Ok(image);
         }
         let image = decode()?;
-        if bytes.len() <= MAX_RECORD_BYTES {
-            let value = (Arc::clone(bytes), Arc::clone(&image));
-            self.changed.put(row, value, || true);
-        }
+        let value = (Arc::clone(bytes), Arc::clone(&image));
+        self.changed
+            .put(row, value, decoded_size(&image, bytes), || true);
         Ok(image)
     }
 
@@ -84,7 +90,8 @@ impl ReadCache {
 
     /// Caches a row number read from the checkpoint at `index`, if that is still the latest.
     pub(crate) fn insert_row_number(&self, index: LogIndex, id: ImageId, row: u32) {
-        self.rows.put(id, row, || self.is_latest_checkpoint(index));
+        self.rows
+            .put(id, row, 0, || self.is_latest_checkpoint(index));
     }
 
     /// Advances to the checkpoint at `index`, and invalidates the records and ids that it changed. Must be called
@@ -138,41 +145,120 @@ impl SlotKey for ImageId {
     }
 }
 
-type Slot<K, V> = Mutex<Option<(K, V)>>;
+struct Entry<K, V> {
+    key: K,
+    value: V,
+    /// The memory that the value owns outside its slot, in bytes.
+    bytes: u32,
+}
 
-/// A direct-mapped cache. It always has at least one slot.
-struct Slots<K, V>(Box<[Slot<K, V>]>);
+type Slot<K, V> = Mutex<Option<Entry<K, V>>>;
+
+/// A direct-mapped cache with a limit on the total size of its values. It always has at least one slot.
+struct Slots<K, V> {
+    entries: Box<[Slot<K, V>]>,
+    free_bytes: AtomicUsize,
+    next_eviction: AtomicUsize,
+}
 
 impl<K: SlotKey, V: Clone> Slots<K, V> {
     fn new(count: usize) -> Self {
-        Self((0..count.max(1)).map(|_| Mutex::new(None)).collect())
+        let count = count.max(1);
+        Self {
+            entries: (0..count).map(|_| Mutex::new(None)).collect(),
+            free_bytes: AtomicUsize::new(count.saturating_mul(BYTES_PER_SLOT)),
+            next_eviction: AtomicUsize::new(0),
+        }
     }
 
     /// Returns the cached value if `is_valid` returns true. As in [`Slots::put`], it is called under the slot's lock.
     fn get(&self, key: &K, is_valid: impl Fn() -> bool) -> Option<V> {
-        let slot = self.slot(key).lock();
-        let (cached, value) = slot.as_ref()?;
-        (cached == key && is_valid()).then(|| value.clone())
+        let slot = self.slot(key.slot_hash()).lock();
+        let entry = slot.as_ref()?;
+        (entry.key == *key && is_valid()).then(|| entry.value.clone())
     }
 
-    fn put(&self, key: K, value: V, is_valid: impl Fn() -> bool) {
-        let mut slot = self.slot(&key).lock();
-        if is_valid() {
-            *slot = Some((key, value));
+    /// Caches a value of `size` bytes if there is room. Otherwise it empties one slot, each in turn, so that unused
+    /// values give way over time but a scan does not replace them all.
+    fn put(&self, key: K, value: V, size: usize, is_valid: impl Fn() -> bool) {
+        let mut slot = self.slot(key.slot_hash()).lock();
+        if !is_valid() {
+            return;
+        }
+        self.release(&mut slot);
+
+        if let Ok(bytes) = u32::try_from(size)
+            && self.reserve(size)
+        {
+            *slot = Some(Entry { key, value, bytes });
+        } else {
+            drop(slot);
+            let victim = self.next_eviction.fetch_add(1, Ordering::Relaxed);
+            self.release(&mut self.slot(victim).lock());
         }
     }
 
     fn invalidate(&self, key: &K) {
-        *self.slot(key).lock() = None;
+        self.release(&mut self.slot(key.slot_hash()).lock());
     }
 
     fn clear(&self) {
-        for slot in &self.0 {
-            *slot.lock() = None;
+        for slot in &self.entries {
+            self.release(&mut slot.lock());
         }
     }
 
-    fn slot(&self, key: &K) -> &Slot<K, V> {
-        &self.0[key.slot_hash() % self.0.len()]
+    fn reserve(&self, size: usize) -> bool {
+        self.free_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+                free.checked_sub(size)
+            })
+            .is_ok()
+    }
+
+    fn release(&self, slot: &mut Option<Entry<K, V>>) {
+        if let Some(entry) = slot.take() {
+            self.free_bytes
+                .fetch_add(entry.bytes as usize, Ordering::Relaxed);
+        }
+    }
+
+    fn slot(&self, hash: usize) -> &Slot<K, V> {
+        &self.entries[hash % self.entries.len()]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BYTES_PER_SLOT, Slots};
+
+    fn cached_keys(slots: &Slots<u32, ()>) -> Vec<u32> {
+        (0..8)
+            .filter(|key| slots.get(key, || true).is_some())
+            .collect()
+    }
+
+    #[test]
+    fn large_values_share_the_memory_of_all_slots() {
+        let slots = Slots::new(8);
+        let put = |key| slots.put(key, (), 4 * BYTES_PER_SLOT, || true);
+        for key in [0, 1, 1] {
+            put(key);
+        }
+        assert_eq!(cached_keys(&slots), [0, 1]);
+
+        // The first attempt only makes room.
+        put(5);
+        put(5);
+        assert_eq!(cached_keys(&slots), [1, 5]);
+
+        slots.invalidate(&1);
+        put(6);
+        assert_eq!(cached_keys(&slots), [5, 6]);
+
+        slots.clear();
+        put(2);
+        put(3);
+        assert_eq!(cached_keys(&slots), [2, 3]);
     }
 }

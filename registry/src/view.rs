@@ -50,6 +50,33 @@ impl View {
         Ok(tables::find_row_number(&self.0, id)?.is_some() || tables::has_tombstone(&self.0, id)?)
     }
 
+    /// Returns those of `ids` that name no active or deactivated image. It reads only indexes, and decodes no record.
+    #[doc(hidden)]
+    pub fn images_without_data(
+        &self,
+        ids: impl IntoIterator<Item = ImageId>,
+    ) -> Result<Vec<ImageId>> {
+        let mut rows_with_data = roaring::RoaringBitmap::new();
+        for status in [Status::Active, Status::Deactivated] {
+            let posting = Posting::status(status);
+            for chunk in self
+                .0
+                .bitmap_chunks(&posting, 0..=u16::MAX, Direction::Ascending)?
+            {
+                rows_with_data |= chunk?.1.rows()?;
+            }
+        }
+
+        let mut without_data = Vec::new();
+        for id in ids {
+            if tables::find_row_number(&self.0, id)?.is_none_or(|row| !rows_with_data.contains(row))
+            {
+                without_data.push(id);
+            }
+        }
+        Ok(without_data)
+    }
+
     /// Returns true if a caller with this scope may get the image by id.
     pub fn visible(&self, image: &Image, scope: &Scope) -> Result<bool> {
         if image.is_deleted() {

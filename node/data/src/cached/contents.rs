@@ -132,7 +132,8 @@ pub fn unreadable_images(
     images: impl IntoIterator<Item = ImageId>,
 ) -> Result<Vec<ImageId>, Error> {
     let mut gone = Vec::new();
-    for id in images {
+    // The reaper calls this every second, so only the records that the indexes point out are decoded.
+    for id in view.images_without_data(images)? {
         if image_with_data(view, id)?.is_none() {
             gone.push(id);
         }

@@ -15,7 +15,7 @@ impl Reaper {
     pub(super) async fn evict_deleted_images(&self) -> Result<(), StepError> {
         let services = &self.services;
         let task_services = Arc::clone(services);
-        // This reads hundreds of records, so keep it off the threads that serve requests.
+        // This looks up every cached image, so keep it off the threads that serve requests.
         let missing = cpu_throttle::spawn_blocking_metered(move || {
             // List the cached images before reading the registry. Otherwise an image created in between would look
             // deleted.
