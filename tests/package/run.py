@@ -17,6 +17,7 @@ from pathlib import Path
 
 import archives
 import chart
+import chart_upgrade
 import contents
 import image
 import service
@@ -38,6 +39,8 @@ GROUPS: list[list[Test]] = [
         contents.the_release_has_every_file_with_its_checksum,
         contents.the_sbom_and_the_notices_cover_what_the_binary_links,
         contents.a_failed_release_leaves_nothing_and_replaces_nothing,
+        chart_upgrade.an_upgrade_refuses_other_founders,
+        chart_upgrade.an_upgrade_prints_the_steps_to_larger_volumes,
     ],
     [
         archives.the_rpm_is_complete_and_installs,
@@ -51,6 +54,7 @@ GROUPS: list[list[Test]] = [
         chart.a_new_edge_starts_first_unless_it_shares_a_directory,
         chart.the_stop_hook_does_not_shorten_the_grace_period,
         chart.the_charts_pods_form_a_cluster_that_grows_and_replaces_a_volume,
+        chart_upgrade.a_single_founder_can_be_replaced,
     ],
 ]
 

@@ -11,7 +11,7 @@ image:
 nodes:
   enabled: true
   replicas: 3
-  # The number of pods that create the cluster together. Further pods join it. Never change this after the installation.
+  # The number of pods that create the cluster together. Further pods join it. An upgrade refuses to change it.
   founders: 3
   # Pods whose volume was lost, such as [glimpse-1]. They join again in place of their former selves.
   replace: []

@@ -7,10 +7,12 @@
 {{- if or (lt (int $nodes.founders) 1) (lt (int $nodes.replicas) (int $nodes.founders)) }}
 {{- fail "nodes.founders must be at least 1, and at most nodes.replicas" }}
 {{- end }}
-{{- $founders := list }}
-{{- range until (int $nodes.founders) }}
-{{- $founders = append $founders (printf "%s-%d@%s-%d.%s:9393" $name . $name . $domain) }}
+{{- $members := list }}
+{{- range until (int $nodes.replicas) }}
+{{- $members = append $members (printf "%s-%d@%s-%d.%s:9393" $name . $name . $domain) }}
 {{- end }}
+{{- $founders := slice $members 0 (int $nodes.founders) }}
+{{- include "glimpse.checkUpgrade" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -19,7 +21,9 @@ metadata:
 data:
   glimpse.toml: {{ toJson $config }}
   start-node.sh: {{ .Files.Get "files/start-node.sh" | toJson }}
-  # This must stay out of the pod template: a change there would restart a healthy node while another one is down.
+  founders: {{ len $founders | quote }}
+  # These must stay out of the pod template: a change there would restart a healthy node while another one is down.
+  members: {{ join " " $members | quote }}
   replace: {{ join " " $nodes.replace | quote }}
 ---
 apiVersion: v1
