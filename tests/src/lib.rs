@@ -8,6 +8,7 @@
 mod balancer;
 mod barbican;
 mod client;
+mod cluster_limit;
 mod command;
 mod data;
 mod database;

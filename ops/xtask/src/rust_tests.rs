@@ -50,38 +50,6 @@ const POWER_CUTS: &[&str] = &[
     "repeated_power_cuts_keep_acknowledged_writes",
 ];
 
-/// Name filters for the API tests that start clusters. A node that gets too little CPU time misses heartbeats, so these
-/// tests run separately from the others, and only a few at a time.
-const CLUSTERS: &[&str] = &[
-    "cluster::",
-    "edge::site_certificates::",
-    "edge::site::",
-    "cache::delete_evicts_image_on_every_node",
-    "cache::cluster_wide_cache_requests_reach_every_node",
-    "edge::link::boot_read_promotes_queued_prefetch",
-    "node_endpoints::any_node_with_quorum_serves_edge_routes",
-    "notifications::cluster_records_events_while_any_node_notifies",
-    "notifications::events_survive_publisher_or_leader_kill",
-    "glance_download::cluster_imports_on_node_holding_token",
-    "glance_download::import_fails_when_node_holding_token_dies",
-    "replicate::interrupted_upload_resumes_through_any_node",
-    "site_replicator::site_replication_fails_over_between_nodes",
-    "workers::reaper_pause_persists_across_cluster",
-    "workers::each_node_audits_its_own_disk",
-    "cache_explain::local_copy_is_not_reported_as_cached",
-    "holds::hold_works_through_any_node_or_edge",
-    "list::paging_continues_after_another_node_deleted_marker",
-    "console::console_reports_unreadable_copies_on_dead_nodes",
-    "console::image_view_shows_chunk_cache_state_per_node",
-    "lifecycle::exported_metrics_match_documentation",
-    "usage::dead_node_makes_unused_images_and_free_space_unknown",
-    "usage::search_for_missing_copies_continues_after_an_empty_page",
-    "changes::change_on_another_node_invalidates_prepared_read",
-    "changes::node_without_quorum_serves_no_prepared_read",
-    "scheduled_snapshots::shared_directory_gets_one_snapshot_per_run",
-    "scheduled_snapshots::each_node_with_its_own_directory_gets_snapshot",
-];
-
 /// Runs the crates' own tests, including documentation examples.
 pub(crate) fn run_unit_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     command::run_tests(&mut crate_test_command(workspace), 500, &[])?;
@@ -96,12 +64,8 @@ pub(crate) fn run_api_stage(workspace: &Workspace, budget: Budget) -> Result<Out
     // Many of these tests wait for a timeout, so use more threads than there are cores.
     let mut api = black_box_command(workspace);
     api.args(["--test", "api", "--", "--test-threads", "8"]);
-    api.args(CLUSTERS.iter().flat_map(|name| ["--skip", name]));
-    command::run_tests(&mut api, 650, &[])?;
-    let mut clusters = black_box_command(workspace);
-    clusters.args(["--test", "api", "--", "--test-threads", "4"]);
-    clusters.env("GLIMPSE_ERASED_DISKS", budget.select(("5", "200")));
-    command::run_tests(clusters.args(CLUSTERS), 60, CLUSTERS)?;
+    api.env("GLIMPSE_ERASED_DISKS", budget.select(("5", "200")));
+    command::run_tests(&mut api, 710, &["cluster::", "edge::site::"])?;
     let mut model = black_box_command(workspace);
     model
         .args(["--test", "model", "--", "--nocapture"])

@@ -107,6 +107,9 @@ impl Setup {
 
     /// Sets a key by its dotted name.
     pub fn set(mut self, key: &str, value: impl Into<Value>) -> Self {
+        if matches!(key, "cluster.listen" | "edge.site.listen") {
+            crate::cluster_limit::wait_for_permit();
+        }
         self.put(key, value.into());
         self
     }

@@ -9,7 +9,7 @@ async fn hold_keeps_deleted_image_until_ended(database: Database) {
     let (mut node, _database) = migrate_and_start(database).await;
     let client = node.client();
     let held = client.create_active(json!({}), "held").await;
-    let uncached = client.create_active(json!({}), "unheld").await;
+    let without_hold = client.create_active(json!({}), "unheld").await;
     let path = format!("/v2/images/{held}/glimpse/v1/hold");
     let token = client
         .call("POST", &path)
@@ -18,7 +18,7 @@ async fn hold_keeps_deleted_image_until_ended(database: Database) {
         .expect(200)
         .field("token");
     client.remove(&held).await.expect(204);
-    client.remove(&uncached).await.expect(204);
+    client.remove(&without_hold).await.expect(204);
     node.wait_for_file_count(1).await;
     node.kill();
     node.restart().await;

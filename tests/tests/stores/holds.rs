@@ -16,7 +16,7 @@ async fn hold_keeps_deleted_data_in_every_store() {
         let client = uploading_to(&node.client(), backend.kind);
         let data = random_bytes(MIB, 1);
         let held = client.create_active(json!({}), data.clone()).await;
-        let uncached = client.create_active(json!({}), "data").await;
+        let without_hold = client.create_active(json!({}), "data").await;
         let path = format!("/v2/images/{held}/glimpse/v1/hold");
         let token = client
             .call("POST", &path)
@@ -25,8 +25,8 @@ async fn hold_keeps_deleted_data_in_every_store() {
             .expect(200)
             .field("token");
         client.remove(&held).await.expect(204);
-        client.remove(&uncached).await.expect(204);
-        backend.wait_for_objects_of(&uncached, false).await;
+        client.remove(&without_hold).await.expect(204);
+        backend.wait_for_objects_of(&without_hold, false).await;
         let holder = restart_with_cold_cache(&mut node)
             .await
             .with_header("glimpse-hold", &token);

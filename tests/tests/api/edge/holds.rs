@@ -58,7 +58,7 @@ async fn hold_token_reads_deactivated_private_or_deleted_image() {
     let admin = node.client_of(&Persona::admin());
     let host = node.client_of(&Persona::member("host"));
     let (id, data) = create_public(&admin, 1).await;
-    let (uncached, _) = create_public(&admin, 2).await;
+    let (without_hold, _) = create_public(&admin, 2).await;
     let token = acquire_hold(&host, &id).await;
 
     admin.post_action(&id, "deactivate").await.expect(204);
@@ -74,7 +74,7 @@ async fn hold_token_reads_deactivated_private_or_deleted_image() {
     // The reaper deletes data in queue order. Once the second image's data is gone, it has skipped the held image.
     admin.remove(&id).await.expect(204);
     admin.show(&id).await.expect(404);
-    admin.remove(&uncached).await.expect(204);
+    admin.remove(&without_hold).await.expect(204);
     node.wait_for_file_count(1).await;
     node.stop().await;
     node.restart().await;
@@ -244,9 +244,9 @@ async fn hold_works_through_any_node_or_edge() {
     let nodes = start_each(3, || with_fast_workers(with_one_copy(Setup::new()))).await;
     let edge = edge_setup(&url(&nodes[1])).start().await;
     let (id, data) = create_public(&nodes[0].client(), 1).await;
-    let (uncached, _) = create_public(&nodes[0].client(), 2).await;
+    let (without_hold, _) = create_public(&nodes[0].client(), 2).await;
     let token = acquire_hold(&edge.client(), &id).await;
-    for id in [&id, &uncached] {
+    for id in [&id, &without_hold] {
         nodes[2].client().remove(id).await.expect(204);
     }
     nodes[0].wait_for_file_count(1).await;
