@@ -14,6 +14,7 @@ use std::{
     },
 };
 
+use glimpse_replication::is_disk_full;
 use parking_lot::RwLock;
 use redb::{BackendError, StorageBackend};
 
@@ -92,11 +93,6 @@ impl DeferringBackend {
         self.queue.write().push_back(operation());
         Ok(())
     }
-}
-
-fn is_disk_full(error: &io::Error) -> bool {
-    use io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
 /// Returns how many of `length` bytes, which begin at `start`, lie before `position`.

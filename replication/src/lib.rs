@@ -49,7 +49,7 @@ pub use crate::{
 #[doc(hidden)]
 pub use impairment::Impairment;
 #[doc(hidden)]
-pub use log::release_spare_segment;
+pub use log::{is_disk_full, release_spare_segment};
 use transport::Snapshot;
 
 /// A position in the replicated log. The first entry is 1; 0 means "nothing yet".

@@ -306,7 +306,8 @@ impl Log {
     }
 }
 
-fn is_disk_full(error: &std::io::Error) -> bool {
+/// Returns true if the file system or the quota has no space left.
+pub fn is_disk_full(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
