@@ -12,7 +12,6 @@ use std::{
 use glimpse_config::NovaMode;
 use glimpse_http::admin::doctor::Finding;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinSet,
@@ -32,7 +31,7 @@ use super::{
     update::{OfferResults, Outcome, Updater},
     uses,
 };
-use crate::{authorization::Authorizer, data::EdgePlane};
+use crate::{authorization::Authorizer, data::EdgePlane, reports::NovaStatus};
 
 /// How long the mount may take to show that it is running.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,11 +70,9 @@ impl NovaCache {
     }
 
     /// Returns the part `edge.nova` of `/status`.
-    pub(crate) fn status(&self) -> Value {
-        let mut status = self.report.lock().to_json(&self.nova);
+    pub(crate) fn status(&self) -> NovaStatus {
         let boots = self.lazy.get().map(|lazy| lazy.boots()).unwrap_or_default();
-        status["boots"] = json!(boots);
-        status
+        self.report.lock().status(&self.nova, boots)
     }
 
     /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.

@@ -32,15 +32,12 @@ use glimpse_mount::{chunk_map, layout::ImageName};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::image::{LazyState, LazyStatus};
 use self::{
     boots::BootHistory,
     image::{LazyImage, Shared},
     measure::Measurement,
     pacing::Pacer,
-};
-pub(crate) use self::{
-    boots::BootReport,
-    image::{LazyState, LazyStatus},
 };
 use super::{
     Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE, qcow2::Qcow2Error,
@@ -241,7 +238,7 @@ impl LazyImages {
     }
 
     /// Returns the most recent boots, newest first.
-    pub(super) fn boots(&self) -> Vec<BootReport> {
+    pub(super) fn boots(&self) -> Vec<crate::reports::BootReport> {
         self.boots.reports()
     }
 
