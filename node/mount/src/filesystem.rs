@@ -30,7 +30,7 @@ use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use crate::{
     chunk_map::read_boot_id,
-    layout::{BOOT_ID_ATTRIBUTE, STANDBY_ATTRIBUTE},
+    layout::{BOOT_ID_ATTRIBUTE, LOOKUP_ATTRIBUTE, STANDBY_ATTRIBUTE},
     signals::wait_until_killed,
     source::{Attributes, Listing, OpenImage, Source},
     tables::{Handles, Inodes},
@@ -55,7 +55,7 @@ thread_local! {
 pub(crate) struct ImageFilesystem<S: Source> {
     pub(crate) source: Arc<S>,
     runtime: Handle,
-    inodes: Mutex<Inodes<S::Node>>,
+    inodes: Arc<Mutex<Inodes<S::Node>>>,
     files: Arc<Handles<OpenFile<S::Image>>>,
     listings: Handles<Listing>,
     /// The requests that wait. Dropping a sender reports that the caller has received a signal.
@@ -89,7 +89,7 @@ impl<S: Source> ImageFilesystem<S> {
         Self {
             source: Arc::new(source),
             runtime,
-            inodes: Mutex::new(Inodes::new(S::ROOT)),
+            inodes: Arc::new(Mutex::new(Inodes::new(S::ROOT))),
             files: Arc::new(Handles::new()),
             listings: Handles::new(),
             waiting: Arc::default(),
@@ -111,15 +111,6 @@ impl<S: Source> ImageFilesystem<S> {
 
     fn node(&self, inode: INodeNo) -> io::Result<S::Node> {
         self.inodes.lock().get(inode)
-    }
-
-    fn look_up_child(&self, parent: INodeNo, name: &OsStr) -> io::Result<FileAttr> {
-        let name = name.to_str().ok_or(rustix::io::Errno::NOENT)?;
-        let (node, attributes) = self.source.lookup(&self.node(parent)?, name)?;
-        Ok(file_attr(
-            self.inodes.lock().record_lookup(node),
-            &attributes,
-        ))
     }
 
     /// Runs `work` in a task and passes its result to `reply`. The wait ends early only if the calling process is
@@ -165,10 +156,29 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         Ok(())
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        match self.look_up_child(parent, name) {
-            Ok(attr) => reply.entry(&TTL, &attr, Generation(0)),
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let Some(name) = name.to_str().map(str::to_owned) else {
+            return reply.error(Errno::ENOENT);
+        };
+        let admission = self.source.admit(&name, request.pid());
+
+        let parent = self.node(parent);
+        let source = Arc::clone(&self.source);
+        let inodes = Arc::clone(&self.inodes);
+        let finish = move |admitted: io::Result<()>| match admitted
+            .and(parent)
+            .and_then(|parent| source.lookup(&parent, &name))
+        {
+            Ok((node, attributes)) => {
+                let inode = inodes.lock().record_lookup(node);
+                reply.entry(&TTL, &file_attr(inode, &attributes), Generation(0));
+            }
             Err(error) => reply.error(error.into()),
+        };
+        match admission {
+            Ok(Some(wait)) => self.reply_in_background(request, wait, finish),
+            Ok(None) => finish(Ok(())),
+            Err(error) => finish(Err(error)),
         }
     }
 
@@ -223,6 +233,7 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
     fn getxattr(&self, _: &Request, _: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let value: Option<Vec<u8>> = match name.to_str() {
             Some(STANDBY_ATTRIBUTE) => self.source.has_standby().then(Vec::new),
+            Some(LOOKUP_ATTRIBUTE) => Some(Vec::new()),
             Some(BOOT_ID_ATTRIBUTE) => read_boot_id().ok().map(Vec::from),
             Some(_) | None => None,
         };

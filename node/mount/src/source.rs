@@ -1,13 +1,16 @@
 //! What the file system needs from a source of images. Plain methods run on the FUSE threads, and may block on the
 //! local disk but never on the edge or a server. Futures run on the async runtime, and may wait without limit.
 
-use std::{hash::Hash, io, ops::Range, sync::Arc, time::SystemTime};
+use std::{hash::Hash, io, ops::Range, pin::Pin, sync::Arc, time::SystemTime};
 
 use fuser::{FileHandle, FileType, INodeNo};
 use glimpse_registry::image::ImageId;
 
 /// The names and types of the entries of a directory.
 pub(crate) type Listing = Vec<(String, FileType)>;
+
+/// A wait that must succeed before a name is looked up.
+pub(crate) type Admission = Pin<Box<dyn Future<Output = io::Result<()>> + Send>>;
 
 /// The attributes of a file or directory that depend on its source.
 pub(crate) struct Attributes {
@@ -27,6 +30,11 @@ pub(crate) trait Source: Send + Sync + 'static {
     type Image: OpenImage;
 
     const ROOT: Self::Node;
+
+    /// Returns what a thread's lookup must wait for, if anything.
+    fn admit(&self, _name: &str, _thread: u32) -> io::Result<Option<Admission>> {
+        Ok(None)
+    }
 
     fn lookup(&self, parent: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)>;
 

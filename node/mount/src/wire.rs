@@ -5,6 +5,9 @@
 //! answer has arrived. The edge answers each needed chunk, in any order. While it only cannot reach its upstream, it
 //! does not answer. If the connection ends, the mount connects again and repeats the requests that have no answer.
 //! An edge that does not know the image yet therefore closes the connection without an answer.
+//!
+//! A lookup has a socket of its own. The mount sends an open message there. The edge sends any number of
+//! `LOOKUP_PROGRESS` bytes, then `LOOKUP_READY` if it can serve the image, and closes the connection.
 
 use crate::layout::ImageName;
 
@@ -14,6 +17,13 @@ pub const VERSION: u8 = 1;
 pub const OPEN_LEN: usize = 64;
 /// Length of a request or an answer: its kind and a chunk index, as two little-endian 32-bit numbers.
 pub const MESSAGE_LEN: usize = 8;
+
+/// The edge is still checking the image, and receives data from its upstream.
+#[doc(hidden)]
+pub const LOOKUP_PROGRESS: u8 = 0;
+/// The edge can serve the image, which now has a backing file.
+#[doc(hidden)]
+pub const LOOKUP_READY: u8 = 1;
 
 const MAGIC: &[u8; 4] = b"GLMT";
 

@@ -7,6 +7,7 @@ use std::{
     collections::HashMap,
     io,
     os::fd::{AsRawFd as _, OwnedFd},
+    path::Path,
     time::Duration,
 };
 
@@ -115,7 +116,7 @@ impl ConnectionTask {
 
     /// Uses one connection until it fails, the edge refuses the image, or the image is closed.
     async fn exchange_messages(&mut self) -> io::Result<()> {
-        let stream = UnixStream::from_std(connect_to_edge(&self.layout)?.into())?;
+        let stream = UnixStream::from_std(connect_to(&self.layout, &self.layout.socket())?.into())?;
         let (mut reader, mut writer) = stream.into_split();
         let mut output = wire::encode_open(self.name).to_vec();
         for subject in self.waiting.keys() {
@@ -188,12 +189,12 @@ impl ConnectionTask {
 
 /// Returns true if an edge listens on the socket.
 pub(super) fn is_edge_listening(layout: &Layout) -> bool {
-    connect_to_edge(layout).is_ok()
+    connect_to(layout, &layout.socket()).is_ok()
 }
 
 /// Connects without waiting. It uses a descriptor of the socket's file, because `connect` would follow a symbolic link.
-fn connect_to_edge(layout: &Layout) -> io::Result<OwnedFd> {
-    let file = layout.open(&layout.socket(), OFlags::PATH)?;
+pub(super) fn connect_to(layout: &Layout, path: &Path) -> io::Result<OwnedFd> {
+    let file = layout.open(path, OFlags::PATH)?;
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;

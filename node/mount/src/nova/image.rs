@@ -37,7 +37,7 @@ use crate::{
 
 /// How long an image's first open waits while the edge makes no progress. Nova opens the file in its own process, where
 /// eventlet lets nothing else run meanwhile, and it sends a heartbeat every 10 s.
-const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The limit for any open, also while the edge makes progress. It is half of Nova's `service_down_time`. An image that
 /// guests depend on always gets this long, because after a reboot they may start before the edge.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,11 +45,15 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const HIDE_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// When an open of any image last timed out.
+/// When a lookup or an open of any image last timed out.
 #[derive(Default)]
 pub(super) struct OpenTimeouts(Mutex<Option<Instant>>);
 
 impl OpenTimeouts {
+    pub(super) fn record(&self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+
     pub(super) fn has_recent(&self) -> bool {
         self.0
             .lock()
@@ -168,7 +172,7 @@ impl OpenImage for LazyImage {
             result = self.wait_until_opened() => result,
             stalled = timeout(OPEN_TIMEOUT, self.wait_until_first_open_stalls()) => {
                 stalled.unwrap_or(Ok(()))?;
-                *self.timeouts.0.lock() = Some(Instant::now());
+                self.timeouts.record();
                 Err(io::Error::other("the edge is down, or gets no data from its upstream in time"))
             }
         }

@@ -5,6 +5,7 @@
 
 mod connection;
 mod image;
+mod lookup;
 mod standby;
 mod start;
 #[cfg(test)]
@@ -28,12 +29,13 @@ use tokio::runtime::Handle;
 pub use self::start::{mount_nova, mount_nova_with_standby, run_standby};
 use self::{
     image::{LazyImage, OpenTimeouts},
+    lookup::RecentLookups,
     standby::{InheritedFile, Standby},
 };
 use crate::{
     chunk_map::ChunkMap,
     layout::{ImageName, Layout},
-    source::{Attributes, Listing, OpenImage as _, Source},
+    source::{Admission, Attributes, Listing, OpenImage as _, Source},
 };
 
 const READABLE_BY_ALL: u32 = 0o004;
@@ -54,6 +56,7 @@ struct NovaView {
     /// The open images. All open files of one image share one connection to the edge.
     open: Mutex<HashMap<BackingFile, Weak<LazyImage>>>,
     timeouts: Arc<OpenTimeouts>,
+    lookups: Arc<RecentLookups>,
     standby: Arc<Standby>,
 }
 
@@ -90,6 +93,7 @@ impl NovaView {
             runtime: Handle::current(),
             open: Mutex::default(),
             timeouts: Arc::default(),
+            lookups: Arc::default(),
             standby: Arc::default(),
         }
     }
@@ -200,6 +204,10 @@ impl Source for NovaView {
 
     const ROOT: Self::Node = None;
 
+    fn admit(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
+        self.ask_edge(name, thread)
+    }
+
     /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
     fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
         let (backing, metadata) = self.find_file(name)?;
@@ -259,6 +267,7 @@ impl Source for NovaView {
 
     fn open(&self, node: &Self::Node) -> io::Result<Arc<LazyImage>> {
         let backing = node.ok_or(Errno::ISDIR)?;
+        self.lookups.record_open(backing.name);
         let opened = self.get_or_open(backing, || self.open_backing_file_and_map(&backing));
         opened.map_err(|cause| {
             if cause.kind() == io::ErrorKind::NotFound {
