@@ -6,7 +6,6 @@
 //! The kernel handles locks itself, because the file system does not ask for them.
 
 use std::{
-    cell::RefCell,
     collections::HashMap,
     ffi::OsStr,
     io,
@@ -29,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
 use crate::{
+    buffer::with_buffer,
     chunk_map::read_boot_id,
     layout::{BOOT_ID_ATTRIBUTE, LOOKUP_ATTRIBUTE, STANDBY_ATTRIBUTE},
     signals::wait_until_killed,
@@ -46,11 +46,6 @@ const UNKNOWN_INODE: INodeNo = INodeNo(0xffff_ffff);
 const HEADER_READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(2);
 const SEEK_DATA: i32 = 3;
 const SEEK_HOLE: i32 = 4;
-
-thread_local! {
-    /// Each FUSE thread's buffer for reads that need not wait.
-    static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-}
 
 pub(crate) struct ImageFilesystem<S: Source> {
     pub(crate) source: Arc<S>,
@@ -287,27 +282,24 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         }
 
         let length = (range.end - range.start) as usize;
-        BUFFER.with_borrow_mut(|buffer| {
-            buffer.resize(length.max(buffer.len()), 0);
-            match file.image.try_read(&range, &mut buffer[..length]) {
-                Ok(true) => reply.data(&buffer[..length]),
-                Ok(false) => {
-                    let may_give_up = is_header_read_ahead(&range, flags);
-                    let read = Arc::clone(&file.image).read(range);
-                    let read = async move {
-                        if !may_give_up {
-                            return read.await;
-                        }
-                        let result = timeout(HEADER_READ_AHEAD_TIMEOUT, read).await;
-                        result.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()))
-                    };
-                    self.reply_in_background(request, read, move |result| match result {
-                        Ok(data) => reply.data(&data),
-                        Err(error) => reply.error(file.log_and_convert_error(error)),
-                    });
-                }
-                Err(error) => reply.error(file.log_and_convert_error(error)),
+        with_buffer(length, |buffer| match file.image.try_read(&range, buffer) {
+            Ok(true) => reply.data(buffer),
+            Ok(false) => {
+                let may_give_up = is_header_read_ahead(&range, flags);
+                let read = Arc::clone(&file.image).read(range);
+                let read = async move {
+                    if !may_give_up {
+                        return read.await;
+                    }
+                    let result = timeout(HEADER_READ_AHEAD_TIMEOUT, read).await;
+                    result.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into()))
+                };
+                self.reply_in_background(request, read, move |result| match result {
+                    Ok(data) => reply.data(&data),
+                    Err(error) => reply.error(file.log_and_convert_error(error)),
+                });
             }
+            Err(error) => reply.error(file.log_and_convert_error(error)),
         });
     }
 

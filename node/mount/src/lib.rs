@@ -4,7 +4,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | `session`, `resume` | mounting and unmounting; continuing the connection of a process that has died |
-//! | `filesystem`, `tables` | the answers to the kernel's requests; inode numbers and file handles |
+//! | `filesystem`, `tables`, `buffer` | the answers to the kernel's requests; inode numbers and file handles; memory for reads |
 //! | `signals` | detecting that a waiting reader is being killed |
 //! | `source` | what the file system needs from a source of images |
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
@@ -15,6 +15,7 @@
 //! in any release.
 
 mod api;
+mod buffer;
 pub mod chunk_map;
 mod filesystem;
 pub mod layout;
@@ -29,5 +30,5 @@ pub mod wire;
 pub use api::mount_api;
 pub use nova::mount_nova;
 #[doc(hidden)]
-pub use nova::{mount_nova_with_standby, run_standby};
+pub use nova::{mount_nova_at, mount_nova_with_standby, run_standby};
 pub use session::Mount;

@@ -14,7 +14,9 @@ use glimpse_cli::{
 };
 use glimpse_config::Config;
 use glimpse_host::telemetry;
-use glimpse_mount::{Mount, layout::Layout, mount_api, mount_nova_with_standby, run_standby};
+use glimpse_mount::{
+    Mount, layout::Layout, mount_api, mount_nova_at, mount_nova_with_standby, run_standby,
+};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -34,6 +36,14 @@ pub(super) struct MountCommand {
     /// Mount the edge's lazy images for Nova, below `edge.nova.instances_path` of the configuration
     #[arg(long, conflicts_with_all = ["directory", "allow_other", "refresh", "endpoint", "os_cloud"])]
     nova: bool,
+    /// With --nova, mount on this directory instead, which Nova's containers must see under the same path
+    #[arg(
+        long,
+        value_name = "DIR",
+        requires = "nova",
+        conflicts_with = "directory"
+    )]
+    view: Option<PathBuf>,
     /// Let every user of this machine read the images
     #[arg(long)]
     allow_other: bool,
@@ -140,10 +150,16 @@ impl MountCommand {
                 let message = "--nova needs edge.nova.instances_path, or a login and a readable nova.conf: pass the edge's configuration with --config";
                 return Err(CommandError::Usage(message.to_owned()));
             }
-            (None, Some(instances)) => (
-                Layout::new(instances).view(),
-                mount_nova_with_standby(instances, build_standby_mount_command()),
-            ),
+            (None, Some(instances)) => {
+                let standby = build_standby_mount_command();
+                match &self.view {
+                    Some(view) => (view.clone(), mount_nova_at(instances, view, standby)),
+                    None => (
+                        Layout::new(instances).view(),
+                        mount_nova_with_standby(instances, standby),
+                    ),
+                }
+            }
         };
         mounted.map_err(|cause| format!("cannot mount {}: {cause}", directory.display()).into())
     }

@@ -5,10 +5,7 @@ use std::{
     fs::{File, Metadata},
     io,
     ops::Range,
-    os::{
-        fd::{AsFd as _, BorrowedFd},
-        unix::fs::FileExt,
-    },
+    os::fd::{AsFd as _, BorrowedFd},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -27,6 +24,7 @@ use tokio::{
 use super::{
     NovaView,
     connection::{Connection, Subject},
+    direct::DirectReader,
     is_backing_file_unused,
 };
 use crate::{
@@ -64,6 +62,7 @@ impl OpenTimeouts {
 pub(super) struct LazyImage {
     pub(super) name: ImageName,
     file: File,
+    reader: DirectReader,
     map: ChunkMap,
     connection: Connection,
     timeouts: Arc<OpenTimeouts>,
@@ -79,6 +78,7 @@ impl LazyImage {
         Self {
             name,
             file,
+            reader: DirectReader::default(),
             map,
             connection: Connection::start(&view.runtime, view.layout.clone(), name),
             timeouts: Arc::clone(&view.timeouts),
@@ -183,7 +183,7 @@ impl OpenImage for LazyImage {
         if !self.map.has_all_chunks(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
             return Ok(false);
         }
-        self.file.read_exact_at(buffer, range.start)?;
+        self.reader.read(&self.file, buffer, range.start)?;
         for index in overlapping_chunks(range).filter(|index| self.mark_chunk_read_reported(*index))
         {
             self.connection.report_read(index);

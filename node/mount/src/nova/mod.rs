@@ -4,6 +4,7 @@
 //! there, so it follows no symbolic link, and shows only regular files that everyone may read anyway.
 
 mod connection;
+mod direct;
 mod image;
 mod lookup;
 mod standby;
@@ -26,7 +27,7 @@ use parking_lot::Mutex;
 use rustix::{fs::OFlags, io::Errno};
 use tokio::runtime::Handle;
 
-pub use self::start::{mount_nova, mount_nova_with_standby, run_standby};
+pub use self::start::{mount_nova, mount_nova_at, mount_nova_with_standby, run_standby};
 use self::{
     image::{LazyImage, OpenTimeouts},
     lookup::RecentLookups,

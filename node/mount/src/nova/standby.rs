@@ -11,6 +11,7 @@ use std::{
     io::{self, IoSlice, IoSliceMut},
     mem::MaybeUninit,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    path::PathBuf,
     process::{Child, Command, Stdio},
     sync::Arc,
     thread,
@@ -36,14 +37,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a standby whose socket is full may delay an open. It is then replaced.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest message has a path of up to 4096 bytes.
-const MAX_MESSAGE_BYTES: usize = 8192;
+/// The longest message has two paths of up to 4096 bytes.
+const MAX_MESSAGE_BYTES: usize = 3 * 4096;
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2));
 
 #[derive(Serialize, Deserialize)]
 enum Message {
-    /// The first message. It carries the descriptor of the FUSE connection.
-    Mounted(MountPoint),
+    /// The first message, with the instances directory. It carries the descriptor of the FUSE connection.
+    Mounted(MountPoint, PathBuf),
     /// Carries the descriptors of the backing file and of the chunk map, with the map's lock.
     Opened(OpenedFile),
     /// Names the handle of a closed file.
@@ -75,10 +76,11 @@ impl Standby {
         self: &Arc<Self>,
         mut command: Command,
         point: MountPoint,
+        instances_path: PathBuf,
         connection: OwnedFd,
     ) -> io::Result<()> {
         let standby = Arc::clone(self);
-        let mounted = Message::Mounted(point);
+        let mounted = Message::Mounted(point, instances_path);
         let mut check = move || {
             let mut state = standby.0.lock();
             if state.is_stopped {
@@ -216,6 +218,7 @@ impl Drop for Process {
 /// What a mount has sent to its standby.
 pub(super) struct Inherited {
     pub(super) point: MountPoint,
+    pub(super) instances_path: PathBuf,
     pub(super) connection: OwnedFd,
     /// The open files by their handles.
     pub(super) files: HashMap<u64, InheritedFile>,
@@ -237,7 +240,7 @@ pub(super) fn wait_for_mount_exit() -> io::Result<Inherited> {
         let mut descriptors = descriptors.into_iter();
         let mut next = || descriptors.next().ok_or_else(incomplete);
         match message {
-            Message::Mounted(point) => mounted = Some((point, next()?)),
+            Message::Mounted(point, path) => mounted = Some((point, path, next()?)),
             Message::Opened(opened) => {
                 let file = InheritedFile {
                     inode: opened.inode,
@@ -250,9 +253,10 @@ pub(super) fn wait_for_mount_exit() -> io::Result<Inherited> {
             Message::Closed(handle) => drop(files.remove(&handle)),
         }
     }
-    let (point, connection) = mounted.ok_or_else(incomplete)?;
+    let (point, instances_path, connection) = mounted.ok_or_else(incomplete)?;
     Ok(Inherited {
         point,
+        instances_path,
         connection,
         files,
     })

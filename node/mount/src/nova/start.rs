@@ -14,7 +14,7 @@ use std::{
 
 use fuser::{FileHandle, INodeNo, Session};
 use rustix::{
-    fs::{Mode, OFlags, mkdirat, openat},
+    fs::{AtFlags, Mode, OFlags, mkdirat, openat, symlinkat, unlinkat},
     io::Errno,
 };
 use tokio::runtime::Handle;
@@ -47,7 +47,45 @@ pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::R
     let directory = view.layout.view();
     let standby = Arc::clone(&view.standby);
     let (session, point) = MountPoint::mount(view, &directory, OPTIONS)?;
-    serve_mount_with_standby(session, point, standby, command)
+    serve_mount_with_standby(session, point, instances_path, standby, command)
+}
+
+/// Like [`mount_nova_with_standby`], but mounts the view on `directory`, for containers that see no mounts below the
+/// instances directory. The usual mount point becomes a link to it, so the entries in Nova's cache stay the same.
+#[doc(hidden)]
+pub fn mount_nova_at(
+    instances_path: &Path,
+    directory: &Path,
+    command: Command,
+) -> io::Result<Mount> {
+    let (view, root, _) = prepare_root(instances_path)?;
+    refuse_link(directory)?;
+    if matches!(directory.try_exists(), Ok(false)) {
+        fs::create_dir_all(directory)?;
+    }
+
+    let link = view.layout.view();
+    let standby = Arc::clone(&view.standby);
+    let (session, point) = MountPoint::mount(view, directory, OPTIONS)?;
+    if !fs::read_link(&link).is_ok_and(|target| target == point.directory) {
+        link_view(&root, &point.directory).map_err(|cause| {
+            let link = link.display();
+            io::Error::other(format!(
+                "cannot make {link} a link: {cause}; stop any mount that uses it"
+            ))
+        })?;
+    }
+    serve_mount_with_standby(session, point, instances_path, standby, command)
+}
+
+/// Replaces the usual mount point with a link to `target`. Fails while something is mounted there.
+fn link_view(root: &File, target: &Path) -> Result<(), Errno> {
+    match unlinkat(root, layout::VIEW, AtFlags::REMOVEDIR) {
+        Err(Errno::NOTDIR) => unlinkat(root, layout::VIEW, AtFlags::empty())?,
+        Err(Errno::NOENT) => {}
+        removed => removed?,
+    }
+    symlinkat(target, root, layout::VIEW)
 }
 
 /// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
@@ -56,13 +94,14 @@ pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::R
 pub fn run_standby(command: Command) -> io::Result<Mount> {
     let standby::Inherited {
         point,
+        instances_path,
         connection,
         files,
     } = standby::wait_for_mount_exit()?;
     if let Err(cause) = point.detach() {
         tracing::error!(%cause, "cannot unmount");
     }
-    let instances_path = point.directory.ancestors().nth(2).ok_or(Errno::NOENT)?;
+    let instances_path = instances_path.as_path();
     let view = NovaView::new(Layout::new(instances_path), &fs::metadata(instances_path)?);
     let standby = Arc::clone(&view.standby);
     let filesystem = ImageFilesystem::new(view, Handle::current());
@@ -81,12 +120,13 @@ pub fn run_standby(command: Command) -> io::Result<Mount> {
         }
     }
     let session = resume_fuse_session(filesystem, connection.as_fd(), OPTIONS.config())?;
-    serve_mount_with_standby(session, point, standby, command)
+    serve_mount_with_standby(session, point, instances_path, standby, command)
 }
 
 fn serve_mount_with_standby(
     session: Session<ImageFilesystem<NovaView>>,
     point: MountPoint,
+    instances_path: &Path,
     standby: Arc<standby::Standby>,
     command: Command,
 ) -> io::Result<Mount> {
@@ -96,6 +136,7 @@ fn serve_mount_with_standby(
         Ok(()) => standby.start(
             command,
             point.clone(),
+            instances_path.to_owned(),
             session.as_fd().try_clone_to_owned()?,
         )?,
         // The connection has ended, because no file was open.
@@ -109,22 +150,29 @@ fn serve_mount_with_standby(
 
 /// Creates the mount point, and returns the view to mount on it.
 fn prepare_nova_mount_point(instances_path: &Path) -> io::Result<NovaView> {
+    let (view, root, owner) = prepare_root(instances_path)?;
+    refuse_link(&view.layout.view())?;
+    create_directory_with_owner(&root, layout::VIEW, &owner)?;
+    Ok(view)
+}
+
+/// Creates the edge's directory. Returns the view, that directory, and the metadata of the instances directory.
+fn prepare_root(instances_path: &Path) -> io::Result<(NovaView, File, Metadata)> {
     let instances = File::open(instances_path)?;
     let owner = instances.metadata()?;
     let layout = Layout::new(instances_path);
-    for path in [layout.root(), layout.view().as_path()] {
-        if path.is_symlink() {
-            let problem = format!("{} is a symbolic link", path.display());
-            return Err(io::Error::other(problem));
-        }
-    }
+    refuse_link(layout.root())?;
     create_directory_with_owner(&instances, layout::ROOT, &owner)?;
-    create_directory_with_owner(
-        &layout.open(layout.root(), OFlags::PATH)?,
-        layout::VIEW,
-        &owner,
-    )?;
-    Ok(NovaView::new(layout, &owner))
+    let root = layout.open(layout.root(), OFlags::PATH)?;
+    Ok((NovaView::new(layout, &owner), root, owner))
+}
+
+fn refuse_link(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        let problem = format!("{} is a symbolic link", path.display());
+        return Err(io::Error::other(problem));
+    }
+    Ok(())
 }
 
 /// Creates a directory unless it exists, and gives it the user and group of `owner` so that the edge can write to it.
