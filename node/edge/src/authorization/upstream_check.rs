@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{Authorization, Authorizer, offline_record};
 use crate::{
     caller::{Caller, Project},
-    data::{self, DownloadHeaders, EdgePlane, FetchMethod},
+    data::{self, DownloadHeaders, EdgePlane, FetchMethod, Image, VerifiedBy},
     error::EdgeError,
     grants::Grant,
     headers::{OFFLINE, copy_sensitive_header_value},
@@ -135,10 +135,7 @@ async fn request_download_authorization(
         Some(image) => image,
         None => data::get_or_add_image(plane, caller, id, &record, &download).await?,
     };
-    // The edge fell back to full downloads when the upstream ignored a range. It supports ranges now, so switch back.
-    if download.has_ranges && image.fetch_method() == FetchMethod::Whole {
-        image.set_fetch_method(FetchMethod::Ranges);
-    }
+    update_fetch_method(&image, &download);
 
     // If the upstream is another edge, its authorization has already aged by `Age` seconds.
     let age = header_text(&download.headers, "age").and_then(|age| age.parse().ok());
@@ -204,6 +201,23 @@ async fn request_download_authorization(
     Ok((authorization, grant))
 }
 
+/// Follows an upstream that supports ranges again, or that has changed between Glimpse and Glance.
+fn update_fetch_method(image: &Image, download: &DownloadHeaders) {
+    if !download.has_ranges {
+        return;
+    }
+    if let Some((VerifiedBy::Chunks, etag)) = image.verification_and_etag() {
+        let has_manifest = download.headers.get(header::ETAG) == Some(&etag);
+        image.set_fetch_method(if has_manifest {
+            FetchMethod::Chunks
+        } else {
+            FetchMethod::Ranges
+        });
+    } else if image.fetch_method() == FetchMethod::Whole {
+        image.set_fetch_method(FetchMethod::Ranges);
+    }
+}
+
 /// Asks the site's Keystone about a client, if `auth.mode` is `keystone`.
 async fn look_up_caller_in_keystone(
     authorizer: &Authorizer,
@@ -253,7 +267,7 @@ async fn probe_download(
     id: ImageId,
     previous: FetchMethod,
 ) -> Result<DownloadHeaders, EdgeError> {
-    let (method, mut use_range) = match previous {
+    let (mut method, mut use_range) = match previous {
         FetchMethod::Chunks => (Method::HEAD, false),
         FetchMethod::Ranges | FetchMethod::Whole => (Method::GET, true),
     };
@@ -292,6 +306,12 @@ async fn probe_download(
             }
             // Glance responds with 400 to a range request if the store does not support ranges.
             StatusCode::BAD_REQUEST if use_range => use_range = false,
+            // Glance, which may have taken the place of a Glimpse upstream, has no `HEAD` for the data.
+            StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
+                if method == Method::HEAD =>
+            {
+                (method, use_range) = (Method::GET, true);
+            }
             other => return Err(EdgeError::UpstreamStatus(other)),
         }
     }

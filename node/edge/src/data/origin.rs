@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use glimpse_cache::chunk_offset;
+use glimpse_client::header_text;
 use glimpse_http::range::content_range;
 use glimpse_protocol::batch;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -92,8 +93,16 @@ async fn fetch_chunk_by_range(
         .await?
         .into_parts();
 
+    let length =
+        header_text(&head.headers, "content-length").and_then(|text| text.parse::<u64>().ok());
     match head.status {
         StatusCode::PARTIAL_CONTENT => {}
+        // A proxy's maintenance page does not show that the upstream ignores ranges.
+        StatusCode::OK
+            if length.is_some_and(|length| length != image.size() && length != u64::from(len)) =>
+        {
+            return Err(EdgeError::InvalidResponse("it is not the image's data"));
+        }
         StatusCode::OK | StatusCode::BAD_REQUEST => return Ok(None),
         other => return Err(EdgeError::UpstreamStatus(other)),
     }
