@@ -279,11 +279,23 @@ groups:
           runbook: docs/runbooks.md#glimpseedgehashmismatch
 
       - alert: GlimpseGuestWaiting
-        expr: edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
+        # The last line is for edges that do not name the instances.
+        expr: >
+          edge_nova_affected_instances{job="glimpse-edge", state="waiting"}
+          and on (instance) edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
+          or on (instance) edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
         labels: {severity: critical}
         annotations:
-          summary: A guest on {{ $labels.instance }} has waited for its disk for more than 30 seconds.
+          summary: A guest {{ with $labels.server }}({{ . }}) {{ end }}on {{ $labels.instance }} has waited for its disk for more than 30 seconds.
           runbook: docs/runbooks.md#glimpseguestwaiting
+
+      - alert: GlimpseGuestDataUnavailable
+        expr: edge_nova_affected_instances{job="glimpse-edge", state=~"refused|lost"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The guest {{ $labels.server }} on {{ $labels.instance }} cannot get the rest of image {{ $labels.image }}.
+          runbook: docs/runbooks.md#glimpseguestdataunavailable
 
       - alert: GlimpseEdgeNovaProblem
         expr: edge_nova_problems{job="glimpse-edge"} > 0

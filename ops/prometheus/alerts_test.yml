@@ -350,10 +350,23 @@ tests:
     input_series:
       - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="bad"}', values: 0+60x10}
       - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="good"}', values: 2x10}
+      - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="old"}', values: 0+60x10}
+      - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="bad", server="a", state="waiting"}', values: 1x10}
+      - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="good", server="b", state="waiting"}', values: 1x10}
     promql_expr_test:
-      - expr: count by (instance) (ALERTS{alertname="GlimpseGuestWaiting", alertstate="firing"})
+      - expr: count by (instance, server) (ALERTS{alertname="GlimpseGuestWaiting", alertstate="firing"})
         eval_time: 2m
-        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+        exp_samples: [{labels: '{instance="bad", server="a"}', value: 1}, {labels: '{instance="old"}', value: 1}]
+
+  - name: GlimpseGuestDataUnavailable
+    interval: 1m
+    input_series:
+      - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="bad", server="a", state="lost"}', values: 1x10}
+      - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="good", server="b", state="refused"}', values: 1 stale}
+    promql_expr_test:
+      - expr: count by (instance, server) (ALERTS{alertname="GlimpseGuestDataUnavailable", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad", server="a"}', value: 1}]
 
   - name: GlimpseEdgeNovaProblem
     interval: 1m

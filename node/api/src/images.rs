@@ -28,7 +28,7 @@ use glimpse_data::{
 };
 use glimpse_http::error::ApiError;
 use glimpse_protocol::{
-    attribute,
+    attribute, hold,
     list_query::{self, BadQuery, Listing},
 };
 use glimpse_registry::{
@@ -63,6 +63,7 @@ use crate::{
     responses::{budgeted_json_response, created_with_location, no_content},
     shares,
     state::ApiState,
+    transfer::chunks::holds,
 };
 
 /// Maximum number of attempts at a PATCH, a conditional DELETE or the removal of an image's copy, when concurrent
@@ -281,6 +282,10 @@ pub(crate) async fn show_image(
     headers: &HeaderMap,
     grant: &mut Option<ReadGrant>,
 ) -> ApiResult {
+    if headers.contains_key(hold::GONE) {
+        Box::pin(holds::reject_if_gone(app, id)).await?;
+    }
+
     let max_age = staleness::parse_capped_max_stale(headers, app.config.limits.max_staleness);
     let (image, age) = match max_age {
         None => (

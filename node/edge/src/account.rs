@@ -21,6 +21,8 @@ pub(crate) struct Account {
     credentials: ReadCredentials,
     /// The time and result of the latest login.
     latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, AccountError>)>>,
+    /// Why the latest login failed, so that each cause is logged once.
+    failure: Mutex<Option<String>>,
 }
 
 /// The token from one of an account's logins, and the time of that login.
@@ -53,6 +55,7 @@ impl Account {
             user,
             credentials: Arc::new(credentials),
             latest: tokio::sync::Mutex::default(),
+            failure: Mutex::default(),
         }
     }
 
@@ -75,15 +78,23 @@ impl Account {
                 if let Some((at, _)) = before {
                     sleep_until(at + self.plane.config.edge.nbd_limits.login_pause).await;
                 }
-                let headers = self.log_in().await.map_err(|cause| {
-                    tracing::warn!(cause = cause.to_string(), "{} cannot log in", self.user);
-                    AccountError::Login
-                });
+                let headers = self.log_in().await;
+                self.log_new_failure(headers.as_ref().err().map(ToString::to_string));
+                let headers = headers.or(Err(AccountError::Login));
                 latest.insert((Instant::now(), headers)).clone()
             }
         };
         let caller = self.plane.identify_caller(&headers?, client);
         Ok(Session { logged_in, caller })
+    }
+
+    fn log_new_failure(&self, failure: Option<String>) {
+        let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
+        if failure != before
+            && let Some(cause) = failure
+        {
+            tracing::warn!(cause, "{} cannot log in", self.user);
+        }
     }
 
     async fn log_in(&self) -> anyhow::Result<HeaderMap> {

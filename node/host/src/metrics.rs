@@ -457,6 +457,9 @@ metrics! {
     #[doc(hidden)]
     pub nova_longest_read_wait: Gauge = "edge_nova_longest_read_wait_seconds",
         "How long the oldest waiting read of a lazy image has waited for this edge";
+    #[doc(hidden)]
+    pub nova_affected_instances: Family<Vec<(&'static str, String)>, Gauge> = "edge_nova_affected_instances",
+        "1 for each Nova instance (server) whose lazy image the edge cannot supply, by state: waiting, refused or lost";
     pub nova_read_wait_bytes: Counter = "edge_nova_read_wait_bytes_total",
         "Bytes of the chunks that reads of lazy images waited for";
 }

@@ -146,8 +146,8 @@ pub(crate) struct Image {
     unsaved: AtomicBool,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(super) struct SavedImage {
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct SavedImage {
     id: ImageId,
     facts: DataAttributes,
     way: FetchMethod,
@@ -231,8 +231,9 @@ impl Image {
     }
 
     pub(crate) fn set_fetch_method(&self, method: FetchMethod) {
-        *self.fetch_method.lock() = method;
-        self.mark_dirty();
+        if std::mem::replace(&mut *self.fetch_method.lock(), method) != method {
+            self.mark_dirty();
+        }
     }
 
     /// Returns what the image was verified against and its `ETag`, which is the manifest's digest. Returns `None` if it
@@ -358,13 +359,15 @@ impl Image {
     }
 
     pub(super) fn take_unsaved_state(&self) -> Option<SavedImage> {
-        if !self.unsaved.swap(false, Ordering::Relaxed) {
-            return None;
-        }
+        let is_unsaved = self.unsaved.swap(false, Ordering::Relaxed);
+        is_unsaved.then(|| self.to_saved_state())
+    }
+
+    pub(crate) fn to_saved_state(&self) -> SavedImage {
         // Read the verification state first. In the other order, incomplete digests could be saved as verified.
         let proof = self.verification_and_etag().map(|(proof, _)| proof);
         let (name, body) = self.partial_manifest().encode();
-        Some(SavedImage {
+        SavedImage {
             id: self.id,
             facts: self.attributes.clone(),
             way: self.fetch_method(),
@@ -374,10 +377,10 @@ impl Image {
             boot_set: self.boot_set.lock().clone(),
             used: self.last_used(),
             lineage: self.lineage(),
-        })
+        }
     }
 
-    pub(super) fn from_saved_state(saved: SavedImage) -> Option<Self> {
+    pub(crate) fn from_saved_state(saved: SavedImage) -> Option<Self> {
         let body = STANDARD.decode(saved.manifest).ok()?;
         let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;
         let mut image = Self::new(saved.id, saved.facts, saved.way);

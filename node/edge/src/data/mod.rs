@@ -26,7 +26,7 @@ mod verification;
 
 pub(crate) use self::{
     batches::MISSING_CHUNK,
-    image::{DataAttributes, FetchMethod, Image, VerifiedBy},
+    image::{DataAttributes, FetchMethod, Image, SavedImage, VerifiedBy},
     images::{DownloadHeaders, ImageTable, get_or_add_image},
     plane::EdgePlane,
     read_ahead::ChunkStream,

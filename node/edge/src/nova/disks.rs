@@ -2,7 +2,11 @@
 //! rebooting has no open file, so only its disk shows that it needs the entry. Nova copies kernels, ramdisks and flat
 //! disks with `cp -r`, so an instance may also have its own copy of a link.
 
-use std::{collections::HashMap, fs, io, path::Path};
+use std::{
+    collections::{BTreeSet, HashMap},
+    fs, io,
+    path::Path,
+};
 
 use bytes::Buf as _;
 use glimpse_mount::layout::linked_image;
@@ -17,10 +21,34 @@ const BACKING_FORMAT_EXTENSION: usize = 0xe279_2aca;
 /// link adds the names of its entry and of its file in the view.
 pub(super) type BackingFiles = HashMap<String, Vec<String>>;
 
-/// Reads the header of every `disk*` file in the directories below `instances`. Fails if one cannot be read, because
-/// that disk may need any entry. Blocks on disk I/O.
+/// Returns the backing files of all disks below `instances`. Blocks on disk I/O.
 pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<BackingFiles> {
     let mut found = BackingFiles::new();
+    visit_backing_files(instances, |_, name, format| {
+        found.entry(name).or_default().extend(format)
+    })?;
+    Ok(found)
+}
+
+/// Returns, for each name in [`BackingFiles`], the directories whose disks use it. Nova names those by the instances'
+/// IDs. Blocks on disk I/O.
+pub(super) fn find_instances_by_backing_file(
+    instances: &Path,
+) -> io::Result<HashMap<String, BTreeSet<String>>> {
+    let mut found = HashMap::<String, BTreeSet<String>>::new();
+    visit_backing_files(instances, |folder, name, _| {
+        let instance = folder.file_name().unwrap_or_default().to_string_lossy();
+        found.entry(name).or_default().insert(instance.into_owned());
+    })?;
+    Ok(found)
+}
+
+/// Reads the header of every `disk*` file in the directories below `instances`, and calls `visit` with the directory and
+/// the backing file's name and format. Fails if one cannot be read, because that disk may need any entry.
+fn visit_backing_files(
+    instances: &Path,
+    mut visit: impl FnMut(&Path, String, Option<String>),
+) -> io::Result<()> {
     for folder in fs::read_dir(instances)? {
         let folder = folder?.path();
         if folder.ends_with("lost+found") || !has_type(&folder, fs::Metadata::is_dir)? {
@@ -37,10 +65,12 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
                     .and_then(linked_image)
             {
                 let entry = nova_cache_file_name(name.id);
-                if !path.ends_with(&entry) {
-                    found.entry(entry).or_default();
-                    found.entry(name.to_string()).or_default();
+                // This directory is Nova's cache, which may have many thousands of links and has no disks.
+                if path.ends_with(&entry) {
+                    break;
                 }
+                visit(&folder, entry, None);
+                visit(&folder, name.to_string(), None);
                 continue;
             }
             if !file.file_name().as_encoded_bytes().starts_with(b"disk")
@@ -52,14 +82,11 @@ pub(super) fn find_instance_backing_files(instances: &Path) -> io::Result<Backin
                 .map_err(|cause| read_error_with_path(&path, &cause))?
                 .unwrap_or_default();
             if let Some(name) = parse_qcow2_backing_name(&header) {
-                found
-                    .entry(name)
-                    .or_default()
-                    .extend(parse_qcow2_backing_format(&header));
+                visit(&folder, name, parse_qcow2_backing_format(&header));
             }
         }
     }
-    Ok(found)
+    Ok(())
 }
 
 /// Unlike `Path::is_dir` and `Path::is_file`, this does not take an error for absence.

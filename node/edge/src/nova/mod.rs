@@ -45,6 +45,7 @@ use std::{
 
 use glimpse_concurrency::blocking;
 use glimpse_config::NovaConfig;
+use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::{ImageName, Layout};
 use parking_lot::Mutex;
 
@@ -72,6 +73,8 @@ struct Nova {
     base: BaseDirectory,
     /// The disk space of the completed lazy images that nothing used at the latest update.
     evictable: AtomicU64,
+    /// The instances whose lazy images wait for data or have lost it.
+    affected: Mutex<Vec<Finding>>,
 }
 
 impl Nova {
@@ -88,6 +91,7 @@ impl Nova {
             layout: Layout::new(instances),
             base: BaseDirectory::new(instances, config),
             evictable: AtomicU64::new(0),
+            affected: Mutex::default(),
             config: config.clone(),
         }))
     }

@@ -102,9 +102,10 @@ impl Report {
             reason: image.reason.clone(),
             disk_bytes: image.disk_bytes,
         });
-        let problems = self
-            .problems
+        let affected = nova.affected.lock().clone();
+        let problems = affected
             .iter()
+            .chain(&self.problems)
             .map(|found| format!("{}: {}", found.subject, found.wrong));
         NovaStatus {
             mounted: self.is_mounted,
@@ -157,8 +158,10 @@ impl Report {
     }
 }
 
-/// Adds the problems with the directories' permissions and Nova's settings to `found`. Blocks on disk I/O.
+/// Adds the affected instances, and the problems with the directories' permissions and Nova's settings, to `found`.
+/// Blocks on disk I/O.
 pub(super) fn check_nova_host_setup(nova: &Nova, found: &mut Vec<Finding>) {
+    found.splice(..0, nova.affected.lock().clone());
     // The directories in an unusable instances directory would only repeat its problem.
     if !found.iter().any(|known| known.subject == INSTANCES_PATH) {
         found.extend(find_unwritable_directories(nova));

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use glimpse_auth::Context;
 use glimpse_data::holds::{self, Hold};
 use glimpse_http::error::ApiError;
-use glimpse_protocol::hold::{HEADER, HoldGrant};
+use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
 use glimpse_registry::image::{Image, Visibility};
-use http::request::Parts;
+use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
 use super::{batch, edges::EdgeApiState, find_downloadable_image};
@@ -74,6 +74,20 @@ pub(crate) async fn serve_chunks_by_hold_token(
         ..Context::default()
     };
     batch::stream_requested_chunks(app, edges, &context, &image, request, None).await
+}
+
+/// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data. An image
+/// that is only hidden from the caller, can be restored or is unknown to this registry is not gone.
+pub(crate) async fn reject_if_gone(app: &ApiState, id: &str) -> ApiResult<()> {
+    let (Ok(image), Ok(value)) = (id.parse(), HeaderValue::try_from(id)) else {
+        return Ok(());
+    };
+    let view = app.registry.read().await?;
+    let now = app.registry.expiry_clock(app.config.api.hold_ttl);
+    if view.deleted_at(image)?.is_some() && holds::valid_at(&view, image, now)?.is_empty() {
+        return Err(ApiError::no_image(id).with_header(GONE, value));
+    }
+    Ok(())
 }
 
 async fn find_image_by_hold_token(

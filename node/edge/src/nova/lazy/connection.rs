@@ -141,7 +141,7 @@ async fn wait_until_closed(stream: &TcpStream, image: &LazyImage) {
             sleep(PROGRESS_INTERVAL).await;
         }
     };
-    image.shared.waits.track(closed).await;
+    image.shared.waits.track(image.name, closed).await;
 }
 
 async fn is_connection_open(stream: &TcpStream) -> bool {
@@ -188,7 +188,7 @@ async fn answer_chunk_requests(
                     if needed.is_empty() {
                         waiting_since = Instant::now();
                     }
-                    needed.spawn(image.shared.waits.track(fetch_needed_chunk(filler.clone(), index)));
+                    needed.spawn(image.shared.waits.track(image.name, fetch_needed_chunk(filler.clone(), index)));
                 }
                 if let Some(filler) = &filler {
                     filler.record_read_for_boot_set(index);
@@ -207,7 +207,7 @@ async fn answer_chunk_requests(
 
 async fn fetch_needed_chunk(filler: Option<Arc<Filler>>, index: u32) -> Answer {
     if let Some(filler) = filler
-        && filler.fill_chunk(index, Priority::Boot).await.is_err()
+        && filler.fill_for_guest(index).await.is_err()
     {
         return Answer::Failed(index);
     }

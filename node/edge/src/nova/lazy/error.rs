@@ -1,4 +1,4 @@
-//! The failures of a lazy image that waiting would not cure. Every other failure is retried while the guest waits.
+//! The failures of a lazy image that an immediate retry would not cure.
 
 use crate::{
     error::EdgeError,
@@ -11,9 +11,12 @@ pub(super) enum LazyError {
     /// The data failed the format check, cannot be translated, or does not match its hash.
     #[error("{0}")]
     BadData(String),
-    /// The upstream no longer has the data, or no longer gives it to the edge's login.
+    /// The upstream, or a proxy in front of it, refuses the data. That may pass, so it fails only a first open.
     #[error("{0}")]
     Denied(EdgeError),
+    /// The image service has confirmed that it will never serve the data again.
+    #[error("the image was deleted, and the upstream does not hold it")]
+    Gone,
     /// The complete image would exceed the budget or the free disk space.
     #[error("{}", NO_SPACE)]
     NoSpace,

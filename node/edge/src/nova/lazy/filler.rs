@@ -27,12 +27,14 @@ use tokio::{
     sync::{OnceCell, SetOnce},
     time::sleep,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
     backing::BackingFile,
     error::LazyError,
     hold::{self, Hold},
-    login::ImageLogin,
+    image::SavedState,
+    login::{ImageLogin, RETRY_INTERVAL},
     pacing::Pacer,
     translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
 };
@@ -46,6 +48,9 @@ use crate::{
 };
 
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often the edge asks again for data that a guest needs and that was denied.
+pub(super) const DENIAL_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How many of the source chunks that were last fetched with a hold's token stay in memory for translation.
 const MAX_HELD_CHUNKS: usize = 8;
@@ -67,8 +72,10 @@ pub(super) struct Filler {
     pub(super) bad_data: SetOnce<LazyError>,
     /// True if an earlier run has written to the file, which may then hold chunks that the map does not list.
     is_resumed: bool,
-    /// Why the latest attempt to fetch the rest of the image was denied.
-    pub(super) denial: Mutex<Option<String>>,
+    /// Why a chunk was last denied, unless one has been fetched since.
+    pub(super) denial: Mutex<Option<LazyError>>,
+    /// Cancelled to end `edge.nova.completion_delay` early.
+    delay: CancellationToken,
     /// The latest hold that the upstream has granted.
     pub(super) hold: Mutex<Option<Hold>>,
     /// True while the upstream serves the image only with that hold's token.
@@ -88,11 +95,11 @@ impl Filler {
         backing: BackingFile,
         translation_file: Option<File>,
         is_resumed: bool,
-        hold: Option<Hold>,
+        saved: &SavedState,
     ) -> Result<Arc<Self>, LazyError> {
         let login = ImageLogin::new(nova, name.id).await;
-        let known = nova.plane.images.get_by_id(name.id);
-        let image = match known.filter(|it| is_resumed && ImageName::new(it.id, &it.tag) == name) {
+        let known = is_resumed.then(|| find_saved_image(nova, name, saved));
+        let image = match known.flatten() {
             Some(image) => image,
             None => {
                 login
@@ -114,7 +121,8 @@ impl Filler {
             bad_data: SetOnce::new(),
             is_resumed,
             denial: Mutex::default(),
-            hold: Mutex::new(hold),
+            delay: CancellationToken::new(),
+            hold: Mutex::new(saved.hold.clone()),
             needs_hold: false.into(),
             held_chunks: Mutex::default(),
         };
@@ -255,7 +263,39 @@ impl Filler {
         self.retry_disk_io(store).await;
     }
 
-    /// Puts a chunk into the file and the map. Waits for as long as the chunk may still arrive.
+    /// Starts to fetch the rest of the image without waiting for `edge.nova.completion_delay`.
+    pub(super) fn fill_now(&self) {
+        self.delay.cancel();
+    }
+
+    /// Fills a chunk that a guest waits for. A guest does not retry a failed read, so this also waits through denials.
+    pub(super) async fn fill_for_guest(self: &Arc<Self>, index: u32) -> Result<(), LazyError> {
+        loop {
+            let cause = match self.fill_chunk(index, Priority::Boot).await {
+                Err(LazyError::Denied(cause)) => cause,
+                filled => return filled,
+            };
+            if matches!(self.record_denial(cause).await, LazyError::Gone) {
+                return Err(LazyError::Gone);
+            }
+            sleep(DENIAL_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Finds out whether a denial is final, and keeps the result for the reports.
+    async fn record_denial(&self, cause: EdgeError) -> LazyError {
+        let cause = hold::classify_denial(&self.nova, self.name.id, cause)
+            .boxed()
+            .await;
+        if self.denial.lock().replace(cause.clone()).is_none() {
+            tracing::warn!(image.id = %self.name.id, %cause, "cannot fetch the rest of a lazy image");
+        }
+        // The background fetch notices the end of the denial, also if no guest reads any more.
+        self.fill_now();
+        cause
+    }
+
+    /// Puts a chunk into the file and the map. Waits through outages, but not through a denial.
     pub(super) async fn fill_chunk(
         self: &Arc<Self>,
         index: u32,
@@ -327,11 +367,17 @@ impl Filler {
     }
 
     async fn fetch_source_chunk(&self, index: u32, priority: Priority) -> Result<Bytes, LazyError> {
-        let is_urgent = priority != Priority::Prefetch && !self.is_cached(index);
+        let is_cached = self.is_cached(index);
+        let is_urgent = priority != Priority::Prefetch && !is_cached;
         let _urgent = is_urgent.then(|| self.pacer.begin_urgent_fetch());
-        self.fetch_with_hold_token_fallback(index, priority)
+        let chunk = self
+            .fetch_with_hold_token_fallback(index, priority)
             .boxed()
-            .await
+            .await?;
+        if !is_cached {
+            *self.denial.lock() = None;
+        }
+        Ok(chunk)
     }
 
     /// Returns the place that the fetches of a source chunk with a hold's token share.
@@ -348,27 +394,39 @@ impl Filler {
         chunk
     }
 
+    /// Fetches with the login or with the hold, which needs no login. It is a denial only if both are refused.
     async fn fetch_with_hold_token_fallback(
         &self,
         index: u32,
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
         let reader = |caller: Arc<Caller>| self.reader_for_caller(&caller, priority);
-        if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
-            let attempt = |caller| self.try_fetch(reader(caller), index);
-            match self.login.retry_transient_failures(attempt).await {
-                Err(LazyError::Denied(_)) if self.hold.lock().is_some() => {}
-                fetched => return fetched,
+        loop {
+            let mut denial = None;
+            if !self.needs_hold.load(Ordering::Relaxed) || self.is_cached(index) {
+                let attempt = |caller| self.try_fetch(reader(caller), index);
+                match self.login.retry_transient_failures(attempt).await {
+                    Err(LazyError::Denied(cause)) if self.hold.lock().is_some() => {
+                        denial = Some(cause)
+                    }
+                    fetched => return fetched,
+                }
+            }
+
+            let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
+            let token = token.unwrap_or_default();
+            let shared = self.shared_cell_for_held_chunk(index);
+            let fetch = hold::fetch_held_chunk(self.reader(priority), &token, index);
+            let fetched = shared.get_or_try_init(|| fetch).await.cloned();
+            self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
+            match (fetched, denial) {
+                (Ok(chunk), _) => return Ok(chunk),
+                (Err(cause), Some(denial)) if cause.is_denial() => {
+                    return Err(LazyError::Denied(denial));
+                }
+                (Err(_), _) => sleep(RETRY_INTERVAL).await,
             }
         }
-        let token = self.hold.lock().as_ref().map(|hold| hold.token.clone());
-        let token = token.unwrap_or_default();
-        let attempt = |caller| hold::fetch_held_chunk(reader(caller), &token, index);
-        let shared = self.shared_cell_for_held_chunk(index);
-        let fetch = self.login.retry_transient_failures(attempt);
-        let fetched = shared.get_or_try_init(|| fetch).await.cloned();
-        self.needs_hold.store(fetched.is_ok(), Ordering::Relaxed);
-        fetched
     }
 
     async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
@@ -382,13 +440,14 @@ impl Filler {
         )
         .await
         {
-            // These failures are final only if the image has other data now, which a new authorization shows.
+            // These failures are a denial only if the image has other data now, which a new authorization shows.
             Err(
                 EdgeError::InvalidResponse(_)
                 | EdgeError::Uncacheable(_)
                 | EdgeError::TooManyNewCallers,
             ) => {
-                Box::pin(self.nova.open_reader(self.name, reader.priority)).await?;
+                let current = Box::pin(self.nova.open_reader(self.name, reader.priority)).await?;
+                self.image.set_fetch_method(current.image.fetch_method());
                 Err(MISSING_CHUNK.into())
             }
             fetched => Ok(fetched?),
@@ -411,6 +470,21 @@ impl Filler {
     ) -> T {
         retry_disk_io_until_success(self.name.id, Arc::clone(self), work).await
     }
+}
+
+/// Returns what the edge knows about an image without its upstream. The state file has the digests also after the image
+/// table has lost them, as when the data directory was emptied.
+fn find_saved_image(nova: &Nova, name: ImageName, saved: &SavedState) -> Option<Arc<Image>> {
+    let has_name = |image: &Arc<Image>| ImageName::new(image.id, &image.tag) == name;
+    let known = nova.plane.images.get_by_id(name.id).filter(has_name);
+    if known
+        .as_ref()
+        .is_some_and(|image| image.manifest().is_some())
+    {
+        return known;
+    }
+    let restored = saved.image.clone().and_then(Image::from_saved_state);
+    restored.map(Arc::new).filter(has_name).or(known)
 }
 
 /// Runs disk I/O for the image `id` on a blocking thread until it succeeds. A guest can wait for a full disk to get

@@ -7,13 +7,15 @@ use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_protocol::{
     batch,
-    hold::{HEADER, HoldGrant},
+    hold::{GONE, HEADER, HoldGrant},
+    tickets::boolean_header_value,
 };
 use glimpse_registry::image::{ImageId, Timestamp};
-use http::{HeaderValue, Method};
+use http::{HeaderValue, Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::timeout};
 
+use super::error::LazyError;
 use crate::{
     account::AccountError,
     caller::Caller,
@@ -66,12 +68,42 @@ pub(super) async fn request_image_hold(nova: &Nova, id: ImageId) -> Result<Hold,
     })
 }
 
+/// Returns `Gone` if the image service confirms it within `edge.health_timeout`, and otherwise `Denied`. A status alone
+/// proves nothing: a proxy without its route sends 404, and so does the service for an image that is no longer shared.
+pub(super) async fn classify_denial(nova: &Nova, id: ImageId, denial: EdgeError) -> LazyError {
+    // The question needs a valid token too.
+    if denial == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED) {
+        return LazyError::Denied(denial);
+    }
+
+    let path = &format!("/v2/images/{id}");
+    let ask = nova.with_login(|caller: Arc<Caller>| async move {
+        let make = || {
+            let mut request = caller.build_authenticated_request(Method::GET, path);
+            request
+                .headers_mut()
+                .insert(GONE, boolean_header_value(true));
+            request
+        };
+        let response = nova.plane.upstream.request(make).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            return Err(EdgeError::UpstreamStatus(response.status()));
+        }
+        let confirmation = response.headers().get(GONE);
+        Ok(confirmation.is_some_and(|value| *value == id.to_string()))
+    });
+    match timeout(nova.plane.config.edge.health_timeout, Box::pin(ask)).await {
+        Ok(Ok(true)) => LazyError::Gone,
+        Ok(_) | Err(_) => LazyError::Denied(denial),
+    }
+}
+
 /// Fetches and verifies a chunk of a held image. It does not enter the chunk cache, which serves other clients.
 pub(super) async fn fetch_held_chunk(
     reader: Reader,
     token: &str,
     index: u32,
-) -> Result<Bytes, AccountError> {
+) -> Result<Bytes, EdgeError> {
     let (image, upstream) = (&reader.image, &reader.plane.upstream);
     let path = format!("/v2/images/{}/glimpse/v1/hold/chunks?at={index}", image.id);
     let make = || {
@@ -92,5 +124,5 @@ pub(super) async fn fetch_held_chunk(
         let chunk = batch::decode(&frame, index, len).ok()?;
         (Some(ChunkName::of([&chunk])) == digest).then_some(chunk)
     });
-    Ok(verified.await.ok().flatten().ok_or(WRONG_CHUNK)?)
+    verified.await.ok().flatten().ok_or(WRONG_CHUNK)
 }

@@ -15,22 +15,27 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt as _;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::files::{SavedState, Stage};
+pub(super) use self::files::SavedState;
+use self::files::Stage;
 use super::{
     OfferError,
     error::LazyError,
-    filler::{Filler, retry_disk_io_until_success},
+    filler::{DENIAL_RETRY_INTERVAL, Filler, retry_disk_io_until_success},
     hold,
     pacing::Pacer,
     waits::Waits,
 };
-use crate::{data::FetchMethod, nova::Nova};
+use crate::{
+    data::{FetchMethod, VerifiedBy},
+    nova::{Nova, blocking},
+};
 
 /// What all lazy images share.
 pub(super) struct Shared {
@@ -50,6 +55,7 @@ enum Phase {
     Starting,
     Filling(Arc<Filler>),
     Complete,
+    /// If an image that has been used is denied, its task keeps trying.
     Refused(LazyError),
 }
 
@@ -125,7 +131,9 @@ impl LazyImage {
     pub(super) fn is_withdrawn(&self) -> bool {
         let is_useless = match self.phase() {
             // After a denial, a file that guests have used may still hold all that they need.
-            Phase::Refused(LazyError::Denied(_)) => !self.has_reserved_disk_space(),
+            Phase::Refused(LazyError::Denied(_) | LazyError::Gone) => {
+                !self.has_reserved_disk_space()
+            }
             Phase::Refused(_) => true,
             Phase::Idle | Phase::Starting | Phase::Filling(_) | Phase::Complete => false,
         };
@@ -150,12 +158,19 @@ impl LazyImage {
     }
 
     /// Returns why the edge cannot complete the image, if it cannot.
-    pub(super) fn refusal_reason(&self) -> Option<OfferError> {
+    pub(super) fn failure(&self) -> Option<LazyError> {
         match self.phase() {
-            Phase::Refused(LazyError::NoSpace) => Some(OfferError::NoSpace),
-            Phase::Refused(cause) => Some(OfferError::Refused(cause.to_string())),
-            Phase::Filling(filler) => filler.denial.lock().clone().map(OfferError::Refused),
+            Phase::Refused(cause) => Some(cause),
+            Phase::Filling(filler) => filler.denial.lock().clone(),
             Phase::Idle | Phase::Starting | Phase::Complete => None,
+        }
+    }
+
+    /// Returns [`Self::failure`] as the reason for not offering the image.
+    pub(super) fn refusal_reason(&self) -> Option<OfferError> {
+        match self.failure() {
+            Some(LazyError::NoSpace) => Some(OfferError::NoSpace),
+            failure => failure.map(|cause| OfferError::Refused(cause.to_string())),
         }
     }
 
@@ -208,20 +223,19 @@ impl LazyImage {
             match phase {
                 Phase::Filling(filler) => return Ok(Some(filler)),
                 Phase::Complete => return Ok(None),
+                // A refusal would fail the reads of running guests.
+                Phase::Refused(LazyError::Denied(_)) if self.has_reserved_disk_space() => {}
                 Phase::Refused(cause) => return Err(cause),
-                Phase::Idle | Phase::Starting => {
-                    changes.changed().await.or(Err(LazyError::Withdrawn))?
-                }
+                Phase::Idle | Phase::Starting => {}
             }
+            changes.changed().await.or(Err(LazyError::Withdrawn))?;
         }
     }
 
-    /// Starts the image's task, unless it is running or has nothing left to try.
+    /// Starts the image's task, unless that has been done.
     fn start_fill_task(self: &Arc<Self>) {
-        let is_reserved = self.has_reserved_disk_space();
         let starts = self.phase.send_if_modified(|phase| {
-            let starts = matches!(phase, Phase::Idle)
-                || (is_reserved && matches!(phase, Phase::Refused(LazyError::Denied(_))));
+            let starts = matches!(phase, Phase::Idle);
             if starts {
                 *phase = Phase::Starting;
             }
@@ -230,14 +244,23 @@ impl LazyImage {
         if starts {
             let image = Arc::clone(self);
             tokio::spawn(async move {
-                if let Some(Err(cause)) = image
+                image
                     .stopping
-                    .run_until_cancelled(image.fill_to_completion())
+                    .run_until_cancelled(image.run_fill_task())
                     .await
-                {
-                    image.mark_refused(cause);
-                }
             });
+        }
+    }
+
+    async fn run_fill_task(self: &Arc<Self>) {
+        loop {
+            let denial = match self.fill_to_completion().boxed().await {
+                Ok(()) => return,
+                Err(LazyError::Denied(denial)) if self.has_reserved_disk_space() => denial,
+                Err(cause) => return self.mark_refused(cause),
+            };
+            self.mark_refused(hold::classify_denial(&self.shared.nova, self.name.id, denial).await);
+            sleep(DENIAL_RETRY_INTERVAL).await;
         }
     }
 
@@ -257,9 +280,14 @@ impl LazyImage {
             backing,
             translation_file,
             is_resumed,
-            saved.hold,
+            &saved,
         )
         .await?;
+        if saved.image.is_none() && filler.image.manifest().is_some() {
+            let (image, source) = (Arc::clone(self), Arc::clone(&filler.image));
+            // A full disk must not stop a guest whose space is reserved. The next save includes the digests.
+            drop(blocking(move || image.save_digests(&source)).await);
+        }
 
         // The first open also waits for the hold, so that no guest depends on an image that is not held yet.
         let first_hold = async {
@@ -323,17 +351,23 @@ impl LazyImage {
         }
     }
 
-    /// Asks the upstream for a hold, and returns when to renew it. After a failure, returns `None`, and the earlier
-    /// hold stays in use.
+    /// Asks the upstream for a hold, and returns when to renew it. After a failure, returns `None` and starts
+    /// to fetch the rest of the image. The earlier hold stays in use.
     async fn renew_hold(self: &Arc<Self>, filler: &Filler) -> Option<Duration> {
         let nova = &self.shared.nova;
         let id = self.name.id;
-        let granted = match filler.image.fetch_method() {
-            FetchMethod::Chunks => hold::request_image_hold(nova, id)
+        // An upstream that has sent the manifest may be back after a time without its chunk API.
+        let verified_by = filler.image.verification_and_etag().map(|(proof, _)| proof);
+        let granted = if filler.image.fetch_method() == FetchMethod::Chunks
+            || verified_by == Some(VerifiedBy::Chunks)
+        {
+            hold::request_image_hold(nova, id)
                 .await
-                .map_err(|cause| cause.to_string()),
-            FetchMethod::Ranges | FetchMethod::Whole => Err("it has no chunk API".to_owned()),
+                .map_err(|cause| cause.to_string())
+        } else {
+            Err("it has no chunk API".to_owned())
         };
+
         match granted {
             Ok(hold) => {
                 let delay = hold.renewal_delay();
@@ -345,6 +379,7 @@ impl LazyImage {
                 Some(delay)
             }
             Err(cause) => {
+                filler.fill_now();
                 if filler.remaining_hold_time().is_zero()
                     && !self.has_logged_missing_hold.swap(true, Ordering::Relaxed)
                 {
@@ -367,7 +402,9 @@ impl LazyImage {
     }
 
     fn mark_refused(&self, cause: LazyError) {
-        tracing::warn!(image.id = %self.name.id, %cause, "cannot supply a lazy image");
+        if !matches!(self.phase(), Phase::Refused(_)) {
+            tracing::warn!(image.id = %self.name.id, %cause, "cannot supply a lazy image");
+        }
         self.phase.send_replace(Phase::Refused(cause));
     }
 }

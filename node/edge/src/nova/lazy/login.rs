@@ -1,5 +1,5 @@
 //! Retries the requests of one lazy image for as long as their failure may pass, because a guest does not retry a
-//! failed read. A denial is final only for a token that is new: an upstream may treat an expired token as anonymous,
+//! failed read. A denial is returned only for a token that is new: an upstream may treat an expired token as anonymous,
 //! and then responds as if the image did not exist.
 
 use std::{
@@ -23,10 +23,13 @@ use crate::{
     nova::{LOCALHOST, Nova},
 };
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long after a login its token is taken to be valid.
 const NEW_TOKEN_AGE: Duration = Duration::from_secs(60);
+
+/// The same after a 401. It is short because a token can be revoked at any time.
+const NEW_TOKEN_AGE_AFTER_401: Duration = Duration::from_secs(5);
 
 /// The token with which one lazy image is fetched.
 pub(super) struct ImageLogin {
@@ -36,6 +39,8 @@ pub(super) struct ImageLogin {
     caller: Mutex<Arc<Caller>>,
     /// When the token was issued, if that is known. The lock is held while the token is replaced.
     issued_at: tokio::sync::Mutex<Option<Instant>>,
+    /// When a login last failed.
+    failed_at: Mutex<Option<Instant>>,
     needs_continuation: AtomicBool,
     /// True from a logged failure to the next success, so that an outage is logged once.
     is_failing: AtomicBool,
@@ -54,6 +59,7 @@ impl ImageLogin {
             id,
             caller: Mutex::new(caller),
             issued_at: tokio::sync::Mutex::default(),
+            failed_at: Mutex::default(),
             needs_continuation: true.into(),
             is_failing: false.into(),
         }
@@ -68,7 +74,7 @@ impl ImageLogin {
         self.needs_continuation.swap(false, Ordering::Relaxed)
     }
 
-    /// Runs `work` until it succeeds, or fails for a reason that will not pass.
+    /// Runs `work` until it succeeds, finds bad data, or is denied and the edge can get no better token.
     pub(super) async fn retry_transient_failures<T, F: Future<Output = Result<T, AccountError>>>(
         &self,
         work: impl Fn(Arc<Caller>) -> F,
@@ -87,11 +93,10 @@ impl ImageLogin {
                     return Err(LazyError::BadData(cause.to_string()));
                 }
                 AccountError::Edge(cause) if cause.is_denial() => {
-                    match Box::pin(self.replace_token(&caller, cause)).await {
-                        Ok(true) => continue,
-                        Ok(false) => return Err(LazyError::Denied(cause.clone())),
-                        Err(_) => {}
+                    if Box::pin(self.replace_token(&caller, cause)).await == Ok(true) {
+                        continue;
                     }
+                    return Err(LazyError::Denied(cause.clone()));
                 }
                 AccountError::Edge(cause) if is_permanent_failure(cause) => {
                     return Err(LazyError::Denied(cause.clone()));
@@ -112,22 +117,36 @@ impl ImageLogin {
         refused: &Arc<Caller>,
         denial: &EdgeError,
     ) -> Result<bool, AccountError> {
+        let requested_at = Instant::now();
         let mut issued_at = self.issued_at.lock().await;
         if !Arc::ptr_eq(refused, &self.caller()) {
             return Ok(true);
         }
-        if *denial != EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)
-            && issued_at.is_some_and(|at| at.elapsed() < NEW_TOKEN_AGE)
-        {
+        let max_age = if *denial == EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED) {
+            NEW_TOKEN_AGE_AFTER_401
+        } else {
+            NEW_TOKEN_AGE
+        };
+        if issued_at.is_some_and(|at| at.elapsed() < max_age) {
             return Ok(false);
         }
+        // Each login takes a pause, so the reads that have queued behind a failed one must not all repeat it.
+        if *self.failed_at.lock() >= Some(requested_at) {
+            return Ok(false);
+        }
+
+        let note_failure = |_: &AccountError| *self.failed_at.lock() = Some(Instant::now());
         let account = &self.nova.account;
-        let mut session = account.get_or_renew_session(LOCALHOST, None).await?;
+        let mut session = account
+            .get_or_renew_session(LOCALHOST, None)
+            .await
+            .inspect_err(note_failure)?;
         let needs_login = session.caller.key == refused.key;
         if needs_login {
             session = account
                 .get_or_renew_session(LOCALHOST, Some(&session))
-                .await?;
+                .await
+                .inspect_err(note_failure)?;
         }
         *issued_at = needs_login.then(Instant::now);
         *self.caller.lock() = session.caller;

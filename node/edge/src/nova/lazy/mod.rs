@@ -9,8 +9,10 @@
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
 //! | `measure`, `translation` | Sizes and checks before an offer; digests and tables of a qcow2 image shown as raw. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
-//! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the failures that are final. |
+//! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the kinds of failure. |
+//! | `affected` | Reports of the instances that wait for data or have lost it. |
 
+mod affected;
 mod backing;
 mod boots;
 mod connection;
@@ -150,6 +152,7 @@ impl LazyImages {
             };
             tokio::join!(
                 connection::accept_mount_connections(socket, max_connections, serve),
+                lazy.report_affected_loop(),
                 lazy.clean_up_loop()
             );
         })
@@ -254,8 +257,6 @@ impl LazyImages {
         loop {
             let lazy = Arc::clone(self);
             drop(tokio::task::spawn_blocking(move || lazy.finalize_or_remove_images()).await);
-            let gauge = &self.shared.nova.plane.metrics.nova_longest_read_wait;
-            gauge.set(self.shared.waits.longest().as_secs().cast_signed());
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }

@@ -36,9 +36,7 @@ impl Filler {
         loop {
             match self.fill_rest(rest_is_due).await {
                 Err(LazyError::Denied(cause)) => {
-                    if self.denial.lock().replace(cause.to_string()).is_none() {
-                        tracing::warn!(image.id = %self.name.id, %cause, "cannot fetch the rest of a lazy image");
-                    }
+                    self.record_denial(cause).await;
                     sleep(self.nova.config.poll_interval).await;
                     continue;
                 }
@@ -70,7 +68,7 @@ impl Filler {
             .await
     }
 
-    /// Fills the missing chunks. It asks the upstream for none before `due`.
+    /// Fills the missing chunks. It asks the upstream for none before `due`, unless the delay is cancelled.
     async fn fill_rest(self: &Arc<Self>, due: Instant) -> Result<(), LazyError> {
         // The chunks on this host come first. They need no link, and may be all that is left of a deleted image.
         for index in self.backing.missing_chunks() {
@@ -79,7 +77,7 @@ impl Filler {
             }
         }
         if !self.backing.missing_chunks().is_empty() {
-            sleep_until(due).await;
+            self.delay.run_until_cancelled(sleep_until(due)).await;
         }
         if self.translation.is_some()
             && self.image.verification_and_etag().is_none()
@@ -110,7 +108,12 @@ impl Filler {
 
     fn background_concurrency_limit(&self) -> usize {
         let max_parallel = self.nova.plane.config.edge.link.max_parallel;
-        self.pacer.background_concurrency_limit().min(max_parallel)
+        // Without a hold, guests that keep reading must not put off the completion.
+        let min_parallel = usize::from(self.remaining_hold_time().is_zero());
+        self.pacer
+            .background_concurrency_limit()
+            .min(max_parallel)
+            .max(min_parallel)
     }
 
     /// Checks a qcow2 image without a manifest against its hash, which the raw disk cannot reproduce. Each raw chunk is

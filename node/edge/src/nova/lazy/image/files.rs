@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LazyImage, Phase, Shared};
 use crate::{
+    data::{Image, SavedImage},
     nova::{
         base::{Entry, not_found_as_none},
         catalog::Offer,
@@ -31,7 +32,7 @@ const STATE_SUFFIX: &str = ".state";
 
 /// The content of an image's state file.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct SavedState {
+pub(in crate::nova::lazy) struct SavedState {
     pub(super) size: u64,
     /// The format of the backing file.
     pub(super) disk_format: String,
@@ -41,7 +42,10 @@ pub(super) struct SavedState {
     pub(super) stage: Stage,
     /// The upstream's latest hold on the image.
     #[serde(default)]
-    pub(super) hold: Option<Hold>,
+    pub(in crate::nova::lazy) hold: Option<Hold>,
+    /// The verified digests of an incomplete image. A hold is useless without them, and does not give access to them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::nova::lazy) image: Option<SavedImage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +71,7 @@ impl LazyImage {
             source_tag: offer.needs_conversion().then_some(offer.name.tag),
             stage: Stage::Offered,
             hold: None,
+            image: None,
         };
         let image = Self::new(shared, offer.backing_file_name(), saved);
         image.write_state(Stage::Offered)?;
@@ -138,11 +143,18 @@ impl LazyImage {
         }
     }
 
+    /// Adds the digests of `source` to the state. An unused image saves them later, with its reservation.
+    pub(super) fn save_digests(&self, source: &Image) -> io::Result<()> {
+        let image = source.to_saved_state();
+        self.saved.lock().image = Some(image);
+        match self.stage() {
+            Stage::Reserved => self.save_stage(Stage::Reserved),
+            Stage::Offered | Stage::Complete => Ok(()),
+        }
+    }
+
     /// Records a new hold, unless the image's files have been removed.
     pub(super) fn save_hold(&self, hold: &Hold) -> io::Result<()> {
-        // After a restart the token is useless without the image's digests, which the upstream may no longer give out.
-        // The periodic save repeats and logs a failure.
-        drop(self.shared.nova.plane.images.save());
         let is_removed = self.is_removed.lock();
         self.saved.lock().hold = Some(hold.clone());
         if *is_removed {
@@ -155,6 +167,9 @@ impl LazyImage {
     fn write_state(&self, stage: Stage) -> io::Result<()> {
         let mut saved = self.saved.lock().clone();
         saved.stage = stage;
+        if stage == Stage::Complete {
+            saved.image = None;
+        }
         let folder = self.shared.nova.layout.images();
         state_file::write_checksummed_json(&folder, &self.state_file_name(), &saved)?;
         *self.saved.lock() = saved;
