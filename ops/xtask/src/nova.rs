@@ -31,17 +31,18 @@ pub(crate) fn run_smoke_stage(workspace: &Workspace, _budget: Budget) -> Result<
     Ok(Outcome::Passed)
 }
 
-/// Runs every test that belongs neither to `nova-guests` nor to the `upgrade` stages.
+/// Runs every test that belongs to no other `nova` or `upgrade` stage.
 pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     if !tools::can_mount_fuse() {
         return Ok(Outcome::gap("nova", "it needs root and FUSE"));
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
     let mut tests = test_command(workspace)?;
-    tests.args(["--skip", "upgrade::"]);
+    tests.args(["--skip", "upgrade::", "--skip", "sequences::"]);
     tests.args(GUEST_MODULES.iter().flat_map(|name| ["--skip", name]));
     let modules = [
         "converted::",
+        "denials::",
         "lazy::",
         "mount::",
         "outages::",
@@ -50,6 +51,16 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "standby::",
     ];
     command::run_tests(&mut tests, 52, &modules)?;
+    Ok(Outcome::Passed)
+}
+
+/// Runs seeded sequences of faults under guests that read lazy images.
+pub(crate) fn run_sequences_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::can_mount_fuse() {
+        return Ok(Outcome::gap("nova", "it needs root and FUSE"));
+    }
+    tools::ensure_program("qemu-img", "qemu-utils")?;
+    command::run_tests(test_command(workspace)?.arg("sequences::"), 1, &[])?;
     Ok(Outcome::Passed)
 }
 

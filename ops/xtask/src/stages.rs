@@ -386,6 +386,14 @@ pub(crate) const STAGES: &[Stage] = &[
         run: nova::run_guests_stage,
     },
     Stage {
+        name: "nova-sequences",
+        description: "200 seeded sequences of faults under guests that read lazy images",
+        kind: Kind::Servers,
+        seconds: 400,
+        setup_seconds: 20,
+        run: nova::run_sequences_stage,
+    },
+    Stage {
         name: "nova-qcow2",
         description: "the qcow2 reader against qemu-img, on generated files",
         kind: Kind::Tools,

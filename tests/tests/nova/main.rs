@@ -1,12 +1,14 @@
 //! Tests that need FUSE, root, qemu-img, QEMU or Nova: the mounts, and Nova's image cache as an edge fills it.
 //!
-//! Stages `nova-mount` and `nova-guests` run them, except for `upgrade`. Only the modules of `nova-guests`
-//! (`ops/xtask/src/nova.rs`) get Nova and QEMU.
+//! Stages `nova-mount`, `nova-guests` and `nova-sequences` run them, except for `upgrade`. Only the modules of
+//! `nova-guests` (`ops/xtask/src/nova.rs`) get Nova and QEMU.
 
 mod boots;
 mod cache_manager;
 mod compute;
 mod converted;
+mod denials;
+mod gateway;
 mod guest;
 mod host;
 mod kills;
@@ -14,6 +16,7 @@ mod lazy;
 mod mount;
 mod outages;
 mod qcow2;
+mod sequences;
 mod settings;
 mod standby;
 mod upgrade;

@@ -83,6 +83,29 @@ async fn hold_token_reads_deactivated_private_or_deleted_image() {
 }
 
 #[tokio::test]
+async fn only_deleted_image_without_hold_is_confirmed_gone() {
+    let node = Setup::trusted().start().await;
+    let edge = edge_setup(&url(&node)).start().await;
+    let admin = node.client_of(&Persona::admin());
+    let host = edge.client_of(&Persona::member("host"));
+    let is_gone = async |id: &str| {
+        let response = host.with_header("glimpse-gone", "?1").show(id).await;
+        response.expect(404).header("glimpse-gone") == Some(id)
+    };
+    assert!(!is_gone("0a1b2c3d-0000-4000-8000-00000000000f").await);
+
+    let id = admin.create_active(json!({}), random_bytes(4096, 1)).await;
+    assert!(!is_gone(&id).await);
+    acquire_hold(&admin, &id).await;
+    admin.remove(&id).await.expect(204);
+    assert!(!is_gone(&id).await);
+
+    node.command_ok(&["hold", "end", &id]).await;
+    assert!(is_gone(&id).await);
+    assert_eq!(host.show(&id).await.header("glimpse-gone"), None);
+}
+
+#[tokio::test]
 async fn hold_on_deleted_image_survives_restore() {
     let mut old = Node::start().await;
     let (id, data) = create_public(&old.client(), 1).await;
