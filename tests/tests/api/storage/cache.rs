@@ -618,7 +618,14 @@ async fn cache_size_is_hard_limit() {
         .map(|file| std::fs::metadata(file).unwrap().len())
         .sum();
     assert!(size < 5 * MIB as u64, "{size}");
-    let partial = wait_until_listed(&client, "partial_images", &id).await;
+
+    // If the client was slow, the last chunks evicted all four slots but could not use them, because the socket still
+    // referred to their pages. The cache is then empty until the next read.
+    let partial = eventually("a chunk is cached", async || {
+        client.range(&id, "bytes=0-9").await.expect(206);
+        find_entry(&cache_state(&client).await, "partial_images", &id)
+    })
+    .await;
     assert!(partial["chunks_cached"].as_u64().unwrap() <= 4);
 }
 
