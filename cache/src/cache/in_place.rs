@@ -1,4 +1,5 @@
-//! Reads the chunks of a [`LocalFile`] without storing them, and counts those reads like any others.
+//! Reads the chunks of a [`LocalFile`] and counts those reads like any others. Only chunks that are often copied are
+//! stored.
 //!
 //! The process must not read the returned bytes. It may only pass them to a system call, or look up their file in
 //! [`Cache::mappings`].
@@ -7,9 +8,10 @@ use std::{io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Cache, Source, Work, stats::add_to_counter};
+use super::{Cache, Source, Work, stats::add_to_counter, tiers::log_cache_write_failure};
 use crate::{
-    chunk::ChunkName,
+    chunk::{ChunkName, chunk_index, chunk_len, chunk_offset},
+    eviction::Victims,
     pool::LocalFile,
     read::{Cause, Found},
     sync::spawn_blocking,
@@ -28,6 +30,53 @@ impl Cache {
         let bytes = file.get(index)?;
         add_to_counter(&self.counters.hits, 1);
         Some(bytes)
+    }
+
+    /// Returns the content of `part`, a slice of one of the file's chunks, in memory that no change of the file affects.
+    /// Its pages were recently verified, so the read does not wait for the disk.
+    #[doc(hidden)]
+    pub fn copy_from_local_file(
+        self: &Arc<Self>,
+        file: &Arc<LocalFile>,
+        part: &[u8],
+    ) -> io::Result<Bytes> {
+        let offset = file.offset_of(part).ok_or(io::ErrorKind::InvalidInput)?;
+        if self.pool.supports_sendfile()
+            && let Some(name) = file.count_copy(offset)
+            && let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned()
+        {
+            let cache = Arc::clone(self);
+            let file = Arc::clone(file);
+            // Detach the task. The panic hook reports a panic in it.
+            drop(spawn_blocking(move || {
+                let _permit = permit;
+                cache.store_local_file_chunk(&file, chunk_index(offset), name);
+            }));
+        }
+        file.read(offset, part.len())
+    }
+
+    /// Makes a chunk of the file ready in the disk tier. This only saves CPU time, so it evicts nothing. Blocks.
+    fn store_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
+        if let Some(slot) = self.pool.slot_table.find(name) {
+            if self.pool.verify(&slot).is_none() {
+                add_to_counter(&self.counters.corrupt_slots, 1);
+            }
+            return;
+        }
+
+        // A download that reaches a damaged chunk reports it.
+        let len = chunk_len(file.length(), index) as usize;
+        if self.pool.has_room()
+            && let Ok(pieces) = file.read(chunk_offset(index), len).map(|bytes| [bytes])
+            && ChunkName::of(&pieces) == name
+        {
+            match self.pool.write_unpublished_chunk(&pieces, Victims::None) {
+                Ok(Some(slot)) => drop(self.pool.publish_chunk(slot, name)),
+                Ok(None) => {}
+                Err(error) => log_cache_write_failure(&error),
+            }
+        }
     }
 
     /// Verifies the chunk at `index` under a permit from `source`. Returns `None` if the chunk is unreadable or does not

@@ -13,7 +13,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::Path,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::{Pool, VerifyIntervals, checksum, map::FileMap};
 use crate::{
-    chunk::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset},
+    chunk::{CHUNK_SIZE, ChunkName, chunk_index, chunk_len, chunk_offset},
     chunk_hasher::ChunkHasher,
 };
 
@@ -36,6 +36,10 @@ const READ_BYTES: usize = 128 << 10;
 
 /// Number of following chunks that the kernel's read-ahead is assumed to load at most.
 const MAX_KERNEL_READ_AHEAD: u32 = 64;
+
+/// After this many copies from a chunk, it is offered to the disk tier, which is sent without copying. One pass over an
+/// image in ranges of 64 KiB stays below it.
+const OFTEN_COPIED: u64 = 24;
 
 /// An open image file, and when each of its chunks was verified.
 #[doc(hidden)]
@@ -60,6 +64,10 @@ struct ChunkState {
     /// The chunk's checksum. It is 0 if the chunk is unverified or failed its last verification, and
     /// `checksum::DEFERRED` after the first verification, which computes no checksum.
     checksum: AtomicU64,
+    /// The digest that the chunk was verified against.
+    name: OnceLock<ChunkName>,
+    /// How often a part of the chunk was copied.
+    copies: AtomicU64,
     verifying: Mutex<()>,
 }
 
@@ -136,6 +144,42 @@ impl LocalFile {
         chunk.is_some_and(|chunk| chunk.checksum.load(Ordering::Relaxed) != 0)
     }
 
+    /// Returns whether `slice` is in this file's mapping.
+    pub fn contains(&self, slice: &[u8]) -> bool {
+        self.offset_of(slice).is_some()
+    }
+
+    /// Returns whether the chunk at `index` was copied so often that the disk tier probably has it.
+    pub fn is_often_copied(&self, index: u32) -> bool {
+        let chunk = self.chunks.get(index as usize);
+        chunk.is_some_and(|chunk| chunk.copies.load(Ordering::Relaxed) >= OFTEN_COPIED)
+    }
+
+    /// Returns where in the file a slice of its mapping begins.
+    pub(crate) fn offset_of(&self, slice: &[u8]) -> Option<u64> {
+        let start = self.map.bytes(0..1).as_ptr().addr();
+        let offset = slice.as_ptr().addr().checked_sub(start)? as u64;
+        (offset < self.length).then_some(offset)
+    }
+
+    /// Counts a copy from `offset`. Returns the chunk's digest if it is time to offer it to the disk tier.
+    pub(crate) fn count_copy(&self, offset: u64) -> Option<ChunkName> {
+        let chunk = self.chunks.get(chunk_index(offset) as usize)?;
+        let copies = chunk.copies.fetch_add(1, Ordering::Relaxed) + 1;
+        chunk
+            .name
+            .get()
+            .copied()
+            .filter(|_| copies.is_multiple_of(OFTEN_COPIED))
+    }
+
+    /// Reads bytes without verifying them.
+    pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let mut copy = vec![0; len];
+        self.file.read_exact_at(&mut copy, offset)?;
+        Ok(copy.into())
+    }
+
     /// Takes the lock that lets concurrent readers of the chunk at `index` share one verification.
     pub(crate) async fn lock_chunk(&self, index: u32) -> Option<MutexGuard<'_, ()>> {
         Some(self.chunks.get(index as usize)?.verifying.lock().await)
@@ -161,6 +205,7 @@ impl LocalFile {
         if sum.is_none() || self.is_stale() {
             return None;
         }
+        chunk.name.get_or_init(|| name);
         self.map.prefault_pages(self.chunk_byte_range(index));
         let now = self.intervals.now();
         chunk.resident_at.store(now, Ordering::Relaxed);

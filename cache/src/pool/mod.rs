@@ -391,6 +391,11 @@ impl Pool {
         found
     }
 
+    /// Returns whether a slot is free, after growing the pool if necessary. Blocks.
+    pub(crate) fn has_room(&self) -> bool {
+        self.slot_table.has_free() || self.grow()
+    }
+
     /// Takes a free slot. If there is none, grows the pool or, failing that, evicts one of `victims`.
     fn allocate_slot(&self, victims: Victims) -> Option<SlotHandle> {
         self.slot_table

@@ -69,7 +69,7 @@ const SLOW_FSYNC_MS: u64 = 100;
 /// Request round-trip time at which a node's network is reported as slow.
 const SLOW_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// Timeout for a request that another node can answer immediately.
-const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const QUICK_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for checking that each of a node's images has another copy.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
@@ -330,20 +330,13 @@ pub(crate) async fn peer_knows_member(
     cluster: &Cluster,
     member: &Node,
     raft_id: u64,
+    limit: Duration,
 ) -> Option<bool> {
     let request = AdminRequest::Knows(raft_id);
-    match send_peer_admin_request(cluster, member, request, QUICK_REQUEST_TIMEOUT).await {
+    match send_peer_admin_request(cluster, member, request, limit).await {
         Ok(Reply::Knows(knows)) => Some(knows),
         _ => None,
     }
-}
-
-/// Returns true if `member` answers from its registry within `cluster.timeout`. A node that has restarted with an empty
-/// disk refuses the request, and so can be replaced.
-pub(crate) async fn is_peer_running(cluster: &Cluster, member: &Node) -> bool {
-    let request = AdminRequest::Knows(member.raft_id);
-    let reply = send_peer_admin_request(cluster, member, request, cluster.config.timeout).await;
-    matches!(reply, Ok(Reply::Knows(_)))
 }
 
 /// Sends another node a request that it can answer immediately.

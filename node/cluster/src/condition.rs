@@ -16,7 +16,7 @@ use glimpse_host::faults::{Fault, FaultKind, Faults};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, Peer, probes::Probe};
+use crate::{Cluster, Peer, copy_targets::Transfers, probes::Probe};
 
 /// What a member says about itself in the answer to a probe.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -31,6 +31,8 @@ pub(crate) struct Condition {
     pub(crate) is_log_blocked: bool,
     /// The Raft ids of the peers to which the link loses or delays packets.
     poor_links: BTreeSet<u64>,
+    /// The copies of uploads that the member is sending to each peer.
+    pub(crate) copies: Transfers,
 }
 
 impl Condition {
@@ -236,6 +238,7 @@ impl Cluster {
             has_left: !self.disabling_faults().is_empty(),
             is_log_blocked: impairment.is_some_and(|it| !it.can_commit()),
             poor_links,
+            copies: self.running_copies(),
         }
     }
 }

@@ -26,6 +26,7 @@ use tokio::sync::SetOnce;
 use crate::{
     Cluster,
     connection::Io,
+    copy_targets,
     health::CopyCounts,
     probes,
     wire::{DrainBacklog, SoleData},
@@ -63,8 +64,9 @@ pub(crate) async fn serve_peer_http(
     served: &HandlerSlot,
 ) -> io::Result<()> {
     let service = service_fn(async |request: Request<Incoming>| {
-        let request = request.map(Body::new);
-        let answer = if !cluster.members.is_accepted(from) {
+        let mut request = request.map(Body::new);
+        cluster.backlogs.take_header(from, request.headers_mut());
+        let mut answer = if !cluster.members.is_accepted(from) {
             tracing::debug!(
                 peer.id = from,
                 "received a request from a node that is no longer a member"
@@ -75,6 +77,8 @@ pub(crate) async fn serve_peer_http(
                 probes::build_health_probe_response(cluster, registry),
                 registry,
             )
+        } else if request.uri().path() == copy_targets::PATH {
+            cluster.serve_copy_target(from, request.uri().query().unwrap_or_default())
         } else if request.uri().path().starts_with("/snapshots/") {
             cluster.receive_snapshot(from, registry, request).await
         } else if let Some(handler) = served.get() {
@@ -82,6 +86,7 @@ pub(crate) async fn serve_peer_http(
         } else {
             StatusCode::SERVICE_UNAVAILABLE.into_response()
         };
+        cluster.backlogs.write_header(answer.headers_mut());
         Ok::<_, Infallible>(answer)
     });
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);

@@ -130,7 +130,9 @@ pub(crate) async fn handle_join(
         if !replaces {
             bail!("{}", Rejection::NodeNameTaken);
         }
-        if admin::is_peer_running(cluster, other).await {
+        // A node that has restarted with an empty disk refuses the request, and so can be replaced.
+        let asked = admin::peer_knows_member(cluster, other, other.raft_id, cluster.config.timeout);
+        if asked.await.is_some() {
             bail!("node {name:?} is still running: stop it first, or remove it");
         }
         replaced = Some(other);

@@ -13,9 +13,11 @@
 
 mod activity;
 mod admin;
+mod backlog;
 mod clocks;
 mod condition;
 mod connection;
+mod copy_targets;
 mod credentials;
 mod former_member;
 mod founders;
@@ -97,6 +99,8 @@ pub struct Cluster {
     slow_peers: SlowPeers,
     probes: probes::Probes,
     own_condition: condition::OwnCondition,
+    backlogs: backlog::Backlogs,
+    incoming_transfers: copy_targets::IncomingTransfers,
     peers: PeerQueues,
     pools: PeerPools,
     snapshot_receiver: SnapshotReceiver,
@@ -132,6 +136,8 @@ impl Cluster {
             slow_peers: SlowPeers::default(),
             probes: probes::Probes::default(),
             own_condition: condition::OwnCondition::default(),
+            backlogs: backlog::Backlogs::default(),
+            incoming_transfers: copy_targets::IncomingTransfers::default(),
             peers: PeerQueues::default(),
             pools: PeerPools::default(),
             snapshot_receiver: SnapshotReceiver::new(data_dir.root()),
@@ -291,7 +297,10 @@ impl Cluster {
             .live()
             .filter(|one| one.raft_id != self.members.own_id);
         let replies =
-            join_all(others.map(|one| admin::peer_knows_member(self, one, raft_id))).await;
+            join_all(others.map(|one| {
+                admin::peer_knows_member(self, one, raft_id, admin::QUICK_REQUEST_TIMEOUT)
+            }))
+            .await;
         let replies: Vec<bool> = replies.into_iter().flatten().collect();
         replies.is_empty() || replies.contains(&true)
     }

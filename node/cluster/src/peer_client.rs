@@ -67,6 +67,7 @@ impl RequestPurpose {
 pub(crate) struct PeerPools(Mutex<HashMap<(u64, RequestPurpose), Arc<ConnectionPool>>>);
 
 struct ConnectionPool {
+    max_requests: usize,
     permits: Arc<Semaphore>,
     idle: Mutex<Vec<SendRequest<Body>>>,
 }
@@ -77,6 +78,15 @@ impl PeerPools {
         self.0.lock().retain(|(node, _), _| members.contains(node));
     }
 
+    /// Returns the number of running requests to a peer.
+    pub(crate) fn running(&self, node: u64, purpose: RequestPurpose) -> usize {
+        let pools = self.0.lock();
+        let pool = pools.get(&(node, purpose));
+        pool.map_or(0, |pool| {
+            pool.max_requests - pool.permits.available_permits()
+        })
+    }
+
     fn get_or_create_pool(
         &self,
         node: u64,
@@ -85,6 +95,7 @@ impl PeerPools {
     ) -> Arc<ConnectionPool> {
         let new = || {
             Arc::new(ConnectionPool {
+                max_requests,
                 permits: Arc::new(Semaphore::new(max_requests)),
                 idle: Mutex::default(),
             })
@@ -137,6 +148,7 @@ impl Cluster {
         {
             span.set_text("peer.name", &peer.name);
         }
+        self.backlogs.write_header(request.headers_mut());
 
         let max_requests = if purpose == RequestPurpose::Copy {
             self.max_copies
@@ -174,7 +186,8 @@ impl Cluster {
                 sent.await
             };
             match response {
-                Ok(response) => {
+                Ok(mut response) => {
+                    self.backlogs.take_header(node, response.headers_mut());
                     span.set_status_code(response.status().as_u16());
                     return Ok(response.map(|body| {
                         Body::new(PooledBody {

@@ -167,6 +167,7 @@ pub(crate) async fn probe_peer_periodically(raft_id: u64, cluster: &Arc<Cluster>
     }
     cluster.probes.results.lock().remove(&raft_id);
     cluster.probes.activity.lock().remove(&raft_id);
+    cluster.backlogs.forget(raft_id);
 }
 
 async fn probe_peer(cluster: &Arc<Cluster>, raft_id: u64) {

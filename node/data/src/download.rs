@@ -107,6 +107,7 @@ impl ChunkBody {
         slot: Slot,
     ) -> Self {
         let Range { start: next, end } = overlapping_chunks(&range);
+        accounting::record_bytes_left(&plane, &(0..0), &range);
         Self {
             reader: ImageReader {
                 plane,
@@ -144,6 +145,7 @@ impl ChunkBody {
     pub fn go_to(&mut self, range: Range<u64>) {
         let chunks = overlapping_chunks(&range);
         (self.next, self.end) = (chunks.start, chunks.end);
+        accounting::record_bytes_left(&self.reader.plane, &self.range, &range);
         (self.range, self.is_sequential) = (range, false);
     }
 
@@ -345,6 +347,14 @@ impl ChunkBody {
             return None;
         };
         let DataPlane { cache, cluster, .. } = &*self.reader.plane;
+        // Which chunks this node reads is then decided only when each is fetched.
+        if cluster
+            .as_ref()
+            .is_some_and(|it| self.reader.locations.follows_peers(it))
+        {
+            return None;
+        }
+
         let mut seen = vec![known.manifest.chunk(index)];
         let is_to_read = |next: &u32| match known.manifest.chunk(*next) {
             chunk @ ChunkRef::Data(name) if !seen.contains(&chunk) => {
@@ -370,7 +380,7 @@ impl ChunkBody {
         };
         let index = chunk_index(self.range.start);
         let is_first_after_miss = self.may_split_chunk && self.waited_for.is_some();
-        let is_copied = self.file.is_some()
+        let is_copied = self.file.as_ref().is_some_and(|file| file.contains(&chunk))
             && self.range.end - self.range.start <= local_files::COPIED_END_BYTES;
         let whole = (is_first_after_miss || is_copied).then(|| chunk.clone());
         let len = self.reader.digests.chunk_len(index);
@@ -391,8 +401,10 @@ impl ChunkBody {
             self.should_yield = is_first_after_miss;
         }
 
-        if is_copied {
-            part = local_files::copy_if_mapped(&self.reader.plane, part)
+        if let Some(file) = self.file.as_ref().filter(|_| is_copied) {
+            let cache = &self.reader.plane.cache;
+            part = cache
+                .copy_from_local_file(file, &part)
                 .map_err(|error| Error::Source(format!("cannot read the image's file: {error}")))?;
         }
         // A write also changes verified chunks that are still in the queue or the socket, so the transfer must fail.
@@ -406,7 +418,9 @@ impl ChunkBody {
         }
 
         self.may_split_chunk = false;
-        self.range.start += part.len() as u64;
+        let left = self.range.start + part.len() as u64..self.range.end;
+        accounting::record_bytes_left(&self.reader.plane, &self.range, &left);
+        self.range = left;
         accounting::record_bytes_sent(&self.reader.plane, self.sequential_stream.get(), part.len());
         Ok(part)
     }
@@ -522,6 +536,7 @@ impl Drop for ChunkBody {
             accounting::record_client_disconnect(&self.reader.plane);
         }
         let reader = &self.reader;
+        accounting::record_bytes_left(&reader.plane, &self.range, &(0..0));
         let manifest = reader.digests.manifest();
         accounting::record_download_end(reader, manifest, &self.chunks, self.response_started);
         if let Some(file) = &self.file

@@ -26,7 +26,7 @@ use crate::{
     imports::ImportJobs,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
-    peers::inventories::PeerInventories,
+    peers::{inventories::PeerInventories, tracker::FetchTracker},
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
     worker_state::SharedWorkerState,
@@ -63,6 +63,8 @@ pub struct DataState {
     pub trails: SequentialReadDetector,
     /// Which chunks the peers have in their caches.
     pub(crate) peer_inventories: PeerInventories,
+    /// Which nodes fetch the chunks that this node owns.
+    pub(crate) fetch_tracker: FetchTracker,
     /// The faults of a node without a cluster.
     pub(crate) faults: Faults,
     /// Counters exported as metrics.
@@ -106,6 +108,7 @@ impl DataState {
             runs: MultiChunkReads::default(),
             trails: SequentialReadDetector::default(),
             peer_inventories: PeerInventories::default(),
+            fetch_tracker: FetchTracker::default(),
             faults: Faults::default(),
             counters: Counters::default(),
             said: LogThrottle::default(),

@@ -10,6 +10,7 @@ mod faulty_stores;
 mod health;
 mod join_tokens;
 mod last_copy;
+mod links;
 mod maintenance;
 pub(crate) mod membership;
 pub(crate) mod node_local_stores;

@@ -20,6 +20,9 @@ use crate::{stores::named::NamedStore, upload::pipeline::TransferError};
 /// How often to check whether the nodes have reported their directories.
 const ROSTER_POLL: Duration = Duration::from_millis(50);
 
+/// Smaller uploads end too soon for the load of the peers to matter.
+const MIN_BALANCED_BYTES: u64 = 4 << 20;
+
 /// The copies that one upload must write to peers, in addition to this node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopyPlan {
@@ -61,12 +64,21 @@ pub async fn plan(
         let Some(mut plan) = upload.plan_peer_copies(policy, size, registry.clock()) else {
             return Ok(None);
         };
-        plan.peers.sort_by_cached_key(|peer| {
+        let health = |peer: &Peer| {
             let is_unlikely =
                 roster.is_full(&peer.name, &store.name) || !clustered.cluster.is_reachable(peer);
             (is_unlikely, clustered.faults_of(&peer.name).len())
-        });
+        };
+        plan.peers.sort_by_cached_key(health);
         if plan.peers.len() >= plan.needed {
+            let mut equals = upload.interchangeable_peers(policy, &plan, size);
+            let best = equals.first().map(health);
+            equals.retain(|peer| Some(health(peer)) == best);
+            if equals.len() > 1
+                && let Some(chosen) = clustered.cluster.choose_copy_target(&equals).await
+            {
+                plan.peers.sort_by_key(|peer| peer.raft_id != chosen);
+            }
             return Ok(Some(plan));
         }
 
@@ -95,6 +107,29 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
+    /// Returns the plan's first peer and those that may take its place if they are less busy.
+    fn interchangeable_peers(
+        &self,
+        policy: &CopyPolicy,
+        plan: &CopyPlan,
+        size: Option<u64>,
+    ) -> Vec<Peer> {
+        // Under a placement rule, the replicator would move the copy to the first peer anyway.
+        if plan.needed > 1
+            || size.is_some_and(|size| size < MIN_BALANCED_BYTES)
+            || policy.rules.iter().any(|rule| rule.store == self.store)
+        {
+            return Vec::new();
+        }
+
+        let zone = |node: &str| self.roster.member(node).map_or("", |it| it.zone.as_str());
+        let adds_zone = |peer: &Peer| zone(self.me).is_empty() || zone(&peer.name) != zone(self.me);
+        let needs_zone = plan.peers.first().is_some_and(adds_zone);
+        let mut peers = plan.peers.clone();
+        peers.retain(|peer| !needs_zone || adds_zone(peer));
+        peers
+    }
+
     fn plan_peer_copies(
         &self,
         policy: &CopyPolicy,

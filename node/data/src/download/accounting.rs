@@ -22,11 +22,18 @@ pub(super) fn read_cached_chunk(
     let (bytes, tier) = match known.manifest.chunk(index) {
         ChunkRef::Zero => (Cache::zeros(known.manifest.chunk_len(index) as usize), None),
         ChunkRef::Data(name) => {
-            let (bytes, tier) =
-                match file.and_then(|file| plane.cache.get_local_file_chunk(file, index)) {
-                    Some(bytes) => (bytes, Whereabouts::Disk),
-                    None => plane.cache.get_from(name)?,
-                };
+            let cached = || plane.cache.get_from(name);
+            let in_place = || {
+                Some((
+                    plane.cache.get_local_file_chunk(file?, index)?,
+                    Whereabouts::Disk,
+                ))
+            };
+            let (bytes, tier) = if file.is_some_and(|file| file.is_often_copied(index)) {
+                cached().or_else(in_place)?
+            } else {
+                in_place().or_else(cached)?
+            };
             (bytes, Some(tier))
         }
     };
@@ -85,6 +92,14 @@ pub(super) fn record_bytes_sent(
     plane.data.counters.download_bytes.add(bytes as u64);
     if let Some(stream) = stream {
         stream.record_sent(bytes);
+    }
+}
+
+/// Tells the cluster that a download has the bytes `after` left to send, instead of `before`.
+pub(super) fn record_bytes_left(plane: &DataPlane, before: &Range<u64>, after: &Range<u64>) {
+    if let Some(cluster) = &plane.cluster {
+        let length = |range: &Range<u64>| range.end.saturating_sub(range.start);
+        cluster.update_backlog(length(before), length(after));
     }
 }
 

@@ -126,7 +126,11 @@ impl CachedRanges {
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
         let file = self.file.as_ref().and_then(Weak::upgrade);
-        if file.is_some() && range.end - range.start > local_files::MAX_COPY_BYTES as u64 {
+        let may_copy = range.end - range.start <= local_files::MAX_COPY_BYTES as u64;
+        if let Some(file) = &file
+            && !may_copy
+            && !indexes.clone().all(|index| file.is_often_copied(index))
+        {
             return None;
         }
 
@@ -141,10 +145,14 @@ impl CachedRanges {
             let part =
                 accounting::trim_chunk_to_range(chunk, index, manifest.chunk_len(index), range)
                     .ok()?;
-            let Some(file) = &file else {
+            let Some(file) = file.as_ref().filter(|file| file.contains(&part)) else {
                 return Some(part);
             };
-            let copy = local_files::copy_if_mapped(&self.reader.plane, part).ok()?;
+            if !may_copy {
+                return None;
+            }
+            let cache = &self.reader.plane.cache;
+            let copy = cache.copy_from_local_file(file, &part).ok()?;
             (!file.was_modified_since_open()).then_some(copy)
         };
 

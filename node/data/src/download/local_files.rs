@@ -10,13 +10,13 @@
 //!
 //! A socket refers to the file's pages until the client has read them, so a write or a truncation also changes bytes
 //! that were already sent. The end of each response is therefore copied, and the file is checked after the last copy.
-//! By then, the earlier bytes have left the socket.
+//! By then, the earlier bytes have left the socket. A chunk that is copied often enters the disk tier, whose pages need
+//! no copy.
 
 pub(crate) mod table;
 
-use std::{io, os::unix::fs::FileExt as _, sync::Arc};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use glimpse_cache::{Cause, ChunkName, Found, Keep, LocalFile};
 use glimpse_config::StoreConfig;
 use glimpse_store::layers::{Layer as _, Operation};
@@ -32,17 +32,6 @@ pub(super) const COPIED_END_BYTES: u64 = 40 << 20;
 
 /// The most bytes that are copied at a time, which limits the memory that a stalled client holds.
 pub(super) const MAX_COPY_BYTES: usize = 256 << 10;
-
-/// Returns the content of `part` in memory that no change of a file affects. Its pages were recently verified, so the
-/// read does not wait for the disk.
-pub(super) fn copy_if_mapped(plane: &DataPlane, part: Bytes) -> io::Result<Bytes> {
-    let Some((file, offset)) = plane.cache.mappings().file_to_read(&part) else {
-        return Ok(part);
-    };
-    let mut copy = vec![0; part.len()];
-    file.read_exact_at(&mut copy, offset)?;
-    Ok(copy.into())
-}
 
 impl DataPlane {
     /// Decides which stores' large images are served in place. Call it at startup. Blocks.

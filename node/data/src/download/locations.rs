@@ -6,6 +6,7 @@
 use std::{borrow::Cow, sync::Arc};
 
 use glimpse_cache::Keep;
+use glimpse_cluster::{Cluster, Peer};
 use glimpse_registry::image::{Image, ImageId, Location, Version};
 use glimpse_store::Store;
 
@@ -71,6 +72,10 @@ pub struct Locations {
     pub(crate) has_external: bool,
     /// The size of the image in bytes, or 0 if it is unknown.
     size: u64,
+    /// How many of the first locations are equally good copies on the disks of healthy peers.
+    peer_copies: usize,
+    /// Whether the first location is this node's own among several copies.
+    pub(super) is_first_own_copy: bool,
 }
 
 impl Locations {
@@ -102,6 +107,16 @@ impl Locations {
         let has_external = list
             .iter()
             .any(|(_, named)| named.store.capabilities().is_remote());
+
+        let is_first_own_copy =
+            first.is_some_and(|(copy, store)| copy.is_exact() && store.distance_to(copy) == 0);
+        let peer_copies = list.iter().take_while(|(copy, store)| {
+            store.distance_to(copy) == 1
+                && first.is_some_and(|(first, _)| first.store == copy.store)
+                && copy.defect().is_none()
+                && !store.is_copy_doubtful(copy.holder())
+        });
+        let peer_copies = peer_copies.count();
 
         let place = |(location, named): (&Location, &NamedStore)| {
             let place = |store, keep, peer: Option<&str>| ReadLocation {
@@ -138,6 +153,8 @@ impl Locations {
             reader: Reader::default(),
             has_external,
             size: image.size.unwrap_or(0),
+            peer_copies,
+            is_first_own_copy,
         }
     }
 
@@ -189,6 +206,23 @@ impl Locations {
     /// Returns the first location if its store is on a local disk or is trusted.
     pub fn near(&self) -> Option<&ReadLocation> {
         self.list.first().filter(|place| place.keep == Keep::Again)
+    }
+
+    /// Returns whether this node reads the store itself unless it can follow a peer's fetch (`peers::follow`). If the
+    /// store's server fails here, the chunk's owner may still reach it.
+    pub(super) fn follows_peers(&self, cluster: &Cluster) -> bool {
+        let is_on_server = self.list.first().is_some_and(|first| {
+            first.store.capabilities().one_server && first.health.check().is_ok()
+        });
+        self.peer_copies > 0 || is_on_server && !cluster.others(None).is_empty()
+    }
+
+    /// Returns the least busy of the peers that hold the best copies.
+    pub(super) fn choose_holder(&self, cluster: &Cluster) -> Option<Peer> {
+        let copies = self.list.iter().take(self.peer_copies);
+        cluster.choose_holder(&Vec::from_iter(
+            copies.filter_map(|copy| copy.peer.as_deref()),
+        ))
     }
 
     /// Drops all locations except the first.

@@ -1,6 +1,6 @@
 //! Fetches a chunk after a cache miss.
 //!
-//! In a cluster the chunk comes from its owner, the node chosen to read it for all nodes (`peers`). Otherwise it comes
+//! In a cluster the chunk may come from a peer that reads it for several nodes (`peers`). Otherwise it comes
 //! from the image's locations in order (`locations`). If a location fails or returns data that fails verification, the
 //! next one is tried. If a server is slow, or a file stops delivering data, a hedged request goes to the next one.
 
@@ -22,12 +22,12 @@ use futures_util::{
     stream::{BoxStream, FuturesUnordered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
-use glimpse_cluster::Peer;
+use glimpse_cluster::{Cluster, Peer};
 use glimpse_http::outbound::redact_url;
 use glimpse_store::{Pieces, StoreError};
 use glimpse_trace::{Span, TraceContext};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -36,9 +36,9 @@ use super::{
     ranges::collect_chunk,
 };
 use crate::{
-    peers::{chunks, hedge::HedgeTimer},
+    peers::{chunks, follow::follow_earlier_fetch, hedge::HedgeTimer},
     plane::DataPlane,
-    stores::read_limiter::{ReadPriority, Reader},
+    stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
 
 /// The source from which the cache fills one chunk of an image.
@@ -56,6 +56,8 @@ pub struct ChunkSource {
     prefetch_token: Option<CancellationToken>,
     /// The peers to ask for the chunk, best first. Empty if this node should read it from the store itself.
     owners: Vec<Peer>,
+    /// Set if this node follows an earlier fetch in that cluster, or else reads the store itself. `owners` is then empty.
+    follows_in: Option<Arc<Cluster>>,
     /// Whether a read has returned data that failed verification.
     failed_verification: AtomicBool,
     /// Indexes of the locations that returned corrupt data.
@@ -82,10 +84,14 @@ impl ChunkSource {
         let cluster = plane
             .cluster
             .as_ref()
-            .filter(|_| !locations.is_first_local());
-        let owners = cluster.map(|cluster| cluster.owners(&chunk.0));
+            .filter(|_| !locations.is_first_local() && !locations.is_first_own_copy);
+        let follows_in = cluster.filter(|it| locations.follows_peers(it)).cloned();
+        let owners = cluster
+            .filter(|_| follows_in.is_none())
+            .map(|cluster| cluster.owners(&chunk.0));
         Self {
             owners: owners.unwrap_or_default(),
+            follows_in,
             ..Self::for_peer(Arc::clone(&plane), locations, chunk, offset)
         }
     }
@@ -107,6 +113,7 @@ impl ChunkSource {
             began: Instant::now(),
             prefetch_token: None,
             owners: Vec::new(),
+            follows_in: None,
             failed_verification: AtomicBool::new(false),
             damaged: Mutex::default(),
             supplied_by: Mutex::default(),
@@ -150,6 +157,10 @@ impl ChunkSource {
         let limiter = self.locations.local_read_limiter().cloned();
         let hedge = HedgeTimer::new(limiter, self.plane.config.cache.peer_timeout);
         let wanted = self.chunk_request(len);
+        if let Some(cluster) = &self.follows_in {
+            return self.follow_or_read(cluster, &wanted, &hedge).await;
+        }
+
         let nodes = pin!(self.fetch_from_peers(&wanted, &hedge));
         let turn = pin!(async {
             match self.owners.len() {
@@ -174,6 +185,67 @@ impl ChunkSource {
         }
     }
 
+    /// Gets the chunk from a peer that fetched it earlier, or else from the store.
+    async fn follow_or_read(
+        &self,
+        cluster: &Cluster,
+        wanted: &chunks::ChunkRequest,
+        hedge: &HedgeTimer,
+    ) -> anyhow::Result<Vec<Bytes>> {
+        let plane = &self.plane;
+        let holder = self.locations.choose_holder(cluster);
+        let backlog = holder.map(|holder| cluster.backlog_of(holder.raft_id));
+        let time_limit = hedge.timeout().max(cluster.request_timeout());
+        if let Some(chunk) = follow_earlier_fetch(plane, wanted, backlog, time_limit).await {
+            return Ok(self.accept_from_peer(chunk));
+        }
+
+        // A peer's cache spares a server a read, but is no better than a holder's disk unless that fails or hangs.
+        let from_caches =
+            || chunks::fetch_from_peer_caches(plane, wanted, self.locations.has_external, hedge);
+        if backlog.is_none()
+            && let Some(chunk) = from_caches().await
+        {
+            return Ok(self.accept_from_peer(chunk));
+        }
+        let read = pin!(self.read_from_any_location(wanted.length));
+        let late = pin!(async {
+            sleep(time_limit).await;
+            from_caches().await
+        });
+        let chunk = match select(read, late).await {
+            Either::Left((Ok(pieces), _)) => return Ok(pieces),
+            Either::Right((None, read)) => return read.await,
+            Either::Right((Some(chunk), _)) => chunk,
+            // The pending search must go on too, because this one may wait for the filters that it has requested.
+            Either::Left((Err(error), late)) => {
+                let now = pin!(from_caches());
+                select(now, late).await.factor_first().0.ok_or(error)?
+            }
+        };
+        Ok(self.accept_from_peer(chunk))
+    }
+
+    /// Records that a peer has supplied the chunk, and returns its data.
+    fn accept_from_peer(&self, chunk: chunks::PeerChunk) -> Vec<Bytes> {
+        let length: usize = chunk.pieces.iter().map(Bytes::len).sum();
+        self.plane.data.counters.bytes_from_nodes.add(length as u64);
+        *self.supplied_by.lock() = Some(chunk.peer_name);
+        chunk.pieces
+    }
+
+    /// Returns whether the fetch may wait for a peer's own fetch of the chunk.
+    fn may_wait_for_peer(&self) -> bool {
+        !self.owners.is_empty() || self.follows_in.is_some()
+    }
+
+    /// Returns the limiter for this node's reads of the first store. A download from a peer's disk has none, because
+    /// the link's delay would lower the limit for this node's own disk.
+    fn store_limiter(&self) -> Option<&Arc<ReadLimiter>> {
+        let is_on_peer = self.follows_in.is_some() && self.locations.list.first()?.peer.is_some();
+        self.locations.local_read_limiter().filter(|_| !is_on_peer)
+    }
+
     /// Fetches the chunk from the peers chosen to read it for the cluster, or else from a peer that has it cached.
     async fn fetch_from_peers(
         &self,
@@ -190,11 +262,7 @@ impl ChunkSource {
         };
         // A peer could take forever, for example if its disk hangs.
         let fetched = timeout(self.plane.config.cache.fill_timeout, request).await;
-        let chunk = fetched.ok()??;
-        let counters = &plane.data.counters;
-        counters.bytes_from_nodes.add(wanted.length.into());
-        *self.supplied_by.lock() = Some(chunk.peer_name);
-        Some(chunk.pieces)
+        Some(self.accept_from_peer(fetched.ok()??))
     }
 
     /// Reads the chunk without the cache and verifies its digest. The error describes what is wrong.
@@ -214,10 +282,9 @@ impl ChunkSource {
         *self.supplied_by.lock() = None;
         // If peers were to read this chunk, the permit that the cache holds is for reads through a peer. Reading the
         // store from this node then needs a permit from the local limiter too.
-        let _permit = if self.owners.is_empty() {
-            None
-        } else {
-            self.locations.acquire_permit().await
+        let _permit = match self.store_limiter().filter(|_| self.may_wait_for_peer()) {
+            Some(limiter) => Some(limiter.take(&self.locations.reader).await),
+            None => None,
         };
 
         let mut order = self.ordered_locations().into_iter().peekable();
@@ -269,6 +336,15 @@ impl ChunkSource {
         let mut order: Vec<_> = self.locations.iter().enumerate().collect();
         let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
         order.rotate_left(first.unwrap_or(0));
+        if let Some(cluster) = self.follows_in.as_ref().filter(|_| first == Some(0))
+            && let Some(holder) = self.locations.choose_holder(cluster)
+            && let Some(at) = order
+                .iter()
+                .position(|(_, copy)| copy.peer.as_ref() == Some(&holder.name))
+        {
+            order.swap(0, at);
+        }
+
         let damaged = self.damaged.lock().clone();
         // The sort is stable. A copy with corruption in another chunk may be intact here, but other copies are
         // preferred.
@@ -328,7 +404,7 @@ impl ChunkSource {
             location.health.note_late();
         }
 
-        let limiter = self.locations.local_read_limiter();
+        let limiter = self.store_limiter();
         // Report the timing to the adaptive limiter only for the first location, whose store it limits, and only for a
         // full chunk with its own request, so that timings are comparable.
         if let Some(limiter) = limiter.filter(|_| index == 0) {
@@ -458,7 +534,7 @@ impl Source for ChunkSource {
             (Work::Read, None) => return None,
             // Reads through a peer have their own limiter. Otherwise two nodes could deadlock, each holding all of its
             // permits while it waits for the other to read a chunk.
-            (Work::Read, Some((local, _))) if self.owners.is_empty() => local,
+            (Work::Read, Some((local, _))) if !self.may_wait_for_peer() => local,
             (Work::Read, Some((_, remote))) => remote,
         };
         let reader = &self.locations.reader;

@@ -10,7 +10,10 @@ use glimpse_cluster::messages;
 use glimpse_registry::image::{Image, ImageId};
 use http::StatusCode;
 
-use super::chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached_chunk};
+use super::{
+    chunks::{ChunkRequest, Effort, REDIRECT_HEADER, find_cached_chunk},
+    follow,
+};
 use crate::{download::ImageReader, plane::DataPlane};
 
 /// Answers a chunk request from node `from` with the chunk, an empty response or a redirect.
@@ -19,17 +22,26 @@ pub(super) fn serve_chunk_request(
     wanted: ChunkRequest,
     from: u64,
 ) -> Response {
+    if let Effort::Track { holder_backlog } = wanted.effort {
+        let earlier = follow::assign(plane, &wanted, from, holder_backlog);
+        return earlier.map_or_else(|| Response::new(Body::empty()), redirect_to);
+    }
+
     let inventories = &plane.data.peer_inventories;
     if matches!(wanted.effort, Effort::ReadStore { insists: false, .. })
         && let Some(other) = inventories.record_requester_and_choose_redirect(wanted.name, from)
         && plane.cache.is_cached_or_filling(wanted.name)
     {
-        let mut response = Response::new(Body::empty());
-        *response.status_mut() = StatusCode::SEE_OTHER;
-        response.headers_mut().insert(REDIRECT_HEADER, other.into());
-        return response;
+        return redirect_to(other);
     }
     Response::new(chunk_response_body(plane, wanted))
+}
+
+fn redirect_to(node: u64) -> Response {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::SEE_OTHER;
+    response.headers_mut().insert(REDIRECT_HEADER, node.into());
+    response
 }
 
 fn chunk_response_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {

@@ -53,6 +53,13 @@ pub(crate) enum Effort {
     /// the chunk's owner has redirected it. If any node could ask, two nodes might wait for each other's fetch and
     /// deadlock.
     AwaitFetch,
+    /// Serve no data, but record the requester's fetch and redirect it to an earlier one, if it should follow that.
+    Track {
+        /// The backlog of the peer whose disk the requester would otherwise read. `None` for a store on a server.
+        holder_backlog: Option<u64>,
+    },
+    /// Like `AwaitFetch`, after a redirect from `Track`. The requester decides how long to wait.
+    Follow,
     /// Read the chunk from the image's store if necessary.
     ReadStore {
         /// The image that contains the chunk.
@@ -72,7 +79,7 @@ pub(crate) struct PeerChunk {
 }
 
 impl ChunkRequest {
-    fn with_effort(&self, effort: Effort) -> Self {
+    pub(super) fn with_effort(&self, effort: Effort) -> Self {
         Self {
             effort,
             ..self.clone()
@@ -84,6 +91,11 @@ impl ChunkRequest {
         let effort = match self.effort {
             Effort::CachedOnly => "held".to_owned(),
             Effort::AwaitFetch => "coming".to_owned(),
+            Effort::Follow => "follow".to_owned(),
+            Effort::Track { holder_backlog } => match holder_backlog {
+                Some(bytes) => format!("track/{bytes}"),
+                None => "track/server".to_owned(),
+            },
             Effort::ReadStore {
                 image,
                 offset,
@@ -107,6 +119,10 @@ impl ChunkRequest {
         let effort = match effort.as_str() {
             "held" => Effort::CachedOnly,
             "coming" => Effort::AwaitFetch,
+            "follow" => Effort::Follow,
+            "track" => Effort::Track {
+                holder_backlog: parts.next()?.parse().ok(),
+            },
             "read" | "insist" => Effort::ReadStore {
                 image: parts.next()?.parse().ok()?,
                 offset: parts.next()?.parse().ok()?,
@@ -286,7 +302,7 @@ async fn request_chunk_following_redirect(
 }
 
 /// A peer's response to a chunk request.
-enum ChunkResponse {
+pub(super) enum ChunkResponse {
     Chunk(Vec<Bytes>),
     Nothing,
     /// A redirect to the node with this ID.
@@ -294,7 +310,7 @@ enum ChunkResponse {
 }
 
 impl ChunkResponse {
-    fn into_chunk(self, by: &Peer) -> Option<PeerChunk> {
+    pub(super) fn into_chunk(self, by: &Peer) -> Option<PeerChunk> {
         match self {
             Self::Chunk(pieces) => Some(PeerChunk {
                 pieces,
@@ -305,7 +321,7 @@ impl ChunkResponse {
     }
 }
 
-async fn request_chunk_once(
+pub(super) async fn request_chunk_once(
     cluster: &Arc<Cluster>,
     node: &Peer,
     wanted: &ChunkRequest,
@@ -346,9 +362,10 @@ pub(super) async fn find_cached_chunk(
     if let Some(bytes) = cache.get(name) {
         return Ok(bytes);
     }
-    let is_available = match wanted.effort {
-        Effort::CachedOnly => cache.count_held(&[name]) > 0,
-        Effort::AwaitFetch | Effort::ReadStore { .. } => cache.is_cached_or_filling(name),
+    let is_available = if wanted.effort == Effort::CachedOnly {
+        cache.count_held(&[name]) > 0
+    } else {
+        cache.is_cached_or_filling(name)
     };
     ensure!(is_available, "the chunk is not cached");
     let source = Arc::new(CacheOnlySource {
@@ -357,7 +374,12 @@ pub(super) async fn find_cached_chunk(
     });
     let found = cache.chunk(name, wanted.length, source, Turn::Due);
     // Use a timeout: the disk may hang or the chunk may still be in flight, and the requester has other sources.
-    let found = timeout(plane.config.cache.peer_timeout, found).await;
+    let time_limit = if wanted.effort == Effort::Follow {
+        plane.config.cache.fill_timeout
+    } else {
+        plane.config.cache.peer_timeout
+    };
+    let found = timeout(time_limit, found).await;
     Ok(found.context("the chunk is not available yet")??.bytes)
 }
 
@@ -391,6 +413,13 @@ mod tests {
         for effort in [
             Effort::CachedOnly,
             Effort::AwaitFetch,
+            Effort::Follow,
+            Effort::Track {
+                holder_backlog: None,
+            },
+            Effort::Track {
+                holder_backlog: Some(9),
+            },
             Effort::ReadStore {
                 image,
                 offset,

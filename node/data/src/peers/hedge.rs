@@ -44,7 +44,7 @@ impl HedgeTimer {
     }
 
     /// Returns how long to wait for the first peer that is asked for the chunk. The wait doubles for each further peer.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         let latency = self
             .limiter
             .as_ref()

@@ -57,6 +57,11 @@ pub trait Peers: Send + Sync {
     fn makes_progress(&self, _peer: &Peer, _store: &str) -> Option<bool> {
         None
     }
+    /// Returns the Raft id of the candidate that is least busy with uploads and copies, if that is known.
+    #[doc(hidden)]
+    async fn choose_copy_target(&self, _candidates: &[Peer]) -> Option<u64> {
+        None
+    }
     /// Sends a request to a peer, where `peer_server` handles it.
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response>;
 }
@@ -90,6 +95,10 @@ impl Peers for Arc<Cluster> {
 
     fn makes_progress(&self, peer: &Peer, store: &str) -> Option<bool> {
         Cluster::makes_progress(self, peer, store)
+    }
+
+    async fn choose_copy_target(&self, candidates: &[Peer]) -> Option<u64> {
+        Cluster::choose_copy_target(self, candidates).await
     }
 
     async fn call(&self, node: u64, request: Request<Body>) -> io::Result<Response> {

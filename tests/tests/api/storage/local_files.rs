@@ -71,6 +71,7 @@ async fn local_image_is_served_without_writing_to_cache() {
         for response in join_all((0..4).map(|_| client.download(&id))).await {
             assert!(response.expect(200).body == data);
         }
+        assert_cache_is_empty(&node).await;
         let range = format!("bytes={}-{}", MIB - 10, MIB + 9);
         eventually("a range uses a prepared read", async || {
             for _ in 0..10 {
@@ -80,11 +81,32 @@ async fn local_image_is_served_without_writing_to_cache() {
             (node.metric("http_prepared_responses_total").await > 0.0).then_some(())
         })
         .await;
-        assert_cache_is_empty(&node).await;
         assert_eq!(node.metric("cache_fill_bytes_total").await, SIZE as f64);
         let listed = client.get("/v2/cache").await.expect(200).json();
         assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
     }
+}
+
+#[tokio::test]
+async fn often_copied_chunk_is_sent_from_the_cache() {
+    let node = setup().start().await;
+    let client = node.client();
+    let (id, data) = upload(&node, SIZE).await;
+    let range = format!("bytes={MIB}-{}", 2 * MIB - 1);
+    let read = async || {
+        assert!(client.range(&id, &range).await.expect(206).body == data.slice(MIB..2 * MIB));
+    };
+    // A prepared read never copies a range of this length.
+    eventually("the range uses a prepared read", async || {
+        read().await;
+        (node.metric("http_prepared_responses_total").await > 0.0).then_some(())
+    })
+    .await;
+    assert_eq!(node.metric("cache_used_slots").await, 1.0);
+    assert!(client.download(&id).await.expect(200).body == data);
+
+    flip_byte(&stored_file(&node, &id));
+    read().await;
 }
 
 #[tokio::test]

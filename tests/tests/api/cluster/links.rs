@@ -1,0 +1,96 @@
+//! Tests that a cluster spreads its own traffic over the nodes, and sends data only to those that need it.
+
+use std::cell::Cell;
+
+use glimpse_tests::{Node, RawConnection, eventually, random_bytes};
+use serde_json::json;
+
+use crate::cluster::{durable_uploads::nodes_with_copy, single_fetch};
+
+const MIB: usize = 1 << 20;
+
+/// Starts one node in each of the zones.
+async fn start(zones: &[&str]) -> Vec<Node> {
+    let started = Cell::new(0);
+    single_fetch::start(zones.len(), |setup| {
+        let zone = zones[started.replace(started.get() + 1)];
+        setup
+            .set("node.zone", zone)
+            .set("workers.replicator.poll", "1d")
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn chunks_come_from_holders_until_those_are_busy() {
+    let nodes = start(&["a", "b", "c", "d"]).await;
+    let data = random_bytes(6 * MIB, 1);
+    let id = nodes[0]
+        .client()
+        .create_active(json!({}), data.clone())
+        .await;
+    let holders = nodes_with_copy(&nodes, &id, &data);
+    let others = Vec::from_iter((0..4).filter(|at| !holders.contains(at)));
+    let (first, second) = (&nodes[others[0]], &nodes[others[1]]);
+    let download = async |node: &Node| {
+        node.client().delete("/v2/cache").await.expect(204);
+        assert!(node.client().download(&id).await.expect(200).body == data);
+    };
+
+    download(first).await;
+    assert_eq!(second.metric("cache_fill_bytes_total").await, 0.0);
+    assert_eq!(first.metric("cache_from_nodes_bytes_total").await, 0.0);
+
+    let large = nodes[0]
+        .client()
+        .create_active(json!({}), vec![0_u8; 24 * MIB])
+        .await;
+    let mut stalled = Vec::new();
+    for &holder in &holders {
+        stalled.push(nodes[holder].stalled_download(&large).await);
+    }
+    eventually("a node without a copy passes chunks on", async || {
+        download(first).await;
+        download(second).await;
+        (first.metric("cache_to_nodes_bytes_total").await > 0.0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_copy_goes_to_idle_peer_in_another_zone() {
+    let nodes = start(&["a", "a", "b", "b"]).await;
+    let client = nodes[0].client();
+    let copies = || [1, 2, 3].map(|at: usize| nodes[at].stored_files().len());
+
+    // An upload does not wait long for the choice, so a busy machine can need another attempt.
+    for _ in 0..5 {
+        let mut uploads = Vec::new();
+        let mut is_balanced = true;
+        for count in 1..=14 {
+            let id = client.create_queued(json!({})).await;
+            let mut upload = RawConnection::connect(&nodes[0].address()).await;
+            let head = format!(
+                "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
+                 content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+                8 * MIB
+            );
+            assert!(upload.send(head).await);
+            uploads.push(upload);
+            let [same_zone, one, other] = eventually("a peer has begun the copy", async || {
+                Some(copies()).filter(|now| now.iter().sum::<usize>() == count)
+            })
+            .await;
+            assert_eq!(same_zone, 0);
+            is_balanced &= one.abs_diff(other) <= 1;
+        }
+        if is_balanced {
+            return;
+        }
+        drop(uploads);
+        for node in &nodes {
+            node.wait_for_file_count(0).await;
+        }
+    }
+    panic!("the copies were never balanced");
+}
