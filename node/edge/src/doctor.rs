@@ -31,6 +31,7 @@ fn check_configuration(edge: &Edge) -> Vec<Finding> {
     let remedy = "change the setting, unless it is intentional";
     let warnings = reload::config_and_policy_warnings(edge).into_iter();
     let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
+    found.extend(edge.nova.iter().flat_map(|nova| nova.notes()));
     if edge.metrics.config_stale.get() > 0 {
         let problem = "rejected its last reload, and still uses the previous configuration";
         let remedy = "run `glimpse reload` to see why";

@@ -64,6 +64,8 @@ use std::{ops::Deref, sync::Arc};
 use glimpse_host::{cache_audit::CacheAudit, overload::OverloadDetector, tls::Certificate};
 use parking_lot::Mutex;
 
+#[doc(hidden)]
+pub use self::nova::leave;
 pub use self::run::{RunningEdge, StartError};
 use self::{authorization::Authorizer, data::EdgePlane};
 

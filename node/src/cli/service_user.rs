@@ -50,6 +50,18 @@ pub(super) fn limit_access(config: &Config) -> bool {
     ServiceUser::find(config).is_some_and(|user| user.report(user.set_all_ids()))
 }
 
+/// Gives up root's access for that of a file's owner. Does nothing for other users.
+pub(super) fn become_owner(file: &fs::Metadata) -> io::Result<()> {
+    let uid = file.uid();
+    if !geteuid().is_root() || uid == 0 {
+        return Ok(());
+    }
+    passwd_entry(uid)
+        .and_then(|[name, _, _, gid, ..]| ServiceUser::from_account(&name, uid, &gid))
+        .unwrap_or_else(|| ServiceUser::new(uid, file.gid(), Vec::new()))
+        .set_all_ids()
+}
+
 /// Changes to the service's working directory if root has named a packaged file, so that its relative paths mean the
 /// same as for the service. A directory that has a node of its own is not left.
 pub(super) fn enter_working_directory(file: Option<&Path>) {

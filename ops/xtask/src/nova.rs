@@ -37,6 +37,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         return Ok(Outcome::gap("nova", "it needs root and FUSE"));
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
+    tools::ensure_program("fincore", "util-linux-extra")?;
     let mut tests = test_command(workspace)?;
     tests.args(["--skip", "upgrade::", "--skip", "sequences::"]);
     tests.args(GUEST_MODULES.iter().flat_map(|name| ["--skip", name]));
@@ -44,8 +45,10 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "converted::",
         "denials::",
         "lazy::",
+        "leave::",
         "mount::",
         "outages::",
+        "page_cache::",
         "qcow2::",
         "settings::",
         "standby::",

@@ -6,7 +6,7 @@
 //! has the inode of one of those files. The inode cannot be reused while the edge keeps its file.
 
 use std::{
-    fs::{self, File, Metadata, OpenOptions, Permissions},
+    fs::{self, File, Metadata, OpenOptions, Permissions, TryLockError},
     io::{self, Read as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
@@ -71,6 +71,26 @@ impl BaseDirectory {
     /// Returns the directory of the seeded files.
     pub(super) fn seeds_directory(&self) -> PathBuf {
         self.layout.root().join("seeds")
+    }
+
+    /// Returns the path of the empty file with which `glimpse edge leave` ends all offers.
+    pub(super) fn leave_marker(&self) -> PathBuf {
+        self.layout.root().join("left")
+    }
+
+    pub(super) fn has_left(&self) -> bool {
+        self.leave_marker().exists()
+    }
+
+    /// Locks the edge's directory for as long as the result lives, or returns `None` if an edge has locked it.
+    pub(super) fn try_lock_for_edge(&self) -> io::Result<Option<File>> {
+        let path = self.layout.root().join("edge.lock");
+        let file = File::options().append(true).create(true).open(path)?;
+        match file.try_lock() {
+            Ok(()) => Ok(Some(file)),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(cause)) => Err(cause),
+        }
     }
 
     /// Creates the directories that are missing in the instances directory, which itself must exist.
@@ -202,7 +222,8 @@ impl BaseDirectory {
         if locked.entry()? != Entry::Link(name) {
             return Ok(());
         }
-        let new = self.layout.root().join("entry.new");
+        // `glimpse edge leave` may be replacing another image's link.
+        let new = self.layout.root().join(format!("{}.new", name.id));
         not_found_as_none(fs::remove_file(&new))?;
         fs::hard_link(self.layout.backing_file(name), &new)?;
         fs::rename(&new, &locked.path)?;
@@ -233,6 +254,10 @@ impl LockedEntry<'_> {
 
     /// Makes the entry a link into the view. Fails if the entry exists.
     pub(super) fn install_symlink(&self, name: ImageName) -> io::Result<()> {
+        if self.base.has_left() {
+            let cause = "`glimpse edge leave` has ended all offers";
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, cause));
+        }
         symlink(link_target(name), &self.path)?;
         self.sync_parent_directory()
     }

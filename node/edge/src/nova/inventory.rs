@@ -2,7 +2,7 @@
 //! needs to know after a restart. All functions block on disk I/O.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File},
     io,
     os::unix::fs::MetadataExt as _,
     path::PathBuf,
@@ -181,11 +181,6 @@ pub(super) fn has_space_for(nova: &Nova, bytes: u64) -> io::Result<bool> {
 
 /// Locks the edge's directory for as long as the result lives. Hosts may share an instances directory.
 pub(super) fn lock_edge_directory(nova: &Nova) -> io::Result<File> {
-    let path = nova.layout.root().join("edge.lock");
-    let file = File::options().append(true).create(true).open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use by another edge")),
-        Err(TryLockError::Error(cause)) => Err(cause),
-    }
+    let lock = nova.base.try_lock_for_edge()?;
+    lock.ok_or_else(|| io::Error::other("it is in use by another edge"))
 }

@@ -10,8 +10,9 @@
 //! | --- | --- |
 //! | `update_loop` | The task that runs listings, updates, offers and seeds. |
 //! | `update`, `scan`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
-//! | `report` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `report`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
+//! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
@@ -27,6 +28,8 @@ mod disks;
 mod format;
 mod inventory;
 mod lazy;
+pub mod leave;
+mod notes;
 mod plan;
 mod qcow2;
 mod renewal;
@@ -41,10 +44,11 @@ mod uses;
 use std::{
     net::{IpAddr, Ipv4Addr},
     sync::{Arc, atomic::AtomicU64},
+    time::Duration,
 };
 
 use glimpse_concurrency::blocking;
-use glimpse_config::NovaConfig;
+use glimpse_config::{NovaConfig, NovaMode};
 use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::{ImageName, Layout};
 use parking_lot::Mutex;
@@ -62,6 +66,9 @@ use crate::{
 
 /// The client address of the requests that the edge makes for Nova.
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+/// How soon the edge notices `glimpse edge leave`.
+const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What seeded and lazy images share: the login, the settings and Nova's directories.
 struct Nova {
@@ -94,6 +101,23 @@ impl Nova {
             affected: Mutex::default(),
             config: config.clone(),
         }))
+    }
+
+    /// Returns true if the edge is to offer nothing, by its rules or since `glimpse edge leave`. Blocks on disk I/O.
+    fn is_turned_off(&self) -> bool {
+        !(self.config.has_mode(NovaMode::Lazy) || self.config.has_mode(NovaMode::Seed))
+            || self.base.has_left()
+    }
+
+    async fn has_left(&self) -> bool {
+        tokio::fs::metadata(self.base.leave_marker()).await.is_ok()
+    }
+
+    /// Waits until [`Self::has_left`] returns `wanted`.
+    async fn wait_for_left(&self, wanted: bool) {
+        while self.has_left().await != wanted {
+            tokio::time::sleep(LEAVE_CHECK_INTERVAL).await;
+        }
     }
 
     /// Runs `work` with the login of `[edge.nova]`. If its token has expired, runs it once more with a new one.

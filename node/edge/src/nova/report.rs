@@ -7,7 +7,7 @@ use glimpse_http::admin::doctor::Finding;
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Access, access};
 
-use super::{Nova, settings};
+use super::{Nova, notes::kernel_allows_standby, settings};
 use crate::reports::{BootReport, NovaImage, NovaStatus};
 
 /// The state of one image. `docs/nova.md` explains each.
@@ -145,11 +145,11 @@ impl Report {
             let reason = image.reason.as_deref().unwrap_or_default();
             Finding::new(id.to_string(), reason, remedy)
         });
-        let standby = self.lacks_standby.then(|| {
+        let standby = (self.lacks_standby && kernel_allows_standby()).then(|| {
             Finding::new(
                 "the mount",
                 "has no standby, so its guests get I/O errors if it is killed",
-                "use Linux 6.9 or later, which can resend FUSE requests, and restart glimpse-mount",
+                "see the mount's log, and restart glimpse-mount",
             )
         });
         let mut found = self.problems.clone();

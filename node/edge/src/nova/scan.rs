@@ -84,6 +84,7 @@ pub(super) fn collect_cache_file_facts<'a>(
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.
     let offered: HashSet<_> = lazy.offered_image_names().into_iter().collect();
 
+    let is_turned_off = nova.is_turned_off();
     let mut scanned = Vec::new();
     for (file, status) in files.into_iter().zip(statuses) {
         let is_seed = file.seeded_as.is_some();
@@ -126,6 +127,11 @@ pub(super) fn collect_cache_file_facts<'a>(
             && found.file.is_read_only()
         {
             found.mark_unwanted("its file has another owner now, and is made again");
+        }
+        // A plain file in use now belongs to Nova. The edge only has to delete its own name for it.
+        if is_turned_off && found.facts.attachment == Attachment::File && found.facts.has_disks {
+            found.facts.attachment = Attachment::Other;
+            found.facts.is_wanted = None;
         }
         scanned.push(found);
     }

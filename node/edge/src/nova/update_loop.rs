@@ -82,6 +82,12 @@ impl NovaCache {
         found
     }
 
+    /// Returns the notes for `glimpse doctor`, which do not fail it. Blocks on disk I/O.
+    pub(crate) fn notes(&self) -> Vec<Finding> {
+        let lacks_standby = self.report.lock().lacks_standby;
+        super::notes::find_notes(&self.nova, lacks_standby)
+    }
+
     /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
     pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
         tracing::info!(
@@ -172,7 +178,8 @@ impl NovaCache {
                 .or((!mount.is_mounted).then_some(NOT_MOUNTED))
                 .or(mount.has_other_boot_id.then_some(OTHER_BOOT_ID));
             let is_stopping = stopping.is_cancelled();
-            let catalog = listed.catalog;
+            let has_left = nova.has_left().await;
+            let catalog = has_left.then(Arc::default).or(listed.catalog);
             let cannot_fetch = listed.keeps_failing || nova.plane.upstream.is_offline();
             let no_links = no_view
                 .or(is_stopping.then_some(STOPPING))
@@ -188,7 +195,7 @@ impl NovaCache {
             let mut outcome = updated.unwrap_or_else(|cause| unusable_directory_outcome(&cause));
             outcome.report.is_mounted = mount.is_mounted;
             outcome.report.lacks_standby = mount.is_mounted && !mount.has_standby;
-            let no_view = no_view.filter(|_| !listed.has_fallback);
+            let no_view = no_view.filter(|_| !listed.has_fallback && !has_left);
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
 
@@ -226,6 +233,7 @@ impl NovaCache {
 
             tokio::select! {
                 () = stopping.cancelled(), if !is_stopping => {}
+                () = nova.wait_for_left(!has_left) => may_offer = true,
                 Ok(()) = reachability.changed() => {}
                 Some(ended) = seeding.join_next() => {
                     let result = ended.unwrap_or_else(|cause| Err(SeedError::Refused(cause.to_string())));

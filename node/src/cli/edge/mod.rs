@@ -2,6 +2,7 @@
 
 mod authority;
 mod export;
+mod leave;
 mod revoke;
 mod up;
 
@@ -45,6 +46,13 @@ pub(super) enum EdgeCommand {
     #[command(after_help = "Example:
   glimpse edge revoke 5f0c2a9e41d7b3688c1e0a4f9d27b6c3 --site-ca /mnt/site-ca")]
     Revoke(revoke::Revoke),
+    /// Stop filling Nova's image cache, and leave plain files; exit code 1 if an image in use cannot be completed
+    ///
+    /// Waits until the running edge has completed the images that instances use, and lists the guests that still read
+    /// through the mount. The edge offers no images from then on, also after a restart or a failure of this command.
+    /// Run it as root on the compute host.
+    #[command(after_help = "Example:\n  glimpse edge leave -c /etc/glimpse/edge.toml")]
+    Leave(leave::Leave),
 }
 
 pub(super) fn run_edge_command(command: &EdgeCommand) -> CommandResult {
@@ -55,5 +63,6 @@ pub(super) fn run_edge_command(command: &EdgeCommand) -> CommandResult {
         EdgeCommand::Status(common) => status::run_for_edge(common),
         EdgeCommand::Export(export) => export.run(),
         EdgeCommand::Revoke(revoke) => revoke.run(),
+        EdgeCommand::Leave(leave) => leave.run(),
     }
 }

@@ -81,6 +81,7 @@ fn commands_share_standard_flags() {
         "check",
         "cluster",
         "edge revoke",
+        "edge leave",
         "edge up",
         "policy",
         "registry",

@@ -1,6 +1,7 @@
 //! Tests for seeding Nova's image cache, which needs neither FUSE nor qemu-img. Stage `nova` covers lazy and converted
 //! images.
 
+mod leave;
 mod new_tokens;
 mod settings;
 

@@ -77,7 +77,11 @@ impl Filler {
             }
         }
         if !self.backing.missing_chunks().is_empty() {
-            self.delay.run_until_cancelled(sleep_until(due)).await;
+            tokio::select! {
+                () = sleep_until(due) => {}
+                () = self.delay.cancelled() => {}
+                () = self.nova.wait_for_left(true) => {}
+            }
         }
         if self.translation.is_some()
             && self.image.verification_and_etag().is_none()

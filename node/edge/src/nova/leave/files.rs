@@ -1,0 +1,116 @@
+//! Reads, copies and removes the edge's files from outside the edge.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use glimpse_cache::CHUNK_SIZE;
+use glimpse_mount::{
+    chunk_map::{ChunkMap, ChunkState},
+    layout::{ImageName, linked_image},
+};
+use glimpse_registry::image::ImageId;
+use serde::Deserialize;
+
+use super::Host;
+use crate::{
+    nova::{
+        base::{Entry, not_found_as_none, nova_cache_file_name},
+        disks::find_instances_by_backing_file,
+    },
+    state_file::read_checksummed_json,
+};
+
+/// The part of a lazy image's state file that matters here.
+#[derive(Deserialize)]
+struct SavedStage {
+    stage: String,
+}
+
+impl Host {
+    /// Returns the links into the view: the entries of Nova's cache, and the instances' own copies of them.
+    pub(super) fn find_links(&self) -> io::Result<Vec<(PathBuf, ImageName)>> {
+        let mut links = Vec::new();
+        for folder in list(&self.base.instances)? {
+            if folder.ends_with("lost+found") || !folder.is_dir() {
+                continue;
+            }
+            for path in list(&folder)? {
+                let name = fs::read_link(&path).ok().as_deref().and_then(linked_image);
+                links.extend(name.map(|name| (path, name)));
+            }
+        }
+        Ok(links)
+    }
+
+    pub(super) fn backing_files(&self) -> io::Result<Vec<ImageName>> {
+        let paths = list(&self.layout.images())?.into_iter();
+        Ok(paths
+            .filter_map(|path| path.file_name()?.to_str()?.parse().ok())
+            .collect())
+    }
+
+    /// Returns true if the edge has verified and synced the image's backing file.
+    pub(super) fn is_complete(&self, name: ImageName) -> bool {
+        read_checksummed_json::<SavedStage>(&self.layout.images(), &format!("{name}.state"))
+            .is_some_and(|saved| saved.stage == "complete")
+            && self.layout.backing_file(name).exists()
+    }
+
+    pub(super) fn size_and_missing_bytes(&self, name: ImageName) -> io::Result<(u64, u64)> {
+        let map = ChunkMap::open(&self.layout, name)?;
+        let entries = map.entries()?.into_iter();
+        let missing = entries
+            .filter(|state| *state == ChunkState::Missing)
+            .count();
+        Ok((map.size(), missing as u64 * u64::from(CHUNK_SIZE)))
+    }
+
+    /// Gives an instance the file that Nova meant to copy. A hard link would let it change the cached image.
+    pub(super) fn replace_copied_link(&self, link: &Path, name: ImageName) -> io::Result<()> {
+        let copy = link.with_file_name(".glimpse-copy");
+        let replaced = fs::copy(self.layout.backing_file(name), &copy)
+            .and_then(|_| File::open(&copy)?.sync_all())
+            .and_then(|()| fs::rename(&copy, link));
+        if replaced.is_err() {
+            drop(fs::remove_file(&copy));
+        }
+        replaced?;
+        File::open(link.with_file_name("."))?.sync_all()
+    }
+
+    /// Removes the files of a stopped edge, whose hard links would keep the space that Nova frees. Open files go on
+    /// working.
+    pub(super) fn remove_own_files(&self) -> io::Result<()> {
+        let users = find_instances_by_backing_file(&self.base.instances)?;
+        for folder in [self.layout.images(), self.base.seeds_directory()] {
+            for path in list(&folder)? {
+                // Without an entry, the file may be the only copy of what a disk needs.
+                if let Some(id) = image_of(&path)
+                    && users.contains_key(&nova_cache_file_name(id))
+                    && self.base.entry(id)? == Entry::Absent
+                {
+                    continue;
+                }
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn image_of(path: &Path) -> Option<ImageId> {
+    path.file_name()?.to_str()?.split('.').next()?.parse().ok()
+}
+
+/// Returns the paths in a directory, or none if it has been removed.
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = not_found_as_none(fs::read_dir(folder))?
+        .into_iter()
+        .flatten();
+    entries
+        .map(|entry| entry.map(|found| found.path()))
+        .collect()
+}

@@ -1,0 +1,62 @@
+//! Leaving with seeded images. Stage `nova-mount` covers lazy ones.
+
+use std::{fs, os::unix::fs::symlink};
+
+use glimpse_tests::{Setup, eventually};
+
+use super::{
+    Instances, SEED_ALL, public_attributes, start_upstream, wait_for_state, wait_for_updates,
+};
+
+#[tokio::test]
+async fn leaving_gives_used_files_to_nova_until_undone() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let used = client.create_active(public_attributes(), "used").await;
+    let unused = client.create_active(public_attributes(), "unused").await;
+    let mut edge = nova.edge_setup(&url, SEED_ALL).start().await;
+    for id in [&used, &unused] {
+        wait_for_state(&edge, id, "seeded", "").await;
+    }
+    nova.add_disk(&used, "raw");
+
+    edge.command_ok(&["edge", "leave"]).await;
+    eventually("the edge has no files", async || {
+        (nova.own_files() == 0).then_some(())
+    })
+    .await;
+    edge.stop().await;
+    edge.restart().await;
+    wait_for_updates(&edge).await;
+    assert_eq!(fs::read(nova.entry(&used)).unwrap(), b"used");
+    assert!(!nova.entry(&unused).exists());
+    let shown = edge.command_ok(&["doctor", "configuration", "nova"]).await;
+    assert!(shown.contains("leave --undo"), "{shown}");
+
+    edge.command_ok(&["edge", "leave", "--undo"]).await;
+    wait_for_state(&edge, &unused, "seeded", "").await;
+    wait_for_state(&edge, &used, "foreign", "").await;
+}
+
+#[tokio::test]
+async fn leaving_without_edge_removes_only_unused_links() {
+    let id = "0a1b2c3d-0000-4000-8000-00000000000f";
+    let nova = Instances::new();
+    let edge = nova.edge_setup("http://127.0.0.1:1", SEED_ALL).prepare();
+    assert_eq!(edge.command(&["edge", "leave"]).await.code, Some(2));
+
+    let name = format!("{id}.00112233445566ff");
+    let backing = nova.path(&format!(".glimpse/images/{name}"));
+    fs::write(&backing, "incomplete").unwrap();
+    symlink(format!("../.glimpse/view/{name}"), nova.entry(id)).unwrap();
+    let disk = nova.add_disk(id, "raw");
+    let refused = edge.command(&["edge", "leave"]).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("not running"), "{refused:?}");
+    assert!(refused.stderr.contains(&format!("instance-{id}")));
+    assert!(nova.entry(id).is_symlink() && backing.exists());
+
+    fs::remove_file(disk).unwrap();
+    edge.command_ok(&["edge", "leave"]).await;
+    assert!(!nova.entry(id).is_symlink() && !backing.exists());
+}
