@@ -10,6 +10,7 @@ use axum::{
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_auth::{AuthRequest, Context, temp_urls};
 use glimpse_cache::Mappings;
+use glimpse_config::AuthMode;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
@@ -20,6 +21,7 @@ use glimpse_http::{
     serve::{Client, RunningListener, Server, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_registry::image::ImageId;
 use http::{Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use tokio_util::sync::CancellationToken;
@@ -88,7 +90,13 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
 
     let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
     entry.client = client;
+    if !method.is_safe() && app.config.api.enable_proxy_headers_parsing {
+        entry.record_forwarded_for(request.headers());
+    }
     let cors_headers = cors::cors_headers(&app.config.api.cors, &method, request.headers());
+    if method == Method::OPTIONS && cors_headers.is_none() {
+        cors::log_refused_preflight(&app.config.api.cors, request.headers(), &id);
+    }
     let uses_gzip = app.config.api.gzip;
     let accepts_gzip = uses_gzip && gzip::client_accepts_gzip(request.headers());
 
@@ -131,6 +139,10 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         error.render(accept.as_ref())
     });
 
+    if response.status() == StatusCode::CREATED && entry.route == "/v2/images" {
+        entry.image = created_image_id(&response);
+    }
+
     let route = app.metrics.route(entry.route, &method, response.status());
     recording::record_request_duration(app, &route, entry.elapsed());
 
@@ -144,6 +156,12 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         response = candidate.offer_prepared_read(app, &entry, response);
     }
     entry.record_response(response)
+}
+
+/// Returns the ID of the image that a response's `Location` names.
+fn created_image_id(response: &Response) -> Option<ImageId> {
+    let location = response.headers().get(header::LOCATION)?.to_str().ok()?;
+    location.rsplit('/').next()?.parse().ok()
 }
 
 /// Logs the reason for a 401 or 403 at debug level (`log.level = "debug"`), to help operators configure their proxy and
@@ -179,7 +197,12 @@ async fn authenticate_and_route_request(
 ) -> ApiResult {
     let app = &api.app;
     framing::check(&request)?;
-    cors::check_origin(&app.config.api, request.method(), request.headers())?;
+    if let Err(refusal) = cors::check_origin(&app.config.api, request.method(), request.headers())
+        && !(app.config.auth.mode == AuthMode::Keystone
+            && cors::is_same_origin_with_token(request.headers()))
+    {
+        return Err(refusal);
+    }
 
     let temp_url_config = &app.config.api.temp_urls;
     let temp_url =

@@ -3,6 +3,7 @@
 //! sampled request has the same lifetime and the same facts, so it is kept here too.
 
 use std::{
+    net::IpAddr,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -15,13 +16,16 @@ use glimpse_host::telemetry::{Access, AccessLog};
 use glimpse_protocol::chunk_use::ChunkUse;
 use glimpse_registry::image::ImageId;
 use glimpse_trace::{Span, TraceContext};
-use http::{HeaderValue, Method, Request, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 
 use crate::serve::Client;
 
 /// A response body of up to this many bytes is sent with the headers, so its request is logged without waiting for it.
 const MAX_INLINE_BODY_BYTES: u64 = 64 << 10;
+
+/// The maximum number of addresses from `X-Forwarded-For` in a line.
+const MAX_FORWARDED_ADDRESSES: usize = 4;
 
 /// The access log entry of a request in progress. It is written on drop.
 pub struct AccessLogEntry {
@@ -40,6 +44,7 @@ pub struct AccessLogEntry {
     pub image: Option<ImageId>,
     /// Cache hits and misses, if the request is a download.
     pub chunks: Option<Arc<ChunkUse>>,
+    forwarded_for: Option<String>,
     status: u16,
     bytes: u64,
     /// How the response ended, or `None` if it has not ended.
@@ -86,6 +91,7 @@ impl AccessLogEntry {
             caller: None,
             image: None,
             chunks: None,
+            forwarded_for: None,
             status: 0,
             bytes: 0,
             outcome: None,
@@ -121,6 +127,27 @@ impl AccessLogEntry {
             caller: self.caller.clone(),
             image: self.image,
         }
+    }
+
+    /// Records the addresses at the end of `X-Forwarded-For`. Each proxy appends one, so a client cannot displace them.
+    #[doc(hidden)]
+    pub fn record_forwarded_for(&mut self, request: &HeaderMap) {
+        let values = request.get_all("x-forwarded-for").iter();
+        let items = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+        let mut addresses: Vec<String> = items
+            .rev()
+            .map_while(|item| {
+                std::str::from_utf8(item)
+                    .ok()?
+                    .trim()
+                    .parse::<IpAddr>()
+                    .ok()
+            })
+            .take(MAX_FORWARDED_ADDRESSES)
+            .map(|address| address.to_canonical().to_string())
+            .collect();
+        addresses.reverse();
+        self.forwarded_for = (!addresses.is_empty()).then(|| addresses.join(","));
     }
 
     /// Records a response whose whole body is handed to the connection at once.
@@ -215,7 +242,7 @@ impl Drop for AccessLogEntry {
         if !self.log.is_on() {
             return;
         }
-        self.log.write(&Access {
+        let access = Access {
             id: self.id.to_str().unwrap_or_default(),
             method: self.method.as_str(),
             route: self.route,
@@ -228,7 +255,19 @@ impl Drop for AccessLogEntry {
             image: self.image,
             cache: self.chunks.as_deref().and_then(ChunkUse::worst_outcome),
             trace: self.span.trace_id(),
-        });
+        };
+        if self.method.is_safe() {
+            return self.log.write(&access);
+        }
+
+        let author = [
+            (
+                "user.id",
+                self.caller.as_ref().and_then(|caller| caller.user_id()),
+            ),
+            ("client.forwarded_for", self.forwarded_for.as_deref()),
+        ];
+        self.log.write_with(&access, &author);
     }
 }
 

@@ -10,6 +10,12 @@
 //! - It adds `Vary`, and the configured lists, even if the origin is missing or not allowed.
 //! - It cannot combine named origins with `*`, and it panics if `*` is combined with credentials.
 
+use std::{
+    sync::LazyLock,
+    time::{Duration, Instant},
+};
+
+use glimpse_concurrency::log_throttle::LogThrottle;
 use glimpse_config::{ApiConfig, CorsConfig};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method,
@@ -20,8 +26,16 @@ use http::{
         ORIGIN, VARY,
     },
 };
+use parking_lot::Mutex;
 
 use crate::error::ApiError;
+
+/// Limits the warnings about refused preflights, which anybody can send.
+static REFUSALS: LazyLock<Mutex<LogThrottle>> =
+    LazyLock::new(|| Mutex::new(LogThrottle::new(Duration::from_secs(1))));
+
+/// The maximum number of characters of a header that such a warning shows.
+const MAX_LOGGED_CHARS: usize = 256;
 
 /// Request headers that are always allowed.
 const SAFELISTED_HEADERS: [&str; 8] = [
@@ -67,6 +81,71 @@ pub fn check_origin(
             "Web pages from this origin are not allowed to make changes (api.cors.allowed_origin).",
         ))
     }
+}
+
+/// Returns true if a request has a token and comes from a page with the API's own origin, as it does from a dashboard
+/// that proxies the API. A server that validates the token can skip [`check_origin`] for it: DNS rebinding gives a
+/// page the origin, but no token.
+#[doc(hidden)]
+pub fn is_same_origin_with_token(request: &HeaderMap) -> bool {
+    if !request.contains_key("x-auth-token") {
+        return false;
+    }
+    if let Some(site) = request.get("sec-fetch-site") {
+        return site == "same-origin";
+    }
+
+    // Browsers send that header only over HTTPS.
+    header_text(request, "origin")
+        .split_once("://")
+        .is_some_and(|(_, authority)| {
+            !authority.is_empty()
+                && ["host", "x-forwarded-host"]
+                    .into_iter()
+                    .any(|name| header_text(request, name).eq_ignore_ascii_case(authority))
+        })
+}
+
+/// Logs why an `OPTIONS` request got no CORS headers, if it is a preflight. Its status is 200 all the same.
+#[doc(hidden)]
+pub fn log_refused_preflight(config: &CorsConfig, request: &HeaderMap, id: &HeaderValue) {
+    let origin = header_text(request, "origin");
+    let method = header_text(request, "access-control-request-method");
+    if origin.is_empty() || method.is_empty() {
+        return;
+    }
+    let Some(count) = REFUSALS.lock().record(Instant::now()) else {
+        return;
+    };
+
+    let key = if !config
+        .allowed_origin
+        .iter()
+        .any(|allowed| allowed == origin || allowed == "*")
+    {
+        "api.cors.allowed_origin"
+    } else if !config.allow_methods.iter().any(|allowed| allowed == method) {
+        "api.cors.allow_methods"
+    } else {
+        "api.cors.allow_headers"
+    };
+    let shorten = |text: &str| String::from_iter(text.chars().take(MAX_LOGGED_CHARS));
+    tracing::warn!(
+        request.id = id.to_str().unwrap_or_default(),
+        origin = shorten(origin),
+        method = shorten(method),
+        headers = shorten(header_text(request, "access-control-request-headers")),
+        count,
+        "refused a CORS preflight; to allow it, change {key} and restart the node"
+    );
+}
+
+/// Returns a header's first value, or an empty string if it is missing or not text.
+fn header_text<'a>(request: &'a HeaderMap, name: &str) -> &'a str {
+    request
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
 }
 
 /// Returns the CORS headers for a request, or `None` if it has no `Origin` or is not allowed.

@@ -1,7 +1,8 @@
 //! Tests for running a node: startup, reloading, logs, traces, notifications and the web console.
 
 mod allocator;
-pub(crate) mod console;
+pub(crate) mod change_log;
+mod console;
 mod lifecycle;
 mod log_outputs;
 mod notifications;

@@ -89,6 +89,12 @@ impl AccessLog {
 
     /// Writes one line.
     pub fn write(&self, access: &Access<'_>) {
+        self.write_with(access, &[]);
+    }
+
+    /// Writes one line with further fields. Those without a value are omitted.
+    #[doc(hidden)]
+    pub fn write_with(&self, access: &Access<'_>, fields: &[(&'static str, Option<&str>)]) {
         let Some(AccessSink { shared, human, .. }) = &self.0 else {
             return;
         };
@@ -97,9 +103,9 @@ impl AccessLog {
         // Writing to a vector does not fail.
         shared.append_with(|out| {
             let _ = if *human {
-                write_human_access_line(out, now, access)
+                write_human_access_line(out, now, access, fields)
             } else {
-                write_json_access_line(out, now, access)
+                write_json_access_line(out, now, access, fields)
             };
         });
     }
@@ -131,6 +137,7 @@ fn write_json_access_line(
     out: &mut Vec<u8>,
     now: Duration,
     access: &Access<'_>,
+    fields: &[(&'static str, Option<&str>)],
 ) -> std::io::Result<()> {
     fn append_text(out: &mut Vec<u8>, before: &str, text: &str) {
         out.extend_from_slice(before.as_bytes());
@@ -160,6 +167,12 @@ fn write_json_access_line(
         append_text(out, ",\"client.address\":\"", client);
         out.push(b'"');
     }
+    for (name, value) in fields {
+        if let Some(value) = value {
+            write!(out, ",\"{name}\":")?;
+            serde_json::to_writer(&mut *out, value)?;
+        }
+    }
     if let Some(project) = access.project {
         out.extend_from_slice(b",\"project.id\":");
         serde_json::to_writer(&mut *out, project)?;
@@ -184,6 +197,7 @@ fn write_human_access_line(
     out: &mut Vec<u8>,
     now: Duration,
     access: &Access<'_>,
+    fields: &[(&'static str, Option<&str>)],
 ) -> std::io::Result<()> {
     write_log_timestamp(out, now)?;
     write!(
@@ -200,6 +214,11 @@ fn write_human_access_line(
     )?;
     if let Some(client) = access.client {
         write!(out, " client.address={client}")?;
+    }
+    for (name, value) in fields {
+        if let Some(value) = value {
+            write!(out, " {name}={value:?}")?;
+        }
     }
     if let Some(project) = access.project {
         write!(out, " project.id={project:?}")?;

@@ -1,7 +1,9 @@
 //! Tests for cross-origin requests from browsers (CORS) and for the options of the health check.
 
-use glimpse_tests::{Client, Node, Setup, TestResponse};
+use glimpse_tests::{Client, Node, Setup, TestResponse, eventually};
 use serde_json::json;
+
+use crate::auth::keystone::{MockKeystone, client_with_new_token, token_body};
 
 const PAGE: &str = "https://dashboard.example";
 
@@ -206,5 +208,60 @@ async fn cross_origin_writes_are_rejected() {
     ] {
         assert_eq!(post_from(&admin, PAGE, path).await, 403, "{path}");
         admin.call("POST", path).send().await.expect(200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn same_origin_write_needs_validated_token() {
+    let keystone = MockKeystone::start().await;
+    keystone.respond_with("200 OK", &token_body(json!({})).to_string());
+    let node = keystone.setup().start().await;
+    let open = Node::start().await;
+    let post = async |client: Client| post_from(&client, PAGE, "/v2/images").await;
+
+    for (name, value, status) in [
+        ("sec-fetch-site", "same-origin", 201),
+        ("host", "dashboard.example", 201),
+        ("x-forwarded-host", "dashboard.example", 201),
+        ("sec-fetch-site", "same-site", 403),
+        ("host", "dashboard.example:9292", 403),
+    ] {
+        assert_eq!(
+            post(client_with_new_token(&node).with_header(name, value)).await,
+            status,
+            "{name}: {value}"
+        );
+        assert_eq!(post(node.client().with_header(name, value)).await, 403);
+        assert_eq!(
+            post(client_with_new_token(&open).with_header(name, value)).await,
+            403
+        );
+    }
+
+    keystone.respond_with("404 Not Found", "{}");
+    assert_eq!(
+        post(client_with_new_token(&node).with_header("host", "dashboard.example")).await,
+        401
+    );
+}
+
+#[tokio::test]
+async fn refused_preflight_is_logged_with_its_key() {
+    let node = allowing_origins(&[PAGE]).start().await;
+    let without_cors = Node::start().await;
+    for (node, method, headers, key) in [
+        (&node, "TRACE", "", "allow_methods"),
+        (&without_cors, "PUT", "", "allowed_origin"),
+        (&node, "PUT", "x-other", "allow_headers"),
+    ] {
+        eventually(key, || async move {
+            preflight(&node.client(), "/v2/images", method, headers).await;
+            let words = ["WARN", "refused a CORS preflight", PAGE, key];
+            node.log()
+                .lines()
+                .any(|line| words.iter().all(|word| line.contains(word)))
+                .then_some(())
+        })
+        .await;
     }
 }
