@@ -2,7 +2,7 @@
 //! registry, cache and stores (in `components`), and begins to serve. The `shutdown` module stops everything in reverse
 //! order, and `signals` decides when.
 
-mod backend;
+pub(crate) mod backend;
 mod bootstrap;
 mod cache_space;
 pub(crate) mod clocks;

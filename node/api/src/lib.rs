@@ -36,6 +36,8 @@ pub mod transfer;
 
 #[doc(hidden)]
 pub use discovery::healthcheck::can_serve;
+#[doc(hidden)]
+pub use metadefs::create_namespace_command;
 pub use service::Api as ImageApi;
 
 /// The result of a handler or of one of its steps.

@@ -17,12 +17,13 @@ use glimpse_auth::{
         metadef::{self, check_project},
     },
 };
+use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Error as RegistryError,
     Error::Rejected,
     View,
-    metadef::{MetadefBounds, Namespace},
+    metadef::{MetadefBounds, MetadefCommand, Namespace, NamespaceId},
     outcome::Rejection,
 };
 use http::HeaderMap;
@@ -41,6 +42,19 @@ pub(crate) async fn list_resource_types(app: &ApiState, context: &Context) -> Ap
     let types = app.registry.read().await?.resource_types()?;
     let types: Value = types.iter().map(render::resource_type_json).collect();
     budgeted_json_value(app, &serde_json::json!({"resource_types": types}))
+}
+
+/// Validates the contents of a namespace file as the API would, and returns the command that creates the namespace.
+#[doc(hidden)]
+pub fn create_namespace_command(file: &Value, limits: &Limits) -> Result<MetadefCommand, String> {
+    let (attributes, definitions) =
+        bodies::parse_namespace_file(file).map_err(|error| error.message)?;
+    Ok(MetadefCommand::CreateNamespace {
+        id: NamespaceId(rand::random()),
+        attributes,
+        definitions,
+        bounds: metadef_bounds(limits),
+    })
 }
 
 /// Looks up a namespace that is visible to the caller, and returns it with the registry view it was read from.
@@ -87,7 +101,10 @@ fn metadef_change_api_error(error: RegistryError, namespace: &str) -> ApiError {
 }
 
 fn metadef_limits(app: &ApiState) -> MetadefBounds {
-    let limits = &app.config.limits;
+    metadef_bounds(&app.config.limits)
+}
+
+fn metadef_bounds(limits: &Limits) -> MetadefBounds {
     MetadefBounds {
         namespaces: limits.metadef_namespaces,
         resource_types: limits.metadef_resource_types,

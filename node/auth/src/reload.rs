@@ -89,6 +89,9 @@ impl ReloadTargets<'_> {
     fn try_reload(&self, warnings: impl FnOnce() -> Vec<Problem>) -> Result<Reloaded, ReloadError> {
         let config = self.config;
         let mut new = Config::load(config.file.as_deref(), std::env::vars_os())?;
+        if let Some(report) = new.glance() {
+            report.check()?;
+        }
         open_files::fit_connection_limits(&mut new);
         let changed = changed_keys(config, &new);
         let next = config.with_live_keys_of(&new);

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use glimpse_client::escape;
 use glimpse_text::terminal::escape_inline;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::{
     client::ServerOptions,
@@ -100,14 +101,27 @@ pub fn run(command: &MetadefsCommand) -> CommandResult {
             existing,
             server,
         } => server.with_client(async |client| {
-            let lines = load::load_namespace_files(client, paths, existing).await?;
-            Ok(print_namespace_results(&lines, server.output()))
+            let load = async |name: &str, body: Value| {
+                load::load_namespace(client, name, body, existing).await
+            };
+            load_files(paths, server.output(), load).await
         }),
         MetadefsCommand::Export { path, server } => server.with_client(async |client| {
             let lines = export::export_namespaces(client, path).await?;
             Ok(print_namespace_results(&lines, server.output()))
         }),
     }
+}
+
+/// Passes the name and the contents of each namespace in `paths` to `load`, and prints the results.
+#[doc(hidden)]
+pub async fn load_files(
+    paths: &[PathBuf],
+    output: Output,
+    load: impl AsyncFn(&str, Value) -> Result<&'static str, CommandError>,
+) -> CommandResult {
+    let lines = load::load_namespace_files(paths, load).await?;
+    Ok(print_namespace_results(&lines, output))
 }
 
 /// Builds the API path of a namespace, with the segments of `rest` appended.

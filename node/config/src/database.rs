@@ -74,11 +74,20 @@ impl RegistryConfig {
         key: Option<&PathBuf>,
     ) -> Result<glimpse_sql::Config, Problem> {
         let name = key.map_or("registry.encryption_key_file", |_| "--encryption-key-file");
-        let cipher = read_optional_secret_file(name, key.or(self.encryption_key_file.as_ref()))?
-            .map(|text| {
-                Cipher::new(text.as_bytes())
-                    .ok_or_else(|| Problem::new(name, "must contain 16, 24 or 32 bytes"))
-            });
+        let file = key.or(self.encryption_key_file.as_ref());
+        let key = if let Some(file) = file
+            && let Some(reader) = crate::glance::reader_for(file)
+        {
+            reader
+                .encryption_key(file)
+                .map_err(|cause| Problem::new(name, format!("{cause:#}")))?
+        } else {
+            read_optional_secret_file(name, file)?
+        };
+        let cipher = key.map(|text| {
+            Cipher::new(text.as_bytes())
+                .ok_or_else(|| Problem::new(name, "must contain 16, 24 or 32 bytes"))
+        });
         Ok(glimpse_sql::Config {
             target,
             replica: None,

@@ -61,6 +61,48 @@ pub(crate) fn apply_environment_overrides(
     overrides
 }
 
+/// Sets a dotted key from Glance's file as its variable would. `stores.NAME.KEY` sets a key of one store.
+pub(crate) fn apply_dotted_key(
+    known: &Table,
+    table: &mut Table,
+    key: &str,
+    text: &str,
+) -> anyhow::Result<()> {
+    if let Some((name, key)) = key
+        .strip_prefix("stores.")
+        .and_then(|rest| rest.split_once('.'))
+    {
+        let stores = table.get_mut("stores").and_then(Value::as_array_mut);
+        let mut stores = stores.into_iter().flatten().filter_map(Value::as_table_mut);
+        let store = stores.find(|store| store.get("name").and_then(Value::as_str) == Some(name));
+        let store = store.with_context(|| format!("there is no store {name:?}"))?;
+        return apply_dotted_key(
+            &Table::try_from(crate::StoreConfig::default())?,
+            store,
+            key,
+            text,
+        );
+    }
+
+    // Ansible writes booleans as Python does.
+    let text = match text {
+        "True" => "true",
+        "False" => "false",
+        text => text,
+    };
+    let Err(cause) = apply_environment_override(known, table, &key.replace('.', "__"), text) else {
+        return Ok(());
+    };
+    // Spell a suggested variable as a key.
+    if let Some((start, variable)) = cause.to_string().split_once(PREFIX) {
+        bail!(
+            "{start}{}",
+            variable.to_ascii_lowercase().replace("__", ".")
+        );
+    }
+    Err(cause)
+}
+
 /// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
 fn find_renamed_key_conflict(
     earlier: &[(Spelling, String)],

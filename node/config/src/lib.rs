@@ -13,6 +13,8 @@ pub mod cloud;
 mod config;
 pub mod database;
 mod environment;
+#[doc(hidden)]
+pub mod glance;
 mod live;
 mod load;
 mod network;

@@ -74,10 +74,25 @@ impl Config {
         environment: Vec<(OsString, OsString)>,
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, ConfigError> {
-        let mut table = match file {
+        if let Some(path) = file
+            && let Some(converted) = crate::glance::convert(path, &environment)?
+        {
+            return Self::from_converted(path, converted, environment, is_ignored);
+        }
+        let table = match file {
             Some(path) => read_toml_file(path)?,
             None => toml::Table::new(),
         };
+        Self::load_table(file, table, environment, is_ignored)
+    }
+
+    /// Applies the environment to the keys that were read from `file`, and validates the result.
+    pub(crate) fn load_table(
+        file: Option<&Path>,
+        mut table: toml::Table,
+        environment: Vec<(OsString, OsString)>,
+        is_ignored: fn(&Problem) -> bool,
+    ) -> Result<Self, ConfigError> {
         let known = schema::default_config_table();
         let mut problems = Vec::new();
         let in_file = renamed::replace_old_config_key_names(&mut table, "", &mut problems);
@@ -230,7 +245,7 @@ fn append_key_source_to_problem(
     problem
 }
 
-fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
+pub(crate) fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
     let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
         path: path.to_owned(),
         cause,

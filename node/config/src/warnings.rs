@@ -50,6 +50,9 @@ impl Config {
     /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
     pub fn warnings(&self) -> Vec<Problem> {
         let mut found = Problems::default();
+        if let Some(report) = self.glance() {
+            found.0.extend_from_slice(&report.warnings);
+        }
         match self.auth.mode {
             _ if self.edge.is_on() => self.warn_edge(&mut found),
             AuthMode::None => found.add(

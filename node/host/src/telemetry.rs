@@ -8,6 +8,7 @@ mod access;
 pub mod config;
 mod file;
 mod journal;
+mod oslo;
 #[doc(hidden)]
 pub mod priority;
 mod targets;
@@ -82,17 +83,35 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
 /// Sets up logging for the process. Dropping the returned guard flushes the buffer. A second call leaves the first
 /// setup in place. An error begins with the configuration key that caused it.
 pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
+    start_logging(config, false)
+}
+
+/// Like [`start`], for a node that writes to Glance's log file. Unless `log.format` is set, the file's lines begin like
+/// Glance's.
+#[doc(hidden)]
+pub fn start_like_glance(config: &LogConfig) -> Result<FlushGuard, String> {
+    start_logging(
+        config,
+        config.file.is_some() && config.format == LogFormat::Auto,
+    )
+}
+
+fn start_logging(config: &LogConfig, has_oslo_prefix: bool) -> Result<FlushGuard, String> {
     let is_stderr = !config.journal && config.file.is_none();
     let is_terminal = is_stderr && io::stderr().is_terminal();
     let human = match config.format {
         // The journal's fields are made from JSON lines.
         LogFormat::Human => !config.journal,
         LogFormat::Json => false,
-        LogFormat::Auto => is_terminal,
+        LogFormat::Auto => is_terminal || has_oslo_prefix,
     };
     let filter = build_log_filter(config).map_err(|cause| format!("log.level: {cause}"))?;
     let logs_access = filter.would_enable(ACCESS, &Level::INFO);
-    let sink = open_log_sink(config).map_err(|error| error.to_string())?;
+
+    let mut sink = open_log_sink(config).map_err(|error| error.to_string())?;
+    if has_oslo_prefix {
+        sink = Box::new(oslo::OsloSink::new(sink));
+    }
     let (mut writer, guard) = LogWriter::start(config.buffer, sink);
     writer.is_stderr = is_stderr;
     let shared = Arc::clone(&writer.shared);

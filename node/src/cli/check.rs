@@ -12,7 +12,7 @@ use glimpse_text::{messages::simplify_library_error_message, terminal::escape_in
 use glimpse_workers::notifier;
 use serde::Serialize;
 
-use super::{host_checks, running_node::RunningNode, service_user};
+use super::{host_checks, running_node::RunningNode, service_user, take_over};
 use crate::dropped_stores;
 
 /// The output of `-o json`.
@@ -21,6 +21,9 @@ struct CheckReport<'a> {
     ok: bool,
     problems: Vec<Problem>,
     warnings: Vec<Problem>,
+    /// The notes from the conversion of Glance's files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<Problem>,
     /// Keys that are set by environment variables.
     overrides: &'a [Override],
     /// The effective configuration, with secrets redacted. `None` if there are errors.
@@ -31,13 +34,26 @@ struct CheckReport<'a> {
 pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     common.config.print_packaged_config_hint();
     let mut warnings = Vec::new();
-    let (mut problems, config) = match load_as_service_user(&common.config, &mut warnings) {
+    let (mut problems, mut config) = match load_as_service_user(&common.config, &mut warnings) {
         Ok(config) => (Vec::new(), Some(config)),
         Err(ConfigError::Invalid(problems)) => (problems, None),
         Err(error @ (ConfigError::Unreadable { .. } | ConfigError::Syntax { .. })) => {
             (vec![Problem::new("--config", error.to_string())], None)
         }
     };
+
+    let mut notes = Vec::new();
+    if let Some(config) = &mut config
+        && let Some(mut report) = config.glance().cloned()
+    {
+        if let Err(cause) = take_over::inspect(config, &mut report) {
+            let why = format!("the stores were not compared with the database: {cause}");
+            warnings.push(Problem::new("[database] connection", why));
+        }
+        problems.append(&mut report.refusals);
+        notes.append(&mut report.notes);
+        config.set_glance(report);
+    }
 
     if let Some(config) = &config {
         warnings.extend(config.warnings());
@@ -71,6 +87,7 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     let report = CheckReport {
         ok: problems.is_empty(),
         warnings,
+        notes,
         overrides: config.as_ref().map_or(&[][..], |it| &it.overrides[..]),
         config: config.as_ref().filter(|_| problems.is_empty()),
         problems,
@@ -109,6 +126,9 @@ fn load_as_service_user(
 
 fn format_config_check_report(report: &CheckReport<'_>) -> String {
     let mut text = String::new();
+    for note in &report.notes {
+        text += &format!("note     {}\n", escape_inline(&note.to_string()));
+    }
     for Override { key, variable } in report.overrides {
         text += &format!("note     {key}: overridden by {variable}\n");
     }

@@ -28,11 +28,14 @@ pub(super) fn check_config_against_machine(
     };
 
     let data_dir = &config.node.data_dir;
+    let makes_parents = config
+        .glance()
+        .is_some_and(|it| it.default_data_dir == *data_dir);
     let data = DataDir::inspect(data_dir);
     let invalid = data.as_ref().err().map(ToString::to_string);
     warn(
         "node.data_dir",
-        check_directory_writable_or_creatable(data_dir, false).or(invalid),
+        check_directory_writable_or_creatable(data_dir, makes_parents).or(invalid),
     );
 
     let hung = stores::hung::find_hung_directories(config);
@@ -53,6 +56,10 @@ pub(super) fn check_config_against_machine(
                 let data = data.as_ref().ok()?.as_ref();
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
+                // A node that starts from Glance's files marks new directories itself.
+                if !known && config.glance().is_some() {
+                    return None;
+                }
                 stores::directory_problem(config, store, path, known, cluster)
             });
             warn(&key("path"), message);

@@ -5,6 +5,7 @@ mod backup;
 mod check;
 mod cluster;
 mod edge;
+mod glance_manage;
 pub(crate) mod host_checks;
 mod man;
 mod mount;
@@ -14,6 +15,7 @@ mod scheduled_snapshots;
 mod serve;
 mod service_user;
 mod store;
+mod take_over;
 #[cfg(test)]
 mod tests;
 
@@ -68,7 +70,12 @@ enum Command {
     /// Run a node or an edge
     ///
     /// SIGTERM or SIGINT starts a graceful shutdown. A second signal exits immediately.
-    #[command(after_help = "Example:\n  glimpse serve -c glimpse.toml")]
+    ///
+    /// With a file named glance-api.conf, the node runs on Glance's configuration, database and stores. All other
+    /// commands accept that file too.
+    #[command(after_help = "Examples:
+  glimpse serve -c glimpse.toml
+  glimpse serve -c /etc/glance/glance-api.conf")]
     Serve(ConfigFile),
     /// Validate a configuration; exit code 2 if it has errors
     #[command(after_help = "Example:\n  glimpse check -c glimpse.toml")]
@@ -192,6 +199,14 @@ enum Command {
     #[command(after_help = "Example:
   glimpse config from-glance /etc/glance/glance-api.conf > glimpse.toml")]
     Config(ConfigCommand),
+    /// Prepare Glance's database, with the commands of glance-manage that deployment tools run
+    ///
+    /// All commands that change the schema do the same as `glimpse registry migrate`. Glance and the nodes can keep
+    /// running.
+    #[command(after_help = "Examples:
+  glimpse glance-manage db_sync
+  glimpse glance-manage db_load_metadefs /etc/glance/metadefs")]
+    GlanceManage(glance_manage::Arguments),
     /// Print a shell completion script
     #[command(after_help = "Example:\n  glimpse completions bash > /etc/bash_completion.d/glimpse")]
     Completions {
@@ -222,6 +237,7 @@ enum ConfigCommand {
 
 /// Runs the selected command and returns its exit code.
 pub fn run(cli: &Cli) -> ExitCode {
+    from_glance::accept_as_configuration();
     let default = Command::Serve(ConfigFile { config: None });
     let result = dispatch_subcommand(cli.command.as_ref().unwrap_or(&default));
     result.unwrap_or_else(|error| fail(error.code(), &error))
@@ -253,6 +269,7 @@ fn dispatch_subcommand(command: &Command) -> CommandResult {
         Command::Task(command) => task::run(command),
         Command::Metadefs(command) => metadefs::run(command),
         Command::Config(ConfigCommand::FromGlance(arguments)) => from_glance::run(arguments),
+        Command::GlanceManage(arguments) => arguments.run(),
         Command::Completions { shell } => {
             let mut text = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "glimpse", &mut text);

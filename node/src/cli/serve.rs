@@ -9,8 +9,12 @@ use glimpse_host::telemetry;
 use crate::node::{self, StartError};
 
 /// Serves with `config` until the process is told to stop, and returns the exit code.
-pub(super) fn serve_until_stopped(config: Config) -> ExitCode {
-    let log = match telemetry::start(&config.log) {
+pub(super) fn serve_until_stopped(mut config: Config) -> ExitCode {
+    let started = match config.glance() {
+        Some(_) => telemetry::start_like_glance(&config.log),
+        None => telemetry::start(&config.log),
+    };
+    let log = match started {
         Ok(guard) => Arc::new(guard),
         Err(cause) => return fail(EXIT_USAGE, &cause),
     };
@@ -19,6 +23,13 @@ pub(super) fn serve_until_stopped(config: Config) -> ExitCode {
             "this is a development build; for production, use `cargo run --release` or a package"
         );
     }
+
+    if let Err(cause) = super::take_over::prepare(&mut config) {
+        tracing::error!(%cause, "the node failed to start");
+        log.flush(std::time::Duration::from_secs(1));
+        return fail(cause.code(), &cause);
+    }
+
     // Dropped after the runtime has stopped, so that the spans of the last requests are sent.
     let _traces = match crate::trace_export::TraceExport::start(&config) {
         Ok(export) => export,

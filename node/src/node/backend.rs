@@ -1,6 +1,6 @@
 //! Opens the registry in the configured metadata backend, and checks that the data directory belongs to that backend.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
@@ -9,7 +9,7 @@ use glimpse_host::{
     data_dir::{DataDir, InitialIdentity, clock_file},
 };
 use glimpse_registry::{Registry, clock::TrustedClock};
-use glimpse_replication::Beginning;
+use glimpse_replication::{Beginning, Clock as _};
 
 use super::StartError;
 
@@ -150,6 +150,17 @@ impl MetadataBackend {
         data_dir.mark_registry_created()?;
         Ok(registry)
     }
+}
+
+/// Opens the registry in a database for a command, which keeps its local copy in the new directory `root`. Blocks.
+pub(crate) async fn open_database_registry(
+    config: &Config,
+    root: &Path,
+) -> Result<Registry, StartError> {
+    let clock = SystemClock::default();
+    let backend = MetadataBackend::from_config(config).await?;
+    let data_dir = DataDir::open_as(root, clock.wall(), backend.initial_identity(config)?)?;
+    backend.open(config, &data_dir, None, clock)
 }
 
 pub(super) fn build_registry_config(

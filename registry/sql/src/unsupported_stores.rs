@@ -70,13 +70,24 @@ impl UnsupportedStores {
 
     /// Counts the images in Glance's tables. The database needs no migration, and is not changed.
     pub async fn from_database(config: &Config) -> Result<Self> {
+        Self::from_database_with(config, &mut |_| {}).await
+    }
+
+    /// Like [`Self::from_database`], and also passes the URL of every active location to `visit`.
+    pub async fn from_database_with(
+        config: &Config,
+        visit: &mut (dyn FnMut(&str) + Send),
+    ) -> Result<Self> {
         let mut db = connect_existing_database(config).await?;
-        let found = Self::count_from_location_rows(&mut db).await;
+        let found = Self::count_from_location_rows(&mut db, visit).await;
         db.close().await;
         found
     }
 
-    async fn count_from_location_rows(db: &mut Connection) -> Result<Self> {
+    async fn count_from_location_rows(
+        db: &mut Connection,
+        visit: &mut (dyn FnMut(&str) + Send),
+    ) -> Result<Self> {
         let sql = format!(
             "SELECT i.id, l.value \
              FROM (SELECT id, deleted FROM images WHERE id > ? AND {} ORDER BY id LIMIT {PAGE_IMAGES}) i \
@@ -103,6 +114,7 @@ impl UnsupportedStores {
                         "a location of image {last_id} is not a URL; it may be encrypted with another key"
                     )));
                 }
+                visit(&url);
                 urls.entry(last_id.clone()).or_default().push(url);
             }
             if last_id == after {

@@ -8,6 +8,7 @@ mod configuration;
 mod doctor;
 mod edge;
 mod from_glance;
+mod glance_files;
 mod image;
 mod replicate;
 mod service_user;

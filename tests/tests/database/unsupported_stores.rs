@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::{id, migration::run_registry_command, new_image, on_both, run_registry_check};
 
 on_both!(only_images_without_another_copy_count_as_lost);
+on_both!(image_in_cinder_prevents_start_from_glance_files);
 
 const CREATED: &str = "2020-01-01 00:00:00";
 
@@ -87,4 +88,39 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
         .await
         .to_string();
     assert!(lost.contains("not counted: a location"), "{lost}");
+}
+
+async fn image_in_cinder_prevents_start_from_glance_files(database: Database) {
+    let folder = tempfile::tempdir().unwrap();
+    let text = format!(
+        "[DEFAULT]\nbind_host = 127.0.0.1\nenabled_backends = file:file, volumes:cinder\n\
+         [file]\nfilesystem_store_datadir = images\n[glimpse]\nnode.data_dir = data\n\
+         [database]\nconnection = {}\n",
+        database.url()
+    );
+    std::fs::write(folder.path().join("glance-api.conf"), text).unwrap();
+    let run = async |args: &[&str], code: i32| {
+        let output = glimpse(
+            folder.path(),
+            args,
+            &[("GLIMPSE_CONFIG", "glance-api.conf")],
+        )
+        .await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+        output.stdout + &output.stderr
+    };
+
+    let sync = ["glance-manage", "db_sync"];
+    tokio::join!(run(&sync, 0), run(&sync, 0), run(&sync, 0));
+    run(&["check"], 0).await;
+
+    database.sql(&new_image(&id(1), "active", CREATED));
+    add_location(&database, 1, "cinder://volumes/volume");
+    for command in ["check", "serve"] {
+        let text = run(&[command], 2).await;
+        assert!(
+            text.contains("[volumes]") && text.contains(&id(1)),
+            "{text}"
+        );
+    }
 }

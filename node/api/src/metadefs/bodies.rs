@@ -59,6 +59,16 @@ pub(super) async fn read_metadef_namespace_body(
     })
 }
 
+/// Parses a namespace that was read from a file. As with `glance-manage`, its owner defaults to `admin`.
+pub(super) fn parse_namespace_file(
+    value: &Value,
+) -> ApiResult<(NamespaceAttributes, Vec<NewDefinition>)> {
+    schema_check::validate_against_json_schema(&SCHEMAS.namespace, value)?;
+    let mut members = value.as_object().cloned().unwrap_or_default();
+    let attributes = take_namespace_attributes(&mut members, Some("admin"))?;
+    Ok((attributes, extract_namespace_definitions(&mut members)?))
+}
+
 /// Parses one definition of the given kind from the request body. A tag has only a name.
 pub(super) async fn read_metadef_definition_body(
     app: &ApiState,

@@ -29,6 +29,20 @@ pub(super) fn auth_section_groups(options: &Options) -> Vec<String> {
         .collect()
 }
 
+/// Reports each `auth_section` that names no group.
+pub(super) fn report_missing_auth_sections(options: &Options, draft: &mut Draft) {
+    for group in [AUTHTOKEN_GROUP, LIMITS_GROUP] {
+        if let Some(named) = options.get_non_empty(group, "auth_section")
+            && options.names_in_group(&named).is_empty()
+        {
+            draft.report_note(
+                format_group_and_option(group, "auth_section"),
+                "names a group that has no options",
+            );
+        }
+    }
+}
+
 /// Fills `[auth.keystone]` with the credentials of the account that validates tokens.
 pub(super) fn convert_authtoken_account(options: &Options, draft: &mut Draft) {
     let group = options.get_or(AUTHTOKEN_GROUP, "auth_section", AUTHTOKEN_GROUP);

@@ -80,6 +80,12 @@ fn convert_auth_mode(
 ) {
     let source = format_group_and_option("paste_deploy", "flavor");
     if !pipeline.needs_tokens {
+        // Glance's own image or package may have had a paste file or defaults that required tokens.
+        let has_account = !options.names_in_group(account::AUTHTOKEN_GROUP).is_empty();
+        if draft.is_for_start && has_account && !pipeline.is_from_file {
+            let why = "requires no token, although [keystone_authtoken] is configured: set it to keystone";
+            draft.report_lost_option(&source, why);
+        }
         draft.set("auth.mode", "none", &source);
         if !listen.is_some_and(|address| address.ip().is_loopback()) {
             draft.set("auth.allow_insecure", true, &source);
@@ -250,8 +256,14 @@ fn convert_policy_options(options: &Options, files: &FileLocator, draft: &mut Dr
     let name = "property_protection_file";
     if let Some(file) = options.get_non_empty(DEFAULT, name) {
         let path = files.find_referenced_file(&file);
-        let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
         let source = format_group_and_option(DEFAULT, name);
+        if path.is_none() {
+            draft.report_note(
+                &source,
+                "the file was not found, and the node does not start without it",
+            );
+        }
+        let path = path.map_or(file, |path| path.to_string_lossy().into_owned());
         draft.set("auth.property_protection_file", path, &source);
     }
 }
@@ -349,6 +361,9 @@ fn convert_healthcheck(
                     {
                         draft.set("api.healthcheck_disable_file", path, &source(name));
                     }
+                }
+                if draft.get_string("api.healthcheck_disable_file").is_none() {
+                    draft.report_note(source(name), "has no entry for the API's port");
                 }
             }
             "enable_by_files" => {

@@ -24,7 +24,7 @@ pub(super) fn convert_database_options(
 ) {
     if let Some(url) = options.get_non_empty("database", "connection") {
         convert_database_url(&url, arguments.with_database, draft);
-    } else if arguments.with_database {
+    } else if arguments.with_database && !draft.is_for_start {
         let why = "is not set, so --with-database has no effect";
         draft.report_lost_option(format_group_and_option("database", "connection"), why);
     }
@@ -63,8 +63,10 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
     };
     draft.set("registry.type", kind, &source);
     draft.set("registry.url", url, &source);
-    let why = "run `glimpse registry migrate` before the first start (docs/migrate.md)";
-    draft.report_note(source, why);
+    if !draft.is_for_start {
+        let why = "run `glimpse registry migrate` before the first start (docs/migrate.md)";
+        draft.report_note(source, why);
+    }
 }
 
 /// Removes and reports the parameters that make PyMySQL read a MySQL option file.

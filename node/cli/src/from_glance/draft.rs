@@ -31,16 +31,16 @@ impl Severity {
 /// The conversion report by category, for JSON output.
 #[derive(Default, Serialize)]
 pub(super) struct Report<'a> {
-    lost: Vec<ReportEntry<'a>>,
-    dropped: Vec<ReportEntry<'a>>,
-    note: Vec<ReportEntry<'a>>,
+    pub(super) lost: Vec<ReportEntry<'a>>,
+    pub(super) dropped: Vec<ReportEntry<'a>>,
+    pub(super) note: Vec<ReportEntry<'a>>,
 }
 
 #[derive(Serialize)]
-struct ReportEntry<'a> {
+pub(super) struct ReportEntry<'a> {
     /// The Glance option, group or file that the entry is about.
-    source: &'a str,
-    message: &'a str,
+    pub(super) source: &'a str,
+    pub(super) message: &'a str,
 }
 
 /// Formats a Glance option as `[group] name` for the report.
@@ -62,12 +62,25 @@ struct StoreDraft {
 /// The Glimpse configuration converted so far, and the entries of the conversion report.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
+    /// Whether a node starts from the result. It does by itself what some notes ask of the operator.
+    pub(super) is_for_start: bool,
     keys: Keys,
     stores: Vec<StoreDraft>,
     report: BTreeSet<(Severity, String, String)>,
 }
 
 impl Draft {
+    pub(super) fn for_start() -> Self {
+        Self {
+            is_for_start: true,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has_writable_store(&self) -> bool {
+        self.stores.iter().any(StoreDraft::is_writable)
+    }
+
     /// Sets a key, and records the Glance option that it came from.
     pub(super) fn set(&mut self, key: &str, value: impl Into<Value>, option: &str) {
         let value = (value.into(), option.to_owned());
@@ -241,7 +254,7 @@ impl Draft {
     }
 
     /// Builds the configuration as a TOML table.
-    fn to_table(&self) -> Table {
+    pub(super) fn to_table(&self) -> Table {
         let mut table = nest_dotted_keys(&self.keys);
         if !self.stores.is_empty() {
             let stores = self.stores.iter().map(|it| nest_dotted_keys(&it.keys));

@@ -92,7 +92,7 @@ pub(super) fn read_config_files(
     let mut files = FileLocator::default();
     for (path, text) in texts {
         let name = file_name(&path);
-        let endings = [".json", ".yaml", ".yml", "paste.ini"];
+        let endings = [".json", ".yaml", ".yml", "paste.ini", "uwsgi.ini"];
         if endings.iter().any(|ending| name.ends_with(ending))
             || referred.iter().any(|other| file_name(other) == name)
         {
@@ -212,7 +212,10 @@ fn files_named_in_config(text: &str) -> Vec<PathBuf> {
         (*group, *name) == (paste::GROUP, "config_file")
             || matches!(
                 *name,
-                "swift_store_config_file" | "property_protection_file" | "policy_file"
+                "swift_store_config_file"
+                    | "property_protection_file"
+                    | "policy_file"
+                    | "uwsgi_file"
             )
     };
     let found = options.iter_names().filter(names_a_file);

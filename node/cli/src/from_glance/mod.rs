@@ -6,6 +6,7 @@ mod combined;
 mod configparser;
 mod converters;
 mod database;
+mod direct;
 mod draft;
 mod environment;
 mod files;
@@ -21,6 +22,7 @@ mod table;
 mod tests;
 mod types;
 mod unsupported_stores;
+mod uwsgi;
 
 use std::path::PathBuf;
 
@@ -84,6 +86,12 @@ struct JsonOutput<'a> {
     report: Report<'a>,
 }
 
+/// Makes every command of this process accept `glance-api.conf` as its configuration file.
+#[doc(hidden)]
+pub fn accept_as_configuration() {
+    glimpse_config::glance::register(&direct::GlanceFiles);
+}
+
 /// Reads the files and the environment, and prints the configuration.
 pub fn run(arguments: &Arguments) -> CommandResult {
     let mut draft = Draft::default();
@@ -91,6 +99,12 @@ pub fn run(arguments: &Arguments) -> CommandResult {
     let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
     environment::apply_env_overrides(&mut options, std::env::vars_os(), &mut draft);
     convert_glance_options(&mut options, &files, arguments, &mut draft);
+    for (key, _) in direct::own_keys(&options) {
+        let why =
+            "only a node that starts from Glance's files reads it: add the key to the new file";
+        draft.report_lost_option(format_group_and_option(direct::OWN_GROUP, &key), why);
+    }
+
     let text = draft.to_toml().map_err(|cause| cause.to_string())?;
     let text = format!(
         "# Written by `glimpse config from-glance`. It may contain passwords, so make it readable\n\
@@ -119,6 +133,7 @@ fn convert_glance_options(
     draft: &mut Draft,
 ) {
     let pipeline = paste::read_paste_pipeline(options, files, draft);
+    uwsgi::convert_uwsgi_file(options, files, draft);
     stores::move_legacy_store_options(options, draft);
     let stores = stores::list_glance_stores(options).unwrap_or_else(|why| {
         draft.report_lost_option(
@@ -130,8 +145,10 @@ fn convert_glance_options(
     notifications::convert_notifications(options, draft);
     convert_independent_options(options, &stores, draft);
     combined::convert_interdependent_options(options, files, pipeline, draft);
+    account::report_missing_auth_sections(options, draft);
     account::convert_limits_account(options, draft);
     database::convert_database_options(options, arguments, draft);
+    stores::report_missing_backends(options, &stores, draft);
     stores::convert_stores(options, &stores, files, draft);
     unsupported_stores::report_unsupported_stores(options, &stores, draft);
     files.report_unused(draft);

@@ -148,6 +148,35 @@ pub(super) fn move_legacy_store_options(options: &mut Options, draft: &mut Draft
     }
 }
 
+/// Reports a default backend that is not enabled, and enabled backends that have no group.
+pub(super) fn report_missing_backends(
+    options: &Options,
+    stores: &[GlanceStore],
+    draft: &mut Draft,
+) {
+    let backends = Vec::from_iter(stores.iter().filter(|store| store.is_multi_store_backend()));
+    if options
+        .get_non_empty(STORE_GROUP, "default_backend")
+        .is_some()
+    {
+        let source = format_group_and_option(STORE_GROUP, "default_backend");
+        if backends.is_empty() {
+            draft.report_dropped_option(source, "has no effect without enabled_backends");
+        } else if !backends.iter().any(|store| store.is_default) {
+            draft.report_lost_option(source, "names none of enabled_backends");
+        }
+    }
+
+    for store in backends {
+        let needs_options = store.kind != "http" && TYPES.contains(&store.kind.as_str());
+        if needs_options && options.names_in_group(&store.group).is_empty() {
+            let why =
+                "enabled_backends names this group, but it has no options, so the defaults apply";
+            draft.report_note(format!("[{}]", store.group), why);
+        }
+    }
+}
+
 /// Adds the stores to the draft.
 pub(super) fn convert_stores(
     options: &mut Options,
@@ -276,6 +305,9 @@ fn convert_http_store_options(options: &Options, group: &str, draft: &mut Draft)
 
 /// Adds a note if a store directory already contains files, presumably Glance's, and has no marker file.
 fn note_nonempty_store_dir(path: &Path, group: &str, draft: &mut Draft) {
+    if draft.is_for_start {
+        return;
+    }
     let has_files = std::fs::read_dir(path).is_ok_and(|mut files| files.next().is_some());
     if has_files && !path.join(MARKER).exists() {
         let why = format!(

@@ -446,6 +446,8 @@ const TABLE: &[OptionRow] = &[
     row("profiler", "*", "", Dropped("is only for debugging Glance")),
     row("oslo_concurrency", "*", "", Dropped("Glimpse does not use oslo.concurrency lock files")),
     row("oslo_reports", "*", "", Dropped("use the admin listener for diagnostics")),
+    // Glimpse's own keys.
+    row(super::direct::OWN_GROUP, "*", "", Combined),
     // Options that appear only in old configuration files.
     row("store_type_location_strategy", "*", "", Removed),
 ];

@@ -16,6 +16,18 @@ pub(super) fn report_unsupported_stores(
     for store in stores.iter().filter(|store| store.is_cinder_or_vmware()) {
         let source = format!("[{}]", store.group);
         let why = format!("stores of type {:?} are not supported", store.kind);
+        if draft.is_for_start {
+            // The node counts the images when it starts. Accepting another default store must not accept their loss.
+            if store.is_default {
+                draft.report_lost_option(
+                    "[glance_store] default_backend",
+                    format!("{why}, so uploads go to another one"),
+                );
+            }
+            draft.report_dropped_option(source, why);
+            continue;
+        }
+
         if store.is_default {
             draft.report_lost_option(
                 &source,

@@ -20,16 +20,15 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// Loads each file independently, so that a failure does not stop the others.
 pub(super) async fn load_namespace_files(
-    client: &Client,
     paths: &[PathBuf],
-    existing: &ConflictArgs,
+    load: impl AsyncFn(&str, Value) -> Result<&'static str, CommandError>,
 ) -> Result<Vec<NamespaceResult>, CommandError> {
     let mut lines = Vec::new();
     for file in list_json_files(paths)? {
         let (namespace, result) = match read_namespace_file(&file) {
             Ok(body) => {
                 let name = text(&body["namespace"]).to_owned();
-                let result = load_namespace(client, &name, body, existing).await;
+                let result = load(&name, body).await;
                 (name, result)
             }
             Err(cause) => (String::new(), Err(cause)),
@@ -86,7 +85,7 @@ fn read_namespace_file(file: &Path) -> Result<Value, CommandError> {
     Ok(Value::Object(members))
 }
 
-async fn load_namespace(
+pub(super) async fn load_namespace(
     client: &Client,
     name: &str,
     body: Value,

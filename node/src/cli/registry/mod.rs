@@ -293,12 +293,7 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
     match action {
         Action::Migrate { again } => {
             let done = glimpse_sql::migrate(&database()?, *again).await?;
-            let done = json!({
-                "made_glance_schema": done.made_schema,
-                "triggers_made": done.triggers,
-                "to_take_over": done.to_adopt.unwrap_or(0),
-            });
-            Ok(CommandOutput::Record(done))
+            Ok(CommandOutput::Record(migration_report(done)))
         }
         Action::Unmigrate { .. } => {
             glimpse_sql::remove(&database()?).await?;
@@ -322,6 +317,14 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
         Action::Check => inspection::check_registry_integrity(context).await,
         Action::Stats => inspection::show_registry_stats(context).await,
     }
+}
+
+pub(super) fn migration_report(done: glimpse_sql::Migrated) -> Value {
+    json!({
+        "made_glance_schema": done.made_schema,
+        "triggers_made": done.triggers,
+        "to_take_over": done.to_adopt.unwrap_or(0),
+    })
 }
 
 fn print_findings(findings: &[Finding], noun: &str, output: Output) -> ExitCode {

@@ -83,6 +83,7 @@ fn commands_share_standard_flags() {
         "edge revoke",
         "edge leave",
         "edge up",
+        "glance-manage",
         "policy",
         "registry",
         "restore",

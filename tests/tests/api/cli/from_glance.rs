@@ -482,3 +482,90 @@ async fn conversion_reports_unusable_glance_values() {
         assert!(output.stderr.contains(note), "{output:?}");
     }
 }
+
+#[tokio::test]
+async fn uwsgi_listener_replaces_bind_address() {
+    let folder = tempfile::tempdir().unwrap();
+    glimpse_tests::TestCertificate::generate().write(folder.path());
+    for (lines, listen, code) in [
+        ("http = :1", "0.0.0.0:1", 0),
+        (
+            "http-socket = [::1]:2\nroute-user-agent = ^probe donotlog:",
+            "[::1]:2",
+            0,
+        ),
+        ("https = ::1:3,cert.pem,key.pem", "[::1]:3", 0),
+        (
+            "https-socket = 127.0.0.1:4,cert.pem,key.pem,HIGH",
+            "127.0.0.1:4",
+            0,
+        ),
+        (
+            "shared-socket = :5\nhttps = =0,cert.pem,key.pem",
+            "0.0.0.0:5",
+            0,
+        ),
+        (
+            "socket = /run/glance\n; http = :6\n[other]\nhttp = :6",
+            "127.0.0.1:9999",
+            0,
+        ),
+        ("http = :7\nhttps = :8,cert.pem,key.pem", "0.0.0.0:8", 3),
+        ("https = :9,cert.pem,key.pem,HIGH,!ca.pem", "0.0.0.0:9", 3),
+        ("http = $(ADDRESS)", "127.0.0.1:9999", 3),
+    ] {
+        let uwsgi = format!("[uwsgi]\n{lines}\n");
+        let files = [
+            ("glance-api.conf", SMALL),
+            ("glance-api-uwsgi.ini", uwsgi.as_str()),
+        ];
+        let output = convert(folder.path(), &files, &[]).await;
+        assert_eq!(output.code, Some(code), "{lines}: {}", output.stderr);
+        let table: Table = output.stdout.parse().unwrap();
+        assert_eq!(table["api"]["listen"].as_str(), Some(listen), "{lines}");
+        assert_eq!(
+            table["api"].get("tls").is_some(),
+            lines.contains("https"),
+            "{lines}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn references_to_missing_groups_and_files_are_reported() {
+    let folder = tempfile::tempdir().unwrap();
+    for (lines, report) in [
+        (
+            "enabled_backends = a:file\n[glance_store]\ndefault_backend = b",
+            "lost     [glance_store] default_backend",
+        ),
+        (
+            "[glance_store]\ndefault_backend = b",
+            "dropped  [glance_store] default_backend",
+        ),
+        (
+            "enabled_backends = a:file",
+            "[a]: enabled_backends names this group",
+        ),
+        (
+            "[oslo_limit]\nauth_section = absent",
+            "auth_section: names a group",
+        ),
+        (
+            "property_protection_file = absent",
+            "property_protection_file: the file was not found",
+        ),
+        (
+            "[healthcheck]\nbackends = disable_by_files_ports\ndisable_by_file_paths = 1:/a",
+            "disable_by_file_paths: has no entry",
+        ),
+        (
+            "[glimpse]\nuwsgi_file = absent",
+            "lost     [glimpse] uwsgi_file",
+        ),
+    ] {
+        let text = format!("[DEFAULT]\n{lines}\n");
+        let output = convert(folder.path(), &[("glance-api.conf", &text)], &[]).await;
+        assert!(output.stderr.contains(report), "{lines}: {}", output.stderr);
+    }
+}

@@ -1,0 +1,219 @@
+//! Prepares a host for a node that starts from Glance's files: checks that the node can read the database's images,
+//! and marks Glance's directories as its stores.
+//!
+//! `glimpse registry unmigrate` and a new migration give the database another cluster ID. The markers and the data
+//! directory of the earlier ID are replaced here, so that a cloud can switch a second time.
+
+use std::{
+    fs::{self, File},
+    io::ErrorKind,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use glimpse_cli::{client::block_on, output::CommandError};
+use glimpse_config::{Config, Problem, glance::Report};
+use glimpse_data::stores::hung::find_hung_directories;
+use glimpse_host::{
+    clock::SystemClock,
+    data_dir::{DataDir, read_cluster_id, read_store_roots},
+};
+use glimpse_replication::Clock as _;
+use glimpse_sql::UnsupportedStores;
+use glimpse_store::file::{MARKER, NotOurs, Owner};
+
+/// What a start has to change on this host.
+pub(super) struct Plan {
+    cluster_id: String,
+    directories: Vec<Directory>,
+}
+
+/// A directory of a file store that is not marked as this cluster's.
+struct Directory {
+    path: PathBuf,
+    owner: Owner,
+    /// The store of another cluster that its marker names.
+    earlier_owner: Option<Owner>,
+    /// Whether the database has a location in the directory.
+    has_locations: bool,
+    /// Whether the file of one of those locations exists.
+    has_image: bool,
+}
+
+/// Prepares the host, unless the start must be refused. Does nothing unless `config` is from Glance's files. Blocks.
+pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
+    let Some(mut report) = config.glance().cloned() else {
+        return Ok(());
+    };
+    for note in &report.notes {
+        tracing::info!(option = note.key, "{}", note.message);
+    }
+    report.check()?;
+    let plan = inspect(config, &mut report)?;
+    report.check()?;
+
+    let data_dir = &config.node.data_dir;
+    if *data_dir == report.default_data_dir {
+        prepare_data_dir(data_dir, &plan.cluster_id).map_err(|cause| {
+            format!(
+                "{}: {cause:#}; to use another directory, set node.data_dir in [glimpse]",
+                data_dir.display()
+            )
+        })?;
+    }
+    for directory in &plan.directories {
+        // Another host may be marking it too. If it stays unusable, opening the store fails.
+        if let Err(cause) = directory.mark() {
+            tracing::warn!(path = %directory.path.display(), %cause, "cannot mark a store's directory");
+        }
+    }
+    config.set_glance(report);
+    Ok(())
+}
+
+pub(super) fn database(config: &Config) -> Result<glimpse_sql::Config, CommandError> {
+    let database = config
+        .registry
+        .database()
+        .map_err(|problem| problem.to_string())?;
+    database.ok_or_else(|| "no database is configured".into())
+}
+
+/// Compares the database with the stores, and adds to `report` why a node must not start. Changes nothing. Blocks.
+pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, CommandError> {
+    let database = database(config)?;
+    let failed =
+        |cause: glimpse_sql::Error| CommandError::Failed(format!("{}: {cause}", database.target));
+    let cluster_id = block_on(async { glimpse_sql::identify(&database).await.map_err(failed) })?;
+    let mut directories = find_unmarked_directories(config, &cluster_id);
+    if directories.is_empty() && report.unsupported_stores.is_empty() {
+        return Ok(Plan {
+            cluster_id,
+            directories,
+        });
+    }
+
+    let mut visit = |url: &str| {
+        directories
+            .iter_mut()
+            .for_each(|directory| directory.record_location(url))
+    };
+    let unreadable = block_on(async {
+        UnsupportedStores::from_database_with(&database, &mut visit)
+            .await
+            .map_err(failed)
+    })?;
+    for (group, kind) in report.unsupported_stores.clone() {
+        if let Some(why) = unreadable.describe(&kind) {
+            report.refuse_unless_accepted(&format!("[{group}]"), &why);
+        }
+    }
+
+    // A file of one of the database's images shows that a directory is the right one.
+    for directory in directories.iter().filter(|directory| !directory.has_image) {
+        let source = format!("[{}]", directory.owner.store);
+        let path = directory.path.display();
+        if directory.earlier_owner.is_some() && has_visible_files(&directory.path) {
+            let why = format!(
+                "{path} is marked as another database's, and has none of this one's images: check [database] connection, or empty its {MARKER}"
+            );
+            report.refusals.push(Problem::new(source, why));
+        } else if directory.has_locations && config.cluster.listen.is_empty() {
+            let why = format!(
+                "{path} has none of the images that the database lists there: mount its file system"
+            );
+            report.refuse_unless_accepted(&source, &why);
+        }
+    }
+    Ok(Plan {
+        cluster_id,
+        directories,
+    })
+}
+
+fn find_unmarked_directories(config: &Config, cluster_id: &str) -> Vec<Directory> {
+    let hung = find_hung_directories(config);
+    let used_before = read_store_roots(&config.node.data_dir).unwrap_or_default();
+    let is_restart =
+        read_cluster_id(&config.node.data_dir).is_ok_and(|id| id.as_deref() == Some(cluster_id));
+
+    let mut found = Vec::new();
+    for store in &config.stores {
+        for (path, _) in store
+            .weighted_directories()
+            .filter(|(path, _)| !hung.iter().any(|it| it == path))
+        {
+            let owner = Owner {
+                cluster: cluster_id.to_owned(),
+                store: store.name.clone(),
+            };
+            // A directory that has lost its marker is probably not mounted. The node keeps that store closed.
+            let was_marked = is_restart && used_before.values().flatten().any(|root| root == path);
+            let earlier_owner = match owner.check(path) {
+                Err(NotOurs::Unmarked { .. }) if !was_marked => None,
+                Err(NotOurs::Other { owner, .. }) if owner.cluster != cluster_id => Some(owner),
+                _ => continue,
+            };
+            found.push(Directory {
+                path: path.to_owned(),
+                owner,
+                earlier_owner,
+                has_locations: false,
+                has_image: false,
+            });
+        }
+    }
+    found
+}
+
+fn has_visible_files(directory: &Path) -> bool {
+    let mut entries = directory.read_dir().into_iter().flatten().flatten();
+    entries.any(|entry| {
+        !entry.file_name().to_string_lossy().starts_with('.') && entry.path().is_file()
+    })
+}
+
+impl Directory {
+    fn record_location(&mut self, url: &str) {
+        if let Some(file) = url.strip_prefix("file://").map(Path::new)
+            && !self.has_image
+            && file.parent() == Some(self.path.as_path())
+        {
+            self.has_locations = true;
+            self.has_image = file.exists();
+        }
+    }
+
+    /// Marks the directory. The files that are already there are never removed as orphans.
+    fn mark(&self) -> anyhow::Result<()> {
+        if let Some(earlier) = &self.earlier_owner {
+            return Ok(earlier.transfer_to(&self.path, &self.owner)?);
+        }
+        fs::create_dir_all(&self.path)?;
+        match File::create_new(self.path.join(MARKER)) {
+            Err(cause) if cause.kind() != ErrorKind::AlreadyExists => Err(cause.into()),
+            _ => Ok(self.owner.claim(&self.path, false)?),
+        }
+    }
+}
+
+/// Creates the parent of the data directory, and moves aside a data directory that has an earlier cluster ID.
+fn prepare_data_dir(root: &Path, cluster_id: &str) -> anyhow::Result<()> {
+    fs::create_dir_all(root.parent().context("the directory has no parent")?)?;
+    let Some(earlier) =
+        read_cluster_id(root)?.filter(|id| id != cluster_id && DataDir::is_database_at(root))
+    else {
+        return Ok(());
+    };
+
+    // This fails while a node uses the directory.
+    let locked = DataDir::open(root, SystemClock::default().wall())?;
+    let kept = format!("{}.{earlier}", root.display());
+    fs::remove_dir_all(locked.cache())?;
+    fs::rename(root, &kept)?;
+    tracing::warn!(
+        path = kept,
+        "moved aside the data directory of an earlier migration; you can delete it"
+    );
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! Tests for a node that starts directly from Glance's files, and for `glimpse glance-manage`.
+
+use std::{fs, path::PathBuf};
+
+use glimpse_tests::{Client, MARKER, TestCertificate, command, eventually, free_port, glimpse};
+use serde_json::json;
+use tempfile::TempDir;
+use tokio::process::Child;
+
+const CONFIG: [(&str, &str); 1] = [("GLIMPSE_CONFIG", "glance-api.conf")];
+
+/// A host with files like those that Kolla-Ansible writes with backend TLS, on SQLite and without Keystone.
+struct Host {
+    folder: TempDir,
+    client: Client,
+}
+
+impl Host {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let certificate = TestCertificate::generate();
+        certificate.write(folder.path());
+        let (port, admin) = (free_port(), free_port());
+        let url = format!("https://127.0.0.1:{port}");
+        let host = Self {
+            folder,
+            client: Client::with_tls(&url, &certificate, None),
+        };
+
+        let root = host.folder.path().display();
+        host.write(
+            "glance-api-uwsgi.ini",
+            &format!("[uwsgi]\nhttps = 127.0.0.1:{port},cert.pem,key.pem\n"),
+        );
+        host.write("glance-api.conf", &format!(
+            "[DEFAULT]\nbind_host = 127.0.0.1\nlog_file = {root}/glance-api.log\nworker_self_reference_url = {url}\n\
+             enabled_backends = file:file, cinder:cinder\nmetadata_encryption_key = 0123456789abcdef\n\
+             [database]\nconnection = sqlite:///{root}/glance.db\n\
+             [glance_store]\ndefault_backend = \"file\"\n\
+             [file]\nfilesystem_store_datadir = {root}/images/\n\
+             [os_glance_staging_store]\nfilesystem_store_datadir = {root}/staging\n\
+             [glimpse]\nadmin.listen = 127.0.0.1:{admin}\ncache.size = 32MiB\nlimits.max_scheduling_delay = 0s\n"
+        ));
+        host
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn set_overrides(&self, text: &str) {
+        self.write("glance.conf.d/overrides.conf", text);
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.path("glance-api.log")).unwrap_or_default()
+    }
+
+    /// Runs a command, and checks its exit code and a part of its output.
+    async fn expect(&self, line: &str, code: i32, text: &str) {
+        let output = glimpse(
+            self.folder.path(),
+            &Vec::from_iter(line.split(' ')),
+            &CONFIG,
+        )
+        .await;
+        assert_eq!(output.code, Some(code), "{line}: {output:?}");
+        assert!(
+            output.stdout.contains(text) || output.stderr.contains(text),
+            "{line} lacks {text}: {output:?}"
+        );
+    }
+
+    async fn expect_refusal(&self, text: &str) {
+        self.expect("check", 2, text).await;
+        self.expect("serve", 2, text).await;
+    }
+
+    async fn sync(&self) {
+        self.expect("glance-manage db_sync", 0, "").await;
+    }
+
+    async fn start(&self) -> Child {
+        let mut node = command(self.folder.path(), &["serve"], &CONFIG)
+            .spawn()
+            .unwrap();
+        eventually("the node serves", || {
+            assert_eq!(node.try_wait().unwrap(), None, "{}", self.log());
+            let request = self.client.call("GET", "/v2/images");
+            async move { request.try_send().await.ok().filter(|it| it.status == 200) }
+        })
+        .await;
+        node
+    }
+
+    /// Leaves one image and no trace of Glimpse in the store, as Glance would. Returns the image's ID.
+    async fn add_glance_image(&self) -> String {
+        self.sync().await;
+        let mut node = self.start().await;
+        let id = self.client.create_active(json!({}), "data").await;
+        node.kill().await.unwrap();
+        fs::remove_file(self.path("images").join(MARKER)).unwrap();
+        fs::remove_dir_all(self.path("staging")).unwrap();
+        id
+    }
+}
+
+#[tokio::test]
+async fn node_serves_and_reloads_glance_files() {
+    let host = Host::new();
+    host.write("staging/of-glance", "staged");
+    host.set_overrides(
+        "[glimpse]\nstores.file.description = fast\napi.show_image_direct_url = True\n",
+    );
+    host.expect("serve", 1, "migrate").await;
+    host.sync().await;
+    let _node = host.start().await;
+
+    let id = host.client.create_active(json!({}), "data").await;
+    assert!(host.client.show(&id).await.text().contains("direct_url"));
+    assert!(
+        host.client
+            .get("/v2/info/stores")
+            .await
+            .text()
+            .contains("fast")
+    );
+    assert!(host.path("staging/of-glance").exists());
+    eventually("a line with oslo.log's prefix", || async {
+        host.log()
+            .contains(" INFO glimpse::access [-] request ")
+            .then_some(())
+    })
+    .await;
+
+    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+    assert!(
+        host.path(&format!("staging/glimpse-{}/staging", name.trim()))
+            .is_dir()
+    );
+    host.expect("status", 0, name.trim()).await;
+    host.expect("check -o json", 0, "https://127.0.0.1").await;
+    for line in [
+        "doctor",
+        "usage",
+        "worker list",
+        "store list",
+        "policy list",
+        "registry check",
+        "backup saved",
+    ] {
+        host.expect(line, 0, "").await;
+    }
+
+    host.set_overrides("[DEFAULT]\nca_file = ca.pem\n");
+    host.expect("reload", 2, "ca_file").await;
+    host.expect("status", 0, "").await;
+    assert!(host.client.show(&id).await.text().contains("direct_url"));
+    host.set_overrides("");
+    host.expect("reload", 0, "api.show_image_direct_url").await;
+    assert!(!host.client.show(&id).await.text().contains("direct_url"));
+}
+
+#[tokio::test]
+async fn unsafe_conversion_prevents_the_start() {
+    let host = Host::new();
+    host.sync().await;
+    host.write("socket.ini", "[uwsgi]\nsocket = /run/glance\n");
+    for (overrides, text) in [
+        ("[DEFAULT]\nca_file = ca.pem", "[DEFAULT] ca_file"),
+        (
+            "[DEFAULT]\nproperty_protection_file = absent",
+            "property_protection_file",
+        ),
+        (
+            "[DEFAULT]\nenabled_backends = file:file, old:sheepdog",
+            "[old]",
+        ),
+        (
+            "[DEFAULT]\nenabled_backends = web:http",
+            "no supported store",
+        ),
+        (
+            "[keystone_authtoken]\nusername = glance",
+            "requires no token",
+        ),
+        (
+            "[glance_store]\ndefault_backend = cinder",
+            "default_backend",
+        ),
+        ("[database]\nconnection =", "needs Glance's database"),
+        ("[glimpse]\nuwsgi_file = socket.ini", "no HTTP listener"),
+        ("[glimpse]\ncache.sise = 1GiB", "did you mean cache.size?"),
+        ("[glimpse]\nstores.absent.weight = 1", "there is no store"),
+    ] {
+        host.set_overrides(overrides);
+        host.expect_refusal(text).await;
+    }
+
+    host.set_overrides("[DEFAULT]\nca_file = ca.pem\n[glimpse]\naccept_lost = [DEFAULT] ca_file");
+    host.expect("check", 0, "warning  [DEFAULT] ca_file").await;
+    host.set_overrides("[barbican]\nsend_service_user_token = True");
+    host.expect("check", 0, "warning  [barbican]").await;
+    host.set_overrides("[oslo_policy]\npolicy_file = absent");
+    host.expect("check", 0, "note     [oslo_policy] policy_file")
+        .await;
+
+    fs::remove_file(host.path("cert.pem")).unwrap();
+    host.expect_refusal("[uwsgi] https").await;
+    host.sync().await;
+    host.expect("registry unmigrate --yes", 0, "").await;
+}
+
+#[tokio::test]
+async fn only_directory_with_the_databases_images_is_marked() {
+    let host = Host::new();
+    let id = host.add_glance_image().await;
+
+    fs::rename(host.path("images"), host.path("unmounted")).unwrap();
+    host.expect_refusal("mount its file system").await;
+    assert!(!host.path("images").exists());
+    fs::rename(host.path("unmounted"), host.path("images")).unwrap();
+
+    // The second start finds the marker and the data directory of the first migration.
+    for _ in 0..2 {
+        let mut node = host.start().await;
+        assert_eq!(host.client.download(&id).await.expect(200).body, "data");
+        node.kill().await.unwrap();
+        host.expect("registry unmigrate --yes", 0, "").await;
+        host.sync().await;
+    }
+
+    host.set_overrides("[database]\nconnection = sqlite:///other.db");
+    host.sync().await;
+    host.expect_refusal("another database").await;
+    host.set_overrides("[DEFAULT]\nmetadata_encryption_key = fedcba9876543210");
+    host.expect("serve", 1, "different key").await;
+}
+
+#[tokio::test]
+async fn glance_manage_prepares_the_database() {
+    let host = Host::new();
+    host.expect("glance-manage db check", 3, "").await;
+    tokio::join!(host.sync(), host.sync(), host.sync());
+    for words in [
+        "db check",
+        "db expand",
+        "db_migrate",
+        "--config-file glance-api.conf --config-dir glance.conf.d/ db contract",
+    ] {
+        host.expect(&format!("glance-manage {words}"), 0, "").await;
+    }
+    host.expect("glance-manage db purge", 2, "not supported")
+        .await;
+    host.expect("glance-manage --config-dir other db_sync", 2, "is not read")
+        .await;
+    host.expect("glance-manage db_load_metadefs", 0, "none are loaded")
+        .await;
+
+    host.write(
+        "metadefs/a.json",
+        r#"{"namespace": "A", "tags": [{"name": "first"}]}"#,
+    );
+    host.expect("glance-manage db_load_metadefs", 0, "created")
+        .await;
+    assert!(!host.path("staging").exists() && !host.path("images").exists());
+
+    let _node = host.start().await;
+    host.write("more/a.json", r#"{"namespace": "A"}"#);
+    host.write("more/b.json", r#"{"namespace": "B", "visibility": 7}"#);
+    host.write("more/c.json", r#"{"namespace": "C"}"#);
+    host.expect("glance-manage db load_metadefs more", 1, "skipped")
+        .await;
+    for (path, status) in [("A/tags/first", 200), ("B", 404), ("C", 200)] {
+        host.client
+            .get(&format!("/v2/metadefs/namespaces/{path}"))
+            .await
+            .expect(status);
+    }
+}
+
+#[tokio::test]
+async fn own_format_is_recognized_under_glances_file_name() {
+    let host = Host::new();
+    host.write("glance-api.conf", "[node]\nname = \"converted\"\n");
+    host.expect("check -o json", 0, "\"converted\"").await;
+}
