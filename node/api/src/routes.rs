@@ -151,6 +151,9 @@ routes! {
         GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &api.edges, id, &into_request_head(request)),
     }
     glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
+    glimpse/v1/changes: Token [ChunkApi] {
+        GET: Refused => chunks::changes::follow_changes(app, &api.edges, caller, query),
+    }
     images/{id}/stage: Token {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
     }

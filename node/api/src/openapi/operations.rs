@@ -264,6 +264,11 @@ const OPERATIONS: &[Operation] = &[
         .with_body(Json("tickets"))
         .with_response(200, Lines)
         .with_errors(&[400, 408]),
+    api_operation(GET, "glimpse/v1/changes", "get_images")
+        .with_summary("Stream a line whenever an active image that the caller can see has changed")
+        .with_parameters(&[Query("follow", "Must be images")])
+        .with_response(200, Lines)
+        .with_errors(&[400, 403]),
     api_operation(PUT, "images/{id}/stage", "modify_image")
         .with_summary("Stage image data for an import")
         .with_parameters(&[IF_MATCH])

@@ -22,6 +22,7 @@ async fn wrong_method_returns_405_with_allow_header() {
         ("/v2/images/{id}/glimpse/v1/hold", &["POST"]),
         ("/v2/images/{id}/glimpse/v1/hold/chunks", &["GET"]),
         ("/v2/glimpse/v1/events", &["POST"]),
+        ("/v2/glimpse/v1/changes", &["GET"]),
         ("/v2/images/{id}/tags/x", &["PUT", "DELETE"]),
         ("/v2/images/{id}/members", &["GET", "POST"]),
         ("/v2/images/{id}/members/p", &["GET", "PUT", "DELETE"]),

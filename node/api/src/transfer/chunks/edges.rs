@@ -20,6 +20,9 @@ pub(crate) struct EdgeApiState {
     pub(super) anonymous_streams: Arc<Semaphore>,
     /// The permits that a stream with a subscriber key needs in addition, for each project that has a stream.
     project_streams: ProjectSemaphores,
+    /// The permits for the streams of `changes`, of which one project gets three quarters.
+    pub(super) change_streams: Arc<Semaphore>,
+    pub(super) project_change_streams: ProjectSemaphores,
     /// Lets only one stream without a subscriber key at a time wait for the shared snapshot, so that such streams
     /// cannot delay the checks of the others until they time out.
     pub(super) anonymous_check_lock: Mutex<()>,
@@ -50,6 +53,8 @@ impl EdgeApiState {
                     max_streams
                 },
             ),
+            change_streams: Arc::new(Semaphore::new(max_streams)),
+            project_change_streams: ProjectSemaphores::new(max_streams - max_streams / 4),
             anonymous_check_lock: Mutex::default(),
             continuation_keys_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),

@@ -15,7 +15,10 @@ use std::{
     time::Duration,
 };
 
-use axum::body::{Body, to_bytes};
+use axum::{
+    body::{Body, to_bytes},
+    response::Response,
+};
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
 use glimpse_http::error::ApiError;
@@ -38,7 +41,7 @@ use crate::{
 const MAX_BODY_BYTES: usize = 256 << 10;
 
 /// How long an event stream may be silent before the node sends an empty line as a heartbeat.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+pub(super) const HEARTBEAT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 struct Subscription {
@@ -122,14 +125,18 @@ pub(crate) async fn events(
         })
     });
 
-    let response = responses::typed_body_response("text/plain", Body::from_stream(lines));
+    Ok(line_stream_response(Body::from_stream(lines)))
+}
+
+pub(super) fn line_stream_response(lines: Body) -> Response {
+    let response = responses::typed_body_response("text/plain", lines);
     // Stop an nginx in front of this node from buffering the lines.
     let buffering = HeaderName::from_static("x-accel-buffering");
     let off = HeaderValue::from_static("no");
-    Ok(responses::with_header(response, buffering, off))
+    responses::with_header(response, buffering, off)
 }
 
-fn try_acquire_or_503(
+pub(super) fn try_acquire_or_503(
     permits: &Arc<Semaphore>,
     what: &'static str,
 ) -> ApiResult<OwnedSemaphorePermit> {

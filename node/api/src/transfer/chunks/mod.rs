@@ -4,10 +4,11 @@
 //! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
 //! learn when a cached authorization may have become invalid (`tickets`, `events`, `subscribers`). With
 //! `continuation`, a download through an edge outlives its auth token. With `holds`, an edge can finish fetching an
-//! image that has been deleted.
+//! image that has been deleted. `changes` tells it of new images.
 
 mod batch;
 pub(crate) mod boot_sets;
+pub(crate) mod changes;
 pub(crate) mod continuation;
 pub(crate) mod continuation_keys;
 pub(crate) mod edges;
