@@ -48,7 +48,7 @@ pub struct NovaSettings {
     pub verifies_signatures: bool,
     /// `[libvirt] rescue_kernel_id` and `rescue_ramdisk_id`.
     pub rescue_kernel_and_ramdisk: Vec<String>,
-    /// The age in seconds at which Nova removes an unused image, if it is set and Nova removes any.
+    /// The age in seconds at which Nova removes an unused image, if it removes any.
     pub max_unused_seconds: Option<u64>,
 }
 
@@ -163,7 +163,9 @@ impl Options {
         };
         let rescue = ["rescue_kernel_id", "rescue_ramdisk_id"].map(|name| self.get(LIBVIRT, name));
         let removes_unused = boolean(IMAGE_CACHE, REMOVES_UNUSED).unwrap_or(true);
-        let minimum_age = text(IMAGE_CACHE, MINIMUM_AGE).parse::<u64>().ok();
+        let minimum_age = text(IMAGE_CACHE, MINIMUM_AGE)
+            .parse::<u64>()
+            .unwrap_or(24 * 3600);
         NovaSettings {
             instances_path: text(DEFAULT, "instances_path"),
             base_directory: text(IMAGE_CACHE, "subdirectory_name"),
@@ -173,7 +175,7 @@ impl Options {
             uses_rsync: text(LIBVIRT, "remote_filesystem_transport") == "rsync",
             verifies_signatures: boolean("glance", "verify_glance_signatures").unwrap_or(false),
             rescue_kernel_and_ramdisk: rescue.into_iter().flatten().collect(),
-            max_unused_seconds: minimum_age.filter(|_| removes_unused),
+            max_unused_seconds: removes_unused.then_some(minimum_age),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     fs, io,
     path::PathBuf,
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use super::{
@@ -23,19 +23,25 @@ use super::{
 /// The files whose entries are about to be removed, each with the start of its wait and its modification time then.
 ///
 /// Nova looks for an entry, touches it and inspects it before it takes its lock to make a disk. An entry is therefore
-/// removed only after it has not been touched for `edge.nova.poll_interval`.
+/// removed only after it has not been touched for `edge.nova.poll_interval`, or less if the disk fills up.
 pub(super) type Withdrawals = HashMap<PathBuf, (Instant, SystemTime)>;
 
-/// Carries out `action`. Returns true if an entry was removed.
+/// Carries out `action`. A withdrawal takes `delay`. Returns true if an entry was removed.
 pub(super) fn apply_file_action(
     nova: &Nova,
     lazy: &LazyImages,
     found: &ScannedFile<'_>,
     action: FileAction,
     withdrawals: &mut Withdrawals,
+    delay: Duration,
 ) -> io::Result<bool> {
     let file = &found.file;
-    let interval = nova.config.poll_interval;
+    // An unused lazy image ages like Nova's own files.
+    let interval = if found.is_evictable() {
+        Duration::MAX
+    } else {
+        nova.config.poll_interval
+    };
     let waiting = withdrawals.remove(&file.path);
 
     match action {
@@ -66,7 +72,7 @@ pub(super) fn apply_file_action(
             let untouched = waiting.filter(|(_, modified)| *modified == file.modified);
             let since = untouched.map_or_else(Instant::now, |(since, _)| since);
             withdrawals.insert(file.path.clone(), (since, file.modified));
-            if since.elapsed() >= interval {
+            if since.elapsed() >= delay {
                 return remove_cache_entry_if_unused(nova, found);
             }
         }

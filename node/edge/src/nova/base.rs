@@ -138,24 +138,6 @@ impl BaseDirectory {
         Ok(())
     }
 
-    /// Removes the links into the view whose backing file is lost. They would keep their images from being offered.
-    pub(super) fn remove_dangling_links(&self) -> io::Result<()> {
-        for found in fs::read_dir(&self.path)? {
-            let target = fs::read_link(found?.path()).ok();
-            let Some(name) = target.as_deref().and_then(linked_image) else {
-                continue;
-            };
-            // If Nova holds the lock, its download is about to replace the link.
-            if !self.layout.backing_file(name).try_exists()?
-                && let Ok(locked) = self.lock_image_entry(name.id)
-                && locked.entry()? == Entry::Link(name)
-            {
-                locked.remove()?;
-            }
-        }
-        Ok(())
-    }
-
     /// Returns the entry of an image. Nova may change it at any time unless its lock is held.
     pub(super) fn entry(&self, id: ImageId) -> io::Result<Entry> {
         let path = self.path.join(nova_cache_file_name(id));

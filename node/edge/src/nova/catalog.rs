@@ -1,46 +1,58 @@
-//! Lists the upstream's images and applies `[[edge.nova.images]]` to them. It reads only records: no manifest and no
-//! image data. A listing counts only as a whole, so that a failure in the middle withdraws nothing.
+//! Applies `[[edge.nova.images]]` to the upstream's records.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    io,
     sync::Arc,
 };
 
-use anyhow::{Context as _, bail};
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
 use glimpse_text::pattern::matches_glob_pattern;
-use http::Method;
 use serde::Deserialize as _;
 use serde_json::Value;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout},
-};
 
 use super::{
-    LOCALHOST, Nova, blocking,
+    Nova,
     format::{self, QCOW2, RAW},
-    settings::fallback_for_lazy_mode,
+    settings::Obstacles,
 };
-use crate::{caller::Caller, data::DataAttributes};
+use crate::data::DataAttributes;
 
-const PAGE_SIZE: usize = 200;
-/// Maximum number of pages for one visibility. It also ends a listing that goes in circles.
-const MAX_PAGES: usize = 1000;
-const MAX_TITLE_CHARS: usize = 255;
+/// The catalog holds this many times `edge.max_images`, which limits the images that the edge has fetched from.
+const CATALOG_SIZE_FACTOR: usize = 16;
+const MAX_TEXT_CHARS: usize = 255;
+const COPIED: &str = "Nova copies kernels and ramdisks, so they cannot be lazy";
 
 /// The images that a `lazy` or `seed` rule matches.
 pub(super) type Catalog = BTreeMap<ImageId, Selected>;
 
 /// An image that a `lazy` or `seed` rule matches.
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Selected {
     /// The image's `name` attribute.
     pub(super) title: String,
     /// What the edge can offer, or why it leaves the image to Nova.
     pub(super) offer: Result<Offer, &'static str>,
+    pub(super) rank: Rank,
+}
+
+impl Selected {
+    /// Returns the offer if it is lazy, and its backing file has this name.
+    pub(super) fn lazy_offer(&self, name: ImageName) -> Option<&Offer> {
+        let offer = self.offer.as_ref().ok();
+        offer.filter(|offer| offer.is_lazy && offer.backing_file_name() == name)
+    }
+}
+
+/// Orders images by how useful their offers are. Beyond a limit, the edge keeps the greatest.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    is_eligible: bool,
+    is_seeded: bool,
+    is_public: bool,
+    updated_at: String,
 }
 
 /// An image that the edge can put into Nova's cache.
@@ -56,174 +68,120 @@ pub(super) struct Offer {
     pub(super) is_lazy: bool,
 }
 
-/// The latest complete listing, and why the latest attempt failed if it did.
-#[derive(Clone, Default)]
-pub(super) struct Listing {
-    pub(super) catalog: Option<Arc<Catalog>>,
-    pub(super) failure: Option<String>,
-    /// All attempts have failed for at least `edge.nova.poll_interval`.
-    pub(super) keeps_failing: bool,
-    /// Nova's settings rule out lazy images.
-    pub(super) has_fallback: bool,
-}
-
-/// What the pages of one listing contain.
-#[derive(Default)]
-struct Records {
-    /// The records that a `lazy` or `seed` rule matches, with that rule's mode.
-    selected: BTreeMap<ImageId, (Value, NovaMode)>,
+/// Builds a catalog from records.
+pub(super) struct Selection {
+    /// A change copies the catalog if it has been published.
+    pub(super) catalog: Arc<Catalog>,
+    pub(super) is_truncated: bool,
+    pub(super) obstacles: Obstacles,
+    rules: Vec<NovaRule>,
     /// The images that are named as a kernel or a ramdisk. Nova copies their entries, so these must not be links.
     copied: BTreeSet<ImageId>,
 }
 
-/// Reads Nova's settings and lists the upstream's images, every `edge.nova.poll_interval` and after an outage.
-pub(super) async fn poll_upstream_image_list(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
-    let mut reachability = nova.plane.upstream.watch_reachability();
-    let mut settings = NovaSettings::default();
-    let mut failing_since: Option<Instant> = None;
-    loop {
-        if let Some(path) = nova.config.nova_config.clone() {
-            // `glimpse doctor` reports files that cannot be read. The last known settings apply meanwhile.
-            let read = blocking(move || NovaSettings::read(&path).map_err(io::Error::other));
-            settings = read.await.unwrap_or(settings);
+impl Selection {
+    pub(super) fn new(nova: &Nova, settings: &NovaSettings) -> Self {
+        let rescue = settings.rescue_kernel_and_ramdisk.iter();
+        Self {
+            catalog: Arc::default(),
+            is_truncated: false,
+            obstacles: Obstacles::new(settings, &nova.config),
+            rules: match nova.config.images.as_slice() {
+                [] => vec![NovaRule::default()],
+                rules => rules.to_vec(),
+            },
+            copied: rescue.filter_map(|id| id.parse::<ImageId>().ok()).collect(),
         }
-        let before = listings.borrow().catalog.clone();
-        let mut listed = list_images_matching_rules(&nova, &settings).await;
-        // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
-        if let (Some(before), Ok(now)) = (&before, &listed)
-            && nova.config.credentials.is_some()
-            && before.keys().any(|id| !now.contains_key(id))
-        {
-            listed = list_images_with_new_token(&nova, &settings).await;
-        }
-        failing_since = listed
-            .is_err()
-            .then(|| failing_since.unwrap_or_else(Instant::now));
-        listings.send_replace(Listing {
-            keeps_failing: failing_since
-                .is_some_and(|since| since.elapsed() >= nova.config.poll_interval),
-            failure: listed.as_ref().err().map(ToString::to_string),
-            catalog: listed.ok().map(Arc::new).or(before),
-            has_fallback: fallback_for_lazy_mode(&settings, &nova.config).is_some(),
-        });
-        let _ = timeout(nova.config.poll_interval, reachability.changed()).await;
-    }
-}
-
-async fn list_images_with_new_token(
-    nova: &Nova,
-    settings: &NovaSettings,
-) -> anyhow::Result<Catalog> {
-    let old = nova.account.get_or_renew_session(LOCALHOST, None).await?;
-    nova.account
-        .get_or_renew_session(LOCALHOST, Some(&old))
-        .await?;
-    list_images_matching_rules(nova, settings).await
-}
-
-/// Lists the images of every visibility that the rules select.
-async fn list_images_matching_rules(
-    nova: &Nova,
-    settings: &NovaSettings,
-) -> anyhow::Result<Catalog> {
-    let default = [NovaRule::default()];
-    let rules = match nova.config.images.as_slice() {
-        [] => default.as_slice(),
-        rules => rules,
-    };
-
-    let mut visibilities = BTreeSet::new();
-    for rule in rules.iter().filter(|rule| rule.mode != NovaMode::Skip) {
-        visibilities.extend(rule.visibility.clone());
-    }
-    let mut found = Records::default();
-    for visibility in visibilities {
-        list_images_with_visibility(nova, rules, &visibility, &mut found).await?;
-    }
-    for id in &settings.rescue_kernel_and_ramdisk {
-        found.copied.extend(id.parse::<ImageId>().ok());
     }
 
-    let fallback = fallback_for_lazy_mode(settings, &nova.config);
-    let mut catalog = Catalog::new();
-    for (id, (record, mode)) in found.selected {
-        let is_lazy = mode == NovaMode::Lazy;
-        let offer = match fallback.filter(|_| is_lazy) {
-            Some(instead) if instead.mode == NovaMode::Skip => Err(instead.reason),
-            Some(_) => check_nova_cache_eligibility(nova, id, &record, false),
-            None => check_nova_cache_eligibility(
-                nova,
-                id,
-                &record,
-                is_lazy && !found.copied.contains(&id),
-            ),
-        };
-        let title = text_field(&record, "name")
-            .chars()
-            .take(MAX_TITLE_CHARS)
-            .collect();
-        catalog.insert(id, Selected { title, offer });
+    /// Returns the visibilities that the rules select.
+    pub(super) fn visibilities(&self) -> BTreeSet<String> {
+        let rules = self.rules.iter().filter(|rule| rule.mode != NovaMode::Skip);
+        rules.flat_map(|rule| rule.visibility.clone()).collect()
     }
-    Ok(catalog)
-}
 
-async fn list_images_with_visibility(
-    nova: &Nova,
-    rules: &[NovaRule],
-    visibility: &str,
-    found: &mut Records,
-) -> anyhow::Result<()> {
-    let plane = &nova.plane;
-    let mut marker = String::new();
-    for _ in 0..MAX_PAGES {
-        let path = &format!("/v2/images?visibility={visibility}&limit={PAGE_SIZE}{marker}");
-        let fetch = |caller: Arc<Caller>| async move {
-            let request = || caller.build_authenticated_request(Method::GET, path);
-            plane
-                .upstream
-                .get(request, plane.config.limits.page_bytes)
-                .await
-        };
-        let page = nova.with_login(fetch).await?;
-        let page: Value = serde_json::from_slice(&page).unwrap_or_default();
-        let records = page["images"]
-            .as_array()
-            .context("the response is not a list of images")?;
-
-        for record in records {
-            let Ok(id) = text_field(record, "id").parse::<ImageId>() else {
-                continue;
-            };
-            let rule = rules.iter().find(|rule| image_matches_rule(rule, record));
-            if let Some(rule) = rule.filter(|rule| rule.mode != NovaMode::Skip) {
-                found.selected.insert(id, (record.clone(), rule.mode));
-            }
-            for key in ["kernel_id", "ramdisk_id"] {
-                found
-                    .copied
-                    .extend(text_field(record, key).parse::<ImageId>().ok());
+    /// Adds, replaces or removes the record's image. Returns true if that was a change.
+    pub(super) fn add(&mut self, nova: &Nova, record: &Value) -> bool {
+        for key in ["kernel_id", "ramdisk_id"] {
+            if let Ok(id) = text_field(record, key).parse::<ImageId>()
+                && self.copied.insert(id)
+                && let Some(selected) = Arc::make_mut(&mut self.catalog).get_mut(&id)
+                && selected.offer.as_ref().is_ok_and(|offer| offer.is_lazy)
+            {
+                selected.offer = Err(COPIED);
             }
         }
-        if found.selected.len() > plane.config.edge.max_images {
-            bail!("the rules select more images than edge.max_images");
-        }
 
-        // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
-        let Some(next) = page["next"].as_str() else {
-            return Ok(());
+        let Ok(id) = text_field(record, "id").parse::<ImageId>() else {
+            return false;
         };
-        let last = next
-            .split(['?', '&'])
-            .find_map(|pair| pair.strip_prefix("marker=")?.parse::<ImageId>().ok());
-        marker = format!(
-            "&marker={}",
-            last.context("the link to the next page has no marker")?
-        );
+        let selected = self.select(nova, id, record);
+        if self.catalog.get(&id) == selected.as_ref() {
+            return false;
+        }
+        let catalog = Arc::make_mut(&mut self.catalog);
+        match selected {
+            Some(selected) => catalog.insert(id, selected),
+            None => catalog.remove(&id),
+        };
+        true
     }
-    bail!("the list has more than {MAX_PAGES} pages")
+
+    fn select(&self, nova: &Nova, id: ImageId, record: &Value) -> Option<Selected> {
+        let mode = self
+            .rules
+            .iter()
+            .find(|rule| image_matches_rule(rule, record))?
+            .mode;
+        let obstacle = match mode {
+            NovaMode::Lazy => self
+                .obstacles
+                .lazy
+                .or(self.copied.contains(&id).then_some(COPIED)),
+            NovaMode::Seed => self.obstacles.seed,
+            NovaMode::Skip => return None,
+        };
+        let offer = match obstacle {
+            Some(reason) => Err(reason),
+            None => check_nova_cache_eligibility(nova, id, record, mode == NovaMode::Lazy),
+        };
+
+        let text =
+            |key: &str| String::from_iter(text_field(record, key).chars().take(MAX_TEXT_CHARS));
+        Some(Selected {
+            title: text("name"),
+            rank: Rank {
+                is_eligible: offer.is_ok(),
+                is_seeded: mode == NovaMode::Seed,
+                is_public: text_field(record, "visibility") == "public",
+                updated_at: text("updated_at"),
+            },
+            offer,
+        })
+    }
+
+    /// Drops the least useful images beyond the limit. The `local` ones, which have files on this host, go last.
+    pub(super) fn truncate(&mut self, nova: &Nova, local: &BTreeSet<ImageId>) {
+        let limit = nova
+            .plane
+            .config
+            .edge
+            .max_images
+            .saturating_mul(CATALOG_SIZE_FACTOR);
+        if self.catalog.len() <= limit {
+            return;
+        }
+        let mut ranked = Vec::from_iter(self.catalog.iter());
+        ranked.sort_by_key(|&(id, selected)| Reverse((local.contains(id), &selected.rank)));
+        let dropped = Vec::from_iter(ranked.into_iter().skip(limit).map(|(id, _)| *id));
+        for id in dropped {
+            Arc::make_mut(&mut self.catalog).remove(&id);
+        }
+        self.is_truncated = true;
+    }
 }
 
-fn text_field<'a>(record: &'a Value, key: &str) -> &'a str {
+pub(super) fn text_field<'a>(record: &'a Value, key: &str) -> &'a str {
     record[key].as_str().unwrap_or_default()
 }
 

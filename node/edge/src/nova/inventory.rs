@@ -2,6 +2,7 @@
 //! needs to know after a restart. All functions block on disk I/O.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io,
     os::unix::fs::MetadataExt as _,
@@ -12,6 +13,7 @@ use std::{
 
 use glimpse_host::disk_space::DiskSpace;
 use glimpse_mount::layout::ImageName;
+use glimpse_registry::image::ImageId;
 use rustix::{
     fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, access, utimensat},
     io::Errno,
@@ -24,6 +26,7 @@ use super::{
     format::{RAW, qemu_format, raw_disk_name},
     plan::Attachment,
 };
+use crate::state_file::list_file_names;
 
 const PARTIAL: &str = "part";
 pub(super) const TRANSLATION: &str = "translation";
@@ -155,6 +158,15 @@ pub(super) fn scan_files_and_remove_partials(
 
     let used = partial_usage + files.iter().map(|file| file.usage).sum::<u64>();
     Ok((files, used))
+}
+
+/// Returns the images for which the edge has a file.
+pub(super) fn images_with_files(nova: &Nova) -> BTreeSet<ImageId> {
+    let names =
+        list_file_names(&nova.layout.images()).chain(list_file_names(&nova.base.seeds_directory()));
+    names
+        .filter_map(|name| name.split_once('.')?.0.parse::<ImageId>().ok())
+        .collect()
 }
 
 /// Returns the bytes that the edge may add to the `used` ones. A negative result is by how much a limit is exceeded.

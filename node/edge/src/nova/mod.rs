@@ -3,20 +3,21 @@
 //! The edge changes only the cache entries that it created. While an instance's disk uses an entry, the edge keeps the
 //! entry and its format.
 //!
-//! An *entry* is an image's file or link in Nova's cache. To *offer* an image is to prepare a file for it and create
-//! its entry. To *withdraw* it is to remove both once nothing uses them.
+//! An *entry* is an image's file or link in Nova's cache. To *offer* an image is to create its entry. To
+//! *withdraw* it is to remove the entry and its file once nothing uses them.
 //!
 //! | Module | Contents |
 //! | --- | --- |
 //! | `update_loop` | The task that runs listings, updates, offers and seeds. |
 //! | `update`, `scan`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
+//! | `links`, `eviction` | The links of images without a file; the files that give their space back. |
 //! | `report`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
-//! | `catalog` | The upstream's images, and the rules that select them. |
+//! | `listing`, `catalog` | The upstream's images, and the rules that select them. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `format` | The format checks that Nova skips for a cached file. |
 //! | `qcow2` | Reads a qcow2 image as a raw disk. |
@@ -25,10 +26,13 @@ mod apply;
 mod base;
 mod catalog;
 mod disks;
+mod eviction;
 mod format;
 mod inventory;
 mod lazy;
 pub mod leave;
+mod links;
+mod listing;
 mod notes;
 mod plan;
 mod qcow2;
@@ -43,7 +47,10 @@ mod uses;
 
 use std::{
     net::{IpAddr, Ipv4Addr},
-    sync::{Arc, atomic::AtomicU64},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
     time::Duration,
 };
 
@@ -52,6 +59,7 @@ use glimpse_config::{NovaConfig, NovaMode};
 use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::{ImageName, Layout};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use self::base::BaseDirectory;
 pub(crate) use self::update_loop::NovaCache;
@@ -80,6 +88,10 @@ struct Nova {
     base: BaseDirectory,
     /// The disk space of the completed lazy images that nothing used at the latest update.
     evictable: AtomicU64,
+    /// Starts an update before the next poll.
+    needs_update: Notify,
+    /// An image of the catalog may have been deleted, so the next listing must be a full one.
+    is_catalog_outdated: AtomicBool,
     /// The instances whose lazy images wait for data or have lost it.
     affected: Mutex<Vec<Finding>>,
 }
@@ -98,6 +110,8 @@ impl Nova {
             layout: Layout::new(instances),
             base: BaseDirectory::new(instances, config),
             evictable: AtomicU64::new(0),
+            needs_update: Notify::new(),
+            is_catalog_outdated: AtomicBool::new(false),
             affected: Mutex::default(),
             config: config.clone(),
         }))

@@ -1,12 +1,18 @@
 //! Keeps the authorizations of the images in Nova's cache fresh. Nova downloads an image at most once, but reads its
 //! record for every boot, and an offline edge serves a record only within `edge.offline_grace` of an authorization.
 
-use std::{collections::BTreeSet, io, sync::Arc};
+use std::{collections::BTreeSet, ffi::OsStr, fs, io, sync::Arc};
 
 use glimpse_registry::image::ImageId;
 use tokio::sync::watch;
 
-use super::{Nova, base::Entry, blocking, catalog::Listing, scan::Disks};
+use super::{
+    Nova,
+    base::{Entry, nova_cache_file_name},
+    blocking,
+    listing::Listing,
+    scan::Disks,
+};
 use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.
@@ -71,13 +77,18 @@ fn images_cached_for_offline_use(
     known: BTreeSet<ImageId>,
 ) -> io::Result<BTreeSet<ImageId>> {
     let disks = Disks::scan(nova);
+    let mut files = BTreeSet::new();
+    for found in fs::read_dir(&nova.base.path)? {
+        let found = found?;
+        if found.file_type().is_ok_and(|kind| !kind.is_symlink()) {
+            files.insert(found.file_name());
+        }
+    }
+
     let mut cached = BTreeSet::new();
     for id in known {
-        let stays = match nova.base.entry(id)? {
-            Entry::Absent => false,
-            Entry::Link(_) => disks.may_use_image(id),
-            Entry::File(_) => true,
-        };
+        let stays = files.contains(OsStr::new(&nova_cache_file_name(id)))
+            || (disks.may_use_image(id) && nova.base.entry(id)? != Entry::Absent);
         cached.extend(stays.then_some(id));
     }
     Ok(cached)

@@ -51,7 +51,7 @@ pub(super) struct ScannedFile<'a> {
     pub(super) facts: FileFacts,
     /// The offer that the file satisfies, if there is one.
     pub(super) offer: Option<&'a Offer>,
-    /// The status of a backing file. It is missing while the file is being created, or if its state file was lost.
+    /// The status of a backing file. It is missing if its state file was lost.
     pub(super) status: Option<LazyStatus>,
     /// Why the file is not wanted, if it is not.
     pub(super) reason: String,
@@ -63,10 +63,27 @@ impl ScannedFile<'_> {
         (self.facts.is_wanted, self.reason) = (Some(false), reason.to_string());
     }
 
-    /// Returns true for a completed lazy image that can turn back into a link.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.facts.is_open || self.facts.has_disks
+    }
+
+    /// Returns true for the backing file of an image that has never been opened.
+    pub(super) fn is_empty(&self) -> bool {
+        self.status
+            .as_ref()
+            .is_some_and(|status| status.state == LazyState::Offered)
+    }
+
+    pub(super) fn has_unused_data(&self) -> bool {
+        self.file.usage > 0 && !self.is_empty() && !self.is_in_use()
+    }
+
+    /// Returns true for a complete, unused file that no `seed` rule asks for. It can turn back into a link.
     pub(super) fn is_evictable(&self) -> bool {
-        let is_lazy = self.status.is_some() && self.offer.is_some_and(|offer| offer.is_lazy);
-        is_lazy && self.facts.is_complete && !self.facts.is_open && !self.facts.has_disks
+        let is_lazy = self
+            .offer
+            .map_or(self.status.is_some(), |offer| offer.is_lazy);
+        is_lazy && self.facts.is_complete && !self.is_in_use()
     }
 }
 
@@ -79,6 +96,8 @@ pub(super) fn collect_cache_file_facts<'a>(
     disks: &Disks,
     no_links: Option<&str>,
 ) -> io::Result<Vec<ScannedFile<'a>>> {
+    // A file that a lookup is just creating must not look as if its state was lost.
+    lazy.wait_for_changes();
     let status = |file: &OwnFile| lazy.status(file.name).filter(|_| file.seeded_as.is_none());
     let statuses = Vec::from_iter(files.iter().map(status));
     // Read the names after the statuses, so that an image that is just being offered does not look withdrawn.

@@ -10,37 +10,39 @@ use super::Nova;
 const SAME_VALUE: &str =
     "restart the edge if Nova's value has changed; otherwise give [edge.nova] the same value";
 const USE_SEED: &str = "change that setting, or use only rules with mode = \"seed\"";
+const REMOVE_SECTION: &str = "remove [edge.nova] from this host";
 
-/// A setting of Nova with which images cannot be lazy.
-#[derive(Clone, Copy)]
-pub(super) struct Fallback {
-    /// The mode that replaces `lazy`.
-    pub(super) mode: NovaMode,
-    pub(super) reason: &'static str,
+const VERIFIES: &str = "with verify_glance_signatures = true, Nova must verify each image itself";
+const CLONES: &str =
+    "with images_type = rbd, Nova would import a cached image instead of cloning it";
+
+/// For each mode that a rule has, the setting of Nova because of which its images are left to Nova.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Obstacles {
+    pub(super) lazy: Option<&'static str>,
+    pub(super) seed: Option<&'static str>,
 }
 
-/// Returns what the edge does instead of making links, or `None` if links are safe or no rule asks for them.
-pub(super) fn fallback_for_lazy_mode(
-    settings: &NovaSettings,
-    config: &NovaConfig,
-) -> Option<Fallback> {
-    let instead = |mode, reason| Some(Fallback { mode, reason });
-    let skip = |reason| instead(NovaMode::Skip, reason);
-    let seed = |reason| instead(NovaMode::Seed, reason);
-    if !config.has_mode(NovaMode::Lazy) {
-        None
-    } else if settings.verifies_signatures && config.images.is_empty() {
-        skip("with verify_glance_signatures = true, Nova must verify each image itself")
-    } else if settings.images_type == "rbd" {
-        skip("with images_type = rbd, Nova would import a cached image instead of cloning it")
-    } else if settings.images_type != "qcow2" {
-        seed("with this images_type or use_cow_images, Nova copies each image before the boot")
-    } else if settings.preallocates {
-        seed("with preallocate_images = space, a read that waits for data would stall QEMU")
-    } else if settings.uses_rsync {
-        seed("with remote_filesystem_transport = rsync, a migration cannot copy a link")
-    } else {
-        None
+impl Obstacles {
+    pub(super) fn new(settings: &NovaSettings, config: &NovaConfig) -> Self {
+        let clones = settings.images_type == "rbd";
+        let lazy = if settings.verifies_signatures && config.images.is_empty() {
+            Some(VERIFIES)
+        } else if clones {
+            Some(CLONES)
+        } else if settings.images_type != "qcow2" {
+            Some("with this images_type or use_cow_images, Nova copies each image before the boot")
+        } else if settings.preallocates {
+            Some("with preallocate_images = space, a read that waits for data would stall QEMU")
+        } else if settings.uses_rsync {
+            Some("with remote_filesystem_transport = rsync, a migration cannot copy a link")
+        } else {
+            None
+        };
+        Self {
+            lazy: lazy.filter(|_| config.has_mode(NovaMode::Lazy)),
+            seed: (clones && config.has_mode(NovaMode::Seed)).then_some(CLONES),
+        }
     }
 }
 
@@ -54,7 +56,7 @@ pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
         };
         match NovaSettings::read(path) {
             Ok(settings) => {
-                makes_links &= fallback_for_lazy_mode(&settings, &nova.config).is_none();
+                makes_links &= Obstacles::new(&settings, &nova.config).lazy.is_none();
                 report_setting_conflicts(&settings, nova, add);
             }
             Err(cause) => add(
@@ -118,18 +120,18 @@ fn report_setting_conflicts(
         );
     }
 
-    if let Some(Fallback { mode, reason }) = fallback_for_lazy_mode(settings, config) {
-        if mode == NovaMode::Seed {
-            add(
-                format!("makes the edge seed its lazy images: {reason}"),
-                USE_SEED,
-            );
+    let obstacles = Obstacles::new(settings, config);
+    for (kind, reason) in [("lazy", obstacles.lazy), ("seeded", obstacles.seed)] {
+        let Some(reason) = reason else { continue };
+        let remedy = if [VERIFIES, CLONES].contains(&reason) {
+            REMOVE_SECTION
         } else {
-            add(
-                format!("makes the edge leave its lazy images to Nova: {reason}"),
-                "remove [edge.nova] from this host",
-            );
-        }
+            USE_SEED
+        };
+        add(
+            format!("makes the edge leave its {kind} images to Nova: {reason}"),
+            remedy,
+        );
     }
 
     if let Some(age) = settings.max_unused_seconds

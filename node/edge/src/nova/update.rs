@@ -2,27 +2,31 @@
 //! out the quick decisions, and returns the work that needs the upstream. It blocks on disk I/O.
 
 use std::{
-    collections::{HashMap, HashSet},
+    cmp::Reverse,
+    collections::HashSet,
     io::{
         self,
         ErrorKind::{AlreadyExists, WouldBlock},
     },
     sync::{Arc, atomic::Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use glimpse_concurrency::retries::Retries;
 use glimpse_config::Unverified;
 use glimpse_http::admin::doctor::Finding;
 use glimpse_mount::layout::ImageName;
+use glimpse_registry::image::ImageId;
 
 use super::{
     Nova,
     apply::{self, Withdrawals},
     base::Entry,
     catalog::{Catalog, Offer},
+    eviction::{self, LastUses},
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
+    links::{self, Links},
     plan::{self, Attachment},
     report::{GRANT_ACCESS, Report, State},
     scan::{Disks, ScannedFile, collect_cache_file_facts},
@@ -31,6 +35,10 @@ use super::{
 
 /// The longest wait before the upstream is asked again for an image that has failed.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+/// The longest time that a withdrawal takes while the disk is filling up.
+const URGENT_WITHDRAWAL_DELAY: Duration = Duration::from_secs(10);
+/// How many backing files stay for images that were looked up, but never opened.
+const MAX_EMPTY_FILES: usize = 16;
 
 /// The result for each image in a round of offers.
 pub(super) type OfferResults = Vec<(ImageName, Result<(), OfferError>)>;
@@ -44,7 +52,8 @@ pub(super) struct Updater {
     failed_offers: Retries<ImageName, OfferError>,
     failed_seeds: Retries<ImageName, SeedError>,
     withdrawals: Withdrawals,
-    last_used: HashMap<ImageName, Instant>,
+    last_uses: LastUses,
+    links: Links,
     /// The disk space that the next seed waits for.
     wanted_space: u64,
 }
@@ -59,6 +68,26 @@ pub(super) struct Outcome {
     pub(super) seed: Option<(Offer, u64)>,
     /// An entry was removed, so another update has more to do.
     pub(super) has_removed: bool,
+    /// The edge could give disk space back.
+    pub(super) has_unused_data: bool,
+}
+
+impl Outcome {
+    /// Keeps the most useful `room` of the offers from index `first` on. An old mount needs a file for each link.
+    fn limit_new_files(&mut self, first: usize, room: usize, catalog: &Catalog) {
+        let mut new = self.offers.split_off(first);
+        new.sort_by_key(|offer| {
+            Reverse(catalog.get(&offer.name.id).map(|selected| &selected.rank))
+        });
+        if new.len() > room {
+            let problem =
+                "is of an older version, for which the edge offers only edge.max_images images";
+            self.report
+                .problems
+                .push(Finding::new("the mount", problem, "restart glimpse-mount"));
+        }
+        self.offers.extend(new.into_iter().take(room));
+    }
 }
 
 /// The state of the host at the start of an update.
@@ -66,8 +95,14 @@ struct HostFacts {
     disks: Disks,
     /// Why the edge can make no links, if it cannot.
     no_links: Option<&'static str>,
-    /// The disk space in bytes that the edge may add.
+    /// The mount asks the edge at a lookup, so a link needs no backing file.
+    has_lookups: bool,
+    withdrawal_delay: Duration,
+    /// The disk space in bytes that a seed may take.
     free_space: u64,
+    /// The disk space in bytes of the completed lazy images that nothing uses.
+    evictable: u64,
+    /// The disk space in bytes that a lazy image may take.
     free_after_eviction: u64,
 }
 
@@ -80,7 +115,8 @@ impl Updater {
             failed_offers: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
             failed_seeds: Retries::new(nova.config.poll_interval, MAX_RETRY_DELAY),
             withdrawals: Withdrawals::new(),
-            last_used: HashMap::new(),
+            last_uses: LastUses::default(),
+            links: Links::default(),
             wanted_space: 0,
         }
     }
@@ -111,11 +147,15 @@ impl Updater {
         &mut self,
         catalog: Option<&Catalog>,
         no_links: Option<&'static str>,
+        has_lookups: bool,
+        max_unused_age: Option<Duration>,
     ) -> io::Result<Outcome> {
         let nova = Arc::clone(&self.nova);
         let mut outcome = Outcome::default();
         nova.base.create_directories()?;
-        nova.base.remove_dangling_links()?;
+        for (name, cause) in self.lazy.lookups.refusals.lock().drain() {
+            self.failed_offers.record(name, Err(cause));
+        }
         let (files, used) =
             inventory::scan_files_and_remove_partials(&nova, self.seeding.is_some())?;
         outcome.report.disk_bytes = used;
@@ -129,13 +169,30 @@ impl Updater {
 
         let mut files =
             collect_cache_file_facts(&nova, &self.lazy, files, catalog, &disks, no_links)?;
-        self.prune_stale_state(&files, catalog);
-        let evictable = self.mark_for_eviction(&mut files, free_space);
+        self.prune_stale_state(catalog);
+
+        let spare = eviction::spare_bytes(&nova)?;
+        let free_for_seeds = free_space.min(spare);
+        let wanted = at_least_zero(i128::from(self.wanted_space) - free_for_seeds);
+        self.last_uses
+            .mark_for_eviction(&mut files, max_unused_age, wanted, at_least_zero(-spare));
+        let unused = files.iter().filter(|found| found.is_evictable());
+        let evictable: u64 = unused.map(|found| found.file.usage).sum();
         nova.evictable.store(evictable, Ordering::Relaxed);
+        outcome.has_unused_data = files.iter().any(ScannedFile::has_unused_data);
+
+        let interval = nova.config.poll_interval;
         let host = HostFacts {
             disks,
             no_links,
-            free_space: at_least_zero(free_space),
+            has_lookups,
+            withdrawal_delay: if spare < 0 {
+                interval.min(URGENT_WITHDRAWAL_DELAY)
+            } else {
+                interval
+            },
+            free_space: at_least_zero(free_for_seeds),
+            evictable,
             free_after_eviction: at_least_zero(free_space + i128::from(evictable)),
         };
 
@@ -147,10 +204,13 @@ impl Updater {
             }
         }
 
+        let linked = self.prune_links(&files, catalog, &host)?;
+        let rechecks = outcome.offers.len();
         self.wanted_space = 0;
         for (id, selected) in catalog.into_iter().flatten() {
             if !handled.contains(id) {
                 let (state, reason) = match &selected.offer {
+                    Ok(_) if linked.contains(id) => (State::Lazy, no_links.map(str::to_owned)),
                     Ok(offer) => self.plan_image_without_file(offer, &host, &mut outcome)?,
                     Err(reason) => (State::Skipped, Some((*reason).to_owned())),
                 };
@@ -159,6 +219,18 @@ impl Updater {
             if let Some(image) = outcome.report.images.get_mut(id) {
                 image.title.clone_from(&selected.title);
             }
+        }
+
+        if has_lookups {
+            self.discard_empty_files(&files);
+        } else if let Some(catalog) = catalog {
+            let room = nova
+                .plane
+                .config
+                .edge
+                .max_images
+                .saturating_sub(files.len());
+            outcome.limit_new_files(rechecks, room, catalog);
         }
 
         // A round of offers ends when the upstream fails, so images that keep failing go last.
@@ -170,9 +242,7 @@ impl Updater {
     }
 
     /// Drops what is remembered about files and images that are gone.
-    fn prune_stale_state(&mut self, files: &[ScannedFile<'_>], catalog: Option<&Catalog>) {
-        let names: HashSet<_> = files.iter().map(|found| found.file.name).collect();
-        self.last_used.retain(|name, _| names.contains(name));
+    fn prune_stale_state(&mut self, catalog: Option<&Catalog>) {
         self.withdrawals.retain(|path, _| path.exists());
         if let Some(catalog) = catalog {
             let is_selected = |name: &ImageName| catalog.contains_key(&name.id);
@@ -181,26 +251,61 @@ impl Updater {
         }
     }
 
-    /// Marks unused lazy images for eviction, least recently used first, until enough disk space is free. Returns the
-    /// disk space of all that are unused.
-    fn mark_for_eviction(&mut self, files: &mut [ScannedFile<'_>], free_space: i128) -> u64 {
-        let mut unused = Vec::new();
-        for found in files {
-            let (name, usage) = (found.file.name, found.file.usage);
-            if found.facts.is_open || found.facts.has_disks {
-                self.last_used.insert(name, Instant::now());
-            } else if found.is_evictable() {
-                unused.push((found, usage));
+    /// Removes the links without a backing file that Nova should not find, and returns the images of the others.
+    fn prune_links(
+        &mut self,
+        files: &[ScannedFile<'_>],
+        catalog: Option<&Catalog>,
+        host: &HostFacts,
+    ) -> io::Result<HashSet<ImageId>> {
+        let mut backed = HashSet::new();
+        for found in files.iter().filter(|found| found.file.seeded_as.is_none()) {
+            self.links.forget(found.file.name.id);
+            backed.insert(found.file.name);
+        }
+
+        let mut kept = HashSet::new();
+        for name in self.links.scan(&self.nova)? {
+            if backed.contains(&name) {
+                continue;
+            }
+            let is_wanted = catalog.is_none_or(|catalog| {
+                let offer = catalog
+                    .get(&name.id)
+                    .and_then(|selected| selected.lazy_offer(name));
+                offer.is_some_and(|offer| {
+                    !self.has_failed(offer) && host.disks.all_expect_offered_format(offer)
+                })
+            });
+            let is_usable = host.no_links.is_none() || host.disks.may_use_image(name.id);
+            if is_wanted && is_usable && host.has_lookups {
+                kept.insert(name.id);
+                continue;
+            }
+
+            self.links.forget(name.id);
+            match links::remove(&self.nova, name) {
+                // Nova's download is about to replace the link.
+                Err(cause) if cause.kind() == WouldBlock => {}
+                removed => removed?,
             }
         }
-        let last_used = |name: ImageName| (self.last_used.get(&name).copied(), name);
-        unused.sort_by_key(|(found, _)| last_used(found.file.name));
-        let evictable = unused.iter().map(|(_, usage)| usage).sum();
-        let missing = at_least_zero(i128::from(self.wanted_space) - free_space);
-        for found in plan::choose_evictions(unused, missing) {
-            found.mark_unwanted("its disk space is needed");
+        Ok(kept)
+    }
+
+    /// Returns true if the image gets no link until a check in the background has succeeded.
+    fn has_failed(&self, offer: &Offer) -> bool {
+        self.failed_offers.failure_count(&offer.name) > 0
+    }
+
+    /// Removes surplus backing files that were never opened. Their images then get new links.
+    fn discard_empty_files(&self, files: &[ScannedFile<'_>]) {
+        let idle = files.iter().filter(|found| {
+            found.is_empty() && !found.is_in_use() && !self.lazy.lookups.is_recent(found.file.name)
+        });
+        for found in idle.skip(MAX_EMPTY_FILES) {
+            self.lazy.withdraw(found.file.name);
         }
-        evictable
     }
 
     /// Offers a lazy image again if its state was lost, or if it is unused and may no longer fit or be verified.
@@ -226,6 +331,7 @@ impl Updater {
         let needs_check = status.is_some_and(|status| {
             status.state == LazyState::Offered
                 && (must_be_verified
+                    || self.has_failed(offer)
                     || status.size.saturating_add(extra) > host.free_after_eviction)
         });
         if status.is_none() || needs_check {
@@ -248,8 +354,14 @@ impl Updater {
     ) -> bool {
         let id = found.file.name.id;
         let action = plan::choose_file_action(found.facts);
-        let applied =
-            apply::apply_file_action(&self.nova, &self.lazy, found, action, &mut self.withdrawals);
+        let applied = apply::apply_file_action(
+            &self.nova,
+            &self.lazy,
+            found,
+            action,
+            &mut self.withdrawals,
+            host.withdrawal_delay,
+        );
         let (state, reason) = match applied {
             Ok(has_removed) => {
                 outcome.has_removed |= has_removed;
@@ -294,8 +406,20 @@ impl Updater {
             skipped("an instance's disk may need it in another format")
         } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
             skipped(reason)
-        } else if needed > host.free_after_eviction {
+        } else if needed > host.free_space.saturating_add(host.evictable) {
             skipped(plan::NO_SPACE)
+        } else if offer.is_lazy
+            && host.has_lookups
+            && !self.has_failed(offer)
+            && self.lazy.status(offer.backing_file_name()).is_none()
+        {
+            match links::create(&self.nova, offer.backing_file_name()) {
+                Ok(()) => (State::Lazy, None),
+                Err(cause) => (
+                    State::Waiting,
+                    Some(format!("cannot make its link: {cause}")),
+                ),
+            }
         } else if offer.is_lazy {
             outcome.offers.push(offer.clone());
             let failure = self.failed_offers.last_failure_cause(&offer.name);

@@ -21,9 +21,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Nova, blocking,
-    catalog::{self, Listing, Offer},
-    inventory,
+    catalog::Offer,
+    eviction, inventory,
     lazy::{LazyImages, OfferError},
+    listing::{self, Listing},
     plan::NO_UPSTREAM,
     renewal,
     report::{self, Report},
@@ -98,7 +99,7 @@ impl NovaCache {
         self.lazy.get_or_init(|| Arc::clone(&lazy));
         let mut tasks = JoinSet::new();
         let (listing_sender, listing_receiver) = watch::channel(Listing::default());
-        tasks.spawn(catalog::poll_upstream_image_list(
+        tasks.spawn(listing::follow_upstream_images(
             Arc::clone(&self.nova),
             listing_sender,
         ));
@@ -185,11 +186,23 @@ impl NovaCache {
                 .or(is_stopping.then_some(STOPPING))
                 .or(cannot_fetch.then_some(NO_UPSTREAM));
 
+            let findable = if no_links.is_some() {
+                Some(Arc::default())
+            } else {
+                catalog.clone()
+            };
+            lazy.lookups.catalog.send_replace(findable);
+
+            let has_lookups = mount.has_lookups;
+            let max_unused_age = listed.max_unused_age;
             let shared = Arc::clone(&updater);
             let updated = blocking(move || {
-                shared
-                    .lock()
-                    .update_nova_cache(catalog.as_deref(), no_links)
+                shared.lock().update_nova_cache(
+                    catalog.as_deref(),
+                    no_links,
+                    has_lookups,
+                    max_unused_age,
+                )
             })
             .await;
             let mut outcome = updated.unwrap_or_else(|cause| unusable_directory_outcome(&cause));
@@ -198,6 +211,13 @@ impl NovaCache {
             let no_view = no_view.filter(|_| !listed.has_fallback && !has_left);
             let problems = self.mount_and_listing_problems(no_view, listed.failure);
             outcome.report.problems.extend(problems);
+            if listed.is_truncated {
+                outcome.report.problems.push(Finding::new(
+                    "edge.nova.images",
+                    "the rules select too many images, so the oldest are left to Nova",
+                    "select fewer images, or raise edge.max_images",
+                ));
+            }
 
             // Stop a seed that is no longer needed, as when Nova has downloaded the image itself.
             let running = updater.lock().seeding.as_ref().map(|offer| offer.name.id);
@@ -221,7 +241,11 @@ impl NovaCache {
                 ));
             }
             if offering.is_empty() && !outcome.offers.is_empty() && std::mem::take(&mut may_offer) {
-                offering.spawn(create_backing_files(Arc::clone(lazy), outcome.offers));
+                offering.spawn(create_backing_files(
+                    Arc::clone(lazy),
+                    outcome.offers,
+                    has_lookups,
+                ));
             }
 
             if outcome.has_removed {
@@ -241,7 +265,10 @@ impl NovaCache {
                 }
                 Some(ended) = offering.join_next() => updater.lock().record_offer_results(ended.unwrap_or_default()),
                 Ok(()) = listing.changed() => may_offer = true,
-                () = sleep(nova.config.poll_interval) => may_offer = true,
+                () = nova.needs_update.notified() => {}
+                () = eviction::wait_for_shortage(nova), if outcome.has_unused_data => {}
+                // Each poll's listing starts an update, unless it is slow.
+                () = sleep(nova.config.poll_interval * 3 / 2) => may_offer = true,
             }
         }
     }
@@ -314,6 +341,7 @@ struct MountState {
     is_mounted: bool,
     has_standby: bool,
     has_other_boot_id: bool,
+    has_lookups: bool,
 }
 
 /// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
@@ -330,6 +358,7 @@ async fn check_mount(
                 is_mounted: layout.is_view_mounted(),
                 has_standby: layout.has_standby(),
                 has_other_boot_id: layout.has_other_boot_id(),
+                has_lookups: layout.has_lookups(),
             })
         }));
         receiver
@@ -339,14 +368,19 @@ async fn check_mount(
     ended.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Gives lazy images their backing files, and returns the results.
+/// Gives lazy images their backing files, and returns the results. If the mount has lookups, only images that have
+/// failed come here.
 ///
 /// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
 /// Images are therefore offered one at a time, and the round ends when the upstream is too slow or fails.
-async fn create_backing_files(lazy: Arc<LazyImages>, offers: Vec<Offer>) -> OfferResults {
+async fn create_backing_files(
+    lazy: Arc<LazyImages>,
+    offers: Vec<Offer>,
+    has_lookups: bool,
+) -> OfferResults {
     let mut results = Vec::new();
     for offer in offers {
-        let result = lazy.ensure_backing_file(&offer).await;
+        let result = lazy.ensure_backing_file(&offer, has_lookups).await;
         let is_unavailable = matches!(result, Err(OfferError::Unavailable(_)));
         results.push((offer.name, result));
         if is_unavailable {

@@ -32,9 +32,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often the edge checks whether a waiting open makes progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The bytes from the upstream in one interval that count as progress. Health checks and errors are smaller.
-const MIN_PROGRESS_BYTES: u64 = 16 << 10;
+pub(super) const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
 /// Maximum number of chunks that one connection fetches for waiting reads. Further requests stay in the socket.
 const MAX_NEEDED_CHUNKS: usize = 256;

@@ -1,4 +1,4 @@
-//! Finds out, before an image is offered, how large its backing file is and how much disk space it needs.
+//! Finds out, before Nova finds an image, how large its backing file is and how much disk space it needs.
 //!
 //! For a qcow2 image that is shown as a raw disk, this reads all tables and checks the first raw chunk. Nova then
 //! downloads an unsuitable image itself and no boot fails. The first open usually finds these chunks in the cache.
@@ -10,6 +10,7 @@ use glimpse_config::Unverified;
 
 use super::{OfferError, translation};
 use crate::{
+    caller::Caller,
     data::{FetchMethod, Reader},
     nova::{
         Nova, blocking,
@@ -29,12 +30,44 @@ pub(super) struct Measurement {
     pub(super) needed: u64,
 }
 
+/// Measures an image, and checks that its first open would succeed now.
+pub(super) async fn check_image(
+    nova: &Nova,
+    offer: &Offer,
+    priority: Priority,
+) -> Result<Measurement, OfferError> {
+    let plane = &nova.plane;
+    let id = offer.name.id;
+    // A cached authorization does not show that the upstream still serves the image.
+    let is_cached = plane
+        .images
+        .get_by_id(id)
+        .is_some_and(|image| (0..image.chunk_count()).all(|index| plane.is_cached(&image, index)));
+    if !is_cached {
+        let authorize = |caller: Arc<Caller>| async move {
+            nova.authorizer.authorize_upstream(&caller, id).await
+        };
+        Box::pin(nova.with_login(authorize)).await?;
+    }
+
+    let measurement = measure_image_sizes(nova, offer, priority).await?;
+    let reader = nova.open_reader(offer.name, priority).await?;
+    reader.wait_until_servable().await?;
+    if !offer.needs_conversion() {
+        let start = Box::pin(reader.read_chunk_with_retries(0, Duration::ZERO)).await?;
+        check_first_chunk_format(&plane.config, offer.format, &start)
+            .map_err(|cause| OfferError::Refused(cause.0))?;
+    }
+    Ok(measurement)
+}
+
 /// Authorizes the edge's login for an image, and measures the image.
 pub(super) async fn measure_image_sizes(
     nova: &Nova,
     offer: &Offer,
+    priority: Priority,
 ) -> Result<Measurement, OfferError> {
-    let reader = nova.open_reader(offer.name, Priority::Prefetch).await?;
+    let reader = nova.open_reader(offer.name, priority).await?;
     if nova.plane.config.edge.unverified == Unverified::Hold
         && reader.image.verification_and_etag().is_none()
     {
@@ -76,7 +109,7 @@ async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
 }
 
 async fn fetch_source_chunk(reader: &Reader, index: u32) -> Result<Bytes, OfferError> {
-    // Every host would otherwise download all of every image, only to offer it.
+    // Nova would otherwise wait for the whole download, only to learn that the entry exists.
     if reader.image.fetch_method() == FetchMethod::Whole {
         let reason = "a qcow2 image cannot be lazy if the upstream does not support ranges";
         return Err(OfferError::Unsuitable(reason.to_owned()));

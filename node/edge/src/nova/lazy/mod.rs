@@ -4,10 +4,11 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `connection` | The socket on which the mount asks for chunks, and read-ahead. |
+//! | `lookup` | The socket on which the mount asks whether an unused image can be served. |
 //! | `image` | One image from its offer to its removal, and what is saved about it. |
 //! | `filler` | Fetching chunks into the backing file, and verifying the complete file. |
 //! | `backing`, `login`, `pacing` | The file and its map; retries and tokens; the rate of the background fetch. |
-//! | `measure`, `translation` | Sizes and checks before an offer; digests and tables of a qcow2 image shown as raw. |
+//! | `measure`, `translation` | Sizes and checks before an open; digests and tables of a qcow2 image shown as raw. |
 //! | `hold` | The upstream's promise to keep serving an image that is deleted or deactivated. |
 //! | `boots`, `waits`, `error` | Statistics of recent boots; the reads that wait now; the kinds of failure. |
 //! | `affected` | Reports of the instances that wait for data or have lost it. |
@@ -21,6 +22,7 @@ mod filler;
 mod hold;
 mod image;
 mod login;
+mod lookup;
 mod measure;
 mod pacing;
 mod translation;
@@ -38,13 +40,16 @@ pub(crate) use self::image::{LazyState, LazyStatus};
 use self::{
     boots::BootHistory,
     image::{LazyImage, Shared},
+    lookup::{Lookups, MAX_LOOKUPS},
     measure::Measurement,
     pacing::Pacer,
 };
 use super::{
     Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE, qcow2::Qcow2Error,
 };
-use crate::{account::AccountError, error::EdgeError, state_file::list_file_names};
+use crate::{
+    account::AccountError, error::EdgeError, state_file::list_file_names, upstream::Priority,
+};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -107,6 +112,7 @@ pub(super) struct LazyImages {
     /// Held while an image is offered or removed.
     changing: Mutex<()>,
     boots: BootHistory,
+    pub(super) lookups: Lookups,
 }
 
 impl LazyImages {
@@ -129,14 +135,16 @@ impl LazyImages {
             measurements: Mutex::default(),
             changing: Mutex::new(()),
             boots: BootHistory::default(),
+            lookups: Lookups::new(),
         })
     }
 
-    /// Binds the mount's socket. The returned future serves it and completes the images that have been used, until it
-    /// is dropped. Only the edge's user and root can connect.
+    /// Binds the mount's sockets. The returned future serves them and completes the images that have been used, until
+    /// it is dropped. Only the edge's user and root can connect.
     pub(super) fn bind_mount_socket(
         self: &Arc<Self>,
     ) -> io::Result<impl Future<Output = ()> + use<>> {
+        let lookups = SocketFile::bind(&self.shared.nova.layout.lookup_socket(), None)?;
         let socket = SocketFile::bind(&self.shared.nova.layout.socket(), None)?;
         let lazy = Arc::clone(self);
         Ok(async move {
@@ -150,7 +158,9 @@ impl LazyImages {
                         .await
                 }
             };
+            let answer = |stream| Arc::clone(&lazy).answer_lookup(stream);
             tokio::join!(
+                connection::accept_mount_connections(lookups, MAX_LOOKUPS, answer),
                 connection::accept_mount_connections(socket, max_connections, serve),
                 lazy.report_affected_loop(),
                 lazy.clean_up_loop()
@@ -159,24 +169,39 @@ impl LazyImages {
     }
 
     /// Makes sure that the image has a backing file, if the edge could complete it. Call it at every poll, because the
-    /// answer changes with the free space. Only the first call asks the upstream.
+    /// answer changes with the free space. Only the first call asks the upstream, unless `is_like_lookup`.
     pub(super) async fn ensure_backing_file(
         self: &Arc<Self>,
         offer: &Offer,
+        is_like_lookup: bool,
     ) -> Result<(), OfferError> {
         let name = offer.backing_file_name();
         let known = self.get(name);
         if let Some(reason) = known.as_ref().and_then(|image| image.refusal_reason()) {
             return Err(reason);
         }
-        let Measurement { size, needed } =
-            match known.filter(|image| image.has_reserved_disk_space()) {
-                Some(image) => Measurement {
-                    size: image.size(),
-                    needed: 0,
-                },
-                None => self.get_or_measure_sizes(offer).await?,
-            };
+        let sizes = match known.filter(|image| image.has_reserved_disk_space()) {
+            Some(image) => Measurement {
+                size: image.size(),
+                needed: 0,
+            },
+            None if is_like_lookup => {
+                measure::check_image(&self.shared.nova, offer, Priority::Prefetch)
+                    .boxed()
+                    .await?
+            }
+            None => self.get_or_measure_sizes(offer).await?,
+        };
+        self.create_backing_file(offer, sizes).await
+    }
+
+    async fn create_backing_file(
+        self: &Arc<Self>,
+        offer: &Offer,
+        sizes: Measurement,
+    ) -> Result<(), OfferError> {
+        let Measurement { size, needed } = sizes;
+        let name = offer.backing_file_name();
         let lazy = Arc::clone(self);
         let offer = offer.clone();
         let create = move || -> io::Result<Result<(), OfferError>> {
@@ -208,7 +233,9 @@ impl LazyImages {
         if let Some(measurement) = known {
             return Ok(measurement);
         }
-        let measurement = measure::measure_image_sizes(nova, offer).boxed().await?;
+        let measurement = measure::measure_image_sizes(nova, offer, Priority::Prefetch)
+            .boxed()
+            .await?;
         let mut all = self.measurements.lock();
         if all.len() >= nova.plane.config.edge.max_images {
             all.clear();
@@ -222,6 +249,11 @@ impl LazyImages {
         if let Some(image) = self.get(name) {
             image.withdraw();
         }
+    }
+
+    /// Blocks while an image's files are being created or removed.
+    pub(super) fn wait_for_changes(&self) {
+        drop(self.changing.lock());
     }
 
     /// Returns the images that are not withdrawn.
@@ -270,6 +302,7 @@ impl LazyImages {
                 let mut images = self.images.lock();
                 if !image.has_bad_data() || images.len() > max_images {
                     images.remove(&image.name);
+                    self.shared.nova.needs_update.notify_one();
                 }
             }
         }

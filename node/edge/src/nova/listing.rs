@@ -1,0 +1,310 @@
+//! Keeps the catalog current. It reads only records: no manifest and no image data.
+//!
+//! A full listing counts only as a whole, so that a failure in the middle withdraws nothing. Between full listings, the
+//! edge reads only the most recently changed records, which show new images but no deletions.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    convert::Infallible,
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use glimpse_concurrency::retries::backoff;
+use glimpse_config::nova_settings::NovaSettings;
+use glimpse_registry::image::ImageId;
+use http::Method;
+use serde_json::Value;
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, sleep, sleep_until},
+};
+
+use super::{
+    LOCALHOST, Nova, blocking,
+    catalog::{Catalog, Selection, text_field},
+    inventory,
+    settings::Obstacles,
+};
+use crate::caller::Caller;
+
+const PAGE_SIZE: usize = 200;
+/// The size of the first page of changes, which is usually the only one.
+const CHANGES_PAGE_SIZE: usize = 10;
+/// Maximum number of pages for one visibility. Older images are left to Nova.
+const MAX_PAGES: usize = 1000;
+/// A full listing is repeated after one poll for every so many of its records.
+const RECORDS_PER_POLL: usize = 1000;
+
+const CHANGES_PATH: &str = "/v2/glimpse/v1/changes?follow=images";
+/// The shortest time from one listing to the next that an event causes, and between two subscriptions.
+const EVENT_PAUSE: Duration = Duration::from_secs(1);
+/// The longest wait before the next subscription. Glance and older nodes refuse every one.
+const MAX_SUBSCRIBE_DELAY: Duration = Duration::from_secs(300);
+
+/// The latest complete listing, and why the latest attempt failed if it did.
+#[derive(Clone, Default)]
+pub(super) struct Listing {
+    pub(super) catalog: Option<Arc<Catalog>>,
+    pub(super) failure: Option<String>,
+    /// All attempts have failed for at least `edge.nova.poll_interval`.
+    pub(super) keeps_failing: bool,
+    /// Nova's settings rule out lazy images.
+    pub(super) has_fallback: bool,
+    /// The catalog lacks images because of a limit.
+    pub(super) is_truncated: bool,
+    /// The age at which Nova removes an unused image, if it removes any.
+    pub(super) max_unused_age: Option<Duration>,
+}
+
+/// Lists the upstream's images every `edge.nova.poll_interval`, after an outage, and when it reports a change.
+pub(super) async fn follow_upstream_images(nova: Arc<Nova>, listings: watch::Sender<Listing>) {
+    let changed = Notify::new();
+    tokio::select! {
+        never = poll(&nova, &listings, &changed) => match never {},
+        never = subscribe(&nova, &changed) => match never {},
+    }
+}
+
+async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Notify) -> Infallible {
+    let interval = nova.config.poll_interval;
+    let mut reachability = nova.plane.upstream.watch_reachability();
+    let mut settings = NovaSettings::default();
+    let mut failing_since: Option<Instant> = None;
+    let mut known: Option<Listed> = None;
+    loop {
+        if let Some(path) = nova.config.nova_config.clone() {
+            // `glimpse doctor` reports files that cannot be read. The last known settings apply meanwhile.
+            let read = blocking(move || NovaSettings::read(&path).map_err(io::Error::other));
+            settings = read.await.unwrap_or(settings);
+        }
+
+        let failure = refresh(nova, &settings, &mut known).await.err();
+        failing_since = failure
+            .is_some()
+            .then(|| failing_since.unwrap_or_else(Instant::now));
+        listings.send_modify(|listing| {
+            listing.keeps_failing = failing_since.is_some_and(|since| since.elapsed() >= interval);
+            listing.failure = failure.map(|cause| cause.to_string());
+            listing.has_fallback = Obstacles::new(&settings, &nova.config).lazy.is_some();
+            listing.max_unused_age = settings.max_unused_seconds.map(Duration::from_secs);
+            if let Some(known) = &known {
+                known.publish(listing);
+            }
+        });
+
+        let next_poll = Instant::now() + interval;
+        loop {
+            let event = async {
+                sleep(EVENT_PAUSE).await;
+                changed.notified().await;
+            };
+            tokio::select! {
+                () = sleep_until(next_poll) => break,
+                Ok(()) = reachability.changed() => break,
+                () = event => {}
+            }
+            // The next poll reports a failure.
+            if let Some(known) = &mut known
+                && known.read(nova, Extent::Changes).await.is_ok()
+            {
+                listings.send_if_modified(|listing| known.publish(listing));
+            }
+        }
+    }
+}
+
+/// Notifies `changed` whenever a Glimpse upstream reports a change, or may have had one between two streams.
+async fn subscribe(nova: &Nova, changed: &Notify) -> Infallible {
+    let upstream = &nova.plane.upstream;
+    let mut failures = 0_u32;
+    loop {
+        upstream.wait_until_online().await;
+        let open = |caller: Arc<Caller>| async move {
+            let request = || caller.build_authenticated_request(Method::GET, CHANGES_PATH);
+            upstream.request_ok(request).await
+        };
+        if let Ok(response) = nova.with_login(open).await {
+            failures = 0;
+            changed.notify_one();
+            let mut lines = response.into_body();
+            while let Ok(Some(piece)) = lines.next_piece().await {
+                if !piece.trim_ascii().is_empty() {
+                    changed.notify_one();
+                }
+            }
+        }
+        sleep(backoff(failures, EVENT_PAUSE, MAX_SUBSCRIBE_DELAY)).await;
+        failures = failures.saturating_add(1);
+    }
+}
+
+/// Adds the recent changes to `known`, or replaces it if a full listing is due.
+async fn refresh(
+    nova: &Arc<Nova>,
+    settings: &NovaSettings,
+    known: &mut Option<Listed>,
+) -> anyhow::Result<()> {
+    let is_outdated = nova.is_catalog_outdated.swap(false, Ordering::Relaxed);
+    if let Some(known) = known.as_mut() {
+        if is_outdated || known.selection.obstacles != Obstacles::new(settings, &nova.config) {
+            known.polls_left = 0;
+        }
+        if known.polls_left > 0 {
+            known.polls_left -= 1;
+            return known.read(nova, Extent::Changes).await.map(drop);
+        }
+    }
+
+    let mut listed = Listed::list_all(nova, settings).await?;
+    // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
+    let has_lost_images = known.as_ref().is_some_and(|before| {
+        let mut ids = before.selection.catalog.keys();
+        ids.any(|id| !listed.selection.catalog.contains_key(id))
+    });
+    if has_lost_images && nova.config.credentials.is_some() {
+        let old = nova.account.get_or_renew_session(LOCALHOST, None).await?;
+        nova.account
+            .get_or_renew_session(LOCALHOST, Some(&old))
+            .await?;
+        listed = Listed::list_all(nova, settings).await?;
+    }
+    *known = Some(listed);
+    Ok(())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    All,
+    Changes,
+}
+
+/// A full listing and the changes since.
+struct Listed {
+    selection: Selection,
+    /// For each visibility, an `updated_at` up to which all changes have been read.
+    read_until: HashMap<String, String>,
+    /// The number of polls before the next full listing.
+    polls_left: usize,
+}
+
+impl Listed {
+    async fn list_all(nova: &Arc<Nova>, settings: &NovaSettings) -> anyhow::Result<Self> {
+        let mut listed = Self {
+            selection: Selection::new(nova, settings),
+            read_until: HashMap::new(),
+            polls_left: 0,
+        };
+        listed.polls_left = listed.read(nova, Extent::All).await? / RECORDS_PER_POLL;
+        Ok(listed)
+    }
+
+    /// Puts the catalog into `listing`, and returns true if that had another.
+    fn publish(&self, listing: &mut Listing) -> bool {
+        let catalog = &self.selection.catalog;
+        listing.is_truncated = self.selection.is_truncated;
+        let before = listing.catalog.replace(Arc::clone(catalog));
+        before.is_none_or(|before| !Arc::ptr_eq(&before, catalog))
+    }
+
+    /// Reads the records of every visibility that the rules select, and returns their number.
+    async fn read(&mut self, nova: &Arc<Nova>, extent: Extent) -> anyhow::Result<usize> {
+        let shared = Arc::clone(nova);
+        let local = blocking(move || Ok(inventory::images_with_files(&shared))).await?;
+        let mut count = 0;
+        for visibility in self.selection.visibilities() {
+            let read = self.read_visibility(nova, visibility, extent).await;
+            self.selection.truncate(nova, &local);
+            count += read?;
+        }
+        Ok(count)
+    }
+
+    async fn read_visibility(
+        &mut self,
+        nova: &Nova,
+        visibility: String,
+        extent: Extent,
+    ) -> anyhow::Result<usize> {
+        let (order, limit) = match extent {
+            Extent::All => ("", PAGE_SIZE),
+            Extent::Changes => ("&sort_key=updated_at&sort_dir=desc", CHANGES_PAGE_SIZE),
+        };
+        let query = format!("/v2/images?visibility={visibility}{order}");
+        let mut page = Page::fetch(nova, &format!("{query}&limit={limit}")).await?;
+        let until = self
+            .read_until
+            .get(&visibility)
+            .cloned()
+            .unwrap_or_default();
+        let newest = page.change_times().pop_last().unwrap_or_default();
+
+        let mut markers = HashSet::new();
+        let mut count = 0;
+        loop {
+            let mut has_news = false;
+            for record in &page.records {
+                has_news |= self.selection.add(nova, record);
+            }
+            count += page.records.len();
+
+            // Times have whole seconds, so further records of the same second may be new too.
+            let oldest = page.change_times().pop_first().unwrap_or_default();
+            let needs_more =
+                extent == Extent::All || oldest > until || (oldest == until && has_news);
+            let Some(marker) = page.next.filter(|_| needs_more) else {
+                break;
+            };
+            ensure!(markers.insert(marker), "the list repeats its pages");
+            if markers.len() >= MAX_PAGES {
+                self.selection.is_truncated = true;
+                break;
+            }
+            page = Page::fetch(nova, &format!("{query}&limit={PAGE_SIZE}&marker={marker}")).await?;
+        }
+        self.read_until.insert(visibility, newest);
+        Ok(count)
+    }
+}
+
+struct Page {
+    records: Vec<Value>,
+    /// The marker of the next page.
+    next: Option<ImageId>,
+}
+
+impl Page {
+    async fn fetch(nova: &Nova, path: &str) -> anyhow::Result<Self> {
+        let plane = &nova.plane;
+        let fetch = |caller: Arc<Caller>| async move {
+            let request = || caller.build_authenticated_request(Method::GET, path);
+            plane
+                .upstream
+                .get(request, plane.config.limits.page_bytes)
+                .await
+        };
+        let body = nova.with_login(fetch).await?;
+        let mut page: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let Some(Value::Array(records)) = page.get_mut("images").map(Value::take) else {
+            bail!("the response is not a list of images");
+        };
+
+        // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
+        let next = page["next"].as_str().map(|link| {
+            link.split(['?', '&'])
+                .find_map(|pair| pair.strip_prefix("marker=")?.parse::<ImageId>().ok())
+                .context("the link to the next page has no marker")
+        });
+        let next = next.transpose()?;
+        Ok(Self { records, next })
+    }
+
+    fn change_times(&self) -> BTreeSet<String> {
+        let records = self.records.iter();
+        records
+            .map(|record| text_field(record, "updated_at").to_owned())
+            .collect()
+    }
+}
