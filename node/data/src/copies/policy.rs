@@ -78,7 +78,7 @@ impl CopyPolicy {
 
     /// Returns the requirement for images that no rule selects, or `None` if one copy is enough. `nodes` is the number
     /// of members that are not draining.
-    pub(super) fn default_requirement(
+    pub(crate) fn default_requirement(
         &self,
         roster: &Roster,
         nodes: usize,
