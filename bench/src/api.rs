@@ -103,16 +103,18 @@ impl Api {
         let body = json!({"method": {"name": "web-download", "uri": url}}).to_string();
         let path = format!("/v2/images/{id}/import");
         self.call("POST", &path, "application/json", body.as_bytes())?;
-        let end = Instant::now() + Duration::from_secs(300);
+        let begun = Instant::now();
         let mut last = Value::Null;
-        while Instant::now() < end {
+        while begun.elapsed() < Duration::from_secs(900) {
+            // Frequent requests would slow down a long import, most of all in Glance.
+            let pause = (begun.elapsed() / 50).max(Duration::from_millis(5));
             last = self.get(&format!("/v2/images/{id}"))?;
             match last["status"].as_str() {
                 Some("active") => return Ok(()),
-                Some("importing") => std::thread::sleep(Duration::from_millis(5)),
+                Some("importing") => std::thread::sleep(pause),
                 // An image is also `queued` after a failed import, so keep waiting only if its task has not failed.
                 Some("queued") if self.last_task(id)? != "failure" => {
-                    std::thread::sleep(Duration::from_millis(5));
+                    std::thread::sleep(pause);
                 }
                 _ => break,
             }

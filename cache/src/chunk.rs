@@ -119,7 +119,8 @@ pub fn fingerprint(bytes: &[u8]) -> u64 {
 /// Returns true if all bytes are zero.
 pub fn is_zero(data: &[u8]) -> bool {
     // Slices are compared by memcmp, which is fast in every build.
-    data.chunks(ZEROS.len())
+    // Compare with one page of zeros, which stays in the CPU's cache.
+    data.chunks(4096)
         .all(|part| ZEROS.get(..part.len()) == Some(part))
 }
 

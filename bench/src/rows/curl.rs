@@ -48,7 +48,7 @@ pub(super) fn download(url: &str, bytes: u64) -> Result<f64> {
     Ok(seconds)
 }
 
-/// Returns a command that requests `url` on the loopback interface. It accepts the suite's self-signed certificates.
+/// Returns a command that requests `url` on this machine. It accepts the suite's self-signed certificates.
 fn command(url: &str) -> Command {
     let mut curl = Command::new("curl");
     curl.args([

@@ -18,12 +18,12 @@ use crate::{
     web::HttpServer,
 };
 
-pub(in crate::rows) const CLIENTS: usize = 30;
-pub(in crate::rows) const DEADLINE: Duration = Duration::from_secs(300);
+const CLIENTS: usize = 30;
+const DEADLINE: Duration = Duration::from_secs(300);
 const MIB: u64 = 1 << 20;
 
 /// Settings that cache in memory only, because these nodes share one disk and real nodes do not.
-pub(in crate::rows) const MEMORY_ONLY: &str = "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n";
+const MEMORY_ONLY: &str = "cache = \"none\"\n[cache]\nmemory = \"1200MiB\"\n";
 
 pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -> Result<()> {
     if options.is_row_selected("cluster-storm") {
@@ -42,7 +42,7 @@ pub(super) fn run(options: &Options, origin: &HttpServer, rows: &mut Vec<Row>) -
 }
 
 /// Starts a cluster of `count` nodes. `more` is appended to the settings, starting inside the remote store's section.
-pub(in crate::rows) fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
+fn start(options: &Options, count: usize, more: &str) -> Result<Nodes> {
     let images = options.dir.join("cluster").join("images");
     let settings = settings(&images) + more;
     Nodes::start(options, count, None, &settings)

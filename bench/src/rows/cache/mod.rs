@@ -4,7 +4,7 @@
 //! servers and with other caches in front of the same origin. Servers and clients share one CPU, and the origin uses
 //! the other. Further benchmarks cover the cost of keeping chunks, caching across several nodes, and eviction.
 
-pub(super) mod cluster;
+mod cluster;
 mod cold;
 mod eviction;
 mod overhead;

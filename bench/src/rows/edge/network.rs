@@ -115,6 +115,11 @@ impl Network {
         self.host_at(CORE, None)
     }
 
+    /// Adds a host whose port in the core network carries `megabits` Mbit/s in each direction.
+    pub(crate) fn add_limited_host(&self, megabits: u32) -> Result<Host> {
+        self.host_at(CORE, Some(megabits))
+    }
+
     /// Adds an empty site whose link to the core carries `megabits` Mbit/s in each direction.
     pub(crate) fn add_site(&self, megabits: u32) -> Result<Site<'_>> {
         self.site_with(megabits, |n| {

@@ -56,7 +56,7 @@ impl Figure {
         self
     }
 
-    fn value(&self) -> Option<f64> {
+    pub(super) fn value(&self) -> Option<f64> {
         median(
             self.samples
                 .first
@@ -66,7 +66,7 @@ impl Figure {
         )
     }
 
-    fn peer_value(&self) -> Option<f64> {
+    pub(super) fn peer_value(&self) -> Option<f64> {
         self.peer
             .as_ref()
             .and(median(self.samples.peer.iter().copied()))
@@ -134,7 +134,7 @@ impl Figure {
     }
 
     /// Returns three cells of a Markdown table: the description, Glimpse's value and the peer's.
-    pub(super) fn summary_cells(&self) -> String {
+    fn summary_cells(&self) -> String {
         let peer = self.peer.as_ref().map_or_else(String::new, |name| {
             format!("{name}: {}", self.with_unit(self.peer_value()))
         });

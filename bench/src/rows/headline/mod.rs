@@ -1,16 +1,19 @@
 //! The `headline` suite measures the rows of `docs/performance.md`, and writes that page from the results.
 //!
-//! Each row is saved when it ends, under the hash of the binary. The page is always written from the saved rows of one
-//! binary, so a row can be repeated alone and two builds never share a page.
+//! Each row is saved when it ends, under the hash of the binary. Each table is written from the saved rows of one
+//! binary, so a row can be repeated alone and two builds never share a table.
 
 mod figure;
+mod glance;
+mod linked_cluster;
 mod local;
 mod metadata;
 mod page;
 mod plot;
 mod results;
 mod rounds;
-mod storm;
+mod scale_out;
+mod scale_plot;
 mod warm;
 
 use std::{cell::Cell, fs, path::Path, time::Instant};
@@ -25,7 +28,9 @@ use crate::Options;
 /// The IDs of rows that share their servers, and the function that measures those that are selected.
 type Group = (&'static [&'static str], fn(&Run) -> Result<()>);
 
-const GROUPS: [Group; 8] = [
+const GROUPS: [Group; 10] = [
+    (&["publish", "publish-rbd"], glance::measure_publishing),
+    (&["glance"], glance::measure_requests),
     (&["upload", "upload-four"], local::measure_uploads),
     (
         &["first-download", "first-download-slow"],
@@ -35,7 +40,10 @@ const GROUPS: [Group; 8] = [
         &["cold-s3", "cold-rbd", "cold-http"],
         stores::measure_cold_downloads,
     ),
-    (&["storm", "storm-memory"], storm::measure),
+    (
+        &["scale-1", "scale-3", "scale-5", "scale-9", "scale-s3"],
+        scale_out::measure,
+    ),
     (&["warm", "ranges-4k", "ranges", "tls"], warm::measure),
     (&["show-sql"], metadata::measure_show),
     (&["usage"], metadata::measure_usage),
@@ -85,7 +93,7 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
     if let Some(profile) = arguments.profile.filter(|_| !run.options.quick) {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         page::write(&root, &run.results, &profile, &ids)?;
-        println!("wrote docs/performance.md, its plot and the figures of README.md");
+        println!("wrote docs/performance.md, its plots and the figures of README.md");
     } else {
         println!("the page is written only with --profile and without --quick");
     }

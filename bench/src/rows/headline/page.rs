@@ -1,55 +1,97 @@
 //! Writes saved results into `docs/performance.md` and `README.md`. Only the text between `<!-- begin NAME -->` and
 //! `<!-- end NAME -->` is replaced.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Figure, plot, results::Results};
+use super::{Figure, plot, results::Results, scale_plot};
 
 const PAGE: &str = "docs/performance.md";
 const README: &str = "README.md";
 
 /// The row that `tests/cloud/run.sh bench` saves.
 const BOOTS: &str = "boots";
-const README_ROWS: [&str; 4] = [BOOTS, "upload", "cold-rbd", "ranges"];
 
-/// Rewrites the pages of the repository at `root` with the boots and with those of the rows `ids` that are saved.
+/// The beginnings of the page's lines that the README repeats.
+const README_LINES: [&str; 5] = [
+    "| `boots` | Boot",
+    "| `publish` | Publish",
+    "| `glance` |",
+    "| `scale-5` | One cold",
+    "| `first-download` | First",
+];
+
+/// Returns the name of the page's table that has the row `id`.
+fn table_of(id: &str) -> &'static str {
+    match id {
+        BOOTS => BOOTS,
+        "publish" | "publish-rbd" | "glance" => "glance",
+        "import" => "import",
+        _ if id.starts_with("scale-") => "scale",
+        _ => "limits",
+    }
+}
+
+/// Rewrites the pages of the repository at `root` with the boots and with those of the rows `ids` that are saved. A
+/// table without a saved row stays as it is.
 pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str]) -> Result<()> {
-    let rows = load_rows(results, ids)?;
-    ensure!(!rows.is_empty(), "no row is saved for this binary");
-    for id in ids
-        .iter()
-        .chain(&[BOOTS])
-        .filter(|id| !results.contains(id))
-    {
-        println!("warning: the pages omit `{id}`, which is not saved for this binary");
+    ensure!(
+        ids.iter().any(|id| results.contains(id)),
+        "no row is saved for this binary"
+    );
+    let mut tables = BTreeMap::from([(BOOTS, vec![BOOTS])]);
+    for &id in ids {
+        tables.entry(table_of(id)).or_default().push(id);
     }
-    let build = format!(
-        "Builds: only {}, with profile `{profile}`, on {}.\n",
-        results.version, results.processor
-    );
-    let plotted = format!(
-        "![Each row's speed relative to its peer](performance.svg)\n\n{}",
-        format_table(&rows)
-    );
-    let boots = format_table(&load_rows(results, &[BOOTS])?);
+
     let mut page = fs::read_to_string(root.join(PAGE)).context(PAGE)?;
-    for (name, text) in [("build", build), ("rows", plotted), ("boots", boots)] {
-        page = replace_part(&page, name, &text).context(PAGE)?;
+    let mut files = Vec::new();
+    for (table, ids) in tables {
+        let rows = load_rows(results, &ids)?;
+        if rows.is_empty() {
+            continue;
+        }
+        for id in ids.iter().filter(|id| !results.contains(id)) {
+            println!("warning: the pages omit `{id}`, which is not saved for this binary");
+        }
+
+        let mut text = String::new();
+        if table == "limits" {
+            text += "![Each row's speed relative to its peer](performance.svg)\n\n";
+            files.push(("docs/performance.svg", plot::draw(&rows)));
+        } else if table == "scale" {
+            text += "![Throughput against the number of nodes](scale-out.svg)\n\n";
+            files.push(("docs/scale-out.svg", scale_plot::draw(&rows)));
+        }
+        text += Figure::TABLE_HEAD;
+        text.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
+        text += &format!(
+            "\nBuilds: only {}, with profile `{profile}`, on {}.\n",
+            results.version, results.processor
+        );
+        page = replace_part(&page, table, &text).context(PAGE)?;
     }
 
-    let mut summary = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
-    for (_, figure) in load_rows(results, &README_ROWS)? {
-        summary += &format!("| {} |\n", figure.summary_cells());
-    }
-    summary += &format!("\nProfile `{profile}`, on {}.\n", results.processor);
     let readme = fs::read_to_string(root.join(README)).context(README)?;
-    let readme = replace_part(&readme, "figures", &summary).context(README)?;
+    let readme = replace_part(&readme, "figures", &summarize(&page)).context(README)?;
+    files.extend([(PAGE, page), (README, readme)]);
+    for (path, text) in files {
+        fs::write(root.join(path), text)?;
+    }
+    Ok(())
+}
 
-    fs::write(root.join("docs/performance.svg"), plot::draw(&rows))?;
-    fs::write(root.join(PAGE), page)?;
-    Ok(fs::write(root.join(README), readme)?)
+/// Returns the README's table, which has three cells of some of the page's lines.
+fn summarize(page: &str) -> String {
+    let mut summary = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
+    for line in page.lines() {
+        if README_LINES.iter().any(|start| line.starts_with(start)) {
+            let cells = Vec::from_iter(line.split('|').skip(2).take(3));
+            summary += &format!("|{}|\n", cells.join("|"));
+        }
+    }
+    summary
 }
 
 fn load_rows<'a>(results: &Results, ids: &[&'a str]) -> Result<Vec<(&'a str, Figure)>> {
@@ -58,15 +100,6 @@ fn load_rows<'a>(results: &Results, ids: &[&'a str]) -> Result<Vec<(&'a str, Fig
         rows.extend(results.load(id)?.into_iter().map(|figure| (id, figure)));
     }
     Ok(rows)
-}
-
-fn format_table(rows: &[(&str, Figure)]) -> String {
-    if rows.is_empty() {
-        return "Not measured with this build.\n".to_owned();
-    }
-    let mut table = Figure::TABLE_HEAD.to_owned();
-    table.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
-    table
 }
 
 fn replace_part(page: &str, name: &str, text: &str) -> Result<String> {
@@ -147,7 +180,7 @@ mod tests {
             "| 0.80 | 25.0 % | ≥ 0.9 | **missed**, within noise |",
             "| 0.00 MiB |  |  | 0.0 % | ≤ 1 MiB | met |",
             "| 4.00 | 0.0 % | ≤ 3 | **missed** |",
-            "Not measured with this build.",
+            "| `boots` |",
         ] {
             assert!(page.contains(expected), "{expected}\n{page}");
         }
@@ -165,7 +198,7 @@ mod tests {
         let boots = r#"{"processor": "2 cores of X", "figures": [{"what": "Boot", "unit": "s", "peer": "Glance",
             "goal": {"at_most": 0.33}, "samples": {"first": [1], "second": [1], "peer": [4], "baseline": []}}]}"#;
         fs::write(results.dir.join("boots.json"), boots).unwrap();
-        for (processor, has_boots) in [("2 cores of X", true), ("2 cores of Y", false)] {
+        for (processor, has_boots) in [("2 cores of Y", false), ("2 cores of X", true)] {
             results.processor = processor.to_owned();
             results.save("usage", &[figure("s", 1.0, 1.0)]).unwrap();
             write(root.path(), &results, "dist", &["usage"]).unwrap();
@@ -176,6 +209,27 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn scale_rows_are_plotted_and_leave_other_tables_alone() {
+        let (root, results) = copy_pages();
+        let other_tables = || replace_part(&read(&root, PAGE), "scale", "").unwrap();
+        let before = other_tables();
+        for (id, rate) in [("scale-1", 10.0), ("scale-5", 50.0)] {
+            results
+                .save(id, &[figure("MB/s", rate, rate).with_peer("links")])
+                .unwrap();
+        }
+        write(
+            root.path(),
+            &results,
+            "dist",
+            &["scale-1", "scale-5", "usage"],
+        )
+        .unwrap();
+        assert!(read(&root, "docs/scale-out.svg").contains("72,285 320,185"));
+        assert_eq!(other_tables(), before);
     }
 
     #[test]

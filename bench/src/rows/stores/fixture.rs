@@ -29,7 +29,7 @@ pub(super) struct StoreContainers {
     stores: BTreeSet<Store>,
     python: PathBuf,
     origin: Option<HttpServer>,
-    servers: Servers,
+    pub(super) servers: Servers,
 }
 
 impl StoreContainers {

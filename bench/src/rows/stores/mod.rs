@@ -9,6 +9,7 @@ mod fixture;
 mod headline;
 mod ranges;
 mod rounds;
+mod server_store;
 mod servers;
 mod store;
 mod upload;
@@ -24,6 +25,7 @@ use self::{
 pub(super) use self::{
     fixture::{wait_for_cache_writes, wait_until},
     headline::measure_cold_downloads,
+    server_store::ServerStore,
 };
 use crate::{Options, row::Row};
 
