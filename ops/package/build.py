@@ -35,6 +35,7 @@ FILES = {
     "*.service": "usr/lib/systemd/system",
     "*.timer": "usr/lib/systemd/system",
     "catalog/*.toml": "usr/share/glimpse/catalog",
+    "package/leave-nova.sh": "usr/share/glimpse",
     "glimpse.example.toml": "usr/share/glimpse",
     "../docs/reference/configuration.md": "usr/share/glimpse",
     "examples/*.toml": "usr/share/glimpse/examples",
@@ -89,6 +90,9 @@ def install_files(binary: Path, tree: Path) -> None:
         for source in sources:
             # A configuration may come to hold passwords.
             write(tree / directory / source.name, source.read_bytes(), 0o640 if directory == "etc/glimpse" else 0o644)
+
+    for source in (OPS / "ansible").rglob("*.*"):
+        write(tree / "usr/share/glimpse" / source.relative_to(OPS), source.read_bytes())
 
     # These are not in /usr/share/doc, which minimal systems leave out when they install a package.
     write(tree / "usr/share/glimpse" / notices.FILE_NAME, notices.render())

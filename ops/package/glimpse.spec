@@ -39,6 +39,7 @@ getent passwd glimpse >/dev/null ||
 [ ! -d /run/systemd/system ] || systemctl daemon-reload || :
 
 %preun
+[ "$1" != 0 ] || sh /usr/share/glimpse/leave-nova.sh || exit 1
 if [ "$1" = 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --now glimpse-catalog.timer glimpse-catalog.service || :
     systemctl disable --now glimpse.service glimpse-edge.service glimpse-edge-nova.service glimpse-mount.service || :

@@ -1,0 +1,8 @@
+# Running guests keep reading through the mount's old process.
+- name: Restart the mount
+  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart glimpse-mount
+  changed_when: true
+
+- name: Restart the edge
+  ansible.builtin.shell: systemctl daemon-reload && systemctl try-restart glimpse-edge-nova
+  changed_when: true

@@ -1,0 +1,22 @@
+_glimpse_config: /etc/glimpse/edge.toml
+_glimpse_ca: /etc/glimpse/edge-ca.pem
+_glimpse_units: /etc/systemd/system
+_glimpse_is_kolla: "{{ _glimpse_kolla_config.stat.exists }}"
+
+# On a Kolla host, the instances directory gets the path that it has in the containers.
+_glimpse_instances: /var/lib/nova/instances
+_glimpse_bind_unit: var-lib-nova-instances.mount
+# Kolla passes mounts below /run/nova on to Nova and libvirt, with both Docker and Podman.
+_glimpse_view: /run/nova/glimpse
+
+_glimpse_settings:
+  node.name: "{{ inventory_hostname }}"
+  node.data_dir: /var/lib/glimpse-edge/glimpse-data
+  # A host that is also a controller may need the usual ports for the image service.
+  api.listen: 127.0.0.1:9392
+  admin.listen: 127.0.0.1:9395
+  edge.upstream: "{{ glimpse_edge_upstream }}"
+  edge.ca_file: "{{ _glimpse_ca if glimpse_edge_ca_file else '' }}"
+  edge.nova.credentials: "{{ '/etc/glimpse/edge-clouds.yaml' if glimpse_edge_login else '' }}"
+  edge.nova.cloud: "{{ 'host' if glimpse_edge_login else '' }}"
+  edge.nova.nova_config: "{{ '/etc/glimpse/nova.conf' if _glimpse_is_kolla else '/etc/nova/nova.conf' }}"

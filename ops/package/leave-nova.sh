@@ -1,0 +1,30 @@
+# shellcheck shell=sh
+# Makes Nova independent of the packaged edge, and stops the edge and the mount. Fails, and stops nothing, while an
+# instance still needs them. The packages and the Ansible role run this before a removal.
+set -eu
+config=/etc/glimpse/edge.toml
+
+has_mount() {
+    [ -d /run/systemd/system ] && systemctl --quiet is-active glimpse-mount.service
+}
+
+has_mount || grep -qs '^[^#]*nova' "$config" || exit 0
+
+code=0
+glimpse edge leave --config "$config" || code=$?
+# With exit code 2, the configuration leads to no directory that an edge has used.
+if [ "$code" = 2 ] && ! has_mount; then
+    exit 0
+elif [ "$code" != 0 ]; then
+    echo "Glimpse is not removed, because Nova's instances may need it. Fix the cause above, and try again." >&2
+    exit 1
+fi
+
+if [ -d /run/systemd/system ]; then
+    systemctl stop glimpse-edge.service glimpse-edge-nova.service glimpse-mount.service
+    # A mount that still serves guests outlives its unit, which systemd counts as a failure.
+    systemctl reset-failed glimpse-mount.service 2>/dev/null || true
+    # Without the edge, the command deletes the edge's files. A later installation should offer images again.
+    glimpse edge leave --config "$config" >/dev/null
+    glimpse edge leave --config "$config" --undo >/dev/null
+fi
