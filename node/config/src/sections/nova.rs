@@ -29,7 +29,7 @@ glimpse_text::section! {
         /// How often Nova's cache is updated from the upstream's list. At most "1h".
         pub poll_interval: Duration = Duration::from_secs(30), with "values::duration";
         /// Delay from a lazy image's first use until its remaining chunks are fetched, to spare the first boot. At most
-        /// "1h".
+        /// "1h". An image without a hold is fetched at once.
         pub completion_delay: Duration = Duration::from_secs(15), with "values::duration_or_zero";
         /// Maximum disk space of the edge's files in Nova's `instances_path`.
         pub budget: u64 = 100 << 30, with "values::size" => common;
