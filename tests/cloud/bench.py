@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import controller
+from all_images import offer_all_images
 from api import EDGE, GLANCE, NODE, Client
 from machines import EVENTLET, STATE, THREADING, eventually
 
@@ -78,6 +79,43 @@ def boot_with_edge(admin: Client, mbit: int) -> Boot:
     return measure(image, mbit, earlier_bytes)
 
 
+def boot_snapshot(admin: Client, image_service: str, mbit: int) -> Boot:
+    """A tenant takes a snapshot on the other host, and boots it as soon as it is active."""
+    reset_host(admin)
+    HOST.restore_link()
+    admin.set_catalog(image_service)
+    if image_service == NODE:
+        offer_all_images(HOST)
+    admin.schedule_on(EVENTLET)
+    user = Client(image_service=image_service)
+    source = user.create_server(user.upload(DEBIAN, "qcow2", visibility="private"), "debian")
+    eventually("init has started", lambda: INIT_STARTED in source.console(EVENTLET), 600)
+    source.wait_for("ACTIVE")
+    source.act("os-stop")
+    source.wait_for("SHUTOFF")
+
+    admin.schedule_on(HOST)
+    earlier_bytes = HOST.link_bytes()
+    snapshot = source.act("createImage", name="snapshot").json()["image_id"]
+    source.wait_for("SHUTOFF", seconds=600)
+    boot = measure(snapshot, mbit, earlier_bytes)
+    # A download from the node would not have crossed the slow link.
+    if image_service == NODE and not HOST.status()["nova"]["boots"]:
+        sys.exit("Nova downloaded the snapshot")
+    return boot
+
+
+def compare_snapshots(admin: Client, mbit: int, rounds: int) -> bool:
+    print(f"A new snapshot, {mbit} Mbit/s")
+    glance: list[Boot] = []
+    edge: list[Boot] = []
+    for _ in range(rounds):
+        glance.append(boot_snapshot(admin, GLANCE, mbit))
+        edge.append(boot_snapshot(admin, NODE, mbit))
+        print(f"          Glance {glance[-1]}   edge {edge[-1]}")
+    return report("time, edge / Glance", median(edge).seconds / median(glance).seconds, MAX_TIME_RATIOS[mbit])
+
+
 def median(boots: list[Boot]) -> Boot:
     return Boot(*map(statistics.median, zip(*boots, strict=True)))
 
@@ -124,6 +162,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--mbit", type=int, nargs="+", choices=MAX_TIME_RATIOS, default=list(MAX_TIME_RATIOS))
+    parser.add_argument("--snapshot", action="store_true", help="boot a tenant's new snapshot instead")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
@@ -143,7 +182,10 @@ def main() -> int:
 
     print(f"Debian as compressed qcow2: {DEBIAN.stat().st_size / 2**20:.0f} MiB")
     figures: list[Figure] = []
-    results = [compare(admin, glance_image, mbit, options.rounds, figures) for mbit in options.mbit]
+    if options.snapshot:
+        results = [compare_snapshots(admin, mbit, options.rounds) for mbit in options.mbit]
+    else:
+        results = [compare(admin, glance_image, mbit, options.rounds, figures) for mbit in options.mbit]
     reset_host(admin)
     return 0 if all(results) else 1
 

@@ -17,6 +17,7 @@ import psutil
 
 HERE = Path(__file__).parent
 STATE = Path("/srv")
+CLOUDS = Path("/etc/glimpse/clouds.yaml")
 # Keeps a lazy image incomplete, so that a whole scenario runs on the link.
 STAY_LAZY = 'completion_delay = "1h"'
 SEED = 'images = [{ mode = "seed" }]'
@@ -150,7 +151,7 @@ class Host(Machine):
         self.start("sshd", "virtlogd", "libvirtd")
         self.wait_for_port("libvirtd", 16509)
 
-    def configure(self, nova="", edge="", edge_nova=STAY_LAZY):
+    def configure(self, nova="", edge="", edge_nova=STAY_LAZY, credentials=CLOUDS, poll_interval="2s"):
         """Runs all services with these additions to nova.conf, [edge] and [edge.nova]. Restarts only what it must."""
         self.power_on()
         self.restore_link()
@@ -158,7 +159,8 @@ class Host(Machine):
             self.stop("nova-compute")
             self.stop("edge")
         template = Template((HERE / "etc/glimpse/edge.toml").read_text())
-        if write_if_changed(self.root / "etc/glimpse/edge.toml", template.substitute(edge=edge, edge_nova=edge_nova)):
+        text = template.substitute(edge=edge, edge_nova=edge_nova, credentials=credentials, poll_interval=poll_interval)
+        if write_if_changed(self.root / "etc/glimpse/edge.toml", text):
             self.stop("edge")
         self.start_glimpse()
         self.start_nova()

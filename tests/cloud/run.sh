@@ -2,7 +2,7 @@
 # Runs tests or a benchmark in a real OpenStack cloud on this machine. Needs root, FUSE and Debian 12 on x86-64.
 #
 #   run.sh [--keep] test GLIMPSE [--full] [PYTEST OPTION...]
-#   run.sh [--keep] bench GLIMPSE [--rounds N] [--mbit RATE...]
+#   run.sh [--keep] bench GLIMPSE [--rounds N] [--mbit RATE...] [--snapshot]
 #   run.sh exec control|threading|eventlet COMMAND...    runs a command on a machine of a cloud that was kept
 #   run.sh down                                          stops a cloud that was kept
 #

@@ -75,7 +75,7 @@ def go_offline(host):
 
 @on_each_backend
 @pytest.mark.parametrize("outage", ["edge_killed", "edge_frozen", "link_cut"])
-def test_a_first_lazy_boot_fails_or_falls_back(admin, host, outage):
+def test_a_first_lazy_boot_falls_back_to_a_download(admin, host, outage):
     admin.set_catalog(NODE)
     image = offer_lazily(admin, host)
     user = Client()
@@ -87,14 +87,8 @@ def test_a_first_lazy_boot_fails_or_falls_back(admin, host, outage):
             cleanup.callback(host.process("edge").resume)
         else:
             host.cut_link()
-        server = user.create_server(image)
-        status = server.wait_for("ACTIVE", "ERROR", seconds=60)["status"]
-        print(f"the first server is {status}")
-        entry = host.cache_entry(image)
-        eventually("Nova finds no lazy image", lambda: not (entry.is_symlink() and entry.exists()), 60)
-        if status == "ERROR":
-            server = user.create_server(image)
-        server.wait_for_boot(host)
+        user.create_server(image).wait_for_boot(host)
+        assert not host.cache_entry(image).is_symlink()
 
 
 @on_each_backend
@@ -251,7 +245,7 @@ def test_flat_disks_are_copies_of_the_data(admin, host):
     host.configure(nova="[libvirt]\nimages_type = flat\n")
     admin.schedule_on(host)
     image = admin.upload_guest("raw")
-    host.wait_for_state(image, "skipped", "seeded")
+    host.wait_for_state(image, "skipped")
     with steady_heartbeat(host):
         server = boot(host, image)
         assert not (host.instances / server.id / "disk").is_symlink()
@@ -259,11 +253,11 @@ def test_flat_disks_are_copies_of_the_data(admin, host):
 
 
 @on_each_backend
-def test_preallocated_disks_get_a_seeded_image(admin, host):
+def test_preallocated_disks_get_no_lazy_image(admin, host):
     host.configure(nova="[DEFAULT]\npreallocate_images = space\n")
     admin.schedule_on(host)
     image = admin.upload_guest("qcow2")
-    host.wait_for_state(image, "seeded")
+    host.wait_for_state(image, "skipped")
     assert "preallocate_images" in host.run("glimpse doctor -c /etc/glimpse/edge.toml", check=False)
     with steady_heartbeat(host):
         server = boot(host, image)
@@ -278,7 +272,7 @@ def test_rsync_copies_the_data_of_a_deleted_image(admin):
     THREADING.configure(nova=rsync, edge_nova=SKIP)
     admin.schedule_on(EVENTLET)
     image = admin.upload_guest("raw")
-    EVENTLET.wait_for_state(image, "skipped", "seeded")
+    EVENTLET.wait_for_state(image, "skipped")
     with steady_heartbeat(EVENTLET), steady_heartbeat(THREADING):
         server = admin.create_server(image)
         server.wait_for_boot(EVENTLET)

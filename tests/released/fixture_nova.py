@@ -48,6 +48,9 @@ def record_nova(sandbox):
     with host.mounted():
         eager.edge.start()
         wait_for_states(eager, **dict.fromkeys(NAMES, "lazy") | {"seeded": "seeded"})
+        # The first lookup makes an image's files.
+        for name in NAMES:
+            eager.edge.wait_for(f"Nova finds {name}", eager.entry(ID[name]).exists)
         eager.read_chunks(ID["completed"], [0])
         wait_for_states(eager, completed="complete")
         eager.edge.stop()

@@ -47,6 +47,7 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "lazy::",
         "leave::",
         "mount::",
+        "offers::",
         "outages::",
         "page_cache::",
         "qcow2::",

@@ -59,6 +59,7 @@ async fn nova_cache_manager_removes_only_unused_deleted_images() {
     let mut instances = Vec::new();
     for name in ["lazy", "seeded"] {
         let unused = host.upload_to_nova_cache(name, "raw", &data).await;
+        assert!(host.nova_finds(&unused).await);
         offered.insert(host.nova.entry(&unused));
 
         let used = host.upload_to_nova_cache(name, "raw", &data).await;

@@ -159,14 +159,22 @@ impl Host {
         let id = self.upload(name, format, data).await;
         let entry = self.nova.entry(&id);
         eventually("the image is offered", async || {
-            entry.exists().then_some(())
+            entry.symlink_metadata().ok()
         })
         .await;
         assert_eq!(entry.is_symlink(), name == "lazy");
         id
     }
 
-    /// Opens the backing file of an image whose entry is still a link. `data` is what was uploaded.
+    /// Looks for an image's entry as Nova does before a boot: twice. That waits for the link, whose proxy runs on the
+    /// test's thread.
+    pub(crate) async fn nova_finds(&self, id: &str) -> bool {
+        let entry = self.nova.entry(id);
+        let look = move || (0..2).any(|_| entry.exists());
+        tokio::task::spawn_blocking(look).await.unwrap()
+    }
+
+    /// Opens the backing file of a link that has been looked up. `data` is what was uploaded.
     pub(crate) fn lazy_image(&self, id: &str, data: &Bytes) -> LazyImage {
         let target = fs::read_link(self.nova.entry(id)).unwrap();
         let path = self

@@ -83,9 +83,9 @@ async fn guest_survives_edge_or_mount_kills() {
 
     host.link.pause_after(8 * MIB as u64);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    let image = host.lazy_image(&id, &data);
     let disk = host.nova.make_disk(&host.upstream, &id).await;
     assert!(!disk.was_downloaded);
+    let image = host.lazy_image(&id, &data);
     let guest = Guest::boot(&disk, &["compare", original.to_str().unwrap()]);
     let mount = host.mount_pid();
     let mut run = Comparison {

@@ -136,11 +136,12 @@ async fn unread_lazy_image_fetches_no_data() {
     let id = host
         .upload_to_nova_cache("lazy", "raw", &sparse_disk_data())
         .await;
-    assert_eq!(
-        fs::metadata(host.nova.entry(&id)).unwrap().len(),
-        sparse_disk_data().len() as u64
-    );
     assert_eq!(chunks_fetched(&host).await, 0);
+    assert!(!backing_file(&host, &id).exists());
+
+    // A lookup fetches only the chunk for the format check, and reserves nothing.
+    assert!(host.nova_finds(&id).await);
+    assert_eq!(chunks_fetched(&host).await, 1);
     assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
 }
 
@@ -199,8 +200,8 @@ async fn sequential_reads_prefetch_only_nearby_chunks() {
     let data = random_bytes(32 * MIB, 3);
     reconfigure_edge(&mut host, "edge.nova.completion_delay", "1h").await;
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    let image = host.lazy_image(&id, &data);
     let file = open(host.nova.entry(&id)).await.unwrap();
+    let image = host.lazy_image(&id, &data);
     // Only the start of each chunk is read, so the kernel's own read-ahead does not reach the next one.
     for chunk in 0..=8 {
         assert_block(&file, &data, chunk * MIB).await;
@@ -407,7 +408,7 @@ async fn mislabeled_lazy_qcow2_is_withdrawn() {
     let id = host
         .upload_to_nova_cache("lazy", "raw", &Bytes::from(samples::qcow2(1 << 30)))
         .await;
-    assert!(open(host.nova.entry(&id)).await.is_err());
+    assert!(!host.nova_finds(&id).await);
     host.edge.wait_for_log("its data is qcow2").await;
     assert_not_offered(&host, &id).await;
 }
@@ -417,11 +418,15 @@ async fn mislabeled_lazy_qcow2_is_withdrawn() {
 async fn lazy_image_must_fit_disk_budget() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.budget", "10MiB").await;
-    let too_large = host.upload("lazy", "raw", &sparse_disk_data()).await;
-    host.upload_to_nova_cache("lazy", "raw", &sparse_disk_data().slice(..16 * MIB))
+    let data = sparse_disk_data();
+    let too_large = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let fitting = host
+        .upload_to_nova_cache("lazy", "raw", &data.slice(..16 * MIB))
         .await;
+    assert!(!host.nova_finds(&too_large).await);
+    assert!(host.nova_finds(&fitting).await);
     assert_not_offered(&host, &too_large).await;
-    assert_eq!(chunks_fetched(&host).await, 0);
+    assert_eq!(chunks_fetched(&host).await, 1);
 }
 
 #[tokio::test]
@@ -447,13 +452,12 @@ async fn unused_complete_image_is_evicted_for_budget() {
     })
     .await;
 
-    // The edge offers the old image again only when it could make room for it.
     drop(file);
     eventually("the old image is a link", async || {
         entry.is_symlink().then_some(())
     })
     .await;
-    assert!(fs::metadata(backing_file(&host, &old)).unwrap().blocks() < 64);
+    assert!(!backing_file(&host, &old).exists());
     assert!(is_file(&host.nova.entry(&new)));
 }
 
@@ -490,13 +494,13 @@ async fn second_host_prefetches_learned_boot_set() {
     reconfigure_edge(&mut second, "edge.upstream", &link.url()).await;
     let entry = second.nova.entry(&id);
     eventually("the image is offered", async || {
-        entry.exists().then_some(())
+        entry.is_symlink().then_some(())
     })
     .await;
-    let image = second.lazy_image(&id, &data);
     // Only the first chunk and the three others fit through the link.
     link.pause_after(9 * MIB as u64 / 2);
     let file = open(entry).await.unwrap();
+    let image = second.lazy_image(&id, &data);
     assert_block(&file, &data, 0).await;
     eventually("the boot set is in the backing file", async || {
         BOOT_CHUNKS

@@ -15,6 +15,7 @@ mod kills;
 mod lazy;
 mod leave;
 mod mount;
+mod offers;
 mod outages;
 mod page_cache;
 mod qcow2;

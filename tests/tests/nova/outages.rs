@@ -1,6 +1,6 @@
 //! What Nova's own process and the operator see of a lazy image while the edge or its link is down.
 
-use std::{fs, io::ErrorKind};
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 use glimpse_tests::{Signal, eventually, random_bytes};
@@ -24,24 +24,26 @@ async fn killed_edge_hides_unused_lazy_images() {
     let used = host
         .nova
         .entry(&host.upload_to_nova_cache("lazy", "raw", &data).await);
-    let unused = host
-        .nova
-        .entry(&host.upload_to_nova_cache("lazy", "raw", &data).await);
+    let unused = host.upload_to_nova_cache("lazy", "raw", &data).await;
     assert_block(&open(used.clone()).await.unwrap(), &data, 0).await;
+    assert!(host.nova_finds(&unused).await);
     host.edge.kill();
     eventually("the unused image is hidden", async || {
-        (!unused.exists()).then_some(())
+        (!host.nova_finds(&unused).await).then_some(())
     })
     .await;
     assert_block(&open(used).await.unwrap(), &data, 0).await;
 
     host.edge.restart().await;
-    eventually("the image is back", async || unused.exists().then_some(())).await;
+    eventually("the image is back", async || {
+        host.nova_finds(&unused).await.then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
-async fn first_open_fails_when_edge_is_unresponsive() {
+async fn nova_finds_no_entry_when_edge_is_unresponsive() {
     let check = async |is_frozen: bool| {
         let host = Host::start(true).await;
         let data = random_bytes(4 * MIB, 2);
@@ -52,12 +54,7 @@ async fn first_open_fails_when_edge_is_unresponsive() {
         } else {
             host.link.pause_after(0);
         }
-        let opening = tokio::spawn(open(host.nova.entry(&first)));
-        eventually("the open ends", async || {
-            opening.is_finished().then_some(())
-        })
-        .await;
-        assert!(opening.await.unwrap().is_err());
+        assert!(!host.nova_finds(&first).await);
         // The next boot does not wait again.
         let error = open(host.nova.entry(&second)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound);
@@ -72,7 +69,7 @@ async fn offer_until_outage(host: &mut Host, format: &str, data: &Bytes) -> Stri
     reconfigure_edge(host, "edge.health_timeout", "3s").await;
     let entry = host.nova.entry(&id);
     eventually("the image is offered", async || {
-        entry.exists().then_some(())
+        entry.is_symlink().then_some(())
     })
     .await;
     id
@@ -80,16 +77,12 @@ async fn offer_until_outage(host: &mut Host, format: &str, data: &Bytes) -> Stri
 
 #[tokio::test]
 #[ignore = "needs qemu-img, FUSE and root"]
-async fn first_open_fails_on_silent_link_with_first_chunk_cached() {
+async fn nova_finds_no_entry_on_silent_link_with_first_chunk_cached() {
     let check = async |mut host: Host, format, data| {
         let id = offer_until_outage(&mut host, format, data).await;
         host.edge.client().range(&id, "bytes=0-0").await.expect(206);
         host.link.pause_after(0);
-        let error = open(host.nova.entry(&id)).await.unwrap_err();
-        assert_ne!(error.kind(), ErrorKind::NotFound);
-
-        host.link.pause_after(u64::MAX);
-        host.edge.wait_for_log("completed a lazy image").await;
+        assert!(!host.nova_finds(&id).await);
     };
     let raw = random_bytes(12 * MIB, 12);
     let qcow2 = to_qcow2(&raw, "-c");
@@ -120,11 +113,11 @@ async fn first_open_waits_for_slow_link() {
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
     host.link.pause_after(0);
     let opening = tokio::spawn(open(host.nova.entry(&id)));
-    // At this rate the first chunk takes twice as long as a silent link may.
+    // At this rate the first chunk takes longer than a silent link may.
     let mut ticks = tokio::time::interval(std::time::Duration::from_millis(500));
     while !opening.is_finished() {
         ticks.tick().await;
-        host.link.pause_after(32 << 10);
+        host.link.pause_after(48 << 10);
     }
     assert_block(&opening.await.unwrap().unwrap(), &data, 0).await;
 }
@@ -186,7 +179,6 @@ async fn touching_lazy_image_triggers_full_download() {
     let mut host = Host::start(true).await;
     let data = random_bytes(4 * MIB, 6);
     let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
-    fs::metadata(host.nova.entry(&id)).unwrap();
     assert_eq!(chunks_fetched(&host).await, 0);
     // As Nova does for `openstack aggregate cache image`, this sets the time without opening the file.
     let touch = Command::new("touch")
@@ -203,10 +195,14 @@ async fn touching_lazy_image_triggers_full_download() {
 async fn strict_edge_offers_no_unverifiable_lazy_image() {
     let mut host = host_without_manifests().await;
     let earlier = host
-        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 7))
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(4 * MIB, 7))
         .await;
+    assert!(host.nova_finds(&earlier).await);
     reconfigure_edge(&mut host, "edge.unverified", "hold").await;
-    let later = host.upload("lazy", "raw", &random_bytes(MIB, 8)).await;
+    let later = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 8))
+        .await;
+    assert!(!host.nova_finds(&later).await);
     for id in [earlier, later] {
         wait_for_reason(&host, &id, "edge.unverified").await;
         assert_not_offered(&host, &id).await;

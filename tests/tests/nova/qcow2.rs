@@ -100,7 +100,7 @@ async fn only_needed_qcow2_clusters_are_fetched() {
     let id = host
         .upload_to_nova_cache("lazy", "qcow2", &to_qcow2(&data, "-c"))
         .await;
-    assert!(fs::metadata(backing_file(&host, &id)).unwrap().blocks() < 64);
+    assert_eq!(chunks_fetched(&host).await, 0);
     let file = open(host.nova.entry(&id)).await.unwrap();
     assert_block(&file, &data, 0).await;
     assert_block(&file, &data, 12 * MIB).await;
@@ -116,7 +116,8 @@ async fn qcow2_disk_budget_counts_mapped_size_plus_tables() {
     reconfigure_edge(&mut host, "edge.nova.budget", "12MiB").await;
     let image = to_qcow2(&mixed_disk_data(), "-c");
     assert!(image.len() < 11 * MIB);
-    let too_large = host.upload("lazy", "qcow2", &image).await;
+    let too_large = host.upload_to_nova_cache("lazy", "qcow2", &image).await;
+    assert!(!host.nova_finds(&too_large).await);
     wait_for_reason(&host, &too_large, "does not fit").await;
 
     let data = mixed_disk_data().slice(..16 * MIB);
@@ -157,7 +158,8 @@ async fn unsupported_qcow2_images_are_not_served_lazily() {
         ),
         (Bytes::from(bad_table), "invalid L2 entry"),
     ] {
-        let id = host.upload("lazy", "qcow2", &image).await;
+        let id = host.upload_to_nova_cache("lazy", "qcow2", &image).await;
+        assert!(!host.nova_finds(&id).await);
         wait_for_reason(&host, &id, reason).await;
         wait_for_reason(&host, &id, "skipped").await;
         assert!(host.nova.entry(&id).symlink_metadata().is_err());

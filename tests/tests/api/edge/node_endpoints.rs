@@ -98,6 +98,27 @@ async fn chunks_are_returned_in_requested_order() {
 }
 
 #[tokio::test]
+async fn change_stream_reports_only_visible_images() {
+    const CHANGES: &str = "/v2/glimpse/v1/changes?follow=images";
+    let node = Setup::trusted()
+        .set("api.events.max_streams", 2)
+        .start()
+        .await;
+    let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));
+    node.client().get(CHANGES).await.expect(401);
+    owner.get("/v2/glimpse/v1/changes").await.expect(400);
+    let mut own = EventStream(owner.call("GET", CHANGES).open().await);
+    let mut other = stranger.call("GET", CHANGES).open().await;
+    owner.get(CHANGES).await.expect(503);
+
+    owner.create_active(json!({}), "secret").await;
+    assert_eq!(own.next().await.unwrap(), "images");
+    for _first_line_and_heartbeat in 0..2 {
+        assert_eq!(other.chunk().await.unwrap().unwrap(), "\n");
+    }
+}
+
+#[tokio::test]
 async fn edge_routes_require_download_permission() {
     let node = Setup::trusted().start().await;
     let [owner, stranger] = ["a", "b"].map(|project| node.client_of(&Persona::member(project)));

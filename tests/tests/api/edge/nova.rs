@@ -2,6 +2,7 @@
 //! images.
 
 mod leave;
+mod listing;
 mod new_tokens;
 mod settings;
 

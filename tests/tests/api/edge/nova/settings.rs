@@ -8,6 +8,11 @@ use serde_json::json;
 
 use super::{Instances, edge_setup, entry_name, public_attributes, start_upstream, wait_for_state};
 
+fn seeding(setup: Setup) -> Setup {
+    let rule: toml::Table = "mode = 'seed'".parse().unwrap();
+    setup.set("edge.nova.images", vec![rule])
+}
+
 /// Writes `nova.conf`, and returns an edge that takes all of Nova's settings from there.
 fn configured_by_nova(nova: &Instances, upstream: &str, text: &str) -> Setup {
     let conf = nova.path("etc/nova.conf");
@@ -58,7 +63,7 @@ async fn nova_settings_follow_precedence_order() {
     }
     let cached =
         |base: &str| fs::read(nova.path(&format!("instances/{base}/{}", entry_name(&id)))).unwrap();
-    let mut edge = setup.start().await;
+    let mut edge = seeding(setup).start().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     assert!(cached("base-c") == data);
 
@@ -67,20 +72,28 @@ async fn nova_settings_follow_precedence_order() {
     edge.restart().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     assert!(cached("_base") == data);
+
+    // With Ceph, Nova clones an image unless it is cached.
+    fs::write(
+        nova.path("etc/nova-compute.conf.d/2.conf"),
+        "[libvirt]\nimages_type = rbd",
+    )
+    .unwrap();
+    wait_for_state(&edge, &id, "skipped", "instead of cloning").await;
 }
 
 #[tokio::test]
 async fn incompatible_nova_settings_disable_lazy_mode() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let id = client.create_active(public_attributes(), "data").await;
-    for (group, name, value, state) in [
-        ("libvirt", "images_type", "flat", "seeded"),
-        ("libvirt", "images_type", "raw", "seeded"),
-        ("DEFAULT", "use_cow_images", "false", "seeded"),
-        ("DEFAULT", "preallocate_images", "space", "seeded"),
-        ("libvirt", "remote_filesystem_transport", "rsync", "seeded"),
-        ("libvirt", "images_type", "rbd", "skipped"),
-        ("glance", "verify_glance_signatures", "true", "skipped"),
+    for (group, name, value) in [
+        ("libvirt", "images_type", "flat"),
+        ("libvirt", "images_type", "lvm"),
+        ("DEFAULT", "use_cow_images", "false"),
+        ("DEFAULT", "preallocate_images", "space"),
+        ("libvirt", "remote_filesystem_transport", "rsync"),
+        ("libvirt", "images_type", "rbd"),
+        ("glance", "verify_glance_signatures", "true"),
     ] {
         let nova = Instances::new();
         let edge = configured_by_nova(&nova, &url, "").start().await;
@@ -90,8 +103,7 @@ async fn incompatible_nova_settings_disable_lazy_mode() {
             format!("[{group}]\n{name} = {value}\n"),
         )
         .unwrap();
-        let reason = if state == "skipped" { name } else { "" };
-        wait_for_state(&edge, &id, state, reason).await;
+        wait_for_state(&edge, &id, "skipped", name).await;
         let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
         assert!(
             found.contains(name) && !found.contains("not mounted"),
@@ -101,7 +113,7 @@ async fn incompatible_nova_settings_disable_lazy_mode() {
 }
 
 #[tokio::test]
-async fn kernels_and_ramdisks_are_fully_downloaded_never_lazy() {
+async fn kernels_and_ramdisks_are_left_to_nova() {
     let (_upstream, client, url) = start_upstream(Setup::new()).await;
     let kernel = client.create_active(public_attributes(), "kernel").await;
     let ramdisk = client.create_active(public_attributes(), "ramdisk").await;
@@ -112,7 +124,7 @@ async fn kernels_and_ramdisks_are_fully_downloaded_never_lazy() {
     let text = format!("[libvirt]\nrescue_kernel_id = {rescue}");
     let edge = configured_by_nova(&nova, &url, &text).start().await;
     for id in [&kernel, &ramdisk, &rescue] {
-        wait_for_state(&edge, id, "seeded", "").await;
+        wait_for_state(&edge, id, "skipped", "kernels").await;
     }
     wait_for_state(&edge, &root, "skipped", "not mounted").await;
 }

@@ -1,0 +1,134 @@
+//! What an offer costs, when Nova finds it, and when its disk space is free again.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
+
+use glimpse_tests::{Node, Setup, SmallDisk, eventually, random_bytes};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+use crate::{
+    compute::Compute,
+    host::{Host, MIB, edge_setup},
+    lazy::{assert_block, open, reconfigure_edge, wait_for_reason},
+};
+
+fn count_files(directory: PathBuf) -> usize {
+    fs::read_dir(directory).unwrap().count()
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn scan_of_all_entries_checks_few_images_and_hides_none_from_a_boot() {
+    let host = Host::start(true).await;
+    let data = random_bytes(64 << 10, 1);
+    let mut entries = Vec::new();
+    for _ in 0..30 {
+        entries.push(host.nova.entry(&host.upload("lazy", "raw", &data).await));
+    }
+    eventually("all have links", async || {
+        entries.iter().all(|entry| entry.is_symlink()).then_some(())
+    })
+    .await;
+    assert_eq!(count_files(host.nova.instances().join("locks")), 0);
+
+    let nova = spawn_blocking(move || {
+        let found = entries.iter().filter(|entry| entry.is_file()).count();
+        // A busy machine may interrupt the scan, which then counts as several.
+        assert!(found < 10, "the scan found {found} images");
+        assert!((0..2).any(|_| entries[10].exists()));
+        assert!(fs::read(&entries[10]).unwrap() == data);
+    });
+    nova.await.unwrap();
+    assert!(count_files(host.own_directory("images")) < 40);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn image_deleted_since_the_listing_has_no_entry() {
+    let mut host = Host::start(true).await;
+    reconfigure_edge(&mut host, "edge.nova.poll_interval", "1h").await;
+    let id = host
+        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
+        .await;
+    host.upstream.client().remove(&id).await.expect(204);
+    assert!(!host.nova_finds(&id).await);
+    assert!(!host.nova.entry(&id).is_symlink());
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn image_that_stopped_fitting_has_no_entry() {
+    let mut host = Host::start(true).await;
+    host.edge.configure("edge.nova.poll_interval", "1h");
+    reconfigure_edge(&mut host, "edge.nova.budget", "6MiB").await;
+    let data = random_bytes(4 * MIB, 1);
+    let first = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let second = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let _file = open(host.nova.entry(&first)).await.unwrap();
+    assert!(!host.nova_finds(&second).await);
+    wait_for_reason(&host, &second, "does not fit").await;
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn only_unused_lazy_images_age() {
+    let mut host = Host::start(true).await;
+    let conf = host.edge.folder().join("nova.conf");
+    fs::write(&conf, "").unwrap();
+    reconfigure_edge(&mut host, "edge.nova.nova_config", conf.to_str().unwrap()).await;
+    let data = random_bytes(2 * MIB, 1);
+    let seeded = host.upload_to_nova_cache("seeded", "raw", &data).await;
+    let used = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let unused = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let _file = open(host.nova.entry(&used)).await.unwrap();
+    host.complete(&used, &data).await;
+    let entry = host.nova.entry(&unused);
+    drop(open(entry.clone()).await.unwrap());
+    host.complete(&unused, &data).await;
+
+    fs::write(
+        &conf,
+        "[image_cache]\nremove_unused_original_minimum_age_seconds = 2",
+    )
+    .unwrap();
+    eventually("the image is a link again", async || {
+        entry.is_symlink().then_some(())
+    })
+    .await;
+    for id in [seeded, used] {
+        assert!(host.nova.entry(&id).symlink_metadata().unwrap().is_file());
+    }
+    assert_block(&open(entry).await.unwrap(), &data, MIB).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn seeded_image_gives_way_to_growing_disks() {
+    let upstream = Node::start().await;
+    let nova = Compute::new(true);
+    let _disk = SmallDisk::mount(nova.instances().to_owned(), "50M");
+    fs::set_permissions(nova.instances(), fs::Permissions::from_mode(0o755)).unwrap();
+    let id = upstream
+        .client()
+        .create_active(json!({"visibility": "public"}), random_bytes(8 * MIB, 1))
+        .await;
+    let _edge = edge_setup(Setup::new(), &nova, "rules = [{ mode = 'seed' }]")
+        .set("edge.upstream", format!("http://{}", upstream.address()))
+        .set("edge.nova.poll_interval", "200ms")
+        .set("edge.nova.min_free_space", "1MiB")
+        .start()
+        .await;
+    let is_seeded = async || nova.entry(&id).exists().then_some(());
+    eventually("the image is seeded", is_seeded).await;
+
+    // That leaves 6 MiB, which is well above min_free_space.
+    let disk = nova.instances().join("growing");
+    fs::write(&disk, vec![1_u8; 36 * MIB]).unwrap();
+    eventually("the space is free", async || {
+        (count_files(nova.instances().join(".glimpse/seeds")) == 0).then_some(())
+    })
+    .await;
+    assert!(!nova.entry(&id).exists());
+    fs::remove_file(disk).unwrap();
+    eventually("the image is seeded again", is_seeded).await;
+}
