@@ -15,7 +15,6 @@ use serde_json::json;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
-    task::spawn_blocking,
 };
 
 use crate::{
@@ -213,17 +212,9 @@ impl Site {
         (self.admin.create_active(attributes, data).await, disk)
     }
 
-    /// Looks for an image's entry twice, as Nova does before it downloads the image.
-    pub(crate) async fn has_entry(&self, id: &str) -> bool {
-        let entry = self.host.nova.entry(id);
-        spawn_blocking(move || (0..2).any(|_| entry.exists()))
-            .await
-            .unwrap()
-    }
-
     pub(crate) async fn wait_for_entry(&self, id: &str) {
         eventually("the image is offered", async || {
-            self.has_entry(id).await.then_some(())
+            self.host.nova_finds(id).await.then_some(())
         })
         .await;
     }

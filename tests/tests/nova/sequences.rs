@@ -176,7 +176,7 @@ impl Sequence<'_> {
         if image.file.is_some() {
             return;
         }
-        if !self.site.has_entry(&image.id).await {
+        if !self.site.host.nova_finds(&image.id).await {
             self.outcomes.push(Outcome::LeftToNova);
             return;
         }
