@@ -38,6 +38,7 @@ FILES = {
     "package/leave-nova.sh": "usr/share/glimpse",
     "glimpse.example.toml": "usr/share/glimpse",
     "../docs/reference/configuration.md": "usr/share/glimpse",
+    "overrides/*": "usr/share/glimpse/overrides",
     "examples/*.toml": "usr/share/glimpse/examples",
     "prometheus/*.yml": "usr/share/glimpse/prometheus",
     "grafana/*.json": "usr/share/glimpse/grafana",
@@ -45,6 +46,7 @@ FILES = {
 }
 # The user "glimpse" that image/base.sh creates. Kubernetes can verify `runAsNonRoot` only for a number.
 IMAGE_USER = "42415:42415"
+IMAGE_SCRIPTS = ("kolla_start", "kolla_set_configs.py", "healthcheck_curl.py", "uwsgi", "glance-api", "glance-manage")
 
 
 @dataclass(frozen=True)
@@ -172,8 +174,8 @@ def build_image(build: Build, tree: Path) -> Path:
     shutil.rmtree(tree / "usr/share/man")
     for path in (tree / "etc/glimpse").iterdir():
         path.chmod(0o644)
-    write(tree / "usr/local/bin/kolla_start", (HERE / "image/kolla_start").read_bytes(), 0o755)
-    write(tree / "usr/local/bin/kolla_set_configs", (HERE / "image/kolla_set_configs.py").read_bytes(), 0o755)
+    for script in IMAGE_SCRIPTS:
+        write(tree / "usr/local/bin" / script.removesuffix(".py"), (HERE / "image" / script).read_bytes(), 0o755)
     write(tree / "etc/sudoers.d/kolla", (HERE / "image/sudoers").read_bytes(), 0o440)
 
     layout = tree.parent / "oci"

@@ -26,6 +26,12 @@ mmdebstrap --quiet --variant=essential --include="$PACKAGES" \
 chroot "$tree" groupadd --gid "$USER_ID" glimpse
 chroot "$tree" useradd --uid "$USER_ID" --gid glimpse --home-dir /var/lib/glimpse --shell /usr/sbin/nologin glimpse
 chroot "$tree" install -d -o glimpse -g glimpse -m 0700 /var/lib/glimpse
+# Deployment tools name these as owners. "glance" has OpenStack-Helm's ID; kolla_set_configs reads it as "glimpse".
+for user in glance:42424 kolla:42400 fluentd:42474; do
+    chroot "$tree" groupadd --gid "${user#*:}" "${user%:*}"
+    chroot "$tree" useradd --uid "${user#*:}" --gid "${user%:*}" --home-dir / --shell /usr/sbin/nologin "${user%:*}"
+done
+chroot "$tree" install -d -o glimpse -g glimpse /var/lib/glance
 chroot "$tree" install -d /etc/glimpse /var/lib/kolla/config_files /var/log/kolla
 # The container runtime provides these. The copies describe the build machine.
 : >"$tree/etc/hostname"

@@ -35,12 +35,16 @@ ORIGINALS = Path("/etc/kolla/defaults")
 COPIED_CAS = Path("/var/lib/kolla/share/ca-certificates")
 MOUNTED_CAS = CONFIG.parent / "ca-certificates"
 TRUSTED_CAS = Path("/usr/local/share/ca-certificates")
+# The image's user has the ID of kolla's "glance". The account of that name has OpenStack-Helm's ID.
+ALIASES = {"glance": "glimpse"}
+# Kolla expects Glance's image to create this directory, in a volume that the image's user cannot write to.
+GLANCE_LOGS = {"path": "/var/log/kolla/glance", "owner": "glance", "perm": "0755"}
 
 Entry = dict[str, Any]
 
 
 def look_up(owner: str) -> tuple[int, int]:
-    user, _, group = owner.partition(":")
+    user, _, group = (ALIASES.get(name, name) for name in owner.partition(":"))
     return pwd.getpwnam(user).pw_uid, grp.getgrnam(group or user).gr_gid
 
 
@@ -245,6 +249,8 @@ def main() -> None:
     if strategy not in ("COPY_ONCE", "COPY_ALWAYS"):
         sys.exit("KOLLA_CONFIG_STRATEGY must be COPY_ONCE or COPY_ALWAYS")
     if strategy == "COPY_ALWAYS" or not MARKER.exists():
+        if command.partition(" ")[0] in ("uwsgi", "glance-api"):
+            create_paths({"directories": [GLANCE_LOGS]})
         create_paths(config)
         copy_files([*entries, *ca_entries(entries)])
         for entry in config.get("permissions", []):

@@ -8,6 +8,7 @@ mod command;
 mod console;
 mod consumers;
 mod database;
+mod deploy;
 mod differential;
 mod edge;
 mod git;

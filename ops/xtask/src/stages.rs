@@ -1,8 +1,8 @@
 //! The list of test stages: what each one runs, and when. `ops/xtask/triggers.txt` has their paths.
 
 use crate::{
-    clients, cloud, consumers, database, differential, edge, install, lint, manual, nova, openapi,
-    released, rust_tests, servers, simulation,
+    clients, cloud, consumers, database, deploy, differential, edge, install, lint, manual, nova,
+    openapi, released, rust_tests, servers, simulation,
     stage::{Kind, Stage},
     stores, tempest, upgrade,
 };
@@ -440,6 +440,46 @@ pub(crate) const STAGES: &[Stage] = &[
         seconds: 250,
         setup_seconds: 200,
         run: cloud::run_manual_stage,
+    },
+    Stage {
+        name: "deploy-file",
+        description: "Kolla-Ansible switches two controllers with a file store to Glimpse and back",
+        kind: Kind::Servers,
+        seconds: 330,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "file"),
+    },
+    Stage {
+        name: "deploy-rbd",
+        description: "Kolla-Ansible switches to Glimpse and back with Ceph and backend TLS",
+        kind: Kind::Servers,
+        seconds: 350,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "rbd"),
+    },
+    Stage {
+        name: "deploy-load",
+        description: "Kolla-Ansible switches one controller at a time under load",
+        kind: Kind::Servers,
+        seconds: 300,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "load"),
+    },
+    Stage {
+        name: "deploy-first",
+        description: "Kolla-Ansible's first deployment without Glance",
+        kind: Kind::Servers,
+        seconds: 250,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "first"),
+    },
+    Stage {
+        name: "deploy-overrides",
+        description: "the overrides for OpenStack-Ansible and OpenStack-Helm",
+        kind: Kind::Servers,
+        seconds: 150,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "overrides"),
     },
     Stage {
         name: "database-mariadb",

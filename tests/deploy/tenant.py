@@ -1,0 +1,58 @@
+"""A client that remembers its images, and checks that whichever service runs now has the same ones."""
+
+import os
+
+import requests
+import services
+
+
+class Tenant:
+    def __init__(self, url=services.ENDPOINT, ca=True):
+        self.url = url
+        self.ca = ca
+        self.token = services.log_in().get_token()
+        self.images = {}
+
+    def call(self, method, path, headers=None, **body):
+        headers = {"X-Auth-Token": self.token} | (headers or {})
+        response = requests.request(
+            method, f"{self.url}/v2/{path}", headers=headers, verify=self.ca, timeout=120, **body
+        )
+        response.raise_for_status()
+        return response
+
+    def create(self, **fields):
+        fields |= {"disk_format": "raw", "container_format": "bare"}
+        return self.call("POST", "images", json=fields).json()["id"]
+
+    def upload(self, image, data):
+        self.call("PUT", f"images/{image}/file", {"Content-Type": "application/octet-stream"}, data=data)
+
+    def show(self, image):
+        return self.call("GET", f"images/{image}").json()
+
+    def download(self, image):
+        return self.call("GET", f"images/{image}/file").content
+
+    def namespaces(self):
+        return {it["namespace"] for it in self.call("GET", "metadefs/namespaces?limit=100").json()["namespaces"]}
+
+    def check(self):
+        listed = self.call("GET", "images?tag=kept&limit=100").json()["images"]
+        assert {record["id"] for record in listed} == set(self.images)
+        for image, (record, data) in self.images.items():
+            # HAProxy sends two requests in a row to different hosts.
+            assert [self.show(image), self.show(image)] == [record, record]
+            assert [self.download(image) == data, self.download(image) == data] == [True, True]
+
+    def check_and_change(self):
+        """Checks all images, deletes one of the previous step, and adds two."""
+        self.check()
+        if self.images:
+            self.call("DELETE", f"images/{self.images.popitem()[0]}")
+        for size in (1_500_000, 70_000):
+            image = self.create(name=f"größe-{size}", tags=["kept"], os_distro="debian")
+            data = bytes(512) + os.urandom(size)
+            self.upload(image, data)
+            self.images[image] = self.show(image), data
+        self.check()
