@@ -14,16 +14,20 @@
     reason = "one call of code that needs detected CPU features, and empty assembly statements"
 )]
 
-mod avx2;
+mod avx2_rounds;
+mod avx512_rounds;
 mod compress;
 mod md5_steps;
-mod sha512_rounds;
+mod schedule;
 mod timing;
 
 use bytemuck::cast;
 
 use compress::BLOCK;
 pub use timing::{SAMPLE_BYTES, Timings};
+
+/// The number of blocks that are tested for zeros together: 256 KiB.
+const RUN_BLOCKS: usize = 2048;
 
 /// The instruction sets that have a compression function.
 #[derive(Debug, Clone, Copy)]
@@ -57,9 +61,14 @@ impl OnePass {
     }
 
     fn from_instructions(instructions: InstructionSet) -> Option<Self> {
+        let has_avx2 = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi1");
         let is_supported = match instructions {
-            InstructionSet::Avx512 => compress::is_cpu_supported(),
-            InstructionSet::Avx2 => avx2::is_cpu_supported(),
+            InstructionSet::Avx512 => {
+                has_avx2
+                    && is_x86_feature_detected!("avx512f")
+                    && is_x86_feature_detected!("avx512vl")
+            }
+            InstructionSet::Avx2 => has_avx2,
         };
         is_supported.then(|| Self {
             instructions,
@@ -119,12 +128,21 @@ impl OnePass {
     }
 
     fn hash_blocks(&mut self, blocks: &[[u8; BLOCK]]) {
-        let compress = match self.instructions {
-            InstructionSet::Avx512 => compress::compress_md5_and_sha512,
-            InstructionSet::Avx2 => avx2::compress_md5_and_sha512,
-        };
-        // SAFETY: Only `from_instructions` creates `Self`, and it checks that the CPU has all required features.
-        unsafe { compress(&mut self.md5, &mut self.sha512, blocks) }
+        for run in blocks.chunks(RUN_BLOCKS) {
+            static PAGE: [u8; 4096] = [0; 4096];
+            let is_zero = run
+                .as_flattened()
+                .chunks(PAGE.len())
+                .all(|part| PAGE.starts_with(part));
+            let compress = match (self.instructions, is_zero) {
+                (InstructionSet::Avx512, false) => compress::with_avx512::<false>,
+                (InstructionSet::Avx512, true) => compress::with_avx512::<true>,
+                (InstructionSet::Avx2, false) => compress::with_avx2::<false>,
+                (InstructionSet::Avx2, true) => compress::with_avx2::<true>,
+            };
+            // SAFETY: Only `from_instructions` creates `Self`, and it checks that the CPU has all required features.
+            unsafe { compress(&mut self.md5, &mut self.sha512, run) }
+        }
     }
 }
 

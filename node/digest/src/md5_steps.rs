@@ -72,7 +72,7 @@ const fn md5_word_index(at: usize) -> usize {
 
 /// The constants, indexed by round and by the block word that each is added to. Those of the last round
 /// are reduced by 1.
-const CONSTANTS_BY_WORD: [[u32; 16]; 4] = {
+pub(crate) const CONSTANTS_BY_WORD: [[u32; 16]; 4] = {
     let mut ordered = [[0; 16]; 4];
     let mut at = 0;
     while at < 64 {

@@ -53,6 +53,19 @@ fn hashes_match_libraries_over_many_blocks() {
 }
 
 #[test]
+fn hashes_match_libraries_around_zeros() {
+    for nonzero in [0, 4096, (256 << 10) - 1, 256 << 10, 700_000, 900_000] {
+        let mut data = vec![0; 900_001];
+        data[nonzero] = 1;
+        for cut in [0, 1, 384, 640] {
+            for hashes in hash_in_one_pass(&[&data[..cut], &data[cut..]]) {
+                assert_eq!(hashes, hash_with_libraries(&data), "{nonzero}, {cut}");
+            }
+        }
+    }
+}
+
+#[test]
 fn combined_hasher_is_available_with_avx2() {
     let has_avx2 = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi1");
     assert_eq!(OnePass::new().is_some(), has_avx2);

@@ -1,4 +1,4 @@
-//! The rounds of SHA-512 (FIPS 180-4) with AVX2.
+//! The rounds of SHA-512 (FIPS 180-4) with AVX2, which cannot rotate and so takes twice as many instructions as AVX-512.
 //!
 //! The low lane of a vector computes the state word `e`, and the high lane computes `a`:
 //!
@@ -20,7 +20,10 @@ use std::{
 
 use bytemuck::cast;
 
-use crate::sha512_rounds::optimization_barrier;
+use crate::{avx512_rounds::optimization_barrier, schedule::MessageSchedule};
+
+/// A round adds 1 by itself.
+pub(crate) type Schedule = MessageSchedule<1>;
 
 /// The bits by which Σ1 and Σ0 rotate to the right.
 const ROTATIONS: [[u64; 2]; 3] = [[14, 28], [18, 34], [41, 39]];
@@ -33,7 +36,7 @@ const SWAP_LANES: i32 = 0b0100_1110;
 
 /// The hash state.
 #[derive(Clone, Copy)]
-pub(super) struct Sha512Rounds {
+pub(crate) struct Sha512Rounds {
     /// The results of the last four rounds, newest first. Between blocks they are `(e, c)`, `(f, d)`, `(g, a)` and
     /// `(h, b)`.
     pairs: [__m128i; 4],
@@ -44,7 +47,7 @@ pub(super) struct Sha512Rounds {
 }
 
 impl Sha512Rounds {
-    pub(super) fn new([a, b, c, d, e, f, g, h]: [u64; 8]) -> Self {
+    pub(crate) fn new([a, b, c, d, e, f, g, h]: [u64; 8]) -> Self {
         Self {
             pairs: cast([e, c, f, d, g, a, h, b]),
             low_lane: black_box(cast([u64::MAX, 0])),
@@ -53,15 +56,15 @@ impl Sha512Rounds {
         }
     }
 
-    pub(super) fn state(self) -> [u64; 8] {
+    pub(crate) fn store(self, state: &mut [u64; 8]) {
         let [e, c, f, d, g, a, h, b]: [u64; 8] = cast(self.pairs);
-        [a, b, c, d, e, f, g, h]
+        *state = [a, b, c, d, e, f, g, h];
     }
 
     /// Performs one round of a block. `sum` is the round's schedule word plus its constant, minus 1.
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn run_round(&mut self, round: usize, sum: u64) {
+    pub(crate) fn run_round(&mut self, round: usize, sum: u64) {
         let [first, second, third, fourth] = self.pairs;
         // The rotations come first, because they are the longest dependency chain.
         let rotate = |index: usize| {
@@ -100,7 +103,7 @@ impl Sha512Rounds {
     /// Ends a block: runs the last two rounds of the high lane, and adds the state from before the block.
     #[inline]
     #[target_feature(enable = "avx2")]
-    pub(super) fn finish_block(&mut self, before: Self) {
+    pub(crate) fn finish_block(&mut self, before: Self) {
         let [ec, fd, g, h] = self.pairs;
         self.run_round(80, 0);
         self.run_round(81, 0);
