@@ -17,6 +17,8 @@ pub mod rbd;
 pub mod remote;
 pub mod s3;
 mod secret;
+#[doc(hidden)]
+pub mod sparse;
 pub mod swift;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -1,11 +1,6 @@
-//! What the uploads of all drivers share: the check of the declared size, and the search for holes.
-
-use std::ops::Range;
+//! The check of the declared size, which the uploads of all drivers share.
 
 use crate::{Result, StoreError};
-
-/// With thin provisioning, zero blocks of this many bytes are not written.
-const HOLE_BYTES: usize = 64 << 10;
 
 /// Counts the bytes of an upload and checks them against the declared size.
 pub(crate) struct SizeCheck {
@@ -37,18 +32,4 @@ impl SizeCheck {
             (_, written) => Ok(written),
         }
     }
-}
-
-/// Returns the ranges of `piece` that remain after leaving out its zero blocks.
-pub(crate) fn nonzero_ranges(piece: &[u8]) -> Vec<Range<usize>> {
-    static ZEROS: [u8; HOLE_BYTES] = [0; HOLE_BYTES];
-    let mut runs: Vec<Range<usize>> = Vec::new();
-    for (start, block) in (0..).step_by(HOLE_BYTES).zip(piece.chunks(HOLE_BYTES)) {
-        match runs.last_mut() {
-            _ if ZEROS.starts_with(block) => {}
-            Some(run) if run.end == start => run.end += block.len(),
-            _ => runs.push(start..start + block.len()),
-        }
-    }
-    runs
 }

@@ -23,4 +23,5 @@ pub mod receiver;
 pub mod requirements;
 pub mod roster;
 pub mod sender;
+mod sparse_body;
 pub mod writer;

@@ -2,7 +2,8 @@
 //!
 //! The request is `PUT /copies/{store}/{image}/{writer}/{size}`, and its chunked body is the data. The peer sends the
 //! status as soon as it has opened the object. A body that ends normally tells the peer to keep the data, and a broken
-//! connection tells it to discard the data. The response body is a [`CopyReply`] in JSON.
+//! connection tells it to discard the data. The response body is a [`CopyReply`] in JSON. If both nodes agree, the
+//! request body leaves out runs of zeros (`sparse_body`).
 //!
 //! An upload may repeat the request, because a reply was lost or because it is resumable. If the peer has the copy by
 //! then, it sends the status 208 and the same reply at once.
@@ -40,7 +41,9 @@ impl CopyRequest {
         let store = utf8_percent_encode(&self.store, NON_ALPHANUMERIC);
         let size = self.size.map_or_else(String::new, |size| size.to_string());
         let path = format!("/copies/{store}/{}/{}/{size}", self.image, self.writer);
-        Request::put(path).body(body)
+        Request::put(path)
+            .header(super::sparse_body::HEADER, "1")
+            .body(body)
     }
 
     /// Parses a peer's request. Returns `None` if the request is not for a copy.

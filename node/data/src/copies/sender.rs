@@ -23,6 +23,7 @@ use tokio::{sync::mpsc, time::timeout};
 use super::{
     plan::CopyPlan,
     protocol::{ALREADY_STORED, CopyFailure, CopyReply, CopyRequest},
+    sparse_body,
 };
 use crate::{stores::clustered::ClusteredFileStore, upload::pipeline::TransferError};
 
@@ -157,6 +158,7 @@ impl PeerCopies {
         match response {
             Ok(response) if response.status().is_success() => {
                 stream.is_unneeded = response.status() == ALREADY_STORED;
+                stream.is_sparse = response.headers().contains_key(sparse_body::HEADER);
                 let body = response.into_body().into();
                 let is_sent = Arc::clone(&stream.is_sent);
                 Ok((stream, PendingReply { body, is_sent }))
@@ -222,12 +224,14 @@ impl PeerCopies {
 
 /// The sending end of a request body. Dropping it without `end` breaks the request, so that the peer keeps nothing.
 struct PeerStream {
-    /// Carries the data, and then `None` to end the body.
-    pieces: mpsc::Sender<Option<Bytes>>,
+    /// Carries the parts of each piece, and then `None` to end the body.
+    pieces: mpsc::Sender<Option<Vec<Bytes>>>,
     store: Arc<ClusteredFileStore>,
     peer: Peer,
     /// Whether the peer already has the copy, so that nothing is sent.
     is_unneeded: bool,
+    /// Whether the peer has agreed that zeros are left out.
+    is_sparse: bool,
     is_sent: Arc<AtomicBool>,
 }
 
@@ -235,18 +239,22 @@ impl PeerStream {
     fn new(store: Arc<ClusteredFileStore>, peer: Peer) -> (Self, Body) {
         // Each queued piece occupies one of the upload's buffers, and an upload has only a few. With a longer queue, a
         // stalled peer could hold all of them.
-        let (pieces, queue) = mpsc::channel(1);
+        let (pieces, queue) = mpsc::channel::<Option<Vec<Bytes>>>(1);
         let body = stream::try_unfold(queue, |mut queue| async move {
             match queue.recv().await {
                 Some(piece) => Ok(Option::zip(piece, Some(queue))),
                 None => Err(io::Error::other("the upload was aborted")),
             }
         });
+        let body = body
+            .map_ok(|parts: Vec<Bytes>| stream::iter(parts.into_iter().map(Ok::<Bytes, io::Error>)))
+            .try_flatten();
         let stream = Self {
             pieces,
             store,
             peer,
             is_unneeded: false,
+            is_sparse: false,
             is_sent: Arc::default(),
         };
         (stream, Body::from_stream(body))
@@ -257,9 +265,16 @@ impl PeerStream {
         if self.is_unneeded {
             return true;
         }
+        let parts = piece.map(|piece| {
+            if self.is_sparse {
+                sparse_body::encode(&piece)
+            } else {
+                vec![piece]
+            }
+        });
         tokio::select! {
             biased;
-            sent = self.pieces.send(piece) => sent.is_ok(),
+            sent = self.pieces.send(parts) => sent.is_ok(),
             () = self.store.wait_until_stalled(&self.peer) => false,
         }
     }

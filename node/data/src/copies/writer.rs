@@ -13,6 +13,7 @@ use glimpse_registry::{
     image::{Image, ImageId},
 };
 use glimpse_store::{StoreError, Write};
+use http::{HeaderMap, HeaderValue};
 use tokio::{
     sync::{OwnedMutexGuard, oneshot},
     time::timeout,
@@ -26,6 +27,7 @@ use super::{
     protocol::{CopyFailure, CopyRequest, StoredCopy},
     receiver::IncomingCopy,
     sender::PeerCopies,
+    sparse_body,
 };
 use crate::{
     plane::DataPlane,
@@ -145,7 +147,8 @@ pub async fn check_peers(
 pub(crate) async fn handle_peer_copy_request(
     plane: &Arc<DataPlane>,
     request: CopyRequest,
-    body: Body,
+    headers: &HeaderMap,
+    mut body: Body,
 ) -> Response {
     let refusal = || CopyFailure::Failed.http_status().into_response();
     let store = plane.stores.get(&request.store);
@@ -156,6 +159,14 @@ pub(crate) async fn handle_peer_copy_request(
         );
         return refusal();
     };
+
+    // A store that writes its zeros must also receive them. The sender could otherwise get so far ahead that its wait
+    // for the reply times out.
+    let is_sparse = headers.contains_key(sparse_body::HEADER) && store.store.capabilities().thin;
+    if is_sparse {
+        body = sparse_body::decode(body);
+    }
+
     let size = request.size;
     let incoming = IncomingCopy {
         registry: plane.registry.clone(),
@@ -171,7 +182,14 @@ pub(crate) async fn handle_peer_copy_request(
             store_copy_from_peer(plane, store, body, size, writer, ended)
         }),
     ));
-    response.await.unwrap_or_else(|_| refusal())
+
+    let mut response = response.await.unwrap_or_else(|_| refusal());
+    if is_sparse {
+        response
+            .headers_mut()
+            .insert(sparse_body::HEADER, HeaderValue::from_static("1"));
+    }
+    response
 }
 
 /// Writes a peer's copy and computes its manifest. The sender has inspected and hashed the data.

@@ -182,7 +182,7 @@ fn handle_request_boxed(
     Box::pin(async move {
         let (request, body) = request.into_parts();
         if let Some(copy) = CopyRequest::parse(&request) {
-            return writer::handle_peer_copy_request(plane, copy, body).await;
+            return writer::handle_peer_copy_request(plane, copy, &request.headers, body).await;
         }
         route_peer_request(plane, from, &request)
             .await

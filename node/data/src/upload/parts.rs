@@ -2,7 +2,8 @@
 //! staging limit, and a state file that lets it continue after a restart.
 //!
 //! Only durable bytes count: the offset is recorded after the bytes before it have been synced. Anything that a crash
-//! left beyond the offset is truncated when the next part arrives.
+//! left beyond the offset is truncated when the next part arrives. Runs of zeros are holes in the data file. The
+//! checksum in the state covers them too, so a hole that replaces lost data is detected.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -30,6 +31,7 @@ use glimpse_registry::{
 use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore, disk::make_folder},
+    sparse,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -204,7 +206,8 @@ impl ResumableUploads {
             match load_open_upload(&dir, image) {
                 Ok(Some(state)) => {
                     let bytes = state.length.unwrap_or(state.offset);
-                    space.count(&staging_reservation_key(image), bytes);
+                    let holes = hole_bytes(&dir, image).min(state.offset);
+                    space.count(&staging_reservation_key(image), bytes.saturating_sub(holes));
                     open.insert(image, ResumableUpload::new(image, state));
                 }
                 Ok(None) => {}
@@ -278,16 +281,22 @@ impl ResumableUploads {
         Ok(part)
     }
 
-    /// Reserves staging space for a total of `bytes`, of which `written` are already on disk.
+    /// Reserves staging space for a total of `bytes`, of which `written` are already on disk. Their holes need none.
     pub async fn reserve(
         &self,
         image: ImageId,
         bytes: u64,
         written: u64,
     ) -> Result<(), StoreError> {
-        if !self.space.take(&staging_reservation_key(image), bytes) {
+        let dir = self.dir.clone();
+        let holes = run_blocking_io(move || Ok(hole_bytes(&dir, image).min(written))).await?;
+        if !self
+            .space
+            .take(&staging_reservation_key(image), bytes.saturating_sub(holes))
+        {
             return Err(StoreError::Full);
         }
+
         let dir = self.dir.clone();
         let needed = self.keep_free.saturating_add(bytes.saturating_sub(written));
         // The cache keeps its space until the data arrives: see `reclaim_cache_space`.
@@ -507,6 +516,11 @@ async fn run_blocking_io<T: Send + 'static>(
     let done = tokio::task::spawn_blocking(work).await;
     let done = done.map_err(StoreError::unavailable)?;
     done.map_err(|error| StoreError::from_io(&error))
+}
+
+/// Returns how many bytes of an upload's data file take no disk space. Blocks.
+fn hole_bytes(dir: &Path, image: ImageId) -> u64 {
+    fs::metadata(dir.join(image.to_string())).map_or(0, |file| sparse::hole_bytes(&file))
 }
 
 /// Returns the key under which an upload's staging space is reserved.

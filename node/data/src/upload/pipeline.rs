@@ -15,6 +15,7 @@ use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,
     buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT, HUGE_PAGE_BYTES},
+    sparse,
 };
 use http_body::Body;
 use http_body_util::BodyExt;
@@ -377,6 +378,11 @@ struct PipelineSink {
 
 impl PipelineSink {
     async fn push(&mut self, mut data: Bytes) -> Result<(), TransferError> {
+        // A whole piece of zeros needs neither a buffer nor a copy.
+        if self.filling.is_none() && data.len() == PIECE_BYTES && sparse::is_zero(&data) {
+            return self.send(sparse::zeros(PIECE_BYTES)).await;
+        }
+
         while !data.is_empty() {
             let mut buffer = match self.filling.take() {
                 Some(buffer) => buffer,
@@ -384,7 +390,7 @@ impl PipelineSink {
             };
             buffer.fill(&mut data);
             if buffer.is_full() {
-                self.send(buffer).await?
+                self.send(buffer.freeze()).await?
             } else {
                 self.filling = Some(buffer);
             }
@@ -395,17 +401,16 @@ impl PipelineSink {
     /// Sends the last, partly filled buffer.
     async fn flush(&mut self) -> Result<(), TransferError> {
         match self.filling.take() {
-            Some(buffer) => self.send(buffer).await,
+            Some(buffer) => self.send(buffer.freeze()).await,
             None => Ok(()),
         }
     }
 
-    async fn send(&mut self, buffer: Buffer) -> Result<(), TransferError> {
+    async fn send(&mut self, piece: Bytes) -> Result<(), TransferError> {
         self.sent_pieces += 1;
         if self.sent_pieces == SMALL_PIECES {
             self.buffers.set_buffer_size(self.largest_piece);
         }
-        let piece = buffer.freeze();
         let hashed = self.hashers.update(&piece).await;
         hashed.map_err(|error| TransferError::Fault(error.to_string()))?;
         let stored = self.pieces.send(piece).await;

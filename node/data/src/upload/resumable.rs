@@ -21,12 +21,9 @@ use glimpse_registry::{
     Registry,
     image::{Image, Timestamp, UploadId},
 };
-use glimpse_store::StoreError;
+use glimpse_store::{StoreError, sparse::SparseWriter};
 use http_body::Body as _;
-use tokio::{
-    io::AsyncWriteExt,
-    sync::{oneshot, watch},
-};
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -394,8 +391,8 @@ impl AppendTask {
         Ok(Some((image, lease)))
     }
 
-    /// Appends the body to the staging file. However the request ends, the data received so far is kept and `state` has
-    /// its length.
+    /// Appends the body to the staging file. Unless the disk fails, the data received so far is kept however the
+    /// request ends. `state` has the length of what is kept.
     async fn append_body(
         &self,
         body: &mut Body,
@@ -410,7 +407,7 @@ impl AppendTask {
         let bounds = UploadLimits::from_config(&plane.config, state.length);
 
         let begun = state.offset;
-        let mut file = parts.writer(image, begun).await?;
+        let mut file = SparseWriter::new(parts.writer(image, begun).await?, begun);
         let mut rate_meter = MinRateMeter::default();
         let mut wanted = self.upload.wanted.subscribe();
         // `saved` is the last durable offset and checksum, and `reserved_bytes` the space reserved in staging.
@@ -444,7 +441,7 @@ impl AppendTask {
                     parts.reserve(image, reserved_bytes, state.offset).await?;
                 }
                 if end.saturating_sub(saved.0) > limits.reserve_step {
-                    parts.save(image, &mut file, state).await?;
+                    self.save_progress(&mut file, state).await?;
                     saved = (state.offset, state.crc32);
                     lease.renew().await?;
                 }
@@ -454,14 +451,18 @@ impl AppendTask {
                     reclaimed_until = state.offset.saturating_add(ahead);
                 }
 
-                let written = file.write_all(&data).await;
+                let written = file.write(&data).await;
                 written.map_err(|error| StoreError::from_io(&error))?;
                 state.advance(&data);
             }
         };
 
         let copied = copied.await;
-        if let Err(error) = parts.save(image, &mut file, state).await {
+        // A failed write or sync may have lost earlier bytes too, which a second sync would not report.
+        if matches!(copied, Err(TransferError::Store(_))) {
+            (state.offset, state.crc32) = saved;
+        }
+        if let Err(error) = self.save_progress(&mut file, state).await {
             (state.offset, state.crc32) = saved;
             return Err(error.into());
         }
@@ -470,6 +471,23 @@ impl AppendTask {
         let reserved_bytes = state.length.unwrap_or(state.offset);
         drop(parts.reserve(image, reserved_bytes, reserved_bytes).await);
         copied
+    }
+
+    /// Makes the received data and then `state` durable.
+    async fn save_progress(
+        &self,
+        file: &mut SparseWriter,
+        state: &ResumableState,
+    ) -> Result<(), StoreError> {
+        let file = file
+            .flush()
+            .await
+            .map_err(|error| StoreError::from_io(&error))?;
+        self.plane
+            .staging
+            .parts
+            .save(self.upload.image, file, state)
+            .await
     }
 
     /// Copies the complete data to its store and makes the image active.

@@ -2,8 +2,9 @@
 //!
 //! A staged file is named after its image's ID. For the output of an import plugin, a dash and a number are appended.
 //!
-//! Space is reserved before it is written: all at once for a declared size, and otherwise in steps. Files must be
-//! deleted through the store, which releases their space.
+//! Space is reserved before it is written: all at once for a declared size, and otherwise in steps. Runs of zeros
+//! become holes, which do not count once the file is complete. Files must be deleted through the store, which releases
+//! their space.
 //!
 //! Only the file name in a location matters, so staged data is still found after the directory has moved.
 
@@ -23,6 +24,7 @@ use glimpse_registry::{View, image::ImageId, task::STAGING};
 use glimpse_store::{
     Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write,
     file::{self, FileStore, Owner},
+    sparse::{hole_bytes, nonzero_ranges},
 };
 
 use self::space::image_id_from_key;
@@ -68,13 +70,16 @@ impl Staging {
         let mut config = file::Config::new(dir);
         config.owner = Some(owner);
         config.keep_free = keep_free;
+        config.thin_provisioning = true;
         let files = FileStore::open(config).map_err(|cause| cause.to_string())?;
 
         let space = Arc::new(StagingSpace::new(size));
         let read = std::fs::read_dir(dir).map_err(|cause| cause.to_string())?;
         for entry in read.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let length = entry.metadata().map_or(0, |found| found.len());
+            let length = entry
+                .metadata()
+                .map_or(0, |found| found.len() - hole_bytes(&found));
             // The directory's marker file, unfinished files and quarantined files do not count against the size limit.
             if image_id_from_key(&name).is_some() && Quarantined::from_key(&name).is_none() {
                 space.count(&name, length);
@@ -306,6 +311,7 @@ impl Drop for SpaceReservation {
 struct StagingWriter {
     inner: Box<dyn Write>,
     reservation: SpaceReservation,
+    /// The bytes written so far, without holes.
     written: u64,
     step: u64,
 }
@@ -313,7 +319,9 @@ struct StagingWriter {
 #[async_trait]
 impl Write for StagingWriter {
     async fn write(&mut self, data: Bytes) -> Result<()> {
-        self.written = self.written.saturating_add(data.len() as u64);
+        for range in nonzero_ranges(&data) {
+            self.written = self.written.saturating_add(range.len() as u64);
+        }
         self.reservation.grow_to(self.written, self.step)?;
         self.inner.write(data).await
     }
@@ -323,8 +331,8 @@ impl Write for StagingWriter {
         let stored = self.inner.finish().await;
         // Keep the space reserved even after an error, since the file may exist. Deleting the file releases it.
         held.kept = !matches!(stored, Err(StoreError::Exists));
-        if let Ok(stored) = &stored {
-            held.space.take(&held.key, stored.size);
+        if stored.is_ok() {
+            held.space.take(&held.key, self.written);
         }
         stored
     }
@@ -371,6 +379,23 @@ mod tests {
         assert!(matches!(put(store, KEY, 1).await, Err(StoreError::Exists)));
         store.delete(&first.url).await.unwrap();
         put(store, KEY, 1000).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn holes_do_not_count_against_staging_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Staging::open(dir.path(), "c", 3 << 20, 0, 100).unwrap();
+        let staging = open();
+        let mut writer = staging.named.store.put(KEY, None).await.unwrap();
+        for byte in [0_u8, 0, 7, 0, 0] {
+            writer
+                .write(Bytes::from(vec![byte; 1 << 20]))
+                .await
+                .unwrap();
+        }
+        assert_eq!(writer.finish().await.unwrap().size, 5 << 20);
+        assert_eq!(staging.space.left(), 2 << 20);
+        assert!(open().space.left() > 1 << 20);
     }
 
     #[test]

@@ -16,7 +16,8 @@ use super::{
 use crate::{
     Result, StoreError, Stored, Write,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
-    upload::{SizeCheck, nonzero_ranges},
+    sparse::{is_zero, nonzero_ranges},
+    upload::SizeCheck,
 };
 
 /// Bytes preallocated ahead of the incoming data.
@@ -305,6 +306,10 @@ impl Write for FileWrite {
                 self.start_background_write(None).await?;
             }
             if self.block.is_empty() && WriteData::is_aligned_for_direct_io(&data) {
+                if self.thin && is_zero(&data) {
+                    self.offset += data.len() as u64;
+                    return Ok(());
+                }
                 return self.start_background_write(Some(data)).await;
             }
             self.block.fill(&mut data);

@@ -21,7 +21,8 @@ use crate::{
     buffer::{Buffer, Buffers},
     errors::NotFoundExt as _,
     remote::{log_cleanup_failure, mark, spawn_upload_cleanup},
-    upload::{SizeCheck, nonzero_ranges},
+    sparse::nonzero_ranges,
+    upload::SizeCheck,
 };
 
 /// Bytes per write call.

@@ -131,6 +131,7 @@ impl Machine for Arc<Services> {
     async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
         let config = file::Config {
             file_mode: Some(0o600),
+            thin_provisioning: true,
             keep_free: self.config.node.keep_free,
             ..file::Config::new(self.config.node.data_dir.join(SPOOL_DIR))
         };

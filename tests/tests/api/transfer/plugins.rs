@@ -68,7 +68,8 @@ async fn properties_are_injected_unless_role_is_exempt() {
 
 #[tokio::test]
 async fn decompression_respects_size_limits() {
-    let bomb = gzip(&vec![0; 100 * MIB]);
+    // Zeros would take no staging space.
+    let bomb = gzip(&vec![1; 100 * MIB]);
     for (key, value) in [
         ("limits.image_size_cap", "64MiB"),
         ("import.staging_size", "64MiB"),
