@@ -1,84 +1,214 @@
 //! Converts a staged image with `qemu-img`, in a directory of its own and within the space of the staging area.
+//!
+//! The output is inspected where it is, and then renamed to become the staged file.
 
 use std::{
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use async_trait::async_trait;
+use bytes::Bytes;
 use glimpse_data::{
-    services::Services,
-    upload::staging::{StagingSpace, WORK_DIR_PREFIX},
+    stores::objects,
+    upload::staging::{Staging, WORK_DIR_PREFIX},
+};
+use glimpse_format::Inspector;
+use glimpse_registry::command::UploadedData;
+use glimpse_store::{StoreError, Stored, Write, sparse::hole_bytes};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    ImportJob, JobFailure,
+    early_hashes::OutputHasher,
+    fetch::QuotaCheck,
+    job_failure,
+    put::{STAGING_FULL, WriteSpec, staging_error_to_job_failure},
+    sparse_file,
 };
 
-use super::{JobFailure, job_failure, put::STAGING_FULL};
+impl ImportJob {
+    /// Converts the staged file `input` from the format `source` to the configured output format. Stages the result
+    /// under `key` if it passes `inspector`.
+    pub(super) async fn convert_staged_file(
+        &self,
+        input: &Path,
+        source: &str,
+        key: &str,
+        inspector: Inspector,
+        quota: &QuotaCheck<'_>,
+    ) -> Result<UploadedData, JobFailure> {
+        let config = &self.services.config;
+        let staging = &self.services.staging;
+        // An earlier attempt may have staged its output without recording it.
+        objects::remove_key(&staging.named, key)
+            .await
+            .map_err(job_failure)?;
+        let dir = WorkDir::create(staging, key)?;
+        let hasher = self
+            .unless_cancelled(self.run_qemu_img(input, source, &dir))
+            .await??;
 
-/// The output of a conversion. Dropping it deletes the file.
-pub(super) struct Converted {
-    pub(super) file: PathBuf,
-    /// Size of the output file in bytes.
-    pub(super) size: u64,
-    _folder: tempfile::TempDir,
-    _reservation: StagingReservation,
+        let file = tokio::fs::File::open(dir.output()).await;
+        let file = file.map_err(|_| job_failure("The conversion produced no output."))?;
+        let size = file.metadata().await.map_err(job_failure)?.len();
+        let file = Arc::new(file.into_std().await);
+
+        let spec = WriteSpec {
+            to: &staging.named,
+            key,
+            size: Some(size),
+            max_size: config.limits.image_size_cap,
+            idle_timeout: config.import.conversion.timeout,
+            inspector,
+            algorithm: None,
+            // The signature is verified later, against the data that is written to the stores.
+            signature: None,
+        };
+        let output = Box::new(Output {
+            dir,
+            file: Arc::clone(&file),
+            key: key.to_owned(),
+        });
+        let pieces = sparse_file::read(Arc::clone(&file));
+        let staged = self.write_to_open_object(spec, output, None, pieces, quota, |_| Ok(()));
+        let data = staged.await.map_err(staging_error_to_job_failure)?;
+
+        *self.early_hashes.lock() =
+            hasher.map(|hasher| hasher.into_hashes(file, data.manifest.name));
+        Ok(data)
+    }
+
+    /// Checks and converts `input`. Raw output is hashed meanwhile; other formats are not written in order.
+    async fn run_qemu_img(
+        &self,
+        input: &Path,
+        source: &str,
+        dir: &WorkDir,
+    ) -> Result<Option<OutputHasher>, JobFailure> {
+        let config = &self.services.config;
+        let qemu_img = config.import.conversion.qemu_img(dir.folder.path());
+        let image = qemu_img.inspect(input, source, &config.image_format.vmdk_allowed_types);
+        let image = image.await.map_err(job_failure)?;
+        let cap = config.limits.image_size_cap;
+        if image.virtual_size > cap {
+            return Err(job_failure(format!(
+                "the image exceeds the largest allowed size of {cap} bytes"
+            )));
+        }
+
+        let target = config.import.conversion.output_format.as_str();
+        let is_raw = target == "raw";
+        let mut needed = image.max_output();
+        if is_raw && let Ok(without_holes) = qemu_img.measure(&image).await {
+            needed = needed.min(without_holes);
+        }
+        if !dir.staging.space.take(&dir.reservation, needed) {
+            return Err(job_failure(STAGING_FULL));
+        }
+
+        let written = CancellationToken::new();
+        let algorithm = config.api.hashing_algorithm;
+        let hasher = is_raw.then(|| OutputHasher::start(dir.output(), written.clone(), algorithm));
+        let converted = qemu_img.convert(&image, target, &dir.output()).await;
+        converted.map_err(job_failure)?;
+        written.cancel();
+        Ok(hasher)
+    }
 }
 
-/// Staging space reserved for a conversion, released on drop.
-struct StagingReservation(Arc<StagingSpace>, String);
+/// The directory of a conversion. Dropping it deletes its files and releases its staging space.
+struct WorkDir {
+    folder: tempfile::TempDir,
+    staging: Staging,
+    /// The key under which the space is reserved.
+    reservation: String,
+}
 
-impl Drop for StagingReservation {
+impl WorkDir {
+    /// `key` begins with the image's ID, which tells whose share of staging the directory uses.
+    fn create(staging: &Staging, key: &str) -> Result<Self, JobFailure> {
+        let folder = tempfile::Builder::new()
+            .prefix(&format!("{WORK_DIR_PREFIX}{key}-"))
+            .tempdir_in(&staging.root)
+            .map_err(|error| {
+                let cause = error.kind();
+                job_failure(format!(
+                    "cannot create a directory for the conversion: {cause}"
+                ))
+            })?;
+        // Reserve zero bytes under the directory's name, so that the sweep of staging sees that it is in use.
+        let reservation = folder.path().display().to_string();
+        staging.space.take(&reservation, 0);
+        Ok(Self {
+            folder,
+            staging: staging.clone(),
+            reservation,
+        })
+    }
+
+    fn output(&self) -> PathBuf {
+        self.folder.path().join("out")
+    }
+}
+
+impl Drop for WorkDir {
     fn drop(&mut self) {
-        self.0.release(&self.1);
+        self.staging.space.release(&self.reservation);
     }
 }
 
-/// Converts the staged `file` from the format `source` to the configured output format.
-pub(super) async fn convert_staged_file(
-    services: &Services,
-    file: &Path,
-    source: &str,
-) -> Result<Converted, JobFailure> {
-    let config = &services.config.import.conversion;
-    let vmdk_allowed = &services.config.image_format.vmdk_allowed_types;
-    let cap = services.config.limits.image_size_cap;
-    let staging = &services.staging;
+/// The output of a conversion, as an unfinished staged object that already has its data.
+struct Output {
+    dir: WorkDir,
+    file: Arc<File>,
+    key: String,
+}
 
-    // The staged file's name begins with the image's ID, which tells whose share of staging the output uses.
-    let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let folder = tempfile::Builder::new()
-        .prefix(&format!("{WORK_DIR_PREFIX}{name}-"))
-        .tempdir_in(&staging.root)
-        .map_err(|error| {
-            let cause = error.kind();
-            job_failure(format!(
-                "cannot create a directory for the conversion: {cause}"
-            ))
-        })?;
-    // Reserve zero bytes under the directory's name, so that the sweep of staging sees that it is in use.
-    let key = folder.path().display().to_string();
-    staging.space.take(&key, 0);
-    let held = StagingReservation(Arc::clone(&staging.space), key.clone());
-
-    let qemu_img = config.qemu_img(folder.path());
-    let image = qemu_img.inspect(file, source, vmdk_allowed).await;
-    let image = image.map_err(job_failure)?;
-    if image.virtual_size > cap {
-        return Err(job_failure(format!(
-            "the image exceeds the largest allowed size of {cap} bytes"
-        )));
+impl Output {
+    /// Durably gives the synced file its staged name, and returns its size. Blocks.
+    fn move_into_staging(&self) -> io::Result<u64> {
+        let staging = &self.dir.staging;
+        let metadata = self.file.metadata()?;
+        fs::rename(self.dir.output(), staging.root.join(&self.key))?;
+        staging
+            .space
+            .count(&self.key, metadata.len() - hole_bytes(&metadata));
+        File::open(&staging.root)?.sync_all()?;
+        Ok(metadata.len())
     }
-    if !staging.space.take(&key, image.max_output()) {
-        return Err(job_failure(STAGING_FULL));
+}
+
+#[async_trait]
+impl Write for Output {
+    async fn write(&mut self, _data: Bytes) -> Result<(), StoreError> {
+        Ok(())
     }
 
-    let out = folder.path().join("out");
-    let converted = qemu_img.convert(&image, &config.output_format, &out).await;
-    converted.map_err(job_failure)?;
+    async fn finish(self: Box<Self>) -> Result<Stored, StoreError> {
+        let url = self.dir.staging.named.store.urls(&self.key)?.pop();
+        let url = url.ok_or(StoreError::BadLocation)?;
 
-    let metadata = tokio::fs::metadata(&out).await;
-    let metadata = metadata.map_err(|_| job_failure("The conversion produced no output."))?;
-    Ok(Converted {
-        file: out,
-        size: metadata.len(),
-        _folder: folder,
-        _reservation: held,
-    })
+        // The sync is a separate call, so that a job that is dropped during it renames nothing.
+        let file = Arc::clone(&self.file);
+        run_blocking(move || file.sync_all()).await?;
+        let size = run_blocking(move || self.move_into_staging()).await?;
+        Ok(Stored { url, size })
+    }
+
+    async fn abort(self: Box<Self>) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, StoreError> {
+    let done = spawn_blocking(work)
+        .await
+        .map_err(StoreError::unavailable)?;
+    done.map_err(|error| StoreError::from_io(&error))
 }

@@ -291,7 +291,7 @@ impl ImportJob {
             idle_timeout: config.outbound.timeout,
             // The format and the signature are checked later, when the data is written to the stores.
             inspector: Inspector::idle(),
-            algorithm,
+            algorithm: algorithm.or(self.algorithm_for_staging(&*self.image()?)),
             signature: None,
         };
         let check_hash =

@@ -1,9 +1,10 @@
 //! Writes an image's data to one store, reading it from staging or from another store that has the image.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use glimpse_auth::signatures::Signature;
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest};
 use glimpse_data::{
     download::locations::Locations,
     upload::{
@@ -17,9 +18,12 @@ use glimpse_registry::{
     image::{Image, ManifestRef},
     task::Staged,
 };
-use glimpse_store::Store;
+use glimpse_store::{Pieces, Store, buffer::BLOCK, sparse};
 
 use super::{ImportJob, JobFailure, job_failure, put::WriteSpec};
+
+/// The shortest run of zeros that is worth another request to skip it.
+const MIN_SKIPPED_BYTES: u64 = 4 << 20;
 
 /// Where the data is read from.
 pub(super) enum DataOrigin {
@@ -33,7 +37,7 @@ impl ImportJob {
     /// Writes the data durably to `store` and describes the new object, without adding it to the image yet.
     ///
     /// The image's hashes are computed only for the first store that an import writes to. If they are already known
-    /// (`hashed`), the data is verified against the manifest alone.
+    /// (`hashed`) or an earlier step computes them, the data is verified against the manifest alone.
     pub(super) async fn write_to_store(
         &self,
         store: &str,
@@ -41,7 +45,6 @@ impl ImportJob {
         hashed: bool,
         signature: Option<&Arc<Signature>>,
     ) -> Result<UploadedData, JobFailure> {
-        let algorithm = (!hashed).then_some(self.services.config.api.hashing_algorithm);
         let (sources, size, expected) = match origin {
             DataOrigin::Staged(_, staged) => {
                 let staging = Arc::clone(&self.services.staging.named.store);
@@ -59,6 +62,13 @@ impl ImportJob {
                 (sources, image.size.unwrap_or(0), image.manifest)
             }
         };
+
+        let early = self.early_hashes.lock().clone();
+        let early =
+            early.filter(|early| !hashed && expected.is_some_and(|it| it.name == early.manifest));
+        let algorithm =
+            (!hashed && early.is_none()).then_some(self.services.config.api.hashing_algorithm);
+        let zero_runs = self.find_zero_runs(origin).await;
 
         let mut failure = job_failure("no store configured on this node has the data");
         let to = self.require_store(store)?;
@@ -78,8 +88,16 @@ impl ImportJob {
                 algorithm,
                 signature,
             };
-            match self.copy_object(&**source, url, size, expected, spec).await {
-                Ok(data) => return Ok(data),
+            match self
+                .copy_object(source, url, size, &zero_runs, expected, spec)
+                .await
+            {
+                Ok(data) => {
+                    let Some(early) = early else {
+                        return Ok(data);
+                    };
+                    return self.unless_cancelled(early.add_to(data)).await?;
+                }
                 Err(error) => failure = error.into(),
             }
             if !matches!(failure, JobFailure::Failed(_)) {
@@ -89,12 +107,26 @@ impl ImportJob {
         Err(failure)
     }
 
+    /// Returns the long runs of zeros in an image, which need not be fetched from another node or a store's server.
+    async fn find_zero_runs(&self, origin: &DataOrigin) -> Vec<Range<u64>> {
+        let DataOrigin::Image(image) = origin else {
+            return Vec::new();
+        };
+        let manifests = &self.services.data.manifests;
+        let read = manifests.get_or_build(image, &self.services);
+        let Ok(Ok(loaded)) = self.unless_cancelled(read).await else {
+            return Vec::new();
+        };
+        long_zero_runs(&loaded.manifest)
+    }
+
     /// Copies an object of `size` bytes and verifies it against the `expected` manifest, if there is one.
     async fn copy_object(
         &self,
-        source: &dyn Store,
+        source: &Arc<dyn Store>,
         url: &str,
         size: u64,
+        zero_runs: &[Range<u64>],
         expected: Option<ManifestRef>,
         spec: WriteSpec<'_>,
     ) -> Result<UploadedData, TransferError> {
@@ -104,7 +136,11 @@ impl ImportJob {
             return Err(TransferError::Fault(cause));
         }
         let data = match size {
-            0 => futures_util::stream::empty().boxed(),
+            0 => stream::empty().boxed(),
+            // The server of a read-only store may ignore ranges.
+            _ if !zero_runs.is_empty() && source.capabilities().writable => {
+                read_around_zeros(source, url, size, zero_runs)
+            }
             _ => source.get(url, 0..size).await?,
         };
         let is_expected = |received: &Received| {
@@ -120,4 +156,46 @@ impl ImportJob {
         self.write_object(spec, data, &PreReservedQuota, is_expected)
             .await
     }
+}
+
+fn long_zero_runs(manifest: &Manifest) -> Vec<Range<u64>> {
+    let mut runs: Vec<Range<u64>> = Vec::new();
+    for index in
+        (0..manifest.chunk_count()).filter(|index| manifest.chunk(*index) == ChunkRef::Zero)
+    {
+        let start = u64::from(index) * u64::from(CHUNK_SIZE);
+        let end = start + u64::from(manifest.chunk_len(index));
+        match runs.last_mut() {
+            Some(run) if run.end == start => run.end = end,
+            _ => runs.push(start..end),
+        }
+    }
+    runs.retain(|run| run.end - run.start >= MIN_SKIPPED_BYTES);
+    runs
+}
+
+/// Streams an object of `size` bytes, and reads only what lies between `zero_runs`.
+fn read_around_zeros(
+    source: &Arc<dyn Store>,
+    url: &str,
+    size: u64,
+    zero_runs: &[Range<u64>],
+) -> Pieces {
+    let mut parts: Vec<Pieces> = Vec::new();
+    let mut position = 0;
+    // The empty run at the end causes the last data to be read.
+    for Range { start, end } in zero_runs.iter().cloned().chain(std::iter::once(size..size)) {
+        if position < start {
+            let source = Arc::clone(source);
+            let url = url.to_owned();
+            let read = async move { source.get(&url, position..start).await };
+            parts.push(read.try_flatten_stream().boxed());
+        }
+        let zeros = (start..end)
+            .step_by(BLOCK)
+            .map(move |at| sparse::zeros((end - at).min(BLOCK as u64) as usize));
+        parts.push(stream::iter(zeros).map(Ok).boxed());
+        position = end;
+    }
+    stream::iter(parts).flatten().boxed()
 }

@@ -9,6 +9,7 @@
 //! - `work` runs the steps in order.
 //! - `fetch` downloads external data into staging, and `region` does so from another image service.
 //! - `plugins` transforms staged data.
+//! - `early_hashes` hashes the data during those steps.
 //! - `fill` writes data to one store.
 //! - `put` is the write path shared by all of them.
 //! - `rollback` rolls a job back.
@@ -16,6 +17,7 @@
 
 mod convert;
 mod decompress;
+mod early_hashes;
 mod fetch;
 mod fill;
 mod locate;
@@ -24,6 +26,7 @@ mod put;
 mod region;
 pub(crate) mod remote_image;
 mod rollback;
+mod sparse_file;
 mod work;
 
 use std::{
@@ -140,6 +143,8 @@ pub(crate) struct ImportJob {
     job_bytes: Arc<AtomicU64>,
     /// The value that `job_bytes` will reach in the current step, or 0 if that is unknown.
     expected_bytes: Arc<AtomicU64>,
+    /// The hashes of the data that this job has staged, if it has computed them.
+    early_hashes: parking_lot::Mutex<Option<early_hashes::EarlyHashes>>,
 }
 
 impl ImportJob {
@@ -170,6 +175,7 @@ impl ImportJob {
             lost,
             job_bytes,
             expected_bytes,
+            early_hashes: parking_lot::Mutex::new(None),
         })
     }
 

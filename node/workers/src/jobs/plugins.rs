@@ -18,7 +18,7 @@ use glimpse_registry::{
 };
 
 use super::{
-    ImportJob, JobFailure, convert,
+    ImportJob, JobFailure,
     decompress::{self, Content, Pieces},
     fetch::QuotaCheck,
     job_failure,
@@ -128,7 +128,7 @@ impl ImportJob {
             staged.manifest.length,
             config.max_ratio,
         );
-        let received = self.stage_plugin_output(number, None, pieces, Inspector::idle(), quota);
+        let received = self.stage_expanded_data(image, number, pieces, quota);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {
             let message = "The decompression took too long (import.decompression.timeout).";
             return Err(job_failure(message));
@@ -153,9 +153,7 @@ impl ImportJob {
         let Some(source) = source.filter(|source| source != target) else {
             return Ok(None);
         };
-        let file = self.staged_path(staged);
-        let converted = convert::convert_staged_file(&self.services, &file, &source);
-        let converted = self.unless_cancelled(converted).await??;
+
         change.disk_format = Some(target.to_owned());
         change.container_format = Some("bare".to_owned());
         // Inspect the output against the formats that the image will have after conversion.
@@ -163,10 +161,11 @@ impl ImportJob {
         changed.attributes.disk_format = change.disk_format.clone();
         changed.attributes.container_format = change.container_format.clone();
         let inspector = upload::inspector(&changed, &self.services.config);
-        let pieces = decompress::stream_file(converted.file.clone());
-        let write =
-            self.stage_plugin_output(number, Some(converted.size), pieces, inspector, quota);
-        write.await.map(Some)
+
+        let file = self.staged_path(staged);
+        let key = staged_file_key(self.image, number);
+        let converted = self.convert_staged_file(&file, &source, &key, inspector, quota);
+        converted.await.map(Some)
     }
 
     /// Returns the disk format to convert from, and fails if the data is not in the format that the image declares.
@@ -220,13 +219,12 @@ impl ImportJob {
         Ok(inspector.finish().map_err(job_failure)?.format)
     }
 
-    /// Writes a plugin's output to a new staged file, named after the image and the number of `plugins` that have run.
-    async fn stage_plugin_output(
+    /// Writes expanded data to a new staged file, named after the image and the number of `plugins` that have run.
+    async fn stage_expanded_data(
         &self,
+        image: &Image,
         plugins: usize,
-        size: Option<u64>,
         mut pieces: Pieces,
-        inspector: Inspector,
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
@@ -235,11 +233,11 @@ impl ImportJob {
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, plugins),
-            size,
+            size: None,
             max_size: config.limits.image_size_cap,
             idle_timeout: config.limits.upload_idle_timeout.max(max_wait),
-            inspector,
-            algorithm: None,
+            inspector: Inspector::idle(),
+            algorithm: self.algorithm_for_staging(image),
             // The signature is verified later, against the data that is written to the stores.
             signature: None,
         };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
-    copies::{protocol::CopyRequest, writer},
+    copies::{protocol::CopyRequest, sender::PeerCopies, writer},
     stores::{named::NamedStore, objects},
     upload::{
         pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
@@ -16,7 +16,7 @@ use glimpse_data::{
 use glimpse_format::Inspector;
 use glimpse_protocol::hashes::Algorithm;
 use glimpse_registry::{command::UploadedData, task::STAGING};
-use glimpse_store::StoreError;
+use glimpse_store::{StoreError, Write};
 use http_body::Frame;
 use http_body_util::StreamBody;
 
@@ -62,7 +62,7 @@ impl ImportJob {
         }
         objects::remove_key(to, key).await?;
 
-        let (mut writer, copies) = if to.name == STAGING {
+        let (writer, copies) = if to.name == STAGING {
             (to.store.put(key, size).await?, None)
         } else {
             let image = self.services.registry.image_local(self.image)?;
@@ -70,7 +70,21 @@ impl ImportJob {
             let id = CopyRequest::import_writer(self.id, self.services.registry.incarnation());
             writer::open(&self.services, to, &image, id, size).await?
         };
+        self.write_to_open_object(spec, writer, copies, data, quota, check)
+            .await
+    }
 
+    /// Like [`Self::write_object`], for an object that the caller has opened.
+    pub(super) async fn write_to_open_object<E: std::fmt::Display>(
+        &self,
+        spec: WriteSpec<'_>,
+        mut writer: Box<dyn Write>,
+        copies: Option<PeerCopies>,
+        data: impl Stream<Item = Result<Bytes, E>>,
+        quota: &impl QuotaReservation,
+        check: impl FnOnce(&Received) -> Result<(), TransferError>,
+    ) -> Result<UploadedData, TransferError> {
+        let WriteSpec { to, key, size, .. } = spec;
         let limits = UploadLimits {
             declared: size,
             cap: spec.max_size,
@@ -107,6 +121,9 @@ impl ImportJob {
         }
         let finished = writer::finish(&self.services, to, writer, copies, received).await;
         let (data, _) = finished.map_err(|unfinished| unfinished.broken)?;
+        if to.name == STAGING {
+            self.keep_hashes(spec.algorithm, &data);
+        }
         Ok(data)
     }
 }
