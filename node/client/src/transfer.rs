@@ -6,7 +6,10 @@ use std::{iter::Peekable, path::Path, time::Duration};
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_protocol::hashes::{Algorithm, ImageHashers};
+use glimpse_protocol::{
+    expected::ExpectedHashes,
+    hashes::{Algorithm, ImageHashers},
+};
 use http::{Method, StatusCode, header};
 use reqwest::{RequestBuilder, Response};
 use serde_json::Value;
@@ -180,7 +183,10 @@ pub async fn read_piece(from: &mut File) -> std::io::Result<Bytes> {
 /// The running hashes of image data, which must be fed in order from the first byte to the last.
 pub struct Hashes {
     algorithm: Algorithm,
-    pair: ImageHashers,
+    /// `None` once the data has ended.
+    pair: Option<ImageHashers>,
+    /// MD5 and the other hash in hex, once the data has ended.
+    digests: (String, String),
     /// Number of bytes hashed so far.
     pub offset: u64,
 }
@@ -193,7 +199,8 @@ impl Hashes {
         let pair = ImageHashers::start(algorithm).map_err(|cause| cause.to_string())?;
         Ok(Self {
             algorithm,
-            pair,
+            pair: Some(pair),
+            digests: Default::default(),
             offset: 0,
         })
     }
@@ -219,24 +226,38 @@ impl Hashes {
 
     /// Hashes the next piece of data.
     pub async fn update(&mut self, piece: &Bytes) -> Result<(), String> {
-        let hashed = self.pair.update(piece).await;
+        let pair = self.pair.as_ref().ok_or("the data has already ended")?;
+        let hashed = pair.update(piece).await;
         hashed.map_err(|cause| cause.to_string())?;
         self.offset += piece.len() as u64;
         Ok(())
     }
 
+    /// Ends the data, and returns its hashes for a server to verify. It can be called again.
+    #[doc(hidden)]
+    pub async fn finish(&mut self) -> Result<ExpectedHashes, String> {
+        if let Some(pair) = self.pair.take() {
+            let (md5, hash) = pair.finish().await.map_err(|cause| cause.to_string())?;
+            self.digests = (hex::encode(md5), hex::encode(hash));
+        }
+        let (md5, hash) = &self.digests;
+        let hashes = ExpectedHashes::of([
+            ("md5", md5.as_str()),
+            (self.algorithm.as_str(), hash.as_str()),
+        ]);
+        hashes.ok_or_else(|| "the hashes are invalid".to_owned())
+    }
+
     /// Verifies the data against the hash in the image record, and fails on a mismatch. Returns false if the record has
     /// no hash to compare with.
-    pub async fn verify(self, image: &Value) -> Result<bool, String> {
-        let digests = self.pair.finish().await;
-        let (md5, hash) = digests.map_err(|cause| cause.to_string())?;
+    pub async fn verify(mut self, image: &Value) -> Result<bool, String> {
+        self.finish().await?;
+        let (md5, hash) = self.digests;
         let text = |key: &str| image[key].as_str().filter(|text| !text.is_empty());
         let same_kind = text("os_hash_algo") == Some(self.algorithm.as_str());
         let (name, actual, expected) = match (text("os_hash_value"), text("checksum")) {
-            (Some(expected), _) if same_kind => {
-                (self.algorithm.as_str(), hex::encode(hash), expected)
-            }
-            (_, Some(expected)) => ("md5", hex::encode(md5), expected),
+            (Some(expected), _) if same_kind => (self.algorithm.as_str(), hash, expected),
+            (_, Some(expected)) => ("md5", md5, expected),
             (_, None) => return Ok(false),
         };
         if actual.eq_ignore_ascii_case(expected) {

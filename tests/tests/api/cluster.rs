@@ -18,6 +18,7 @@ mod replicas;
 mod restored_names;
 mod rolling_restart;
 mod single_fetch;
+mod sparse_copies;
 mod thundering_herd;
 mod upgrade;
 

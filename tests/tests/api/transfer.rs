@@ -11,6 +11,7 @@ pub(crate) mod prepared_reads;
 mod quotas;
 mod resumable;
 mod signatures;
+pub(crate) mod sparse;
 mod stage;
 mod temp_urls;
 mod upload;

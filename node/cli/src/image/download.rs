@@ -14,11 +14,12 @@ use glimpse_client::{
     transfer::{Attempts, Hashes, TransferError, open_download, stream_response_body},
 };
 use glimpse_host::whole_file::{self, IfExists};
+use glimpse_store::{buffer::BLOCK, sparse::SparseWriter};
 use glimpse_text::terminal::escape_inline;
 use http::StatusCode;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWriteExt as _, BufWriter};
 
 use super::{
     data::{RetryArgs, duplicate_stdio_as_file, verify_hashes, wait_for_retry},
@@ -42,6 +43,13 @@ pub(super) struct Download {
     retry: RetryArgs,
 }
 
+/// Where a download is written.
+enum Target<'a> {
+    /// Standard output, which may be a pipe or a device, and so must get every byte.
+    Stream(&'a mut tokio::fs::File),
+    File(&'a mut SparseWriter),
+}
+
 impl Download {
     pub(super) async fn run(&self, client: &Client, output: Output) -> CommandResult {
         if self.file.as_os_str() == "-" {
@@ -49,8 +57,9 @@ impl Download {
             let mut hashes = Hashes::start(&image)?;
             let out = duplicate_stdio_as_file(std::io::stdout());
             let mut out = out.map_err(|cause| format!("stdout: {cause}"))?;
-            self.fetch_with_retries(client, &image, &mut out, &mut hashes)
+            self.fetch_with_retries(client, &image, Target::Stream(&mut out), &mut hashes)
                 .await?;
+            out.flush().await.map_err(|cause| cause.to_string())?;
             verify_hashes(hashes, &image).await?;
             return Ok(ExitCode::SUCCESS);
         }
@@ -62,9 +71,11 @@ impl Download {
         let mut file = tokio::fs::File::from_std(open_and_lock_partial_file(&part)?);
         let mut hashes = Hashes::from_file(&image, &mut file, &part).await?;
 
+        let mut file = SparseWriter::new(BufWriter::with_capacity(BLOCK, file), hashes.offset);
         let fetched = self
-            .fetch_with_retries(client, &image, &mut file, &mut hashes)
+            .fetch_with_retries(client, &image, Target::File(&mut file), &mut hashes)
             .await;
+        let file = file.finish().await;
         if let Err(cause) = fetched {
             if hashes.offset == 0 {
                 drop(std::fs::remove_file(&part));
@@ -76,6 +87,7 @@ impl Download {
             return Err(format!("{cause} ({hint})").into());
         }
 
+        let file = file.map_err(partial_file_error)?;
         if let Err(cause) = verify_hashes(hashes, &image).await {
             drop(std::fs::remove_file(&part));
             return Err(cause);
@@ -117,7 +129,7 @@ impl Download {
         &self,
         client: &Client,
         image: &Value,
-        out: &mut tokio::fs::File,
+        mut out: Target<'_>,
         hashes: &mut Hashes,
     ) -> Result<(), CommandError> {
         let size = image["size"].as_u64();
@@ -125,7 +137,9 @@ impl Download {
         let bar = progress::byte_progress_bar(size);
         let mut attempts = self.retry.new_retry_state();
         while hashes.offset == 0 || size != Some(hashes.offset) {
-            match download_remainder_once(client, &path, out, hashes, &mut attempts, &bar).await {
+            match download_remainder_once(client, &path, &mut out, hashes, &mut attempts, &bar)
+                .await
+            {
                 Ok(()) if size.is_none_or(|size| hashes.offset == size) => break,
                 Ok(()) => {
                     let received = hashes.offset;
@@ -135,7 +149,7 @@ impl Download {
                 Err(error) => wait_for_retry(&mut attempts, error, &bar).await?,
             }
         }
-        Ok(out.flush().await.map_err(|cause| cause.to_string())?)
+        Ok(())
     }
 }
 
@@ -167,7 +181,7 @@ fn open_and_lock_partial_file(part: &Path) -> Result<File, CommandError> {
 async fn download_remainder_once(
     client: &Client,
     path: &str,
-    out: &mut tokio::fs::File,
+    out: &mut Target<'_>,
     hashes: &mut Hashes,
     attempts: &mut Attempts,
     bar: &ProgressBar,
@@ -194,7 +208,10 @@ async fn download_remainder_once(
     };
     let mut pieces = stream_response_body(response, skip);
     while let Some(piece) = pieces.try_next().await? {
-        let written = out.write_all(&piece).await;
+        let written = match out {
+            Target::Stream(stream) => stream.write_all(&piece).await,
+            Target::File(file) => file.write(&piece).await,
+        };
         written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
         let hashed = hashes.update(&piece).await;
         hashed.map_err(TransferError::Refused)?;

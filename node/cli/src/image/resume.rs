@@ -1,15 +1,19 @@
 //! Sends a file as a resumable upload, and continues after interruptions.
+//!
+//! A file with holes is sent as a delta, which leaves out the zeros. A server then requires the hashes with the last
+//! request, so an empty one follows the delta.
 
 use glimpse_client::{
     header_text,
     resumable::ResumableUpload,
     transfer::{Attempts, TransferError},
 };
+use glimpse_protocol::{delta, expected::ExpectedHashes};
 use http::StatusCode;
 
 use super::{
     data::wait_for_retry,
-    source::{UploadSource, with_store_header},
+    source::{Encoding, UploadSource, with_store_header},
 };
 
 /// Sends the input of `glimpse image upload` in as many requests as needed.
@@ -22,6 +26,9 @@ pub(super) struct ResumableSender<'a> {
     /// The total size of the upload, in bytes.
     pub(super) size: u64,
     pub(super) max_request_bytes: u64,
+    pub(super) has_holes: bool,
+    /// Where the last delta began. If the upload is still there, the server or a proxy takes no deltas.
+    pub(super) last_delta_offset: Option<u64>,
     pub(super) attempts: Attempts,
 }
 
@@ -58,14 +65,41 @@ impl ResumableSender<'_> {
         source.hash_up_to(offset).await?;
         source.bar.set_position(offset);
         self.attempts.record_offset(offset);
+
         let end = self.size.min(offset.saturating_add(self.max_request_bytes));
-        let request =
-            self.upload
-                .append_request(offset, end == self.size, "application/partial-upload");
-        let response = source.send_range(request, offset..end).await?;
+        let is_last = end == self.size;
+        // A delta must reach to the end of the image.
+        let is_delta =
+            self.has_holes && is_last && offset < end && self.last_delta_offset != Some(offset);
+        let response = if is_delta {
+            self.last_delta_offset = Some(offset);
+            let request = self.upload.append_request(offset, false, delta::MEDIA_TYPE);
+            let request = request.header("upload-length", self.size);
+            source
+                .send_range(request, offset..end, Encoding::Delta)
+                .await?
+        } else {
+            let mut request =
+                self.upload
+                    .append_request(offset, is_last, "application/partial-upload");
+            if self.has_holes && is_last {
+                source.hash_up_to(end).await?;
+                let hashes = source
+                    .hashes
+                    .finish()
+                    .await
+                    .map_err(TransferError::Refused)?;
+                request = request.header(ExpectedHashes::HEADER, hashes.to_string());
+            }
+            source
+                .send_range(request, offset..end, Encoding::Plain)
+                .await?
+        };
+
         let status = response.status();
         let has_ended = header_text(response.headers(), "upload-complete") == Some("?1");
-        if status.is_success() {
+        // After a failed delta, the next request continues it or sends plain data.
+        if status.is_success() || (is_delta && !has_ended) {
             return Ok(has_ended);
         }
         let error = TransferError::from_response(response).await;

@@ -5,6 +5,8 @@ use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 use bytes::Bytes;
 use glimpse_client::transfer::{Hashes, TransferError, read_piece};
 use glimpse_format::{detect_compression, detect_virtual_disk_format};
+use glimpse_protocol::delta::DeltaEntry;
+use glimpse_store::sparse;
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};
@@ -21,6 +23,17 @@ use crate::{
 /// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
 /// write the whole image to another store before it responds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The length of a chunk of zeros in a delta.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// How a request body carries the data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Plain,
+    /// A delta that leaves out chunks of zeros. The input must be a regular file.
+    Delta,
+}
 
 /// The input of an upload, with its running hashes and its progress bar.
 pub(super) struct UploadSource {
@@ -72,8 +85,9 @@ impl UploadSource {
         &mut self,
         mut request: RequestBuilder,
         range: Range<u64>,
+        encoding: Encoding,
     ) -> Result<Response, TransferError> {
-        if self.size.is_some() {
+        if self.size.is_some() && encoding == Encoding::Plain {
             request = request.header(header::CONTENT_LENGTH, range.end - range.start);
         }
 
@@ -86,7 +100,7 @@ impl UploadSource {
 
         let bar = self.bar.clone();
         let stop = CancellationToken::new();
-        let mut pump = std::pin::pin!(self.feed_request_body(range, pieces, &stop));
+        let mut pump = std::pin::pin!(self.feed_request_body(range, encoding, pieces, &stop));
         let mut pumping = true;
         let response = loop {
             let before = bar.position();
@@ -118,13 +132,17 @@ impl UploadSource {
     async fn feed_request_body(
         &mut self,
         range: Range<u64>,
+        encoding: Encoding,
         pieces: mpsc::Sender<std::io::Result<Bytes>>,
         stop: &CancellationToken,
     ) -> Result<(), TransferError> {
         let mut at = range.start;
         self.seek(at).await?;
         while at < range.end {
-            let piece = self.read(range.end - at).await?;
+            let piece = match encoding {
+                Encoding::Plain => self.read(range.end - at).await?,
+                Encoding::Delta => self.read_rest_of_chunk(at, range.end).await?,
+            };
             if piece.is_empty() {
                 self.has_ended = true;
                 return Ok(());
@@ -135,13 +153,32 @@ impl UploadSource {
                 hashed.map_err(TransferError::Refused)?;
             }
             at += piece.len() as u64;
-            let sent = stop.run_until_cancelled(pieces.send(Ok(piece))).await;
-            if !matches!(sent, Some(Ok(()))) {
-                return Ok(());
+            for part in encode(piece, encoding) {
+                let sent = stop.run_until_cancelled(pieces.send(Ok(part))).await;
+                if !matches!(sent, Some(Ok(()))) {
+                    return Ok(());
+                }
             }
             self.bar.set_position(at);
         }
         Ok(())
+    }
+
+    /// Reads from `at` to the end of its chunk, or to `end`. A hole is not read, because that fills the page cache.
+    async fn read_rest_of_chunk(&mut self, at: u64, end: u64) -> Result<Bytes, TransferError> {
+        let length = (CHUNK_BYTES - at % CHUNK_BYTES).min(end - at);
+        // The first chunk is always read for its format, and the last one to notice a truncated file.
+        let is_inner = at > 0 && at + length < end;
+        if is_inner && sparse::next_data(&self.file, at).is_none_or(|found| found >= at + length) {
+            return Ok(sparse::zeros(length as usize));
+        }
+        self.seek(at).await?;
+        self.read(length).await
+    }
+
+    pub(super) async fn has_holes(&self) -> bool {
+        let metadata = self.file.metadata().await;
+        metadata.is_ok_and(|file| sparse::hole_bytes(&file) >= CHUNK_BYTES)
     }
 
     pub(super) fn is_read_to_end(&self) -> bool {
@@ -194,6 +231,18 @@ impl UploadSource {
             return Err(TransferError::Refused(cause.to_owned()));
         }
         Ok(piece)
+    }
+}
+
+/// Returns the parts of the body for `piece`. In a delta, the piece must lie within one chunk.
+fn encode(piece: Bytes, encoding: Encoding) -> Vec<Bytes> {
+    let length = piece.len() as u64;
+    match encoding {
+        Encoding::Plain => vec![piece],
+        Encoding::Delta if length == CHUNK_BYTES && sparse::is_zero(&piece) => {
+            vec![DeltaEntry::Zeros.encode()]
+        }
+        Encoding::Delta => vec![DeltaEntry::Raw(length).encode(), piece],
     }
 }
 

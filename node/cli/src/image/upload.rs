@@ -16,7 +16,7 @@ use super::{
     find::{find_image_to_change, id, image_api_path},
     record::NewImageArgs,
     resume::ResumableSender,
-    source::{UploadSource, is_stdin, open_file_or_stdin, with_store_header},
+    source::{Encoding, UploadSource, is_stdin, open_file_or_stdin, with_store_header},
     upload_state::UploadStateFile,
 };
 use crate::{json::text, output::CommandError, progress};
@@ -138,6 +138,8 @@ impl Upload {
                     is_open: image["status"] == "saving",
                     size,
                     max_request_bytes,
+                    has_holes: source.has_holes().await,
+                    last_delta_offset: None,
                     attempts: self.retry.new_retry_state(),
                 };
                 return sender.send(source).await;
@@ -207,7 +209,7 @@ async fn upload_in_one_request(
     let request = with_store_header(client.request(Method::PUT, path), store)
         .header(header::CONTENT_TYPE, "application/octet-stream");
     let all = 0..source.size.unwrap_or(u64::MAX);
-    let response = source.send_range(request, all).await?;
+    let response = source.send_range(request, all, Encoding::Plain).await?;
     if response.status().is_success() {
         Ok(())
     } else {

@@ -16,9 +16,10 @@ use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use glimpse_host::whole_file::{self, IfExists};
 use glimpse_registry::image::ImageId;
+use glimpse_store::{buffer::BLOCK, sparse::SparseWriter};
 use tokio::{
     fs::{self, File},
-    io::{AsyncSeekExt as _, AsyncWriteExt as _},
+    io::{AsyncSeekExt as _, AsyncWriteExt as _, BufWriter},
 };
 
 use super::{
@@ -231,7 +232,7 @@ impl Dump {
         drop(fs::rename(&data, &part).await);
 
         let mut options = File::options();
-        options.read(true).append(true).create(true);
+        options.read(true).write(true).create(true).truncate(false);
         let failed = io_error_with_path(&part);
         let mut file = options.mode(FILE_MODE).open(&part).await.map_err(failed)?;
         if image.size().is_none() {
@@ -241,11 +242,12 @@ impl Dump {
 
         let mut hashes = Hashes::from_file(&image.image, &mut file, &part).await?;
         let resume_offset = hashes.offset;
+        let mut file = SparseWriter::new(BufWriter::with_capacity(BLOCK, file), resume_offset);
         if image.size().is_none_or(|size| resume_offset < size) {
             let mut pieces = source.read(image, resume_offset, None).await?;
             while let Some(piece) = pieces.try_next().await? {
                 meter.throttle(piece.len()).await;
-                file.write_all(&piece).await.map_err(failed)?;
+                file.write(&piece).await.map_err(failed)?;
                 // Flush so that no write is still in flight when a retry reads the file.
                 file.flush().await.map_err(failed)?;
                 let hashed = hashes.update(&piece).await;
@@ -272,6 +274,7 @@ impl Dump {
             });
         }
 
+        let file = file.finish().await.map_err(failed)?;
         Self::rename_durably(file, &part, &data).await
     }
 

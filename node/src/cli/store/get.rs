@@ -5,8 +5,8 @@ use std::path::Path;
 use futures_util::TryStreamExt as _;
 use glimpse_cli::output::CommandError;
 use glimpse_host::whole_file::{IfExists, PRIVATE, PendingFile};
-use glimpse_store::{Store, StoreError};
-use tokio::io::AsyncWriteExt as _;
+use glimpse_store::{Store, StoreError, buffer::BLOCK, sparse::SparseWriter};
+use tokio::io::BufWriter;
 
 /// Writes the `size` bytes at `url` to a new file, which only its owner can read. The file appears only
 /// after `verify` has accepted its content.
@@ -20,11 +20,12 @@ pub(in crate::cli) async fn download_object_to_file(
     let in_file = |cause: std::io::Error| format!("{}: {cause}", path.display());
     let in_store = |error: StoreError| error.to_string();
     let mut pending = PendingFile::create(path, PRIVATE, IfExists::Fail).map_err(in_file)?;
-    let mut file = tokio::fs::File::from_std(pending.file().try_clone().map_err(in_file)?);
+    let file = tokio::fs::File::from_std(pending.file().try_clone().map_err(in_file)?);
+    let mut file = SparseWriter::new(BufWriter::with_capacity(BLOCK, file), 0);
 
     let mut pieces = store.get(url, 0..size).await.map_err(in_store)?;
     while let Some(piece) = pieces.try_next().await.map_err(in_store)? {
-        file.write_all(&piece).await.map_err(in_file)?;
+        file.write(&piece).await.map_err(in_file)?;
     }
     file.flush().await.map_err(in_file)?;
 
