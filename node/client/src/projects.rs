@@ -1,5 +1,7 @@
 //! Asks Keystone which project the client is logged in to, and which projects have a name.
 
+use std::collections::BTreeMap;
+
 use glimpse_keystone::token::TokenFields;
 use http::StatusCode;
 use reqwest::Method;
@@ -59,6 +61,27 @@ impl Client {
             .filter(|project| project["name"] == name)
             .filter_map(|project| project["id"].as_str());
         Ok(Some(ids.map(str::to_owned).collect()))
+    }
+
+    /// Returns the names of the projects that the user may see, by ID.
+    #[doc(hidden)]
+    pub async fn project_names(&self) -> Result<BTreeMap<String, String>, String> {
+        let mut names = BTreeMap::new();
+        let Some(keystone) = &self.keystone else {
+            return Ok(names);
+        };
+        let mut response = self.ask_keystone(keystone, "/projects").await?;
+        if response.status == StatusCode::FORBIDDEN {
+            response = self.ask_keystone(keystone, "/auth/projects").await?;
+        }
+
+        let body = response.json()?;
+        for project in body["projects"].as_array().into_iter().flatten() {
+            if let Some((id, name)) = project["id"].as_str().zip(project["name"].as_str()) {
+                names.insert(id.to_owned(), name.to_owned());
+            }
+        }
+        Ok(names)
     }
 
     async fn ask_keystone(
