@@ -50,6 +50,9 @@ async fn route_peer_request(
         let filter = plane.data.peer_inventories.local_bloom_filter(plane).await;
         return Ok(Response::new(filter.into()));
     }
+    if kind == "edge-reports" {
+        return Ok(json(StatusCode::OK, &plane.data.edges.list()));
+    }
     if kind == "import-report" {
         return Ok(json(
             StatusCode::OK,

@@ -112,7 +112,7 @@ pub(super) fn local_import_progress_report(plane: &DataPlane) -> ImportReport {
     report
 }
 
-async fn collect_peer_reports<T: DeserializeOwned>(
+pub(crate) async fn collect_peer_reports<T: DeserializeOwned>(
     plane: &DataPlane,
     path: &str,
 ) -> Vec<NodeReport<T>> {
