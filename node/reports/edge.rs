@@ -138,3 +138,14 @@ pub(crate) struct BootSetStatus {
     pub(crate) held: usize,
     pub(crate) pinned: bool,
 }
+
+/// One line of the response to a prefetch. The last line has `end` or `error`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PrefetchProgress {
+    pub(crate) done: u64,
+    pub(crate) total: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) end: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<String>,
+}

@@ -8,6 +8,7 @@
 mod catalog;
 mod clock;
 pub(crate) mod cluster;
+mod compat;
 mod console;
 pub(crate) mod doctor;
 pub(crate) mod holds;
@@ -41,10 +42,15 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+pub use self::compat::{CacheStatus, Load, RegistryStatus, Status};
 use crate::{
     app::App,
     backup::{self, BackupError},
     readiness::{Disks, Found},
+    reports::{
+        SnapshotWritten,
+        status::{CacheCounts, LoadCounts, NodeDetails, NodeStatus, RegistryState},
+    },
 };
 
 /// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
@@ -76,100 +82,6 @@ pub struct Admin {
     pub examining: tokio::sync::Semaphore,
     /// Control handles for this node's workers.
     pub workers: Vec<Arc<WorkerControl>>,
-}
-
-/// The response of `/status`, which `glimpse status` displays.
-#[derive(Debug, Clone, Serialize)]
-pub struct Status {
-    /// The configured `node.name`.
-    pub name: String,
-    /// The Glimpse version.
-    pub version: &'static str,
-    /// The process ID.
-    pub pid: u32,
-    /// Seconds since the node started.
-    pub uptime_seconds: u64,
-    /// The address of the API listener.
-    pub api: SocketAddr,
-    /// The node's data directory.
-    pub data_dir: PathBuf,
-    /// The cluster ID recorded in the data directory.
-    pub cluster_id: String,
-    /// The Raft ID recorded in the data directory.
-    pub raft_id: u64,
-    /// The reasons why the node is not ready. Empty if it is ready.
-    pub not_ready: Vec<String>,
-    /// The state of the replicated log.
-    pub registry: RegistryStatus,
-    /// Disk cache statistics.
-    pub cache: CacheStatus,
-    /// Current connections and transfers.
-    pub load: Load,
-    /// The feature level, the health of the cluster and the numbers of images that lack copies.
-    #[serde(flatten)]
-    pub cluster: cluster::ClusterReport,
-    /// Warnings, such as settings that are insecure or have no effect.
-    pub warnings: Vec<Problem>,
-}
-
-/// The response of `GET /status`. A new field in [`Status`] would break programs that construct it.
-#[derive(Serialize)]
-struct StatusWithCommit {
-    /// The commit that the binary was built from, if it is known.
-    commit: Option<&'static str>,
-    #[serde(flatten)]
-    status: Status,
-}
-
-/// The state of the registry's replicated log.
-#[derive(Debug, Clone, Serialize)]
-pub struct RegistryStatus {
-    /// The current Raft term.
-    pub term: u64,
-    /// The Raft ID of the leader, or 0 if no leader is known.
-    pub leader: u64,
-    /// The index of the last committed log entry.
-    pub committed: u64,
-    /// The index of the last log entry that was applied to the registry's tables.
-    pub applied: u64,
-    /// The index of the last log entry whose effects are durable in the registry's tables.
-    pub durable: u64,
-    /// The index of the oldest entry still in the log.
-    pub first: u64,
-    /// The number of images.
-    pub images: u64,
-}
-
-/// Disk cache statistics.
-#[derive(Debug, Clone, Serialize)]
-pub struct CacheStatus {
-    /// The total number of slots in the disk cache. Each slot holds one chunk.
-    pub slots: u64,
-    /// Slots in use.
-    pub used_slots: u64,
-    /// Chunks that were found in the cache.
-    pub hits: u64,
-    /// Chunks that had to be fetched into the cache.
-    pub misses: u64,
-    /// Cache slots and source chunks that were found to be corrupt.
-    pub corrupt: u64,
-}
-
-/// Current connections and transfers, with their limits.
-#[derive(Debug, Clone, Serialize)]
-pub struct Load {
-    /// Open connections.
-    pub connections: i64,
-    /// The configured `limits.connections`.
-    pub max_connections: usize,
-    /// Uploads in progress.
-    pub uploads: usize,
-    /// The configured `limits.concurrent_uploads`.
-    pub max_uploads: usize,
-    /// Downloads in progress.
-    pub downloads: usize,
-    /// The configured `limits.concurrent_downloads`.
-    pub max_downloads: usize,
 }
 
 impl Admin {
@@ -227,7 +139,7 @@ impl Admin {
     }
 
     /// Builds the response of `/status`.
-    fn status(&self, disks: Found, markers: Vec<Problem>) -> StatusWithCommit {
+    fn status(&self, disks: Found, markers: Vec<Problem>) -> NodeStatus {
         let not_ready = self.not_ready_reasons(disks.reasons);
         let more_warnings = self.disk_cache_problems(disks.warnings);
         let config = &self.app.config;
@@ -236,17 +148,13 @@ impl Admin {
         let images = self.app.registry.read_local().image_count();
         let limits = &config.limits;
 
-        let status = Status {
-            name: config.node.name.clone(),
-            version: build::VERSION,
-            pid: std::process::id(),
+        let details = NodeDetails {
             uptime_seconds: self.started.elapsed().as_secs(),
             api: self.api,
             data_dir: self.data_dir.clone(),
             cluster_id: self.identity.cluster_id.clone(),
             raft_id: self.identity.raft_id,
-            not_ready,
-            registry: RegistryStatus {
+            registry: RegistryState {
                 term: registry.term,
                 leader: registry.leader,
                 committed: registry.committed,
@@ -255,15 +163,16 @@ impl Admin {
                 first: registry.first,
                 images,
             },
-            cache: CacheStatus {
+            cache: CacheCounts {
                 slots: cache.slots,
                 used_slots: cache.used_slots,
                 hits: cache.hits,
                 misses: cache.misses,
                 corrupt: cache.corrupt_slots + cache.corrupt_sources,
             },
-            cluster: cluster::build_cluster_report(&self.app),
-            load: Load {
+            images: Some(cluster::image_counts(&self.app)),
+            cluster: cluster::membership(&self.app),
+            load: LoadCounts {
                 connections: self.app.metrics.http_connections.get(),
                 max_connections: limits.connections,
                 uploads: self.app.upload_slots.running(),
@@ -273,10 +182,7 @@ impl Admin {
             },
             warnings: [self.app.warnings(), more_warnings, markers].concat(),
         };
-        StatusWithCommit {
-            commit: build::commit(),
-            status,
-        }
+        node_status(&config.node.name, not_ready, Some(details))
     }
 
     /// Builds the router for the admin listener.
@@ -303,6 +209,23 @@ impl Admin {
             get(handle_status_request),
         )
         .with_state(Arc::new(self))
+    }
+}
+
+/// Adds the identity of this build and process to a status.
+pub(crate) fn node_status(
+    name: &str,
+    not_ready: Vec<String>,
+    details: Option<NodeDetails>,
+) -> NodeStatus {
+    NodeStatus {
+        name: name.to_owned(),
+        version: build::VERSION.to_owned(),
+        commit: build::commit().map(str::to_owned),
+        feature_level: Some(glimpse_registry::cluster::FEATURES),
+        pid: std::process::id(),
+        not_ready,
+        details,
     }
 }
 
@@ -390,7 +313,10 @@ async fn handle_registry_backup_request(State(admin): State<Arc<Admin>>) -> Resp
         match stores.and_then(|stores| backup::write(&path, cluster_id, name, stores, &view)) {
             Ok(bytes) => {
                 let path = std::path::absolute(&path).unwrap_or(path);
-                let body = serde_json::json!({ "path": path, "bytes": bytes });
+                let body = SnapshotWritten {
+                    path,
+                    bytes: Some(bytes),
+                };
                 json(StatusCode::OK, &body)
             }
             Err(error) => service_unavailable_response(error),

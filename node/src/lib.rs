@@ -15,6 +15,7 @@ mod migration;
 pub mod node;
 pub mod readiness;
 pub mod reload;
+mod reports;
 mod systemd;
 #[cfg(test)]
 mod tests;

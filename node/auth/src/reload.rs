@@ -6,12 +6,12 @@
 use glimpse_config::{Config, ConfigError, LiveConfig, Problem, changed_keys};
 use glimpse_host::{metrics::Metrics, telemetry, tls::Certificate};
 use glimpse_http::serve::open_files;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::policy::{Policy, PolicyError, Rules, Sources};
 
 /// The result of a successful reload.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reloaded {
     /// Keys whose new values are in effect.
     pub applied: Vec<String>,

@@ -210,7 +210,7 @@ impl AdminListener {
         }
         let token = self.token.find_token(&Refusal {
             challenge: &challenge,
-            body: &body,
+            body: reports::parse(&body).ok(),
             local,
             peer,
         })?;

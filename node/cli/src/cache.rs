@@ -12,12 +12,15 @@ use serde_json::Value;
 use crate::{
     client::ServerOptions,
     image::{find, id},
-    json::{items, text, u64_or_zero},
     output::{
         CommandError, CommandResult, Output, columns_with_header, print_message,
         run_and_report_each,
     },
     progress,
+    reports::{
+        self,
+        cache::{CacheContents, Entry, ExplainResponse, Explanation},
+    },
 };
 
 /// The arguments of `glimpse cache`.
@@ -103,7 +106,7 @@ pub fn run(command: &CacheCommand) -> CommandResult {
         let done = match &command.task {
             CacheAction::List => {
                 let state = caches.request(Method::GET, "?detail=true").await?;
-                Ok(output.print(&state, 0, || format_cache_list(&state)))
+                reports::show(&state, output, format_cache_list)
             }
             CacheAction::Fetch { images, no_wait } => {
                 let done = if *no_wait { "queued" } else { "fetched" };
@@ -219,30 +222,31 @@ impl CacheClient<'_> {
         };
         let path = format!("/explain/{what}?");
         let response = self.request(Method::GET, &path).await?;
-        let nodes = items(&response["explained"]);
-        Ok(output.print(&response, 0, || {
-            nodes.map(format_cache_explanation).collect()
-        }))
+        reports::show(&response, output, |all: ExplainResponse| {
+            all.explained.iter().map(format_cache_explanation).collect()
+        })
     }
 
     /// Shows the progress of a fetch until it finishes.
     async fn wait_for_fetch(&self, image: &str) -> Result<(), CommandError> {
-        let is_this_image = |row: &&Value| row["image_id"] == image;
         let followed = progress::poll_until_done(async |bar| {
             let path = format!("/v2/cache?detail=true&everywhere={}", !self.local_only);
             let state = self.client.get(&path).await?;
-            if let Some(failed) = items(&state["failed_images"]).find(is_this_image) {
-                let node = text(&failed["node"]);
-                return Ok(Some(Err(format!("{node}: {}", text(&failed["message"])))));
+            let state: CacheContents = match reports::parse(&state) {
+                Ok(state) => state,
+                Err(cause) => return Ok(Some(Err(cause))),
+            };
+
+            if let Some(failed) = state.failed_images.iter().find(|it| it.image_id == image) {
+                return Ok(Some(Err(format!("{}: {}", failed.node, failed.message))));
             }
-            if !items(&state["queued_images"]).any(|id| id == image) {
-                let is_cached = items(&state["cached_images"]).any(|row| is_this_image(&row));
+            if !state.queued_images.iter().any(|id| id == image) {
+                let is_cached = state.cached_images.iter().any(|it| it.image_id == image);
                 let dropped = || "the image was evicted during the fetch".to_owned();
                 return Ok(Some(is_cached.then_some(()).ok_or_else(dropped)));
             }
-            if let Some(row) = items(&state["partial_images"]).find(is_this_image) {
-                let (cached_chunks, all) = (&row["chunks_cached"], &row["chunks"]);
-                bar.set_message(format!("{cached_chunks} of {all} chunks"));
+            if let Some(row) = state.partial_images.iter().find(|it| it.image_id == image) {
+                bar.set_message(format!("{} chunks", format_cached_chunks(row)));
             }
             Ok(None)
         });
@@ -251,30 +255,32 @@ impl CacheClient<'_> {
 }
 
 /// Formats one node's answer to `glimpse cache explain`, which describes the chunks of an image or a download.
-fn format_cache_explanation(report: &Value) -> String {
-    let field = |key: &str| escape_inline(text(&report[key]));
-    let mut lines = format!("{}: image {}", field("node"), text(&report["image_id"]));
-    let missed = report["missed"].as_u64();
-    if let Some(cached_chunks) = report["held"].as_u64() {
+fn format_cache_explanation(report: &Explanation) -> String {
+    let mut lines = format!("{}: image {}", escape_inline(&report.node), report.image_id);
+    let missed = report.missed;
+    if let Some(cached_chunks) = report.held {
         lines += &format!(", {}", describe_cache_hits(cached_chunks, missed));
     } else if let Some(missed) = missed {
         // Older nodes report only the number of misses.
         lines += &format!(", chunk misses: {missed}");
     }
-    if report["error"].is_string() {
-        lines += &format!(": {}", field("error"));
+    if let Some(error) = &report.error {
+        lines += &format!(": {}", escape_inline(error));
     }
     lines += "\n";
-    let rows = Vec::from_iter(items(&report["chunks"]).map(|run| {
-        let first = u64_or_zero(&run["first"]);
-        let last = first + run["count"].as_u64().unwrap_or(1).saturating_sub(1);
+    let rows = Vec::from_iter(report.chunks.iter().map(|run| {
+        let first = run.first;
+        let last = first.saturating_add(run.count.saturating_sub(1));
         let chunks = if first == last {
             first.to_string()
         } else {
             format!("{first}-{last}")
         };
-        let [state, from] = ["state", "from"].map(|key| text(&run[key]).to_owned());
-        vec![chunks, state, from]
+        vec![
+            chunks,
+            run.state.clone(),
+            run.from.clone().unwrap_or_default(),
+        ]
     }));
     if !rows.is_empty() {
         lines += &columns_with_header("CHUNKS STATE FROM", rows);
@@ -283,34 +289,51 @@ fn format_cache_explanation(report: &Value) -> String {
 }
 
 /// Formats a table of the cached, queued and failed images.
-fn format_cache_list(state: &Value) -> String {
+fn format_cache_list(state: CacheContents) -> String {
     let mut rows = Vec::new();
-    for (list, name) in [("cached_images", "cached"), ("partial_images", "partial")] {
-        rows.extend(items(&state[list]).map(|row| {
-            let state = if row["pinned"] == true {
+    for (list, name) in [
+        (&state.cached_images, "cached"),
+        (&state.partial_images, "partial"),
+    ] {
+        rows.extend(list.iter().map(|row| {
+            let state = if row.pinned {
                 format!("{name}, pinned")
             } else {
                 name.to_owned()
             };
-            let id = text(&row["image_id"]).to_owned();
-            let chunks = format!("{} of {}", row["chunks_cached"], row["chunks"]);
-            let nodes: Vec<_> = items(&row["nodes"]).filter_map(Value::as_str).collect();
-            vec![id, state, chunks, row["hits"].to_string(), nodes.join(" ")]
+            vec![
+                row.image_id.clone(),
+                state,
+                format_cached_chunks(row),
+                row.hits.to_string(),
+                row.nodes.join(" "),
+            ]
         }));
     }
-    for id in items(&state["queued_images"]) {
-        rows.push([text(id), "queued", "", "", ""].map(str::to_owned).to_vec());
+    for id in &state.queued_images {
+        rows.push(
+            [id.as_str(), "queued", "", "", ""]
+                .map(str::to_owned)
+                .to_vec(),
+        );
     }
-    for row in items(&state["failed_images"]) {
-        let state = format!("failed: {}", text(&row["message"]));
-        let cells = [text(&row["image_id"]), &state, "", "", text(&row["node"])];
+    for row in &state.failed_images {
+        let state = format!("failed: {}", row.message);
+        let cells = [row.image_id.as_str(), &state, "", "", &row.node];
         rows.push(cells.map(str::to_owned).to_vec());
     }
     columns_with_header("ID STATE CHUNKS HITS NODES", rows)
 }
 
+fn format_cached_chunks(entry: &Entry) -> String {
+    match entry.chunks_cached.zip(entry.chunks) {
+        Some((cached, all)) => format!("{cached} of {all}"),
+        None => "unknown".to_owned(),
+    }
+}
+
 /// Describes how many chunks of a download were cache hits. `missed` is `None` if the download bypassed the cache.
-fn describe_cache_hits(cached_chunks: u64, missed: Option<u64>) -> String {
+fn describe_cache_hits(cached_chunks: u32, missed: Option<u32>) -> String {
     match (cached_chunks, missed) {
         (_, None) => "bypassed the cache".to_owned(),
         (1, Some(0)) => "its only chunk was a cache hit".to_owned(),

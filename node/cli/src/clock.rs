@@ -4,7 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use crate::{admin::AdminOptions, json::text, output::CommandResult, progress::WaitNotice};
+use crate::{
+    admin::AdminOptions,
+    output::CommandResult,
+    progress::WaitNotice,
+    reports::{self, operations::ClockReset},
+};
 
 /// Longer than the node works on one request.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -44,10 +49,10 @@ pub fn run(command: &ClockCommand) -> CommandResult {
     match status {
         200 => {}
         404 => return Err("this is an edge, or a node whose version cannot reset its time".into()),
-        _ => return Err(text(&response["error"]).into()),
+        _ => return Err(reports::describe_error(status, &response).into()),
     }
 
-    let (from, to) = (text(&response["from"]), text(&response["to"]));
-    let summary = || format!("Set the time from {from} to {to}.\n");
-    Ok(command.common.output().print(&response, 0, summary))
+    reports::show(&response, command.common.output(), |reset: ClockReset| {
+        format!("Set the time from {} to {}.\n", reset.from, reset.to)
+    })
 }

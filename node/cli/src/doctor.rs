@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
-    json::u64_or_zero,
     output::{CommandError, CommandResult},
     progress,
-    worker::{format_findings, format_json_table_cell},
+    reports::{self, listener::CheckResult, operations::NamedFinding},
+    worker::format_findings,
 };
 
 /// The number of findings after which a check may stop looking for more.
-const MAX_EXACT_COUNT: u64 = 100;
+const MAX_EXACT_COUNT: usize = 100;
 
 /// The commands that a remedy means to be run for the examined node.
 const LOCAL_COMMANDS: &[&str] = &[
@@ -28,6 +28,9 @@ const LOCAL_COMMANDS: &[&str] = &[
     "glimpse store",
     "glimpse worker",
 ];
+
+/// The result of a check, or the reason why it did not run.
+type Outcome = Result<CheckResult<NamedFinding>, String>;
 
 /// The arguments of `glimpse doctor`.
 #[derive(Debug, Args)]
@@ -57,12 +60,20 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
 
-    let mut results = run_doctor_checks(&admin, &checks, command.timeout);
-    let is_healthy = results.values().all(|result| result["well"] == true);
-    let report = json!({"well": is_healthy, "checks": results});
+    let responses = run_doctor_checks(&admin, &checks, command.timeout);
+    let mut results = BTreeMap::<&str, Outcome>::new();
+    for (&name, response) in &responses {
+        let error = reports::error_message(response);
+        results.insert(name, error.map_or_else(|| reports::parse(response), Err));
+    }
+    let is_healthy = results
+        .values()
+        .all(|result| result.as_ref().is_ok_and(|it| it.well));
+    let report = json!({"well": is_healthy, "checks": responses});
+
     if let Some(file) = command.common.config_argument() {
-        for result in results.values_mut() {
-            add_config_to_remedies(result, file);
+        for result in results.values_mut().flatten() {
+            add_config_to_remedies(&mut result.findings, file);
         }
     }
     let output = command.common.output();
@@ -70,7 +81,7 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
 }
 
 /// Adds `--config` to the commands in a check's remedies, so that they select the same node when they are pasted.
-fn add_config_to_remedies(result: &mut Value, file: &str) {
+fn add_config_to_remedies(findings: &mut [NamedFinding], file: &str) {
     let is_plain = file
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
@@ -80,11 +91,7 @@ fn add_config_to_remedies(result: &mut Value, file: &str) {
         format!(" --config '{}'", file.replace('\'', r"'\''"))
     };
 
-    let findings = result.get_mut("findings").and_then(Value::as_array_mut);
-    for finding in findings.into_iter().flatten() {
-        let Some(Value::String(remedy)) = finding.get_mut("remedy") else {
-            continue;
-        };
+    for NamedFinding { remedy, .. } in findings {
         // A command is either the whole remedy or in backticks.
         let mut parts = Vec::from_iter(remedy.split('`').map(str::to_owned));
         for part in &mut parts {
@@ -129,13 +136,13 @@ fn run_doctor_checks<'a>(
 fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
     let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
         Ok((200, result)) => return result,
-        Ok((_, refusal)) => format_json_table_cell(&refusal["error"]),
+        Ok((status, refusal)) => reports::describe_error(status, &refusal),
         Err(cause) => cause.to_string(),
     };
     json!({"well": false, "error": error})
 }
 
-fn format_results(results: &BTreeMap<&str, Value>) -> String {
+fn format_results(results: &BTreeMap<&str, Outcome>) -> String {
     let mut text = String::new();
     for (name, result) in results {
         text += &format_check_result(name, result);
@@ -155,13 +162,13 @@ fn packaged_manual() -> Option<PathBuf> {
     manual.is_dir().then_some(manual)
 }
 
-fn format_check_result(name: &str, result: &Value) -> String {
-    let Some(shown) = result["findings"].as_array() else {
-        let error = escape_inline(&format_json_table_cell(&result["error"]));
-        return format!("{name}: NOT CHECKED: {error}\n");
+fn format_check_result(name: &str, outcome: &Outcome) -> String {
+    let result = match outcome {
+        Ok(result) => result,
+        Err(error) => return format!("{name}: NOT CHECKED: {}\n", escape_inline(error)),
     };
-    let found = u64_or_zero(&result["found"]);
-    let kind = match result["well"] == true {
+    let (found, shown) = (result.found, &result.findings);
+    let kind = match result.well {
         true if found == 0 => return format!("{name}: OK\n"),
         true => "warning",
         false => "problem",
@@ -176,7 +183,7 @@ fn format_check_result(name: &str, result: &Value) -> String {
     for line in format_findings(shown).lines() {
         text += &format!("  {line}\n");
     }
-    if let more @ 1.. = found.saturating_sub(shown.len() as u64) {
+    if let more @ 1.. = found.saturating_sub(shown.len()) {
         text += &format!("  and {more} more\n");
     }
     text

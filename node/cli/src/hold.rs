@@ -3,13 +3,12 @@
 use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
-    json::{items, text},
     output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
+    reports::{self, operations::HoldStatus},
 };
 
 /// The arguments of `glimpse hold`.
@@ -54,31 +53,42 @@ pub fn run(command: &HoldCommand) -> CommandResult {
     ));
     let (status, response) = admin.call(&request, ADMIN_TIMEOUT + admin.registry_timeout)?;
     drop(notice);
-    let error = text(&response["error"]);
+    let error = reports::describe_error(status, &response);
     match status {
         200 => {}
-        404 if response["error"].is_null() => {
+        404 if reports::error_message(&response).is_none() => {
             return Err("the node runs a version that cannot list or end holds".into());
         }
-        400 => return Err(CommandError::Usage(error.to_owned())),
+        400 => return Err(CommandError::Usage(error)),
         _ => return Err(error.into()),
     }
-    let table = || match command.action {
-        Action::List => columns_with_header(
-            "IMAGE STATUS SIZE EXPIRES PROJECTS",
-            items(&response).map(format_hold_row),
-        ),
-        Action::End { .. } => String::new(),
-    };
-    Ok(command.common.output().print(&response, 0, table))
+
+    let output = command.common.output();
+    match command.action {
+        Action::List => reports::show(&response, output, format_holds),
+        Action::End { .. } => Ok(output.print(&response, 0, String::new)),
+    }
 }
 
-fn format_hold_row(hold: &Value) -> Vec<String> {
-    vec![
-        text(&hold["image"]).to_owned(),
-        text(&hold["status"]).to_owned(),
-        HumanBytes(hold["size"].as_u64().unwrap_or(0)).to_string(),
-        text(&hold["expires_at"]).to_owned(),
-        Vec::from_iter(items(&hold["projects"]).map(text)).join(", "),
-    ]
+fn format_holds(holds: Vec<HoldStatus>) -> String {
+    let mut header = "IMAGE STATUS SIZE EXPIRES PROJECTS".to_owned();
+    if holds.iter().any(|hold| hold.project_names.is_some()) {
+        header += " PROJECT_NAMES";
+    }
+    let rows = holds.into_iter().map(|hold| {
+        let names = hold.project_names.unwrap_or_default();
+        let ids = Vec::from_iter(hold.projects);
+        let names = ids
+            .iter()
+            .map(|id| names.get(id).map_or("-", String::as_str));
+        vec![
+            hold.image,
+            hold.status,
+            HumanBytes(hold.size).to_string(),
+            hold.expires_at,
+            ids.join(", "),
+            Vec::from_iter(names).join(", "),
+        ]
+    });
+    columns_with_header(&header, rows)
 }

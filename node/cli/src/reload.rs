@@ -3,14 +3,15 @@
 
 use std::process::ExitCode;
 
+use glimpse_auth::reload::Reloaded;
 use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     arguments::EXIT_USAGE,
-    json::items,
     output::{Output, fail, print, print_json},
     progress::WaitNotice,
+    reports,
 };
 
 /// Runs `glimpse reload`.
@@ -19,13 +20,13 @@ pub fn run(options: &AdminOptions) -> ExitCode {
         Ok(admin) => request_reload(&admin),
         Err(error) => (error.code(), json!({"error": error.to_string()})),
     };
-    match (
-        options.output(),
-        response.get("error").and_then(Value::as_str),
-    ) {
+    match (options.output(), reports::error_message(&response)) {
         (Output::Json, _) => print_json(&response, code),
         (Output::Table, Some(cause)) => fail(code, &cause),
-        (Output::Table, None) => print(&format_changed_keys(&response), code),
+        (Output::Table, None) => match reports::parse::<Reloaded>(&response) {
+            Ok(done) => print(&format_changed_keys(&done), code),
+            Err(cause) => fail(code.max(1), &cause),
+        },
     }
 }
 
@@ -43,7 +44,7 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
         // The node rejected its configuration. It reads the file itself, which may differ from the one loaded here or
         // have changed since.
         Ok((400, response)) => (EXIT_USAGE, response),
-        Ok((_, response)) if response["error"].is_string() => (1, response),
+        Ok((_, response)) if reports::error_message(&response).is_some() => (1, response),
         Ok((status, _)) => {
             let error = format!("{admin} returned status {status}");
             (1, json!({"error": error}))
@@ -52,10 +53,11 @@ fn request_reload(admin: &AdminListener) -> (u8, Value) {
     }
 }
 
-fn format_changed_keys(response: &Value) -> String {
-    let keys = |list: &str| items(&response[list]).filter_map(Value::as_str);
-    let applied = keys("applied").map(|key| format!("applied  {key}\n"));
-    let restart =
-        keys("restart").map(|key| format!("restart  {key}: has changed and needs a restart\n"));
+fn format_changed_keys(done: &Reloaded) -> String {
+    let applied = done.applied.iter().map(|key| format!("applied  {key}\n"));
+    let restart = done
+        .restart
+        .iter()
+        .map(|key| format!("restart  {key}: has changed and needs a restart\n"));
     String::from_iter(applied.chain(restart)) + "reloaded\n"
 }

@@ -66,7 +66,7 @@ fn print_status(
         Output::Table if outline.is_edge() => {
             edge_status::format_edge_status(&reports::parse(&json)?)
         }
-        Output::Table => node::format_node_status(&with_derived_fields(json, ready)),
+        Output::Table => node::format_node_status(&reports::parse(&json)?),
     };
     Ok(print(&text, code))
 }

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use indicatif::HumanBytes;
-use serde_json::Value;
 
 use crate::{
     admin::AdminOptions,
-    json::{items, text, u64_or_zero},
     output::{CommandResult, columns_with_header},
     progress::WaitNotice,
+    reports::{
+        self,
+        usage::{ProjectRow, SpaceRow, Usage},
+    },
 };
 
 /// How long the node may take. After a start, it reads every image record once.
@@ -29,50 +31,42 @@ pub fn run(options: &AdminOptions) -> CommandResult {
     ));
     let (status, report) = admin.call("GET /usage", TIMEOUT)?;
     drop(notice);
-    let table = || format_usage_report(&report);
     match status {
-        200 => Ok(options.output().print(&report, 0, table)),
+        200 => reports::show(&report, options.output(), format_usage_report),
         404 => Err("this is an edge, or a node whose version does not report usage".into()),
-        _ => Err(text(&report["error"]).into()),
+        _ => Err(reports::describe_error(status, &report).into()),
     }
 }
 
-fn format_usage_report(report: &Value) -> String {
+fn format_usage_report(report: Usage) -> String {
     let mut sections = vec![format!(
         "Images: {} (including retained deleted images), using {} with all copies\n",
-        report["images"],
-        format_bytes(&report["used_bytes"])
+        report.images,
+        HumanBytes(report.used_bytes)
     )];
-    for (key, names) in [("stores", "STORE"), ("nodes", "NODE STORE")] {
-        let rows = Vec::from_iter(items(&report[key]).map(format_storage_usage_row));
+    for (rows, header) in [
+        (&report.stores, format!("STORE {SPACE_COLUMNS} UPLOADABLE")),
+        (&report.nodes, format!("NODE STORE {SPACE_COLUMNS}")),
+    ] {
         if !rows.is_empty() {
-            sections.push(columns_with_header(
-                &format!("{names} {SPACE_COLUMNS}"),
-                rows,
-            ));
+            sections.push(columns_with_header(&header, rows.iter().map(space_cells)));
         }
     }
 
-    let projects = items(&report["projects"])
-        .take(MAX_PROJECTS)
-        .map(|project| {
-            vec![
-                project["id"].as_str().unwrap_or("(no owner)").to_owned(),
-                project["images"].to_string(),
-                format_bytes(&project["used_bytes"]),
-            ]
-        });
-    let count = u64_or_zero(&report["project_count"]);
+    let count = report.project_count;
     if count > 0 {
-        sections.push(columns_with_header("PROJECT IMAGES USED", projects));
+        let projects = report.projects.iter().take(MAX_PROJECTS);
+        let rows = projects.map(|project| project_cells(&report, project));
+        let header = "PROJECT IMAGES USED QUOTA MAX_IMAGES NAME";
+        sections.push(columns_with_header(header, rows));
     }
-    if count > MAX_PROJECTS as u64 {
+    if count > MAX_PROJECTS {
         sections.push(format!(
             "These are the {MAX_PROJECTS} largest of {count} projects; `-o json` lists more.\n"
         ));
     }
 
-    let missing = Vec::from_iter(items(&report["missing_nodes"]).map(text)).join(", ");
+    let missing = report.missing_nodes.join(", ");
     if !missing.is_empty() {
         sections.push(format!(
             "These nodes do not respond or run an earlier version: {missing}\n"
@@ -81,30 +75,51 @@ fn format_usage_report(report: &Value) -> String {
     sections.join("\n")
 }
 
-fn format_storage_usage_row(row: &Value) -> Vec<String> {
-    let growth = row["growth_bytes_per_day"].as_i64();
-    let full_at = row["full_at"]
-        .as_i64()
-        .and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
-    let mut cells = vec![text(&row["name"]).to_owned()];
-    cells.extend(row["store"].as_str().map(str::to_owned));
-    cells.push(row["copies"].to_string());
-    cells.extend(["used_bytes", "free_bytes", "total_bytes"].map(|key| format_bytes(&row[key])));
+fn space_cells(row: &SpaceRow) -> Vec<String> {
+    let growth = row.growth_bytes_per_day;
+    let full_at = row.full_at.and_then(|seconds| i64::try_from(seconds).ok());
+    let full_at = full_at.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+
+    let mut cells = vec![row.name.clone()];
+    cells.extend(row.store.clone());
+    cells.push(row.copies.to_string());
+    cells.extend([Some(row.used_bytes), row.free_bytes, row.total_bytes].map(format_bytes));
     cells.push(match growth {
         Some(bytes @ ..0) => format!("-{}", HumanBytes(bytes.unsigned_abs())),
-        _ => format_bytes(&row["growth_bytes_per_day"]),
+        _ => format_bytes(growth.map(i64::unsigned_abs)),
     });
     cells.push(match (full_at, growth) {
-        _ if row["free_bytes"] == 0 => "now".to_owned(),
+        _ if row.free_bytes == Some(0) => "now".to_owned(),
         (Some(time), _) => time.strftime("%Y-%m-%d").to_string(),
         (None, Some(..=0)) => "not growing".to_owned(),
         (None, _) => UNKNOWN.to_owned(),
     });
+    if row.store.is_none() {
+        cells.push(format_bytes(row.uploadable_bytes));
+    }
     cells
 }
 
-fn format_bytes(value: &Value) -> String {
-    value
-        .as_u64()
-        .map_or_else(|| UNKNOWN.to_owned(), |bytes| HumanBytes(bytes).to_string())
+fn project_cells(report: &Usage, project: &ProjectRow) -> Vec<String> {
+    let id = project.id.as_deref();
+    let quota = id.and_then(|id| report.quotas.as_ref()?.get(id));
+    let no_limit = if quota.is_none() && id.is_some() {
+        UNKNOWN
+    } else {
+        "unlimited"
+    };
+    let max_bytes = quota.and_then(|quota| quota.bytes);
+    let max_images = quota.and_then(|quota| quota.images);
+    vec![
+        id.unwrap_or("(no owner)").to_owned(),
+        project.images.to_string(),
+        HumanBytes(project.used_bytes).to_string(),
+        max_bytes.map_or(no_limit.to_owned(), |max| HumanBytes(max).to_string()),
+        max_images.map_or(no_limit.to_owned(), |max| max.to_string()),
+        project.name.as_deref().unwrap_or("-").to_owned(),
+    ]
+}
+
+fn format_bytes(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| UNKNOWN.to_owned(), |bytes| HumanBytes(bytes).to_string())
 }

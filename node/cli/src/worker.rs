@@ -7,13 +7,16 @@ use glimpse_host::values::format_duration;
 use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde_json::json;
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
-    json,
     output::{CommandError, CommandResult, columns_with_header, format_columns, table},
     progress::WaitNotice,
+    reports::{
+        self,
+        operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus},
+    },
 };
 
 /// The arguments of `glimpse worker`.
@@ -94,96 +97,99 @@ pub fn run(command: &WorkerCommand) -> CommandResult {
     let notice = WaitNotice::start(format!(
         "the node at {admin}; in a cluster, a change needs a quorum"
     ));
-    let response = admin.call(&command.action.http_method_and_path(), timeout)?;
+    let (status, body) = admin.call(&command.action.http_method_and_path(), timeout)?;
     drop(notice);
-    let workers = match response {
-        (200, Value::Array(workers)) => workers,
-        (400 | 404, body) => {
-            return Err(CommandError::Usage(format_json_table_cell(&body["error"])));
-        }
-        (_, body) => return Err(CommandError::Failed(format_json_table_cell(&body["error"]))),
-    };
-    let text = || {
+    match status {
+        200 => {}
+        400 | 404 => return Err(CommandError::Usage(reports::describe_error(status, &body))),
+        _ => return Err(reports::describe_error(status, &body).into()),
+    }
+
+    let output = command.common.output();
+    reports::show(&body, output, |workers: Vec<WorkerStatus>| {
         if matches!(command.action, Action::Show(_) | Action::Set { .. }) {
-            Vec::from_iter(workers.iter().cloned().map(format_worker_details)).join("\n")
+            Vec::from_iter(workers.into_iter().map(format_worker_details)).join("\n")
         } else {
             format_workers(&workers)
         }
-    };
-    Ok(command.common.output().print(&workers, 0, text))
+    })
 }
 
 /// Formats a table with one row per worker.
-fn format_workers(workers: &[Value]) -> String {
+fn format_workers(workers: &[WorkerStatus]) -> String {
     let header = "NAME STORE STATE LAST_PASS NEXT_PASS FOUND REPAIRED BACKLOG RATE LAST_ERROR";
-    let row = |worker: &Value| {
-        let report = &worker["report"];
+    let or_dash = |text: &Option<String>| text.as_deref().unwrap_or("-").to_owned();
+    let rows = workers.iter().map(|worker| {
+        let report = &worker.report;
         vec![
-            format_json_table_cell(&worker["name"]),
-            format_json_table_cell(&worker["store"]),
+            worker.name.clone(),
+            or_dash(&worker.store),
             format_worker_state(worker),
-            format_json_table_cell(&report["last_pass"]),
-            format_json_table_cell(&report["next_pass"]),
-            format_json_table_cell(&report["found"]),
-            format_json_table_cell(&report["healed"]),
+            or_dash(&report.last_pass),
+            or_dash(&report.next_pass),
+            report.found.to_string(),
+            report.healed.to_string(),
             format_backlog(report),
-            format_rate(&worker["per_second"]),
-            format_json_table_cell(&worker["last_error"]),
+            format_rate(&worker.per_second),
+            or_dash(&worker.last_error),
         ]
-    };
-    columns_with_header(header, workers.iter().map(row))
+    });
+    columns_with_header(header, rows)
 }
 
-fn format_worker_state(worker: &Value) -> String {
-    let mut state = format_json_table_cell(&worker["activity"]);
-    if worker["paused"] == true && state != "paused" {
+fn format_worker_state(worker: &WorkerStatus) -> String {
+    let mut state = worker.activity.clone();
+    if worker.paused && state != "paused" {
         state += ", pausing";
     }
-    if worker["dry_run"] == true {
+    if worker.dry_run {
         state += ", dry run";
     }
     state
 }
 
-fn format_backlog(report: &Value) -> String {
-    let count = format_json_table_cell(&report["backlog"]);
-    match report["backlog_age_seconds"].as_u64() {
-        None | Some(0) => count,
-        Some(age) => format!("{count} ({})", format_duration(Duration::from_secs(age))),
+fn format_backlog(report: &WorkerProgress) -> String {
+    let count = report.backlog;
+    match report.backlog_age_seconds {
+        0 => count.to_string(),
+        age => format!("{count} ({})", format_duration(Duration::from_secs(age))),
     }
 }
 
-fn format_rate(per_second: &Value) -> String {
-    match (per_second["bytes"].as_u64(), per_second["items"].as_u64()) {
-        (Some(bytes @ 1..), _) => format!("{}/s", HumanBytes(bytes)),
-        (_, Some(items @ 1..)) => format!("{items}/s"),
-        _ => "-".to_owned(),
+fn format_rate(per_second: &WorkDone) -> String {
+    match (per_second.bytes, per_second.items) {
+        (0, 0) => "-".to_owned(),
+        (0, items) => format!("{items}/s"),
+        (bytes, _) => format!("{}/s", HumanBytes(bytes)),
     }
 }
 
 /// Formats a worker's full status, followed by the problems that it has found.
-fn format_worker_details(mut worker: Value) -> String {
-    let report = worker.get_mut("report").and_then(Value::as_object_mut);
-    let findings = match report.and_then(|report| report.remove("findings")) {
-        Some(Value::Array(all)) if !all.is_empty() => format_findings(&all),
+fn format_worker_details(mut worker: WorkerStatus) -> String {
+    let findings = match worker.report.findings.take() {
+        Some(all) if !all.is_empty() => format_findings(&all),
         _ => "no findings so far\n".to_owned(),
     };
-    format!("{}\n{findings}", table(&worker))
+    format!("{}\n{findings}", table(&json!(worker)))
 }
 
 /// Formats the problems that a worker or a doctor check found. Problems with the same remedy are listed together above
 /// it. If the remedy ends with commands for one object, those of each problem follow.
-pub(crate) fn format_findings(all: &[Value]) -> String {
+pub(crate) fn format_findings(all: &[NamedFinding]) -> String {
     let mut remedies = Vec::new();
     for (remedy, _) in all.iter().map(split_remedy_and_commands) {
         if !remedies.contains(&remedy) {
             remedies.push(remedy);
         }
     }
-    let row = |finding: &Value| {
+    let row = |finding: &NamedFinding| {
         vec![
-            format_json_table_cell(finding.get("named_subject").unwrap_or(&finding["subject"])),
-            simplify_library_error_message(json::text(&finding["wrong"])),
+            finding
+                .named_subject
+                .as_ref()
+                .unwrap_or(&finding.subject)
+                .clone(),
+            simplify_library_error_message(&finding.wrong),
         ]
     };
     let mut text = String::new();
@@ -201,18 +207,10 @@ pub(crate) fn format_findings(all: &[Value]) -> String {
 }
 
 /// Splits the remedy of a finding after the colon that introduces its commands, if it has one.
-fn split_remedy_and_commands(finding: &Value) -> (&str, Option<&str>) {
-    let remedy = json::text(&finding["remedy"]);
+fn split_remedy_and_commands(finding: &NamedFinding) -> (&str, Option<&str>) {
+    let remedy = finding.remedy.as_str();
     match remedy.find(": `") {
         Some(colon) => (&remedy[..=colon], Some(&remedy[colon + 2..])),
         None => (remedy, None),
-    }
-}
-
-pub(crate) fn format_json_table_cell(value: &Value) -> String {
-    match value.as_str() {
-        Some(text) => text.to_owned(),
-        None if value.is_null() => "-".to_owned(),
-        None => value.to_string(),
     }
 }

@@ -26,6 +26,7 @@ use crate::{
     clock,
     data::{ChunkStream, Reader},
     error::EdgeError,
+    reports::PrefetchProgress,
 };
 
 /// Interval between progress lines, and between checks of whether `edge.link.prefetch_window` allows prefetching yet.
@@ -88,14 +89,19 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
         async move {
             let mut work = work?;
             let ended = timeout(PROGRESS_INTERVAL, &mut work).await.ok();
-            let mut line = json!({"done": done.load(Ordering::Relaxed), "total": total});
+            let mut line = PrefetchProgress {
+                done: done.load(Ordering::Relaxed),
+                total,
+                end: None,
+                error: None,
+            };
             let work = ended.is_none().then_some(work);
             match ended.map(|ended| ended.unwrap_or(Err(EdgeError::Busy))) {
-                Some(Ok(())) => line["end"] = "ok".into(),
-                Some(Err(failure)) => line["error"] = failure.to_string().into(),
+                Some(Ok(())) => line.end = Some("ok".to_owned()),
+                Some(Err(failure)) => line.error = Some(failure.to_string()),
                 None => {}
             }
-            Some((Ok::<_, Infallible>(format!("{line}\n")), work))
+            Some((Ok::<_, Infallible>(format!("{}\n", json!(line))), work))
         }
     });
 

@@ -4,6 +4,7 @@
 mod auth;
 pub mod console;
 pub mod doctor;
+mod reports;
 
 use std::{any::Any, sync::Arc};
 
@@ -28,6 +29,7 @@ use tower_http::{
 };
 
 pub use self::auth::{ListenerToken, listener_token};
+use self::reports::error::ErrorBody;
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
 /// Maximum size of a request body. No admin route reads a body.
@@ -125,7 +127,8 @@ pub fn metrics_response(metrics: &Metrics) -> Response {
 
 /// Builds an error response with the JSON body `{"error": why}`.
 pub fn error_response(status: StatusCode, why: impl ToString) -> Response {
-    json(status, &serde_json::json!({"error": why.to_string()}))
+    let error = why.to_string();
+    json(status, &ErrorBody { error })
 }
 
 /// Builds a JSON response, or a 500 response if `value` cannot be serialized.

@@ -12,7 +12,7 @@ use http::StatusCode;
 use tokio::time::timeout;
 
 use super::{Admin, service_unavailable_response, workers::is_local_request};
-use crate::node::clocks;
+use crate::{node::clocks, reports::operations::ClockReset};
 
 /// How long one request may redate records. `glimpse clock reset` waits longer than this.
 const MAX_REWIND_TIME: Duration = Duration::from_secs(240);
@@ -63,6 +63,9 @@ pub(super) async fn reset_clock(State(admin): State<Arc<Admin>>, request: Reques
     tracing::warn!(from = previous, to = now, "an operator reset the time");
     json(
         StatusCode::OK,
-        &serde_json::json!({"from": previous, "to": now}),
+        &ClockReset {
+            from: previous,
+            to: now,
+        },
     )
 }

@@ -1,58 +1,52 @@
 //! Shows the health of the cluster and of the images' copies in `/status`, `/metrics` and `/doctor`.
 
-use glimpse_cluster::health::{ClusterHealth, CopyCounts};
 use glimpse_data::{copies::roster, services::Services};
 use glimpse_host::metrics::PeerLabel;
-use glimpse_registry::cluster::FEATURES;
 use glimpse_workers::{Finding, replicator::count_images_lacking_copies};
-use serde::Serialize;
 
-/// The fields of `/status` that describe the cluster and the images' copies.
-#[derive(Debug, Clone, Serialize)]
-pub struct ClusterReport {
-    feature_level: u32,
-    images: ImageCounts,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<Membership>,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct ImageCounts {
-    #[serde(flatten)]
-    copies: CopyCounts,
-    unavailable: i64,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct Membership {
-    #[serde(flatten)]
-    health: ClusterHealth,
-    /// The names of the members that are being drained, which may include this node.
-    draining: Vec<String>,
-}
+use crate::reports::status::{ImageCounts, Membership, PeerStatus, QuorumStatus};
 
 /// Returns `None` on a standalone node.
-fn read_cluster_membership_health(services: &Services) -> Option<Membership> {
+pub(super) fn membership(services: &Services) -> Option<Membership> {
+    let health = services.cluster.as_ref()?.health(&services.registry);
+    let peers = health.peers.into_iter().map(|(name, peer)| {
+        let status = PeerStatus {
+            reachable: peer.reachable,
+            error: peer.error,
+            not_serving: peer.not_serving,
+            behind: peer.behind,
+            far_behind: peer.far_behind,
+            version: peer.version,
+            feature_level: peer.feature_level,
+        };
+        (name, status)
+    });
     Some(Membership {
-        health: services.cluster.as_ref()?.health(&services.registry),
+        peers: peers.collect(),
+        quorum: health.quorum.map(|quorum| QuorumStatus {
+            voters: quorum.voters,
+            reachable: quorum.reachable,
+            margin: quorum.margin,
+        }),
         draining: roster::draining_nodes(&services.registry.read_local()).unwrap_or_default(),
     })
 }
 
-pub(super) fn build_cluster_report(services: &Services) -> ClusterReport {
-    ClusterReport {
-        feature_level: FEATURES,
-        images: ImageCounts {
-            copies: count_images_lacking_copies(services),
-            unavailable: services.metrics.images_unavailable.get(),
-        },
-        cluster: read_cluster_membership_health(services),
+pub(super) fn image_counts(services: &Services) -> ImageCounts {
+    let counts = count_images_lacking_copies(services);
+    ImageCounts {
+        lost: counts.lost,
+        short_of_copies: counts.short_of_copies,
+        short_of_reachable_copies: counts.short_of_reachable_copies,
+        with_one_copy: counts.with_one_copy,
+        current: counts.current,
+        unavailable: Some(services.metrics.images_unavailable.get()),
     }
 }
 
 /// Copies the state of the peers and of the quorum into the metrics. The series of former peers disappear.
 pub(super) fn update_cluster_metrics(services: &Services) {
-    let Some(Membership { health, draining }) = read_cluster_membership_health(services) else {
+    let Some(health) = membership(services) else {
         return;
     };
     let metrics = &services.metrics;
@@ -62,7 +56,7 @@ pub(super) fn update_cluster_metrics(services: &Services) {
     metrics.cluster_peer_draining.clear();
     metrics.cluster_peer_feature_level.clear();
     for (name, peer) in health.peers {
-        let is_draining = draining.contains(&name);
+        let is_draining = health.draining.contains(&name);
         let label = PeerLabel { peer: name };
         for (family, value) in [
             (&metrics.cluster_peer_reachable, u32::from(peer.reachable)),

@@ -23,11 +23,10 @@ use glimpse_workers::{
     store_auditor::StoreAuditor, updater::Updater,
 };
 use http::StatusCode;
-use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
-use crate::readiness::Found;
+use crate::{readiness::Found, reports::operations::NamedFinding};
 
 pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
 
@@ -125,15 +124,6 @@ pub(super) async fn run_doctor_check(
     }
 }
 
-/// A finding with a subject for people. Scripts match the plain `subject`, so it has no names.
-#[derive(Serialize)]
-struct NamedFinding {
-    #[serde(flatten)]
-    finding: Finding,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    named_subject: Option<String>,
-}
-
 /// Completes the findings of a check with what it could not examine, and with the names of images.
 fn build_doctor_report(
     admin: &Admin,
@@ -148,15 +138,12 @@ fn build_doctor_report(
         kind = ADVICE;
         findings = coverage::incomplete_check_warnings(admin, check);
     }
-    let mut named = Vec::from_iter(findings.into_iter().map(|finding| NamedFinding {
-        finding,
-        named_subject: None,
-    }));
+    let mut named = Vec::from_iter(findings.into_iter().map(NamedFinding::from));
     let view = admin.app.registry.read_local();
     for entry in named.iter_mut().take(Report::MOST_FINDINGS) {
-        let subject = annotate_image_ids_with_names(&view, &entry.finding.subject);
-        entry.named_subject = (subject != entry.finding.subject).then_some(subject);
-        entry.finding.wrong = annotate_image_ids_with_names(&view, &entry.finding.wrong);
+        let subject = annotate_image_ids_with_names(&view, &entry.subject);
+        entry.named_subject = (subject != entry.subject).then_some(subject);
+        entry.wrong = annotate_image_ids_with_names(&view, &entry.wrong);
     }
     CheckReport::new(kind, named, Report::MOST_FINDINGS)
 }

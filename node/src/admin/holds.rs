@@ -1,7 +1,7 @@
 //! Admin endpoints for holds: `GET /holds` and `POST /holds/{image}/end`. They accept only requests from the local
 //! machine, because they name tenants' projects.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
     extract::{Path, Request, State},
@@ -19,7 +19,8 @@ use http::StatusCode;
 use indicatif::HumanBytes;
 use serde_json::json;
 
-use super::{Admin, service_unavailable_response, workers::is_local_request};
+use super::{Admin, service_unavailable_response, usage::project_names, workers::is_local_request};
+use crate::reports::operations::HoldStatus;
 
 /// How many images a warning names.
 const MAX_NAMED_IMAGES: usize = 3;
@@ -37,15 +38,19 @@ pub(super) async fn list_held_images(
         return forbidden_response();
     }
     let registry = &admin.app.registry;
-    let view = registry.read().await;
+    let (view, names) = tokio::join!(registry.read(), project_names(&admin.app));
     let describe = |held: &HeldImage| {
-        json!({
-            "image": held.id.to_string(),
-            "status": held.status.as_str(),
-            "size": held.size,
-            "projects": held.projects,
-            "expires_at": timestamp::text(held.until),
-        })
+        let ids = held.projects.iter();
+        let known =
+            BTreeMap::from_iter(ids.filter_map(|id| Some((id.clone(), names.get(id)?.clone()))));
+        HoldStatus {
+            image: held.id.to_string(),
+            status: held.status.as_str().to_owned(),
+            size: held.size,
+            projects: held.projects.clone(),
+            project_names: (!known.is_empty()).then_some(known),
+            expires_at: timestamp::text(held.until),
+        }
     };
     let now = registry.expiry_clock(admin.app.config.api.hold_ttl);
     match view.and_then(|view| holds::held_images(&view, now)) {

@@ -4,6 +4,8 @@
 //! The admin listener may be exposed to a metrics collector, and its token can be turned off, so commands are accepted
 //! only from the local machine.
 
+pub(super) mod status;
+
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -14,7 +16,7 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
-use glimpse_host::{timestamp, values::parse_size};
+use glimpse_host::values::parse_size;
 use glimpse_http::{
     admin::{error_response, json},
     serve::Client,
@@ -26,7 +28,6 @@ use glimpse_workers::{
 };
 use http::StatusCode;
 use percent_encoding::percent_decode_str;
-use serde_json::{Value, json};
 
 use super::{Admin, service_unavailable_response};
 
@@ -207,29 +208,9 @@ fn unknown_worker_response(admin: &Admin, name: &str) -> Response {
 }
 
 fn worker_status_response(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Response {
-    json(StatusCode::OK, &worker_statuses_json(admin, workers))
-}
-
-/// Returns the status and the settings of each worker.
-pub(super) fn worker_statuses_json(admin: &Admin, workers: &[Arc<WorkerControl>]) -> Vec<Value> {
-    let (registry, now) = (&admin.app.registry, admin.app.registry.clock());
-    let entries = workers.iter().map(|worker| {
-        let status = worker.status();
-        let set = notes::settings(registry, worker.name);
-        let pace = worker.pace.with(&set);
-        let mut entry = json!(status);
-        entry["report"]["backlog_age_seconds"] = json!(status.report.backlog_age(now).as_secs());
-        entry["window_opens"] = json!(pace.window.opens(now).map(timestamp::text));
-        entry["pace"] = json!(pace);
-        entry["configured_pace"] = json!(worker.pace);
-        entry["dry_run"] = json!(set.dry_run);
-        entry["can_pause"] = json!(worker.can_pause);
-        entry["name"] = json!(worker.name);
-        entry["store"] = json!(worker.store);
-        entry["paused"] = json!(notes::is_paused(registry, worker.name));
-        entry
-    });
-    entries.collect()
+    let registry = &admin.app.registry;
+    let statuses = workers.iter().map(|it| status::collect(registry, it));
+    json(StatusCode::OK, &Vec::from_iter(statuses))
 }
 
 #[cfg(test)]

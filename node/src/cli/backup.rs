@@ -22,7 +22,10 @@ use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
 use super::scheduled_snapshots::{fetch_scheduled_snapshot, list_scheduled_snapshots};
-use crate::backup::{self, BackupError};
+use crate::{
+    backup::{self, BackupError},
+    reports::{SnapshotWritten, error::ErrorBody},
+};
 
 /// How long to wait for the node to write a backup.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -166,8 +169,11 @@ fn back_up_skipping_damaged_rows(
     let images = Vec::from_iter(left_out.images.iter().map(ToString::to_string));
     let tables = left_out.tables.iter();
     let tables = Vec::from_iter(tables.map(|(name, rows)| json!({"table": name, "rows": rows})));
-    let mut report = file_path_and_size_json(file);
-    report["left_out"] = json!({"images": images, "tables": tables});
+    let report = json!({
+        "file": file.to_string_lossy(),
+        "bytes": file.metadata().ok().map(|metadata| metadata.len()),
+        "left_out": {"images": images, "tables": tables},
+    });
     Ok(output.print(&report, 0, || describe_salvage_losses(&left_out)))
 }
 
@@ -207,12 +213,14 @@ fn save_running_node_snapshot(config: &Config, file: &Path) -> Result<(), Comman
     ));
     let (code, response) = admin.call("POST /snapshot", SNAPSHOT_TIMEOUT)?;
     if code != 200 {
-        let cause = response["error"].as_str();
-        return Err(cause.unwrap_or("the node did not write a snapshot").into());
+        let body: ErrorBody =
+            serde_json::from_value(response).map_err(|_| "the node did not write a snapshot")?;
+        return Err(body.error.into());
     }
 
-    let path = response["path"].as_str();
-    let snapshot_path = Path::new(path.ok_or("the node did not return the snapshot's path")?);
+    let written: SnapshotWritten = serde_json::from_value(response)
+        .map_err(|_| "the node did not return the snapshot's path")?;
+    let snapshot_path = written.path.as_path();
     // Check the path in the response. Otherwise any process on the admin address could make this command move an
     // arbitrary file.
     let is_snapshot =

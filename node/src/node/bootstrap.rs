@@ -9,7 +9,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_host::{build, data_dir::DataDir};
+use glimpse_host::data_dir::DataDir;
 use glimpse_http::{error::ApiError, serve::Server};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::StartError;
-use crate::systemd;
+use crate::{admin::node_status, systemd};
 
 /// How often the node checks whether the founding members have agreed on a cluster ID.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -115,14 +115,7 @@ fn bootstrap_admin_routes(cluster: &Arc<Cluster>) -> Router {
         |_, reason| json!({"ready": false, "reasons": [reason]}),
     );
     let status = respond(StatusCode::OK, |name, reason| {
-        json!({
-            "name": name,
-            "version": build::VERSION,
-            "commit": build::commit(),
-            "feature_level": glimpse_registry::cluster::FEATURES,
-            "pid": std::process::id(),
-            "not_ready": [reason],
-        })
+        json!(node_status(name, vec![reason], None))
     });
     let other = respond(unavailable, |_, reason| json!({"error": reason}));
     let routes = Router::new().fallback_service(other.clone());

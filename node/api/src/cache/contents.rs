@@ -8,54 +8,13 @@ use std::{
 use glimpse_data::cached::{self, CachedImage, PrefetchFailure};
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
-use serde::{Deserialize, Serialize};
 
-use super::{fan_out::PeerResponses, run_cache_scan_with_permit};
+use super::{
+    fan_out::PeerResponses,
+    reports::{CacheContents, Entry, FailedFetch},
+    run_cache_scan_with_permit,
+};
 use crate::{ApiResult, state::ApiState};
-
-/// The response body of `GET /v2/cache?detail=true`.
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct CacheContents {
-    /// Images that are fully cached on at least one node.
-    pub(super) cached_images: Vec<Entry>,
-    /// IDs of images queued for fetching.
-    pub(super) queued_images: Vec<String>,
-    /// Images that are partly cached on some node and fully cached on none.
-    partial_images: Vec<Entry>,
-    /// Queued images whose fetch into the cache failed and was abandoned.
-    failed_images: Vec<FailedFetch>,
-    /// Number of images skipped because scanning them would have taken too long.
-    images_left_out: usize,
-}
-
-/// One fully or partly cached image. When entries from several nodes are merged, hits are summed, and times and cached
-/// chunk counts take the maximum.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub(super) image_id: String,
-    hits: u64,
-    last_accessed: f64,
-    last_modified: f64,
-    size: Option<u64>,
-    checksum: Option<String>,
-    chunks: usize,
-    chunks_cached: usize,
-    #[serde(default)]
-    pinned: bool,
-    /// The nodes that hold the image, or part of it if the image is listed as partly cached.
-    #[serde(default)]
-    nodes: Vec<String>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct FailedFetch {
-    image_id: String,
-    message: String,
-    failed_at: f64,
-    #[serde(default)]
-    node: String,
-}
 
 /// If the request has `everywhere=true`, adds each peer's cached and queued images to `contents`. Each peer is sent a
 /// GET for the path `list` with the caller's credentials.
@@ -144,8 +103,8 @@ impl Entry {
             last_modified: micros_to_fractional_seconds(account.modified),
             size: image.size,
             checksum: image.checksum.clone(),
-            chunks: cached.chunks,
-            chunks_cached: cached.held,
+            chunks: Some(cached.chunks),
+            chunks_cached: Some(cached.held),
             pinned: cached.pinned,
             nodes: vec![node.to_owned()],
         }

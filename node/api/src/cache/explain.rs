@@ -5,42 +5,19 @@ use std::sync::Arc;
 
 use glimpse_auth::Context;
 use glimpse_cluster::wire::Relayed;
-use glimpse_data::cached::{ChunkStateRun, chunk_runs};
+use glimpse_data::cached::chunk_runs;
 use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
-use serde::{Deserialize, Serialize};
 
 use super::{
-    check_cache_access, contents::micros_to_fractional_seconds, fan_out::PeerResponses,
+    check_cache_access,
+    contents::micros_to_fractional_seconds,
+    fan_out::PeerResponses,
     fill_path_template_id,
+    reports::{ChunkRun, ExplainResponse, Explanation},
 };
 use crate::{ApiResult, authorize, concurrency, state::ApiState};
-
-#[derive(Default, Serialize, Deserialize)]
-struct ExplainResponse {
-    explained: Vec<Explanation>,
-}
-
-/// One node's account of where an image's chunks are, or of where a download's chunks came from.
-#[derive(Default, Serialize, Deserialize)]
-struct Explanation {
-    node: String,
-    image_id: String,
-    /// When the download ended, in seconds since the Unix epoch. `None` when explaining an image.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ended_at: Option<f64>,
-    /// The number of cache hits of the download. `None` when explaining an image.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    held: Option<u32>,
-    /// The number of cache misses of the download, including retries. `None` when explaining an image.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    missed: Option<u32>,
-    /// Why a download was rejected or interrupted, or why an image's chunks cannot be listed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<String>,
-    chunks: Vec<ChunkStateRun>,
-}
 
 pub(crate) async fn handle_cache_explain_request(
     app: &Arc<ApiState>,
@@ -90,7 +67,7 @@ async fn explain_download_chunk_sources(
         held: Some(recent.chunks.hit_count()),
         missed: recent.chunks.worst_outcome().map(|(_, missed)| missed),
         error: recent.chunks.failure(),
-        chunks: Vec::from_iter(recent.chunks.runs().into_iter().map(|run| ChunkStateRun {
+        chunks: Vec::from_iter(recent.chunks.runs().into_iter().map(|run| ChunkRun {
             first: run.first,
             count: run.count,
             state: run.way.to_owned(),
@@ -120,7 +97,12 @@ async fn explain_image_chunk_states(
             node: app.config.node.name.clone(),
             image_id: image.id.to_string(),
             error: runs.is_none().then(|| unknown.to_owned()),
-            chunks: runs.unwrap_or_default(),
+            chunks: Vec::from_iter(runs.into_iter().flatten().map(|run| ChunkRun {
+                first: run.first,
+                count: run.count,
+                state: run.state,
+                from: run.from,
+            })),
             ..Explanation::default()
         }
     })

@@ -9,11 +9,8 @@ use http::request::Parts;
 use serde_json::json;
 
 use super::{
-    clear_chunk_cache,
-    contents::{self, CacheContents},
-    enqueue_prefetch, evict_images,
-    fan_out::PeerResponses,
-    require_active_image, save_cache_state,
+    clear_chunk_cache, contents, enqueue_prefetch, evict_images, fan_out::PeerResponses,
+    reports::CacheContents, require_active_image, save_cache_state,
 };
 use crate::{ApiResult, authorize, responses, state::ApiState};
 

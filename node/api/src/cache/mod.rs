@@ -9,6 +9,8 @@ mod contents;
 pub(crate) mod explain;
 mod fan_out;
 pub(crate) mod legacy;
+#[path = "../../../reports/cache.rs"]
+mod reports;
 
 use std::sync::Arc;
 

@@ -147,7 +147,7 @@ impl Keystone {
 
     /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
     /// projects need a system-scoped one.
-    async fn fetch_json<T: DeserializeOwned>(
+    pub(super) async fn fetch_json<T: DeserializeOwned>(
         &self,
         account: &OwnToken,
         path: &str,

@@ -8,6 +8,7 @@ mod catalog;
 mod limits;
 mod login_check;
 mod own_token;
+mod project_names;
 pub mod transport;
 
 use std::time::{Duration, SystemTime};
@@ -19,6 +20,7 @@ use glimpse_keystone::token::TokenFields;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use own_token::OwnToken;
 use parking_lot::Mutex;
+use project_names::ProjectNames;
 use tokio::time::timeout;
 use transport::{BufferedResponse, Transport, TransportSettings};
 
@@ -94,6 +96,7 @@ pub struct Keystone {
     timeout: Duration,
     /// Why the most recent call for a request failed, if it did.
     failure: Mutex<Option<Error>>,
+    project_names: ProjectNames,
 }
 
 impl Keystone {
@@ -124,6 +127,7 @@ impl Keystone {
             limits_endpoint: None,
             timeout: config.timeout,
             failure: Mutex::new(None),
+            project_names: ProjectNames::default(),
         })
     }
 
@@ -195,6 +199,7 @@ impl Keystone {
                 let is_valid = allow_expired || token.expires_at > SystemTime::now();
                 let body: serde_json::Value =
                     serde_json::from_slice(&response.body).unwrap_or_default();
+                self.project_names.add_from_token(&body);
                 Ok(is_valid.then_some((token, TokenFields::new(&body).is_admin_project)))
             }
             StatusCode::NOT_FOUND => Ok(None),

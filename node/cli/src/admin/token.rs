@@ -11,9 +11,8 @@ use std::{
 };
 
 use glimpse_host::data_dir::admin_token::{AdminToken, FILE_NAME, describe_read_error};
-use serde_json::Value;
 
-use crate::output::CommandError;
+use crate::{output::CommandError, reports::listener::TokenRequired};
 
 /// The places where a command looks for the token, apart from the file that the listener names.
 #[derive(Debug, Default)]
@@ -28,8 +27,8 @@ pub(super) struct TokenSource {
 pub(super) struct Refusal<'a> {
     /// The random value that the request carried.
     pub(super) challenge: &'a str,
-    /// The JSON body of the response.
-    pub(super) body: &'a Value,
+    /// The body of the response, if it has the expected form.
+    pub(super) body: Option<TokenRequired>,
     /// The command's end of the connection.
     pub(super) local: SocketAddr,
     /// The listener's end of the connection.
@@ -45,7 +44,7 @@ impl TokenSource {
             return token.map_err(|cause| describe_read_error(path, &cause).into());
         }
         let configured = self.data_dir.as_ref().map(|dir| dir.join(FILE_NAME));
-        let named = refusal.body["token_file"].as_str().map(Path::new);
+        let named = refusal.body.as_ref().map(|it| Path::new(&it.token_file));
         let named = named.filter(|path| path.is_absolute() && path.ends_with(FILE_NAME));
         let mut failure = None;
         for path in named.into_iter().chain(configured.as_deref()) {
@@ -73,12 +72,12 @@ impl TokenSource {
 
 impl Refusal<'_> {
     fn proves_server_knows_token(&self, token: &AdminToken) -> bool {
-        let listen = self.body["listen"]
-            .as_str()
-            .and_then(|text| text.parse::<SocketAddr>().ok());
-        listen.is_some_and(|listen| {
+        let Some(body) = &self.body else {
+            return false;
+        };
+        body.listen.parse::<SocketAddr>().is_ok_and(|listen| {
             connection_reaches_listener(self.local, self.peer, listen)
-                && self.body["proof"] == token.proof(self.challenge.as_bytes(), listen)
+                && body.proof == Some(token.proof(self.challenge.as_bytes(), listen))
         })
     }
 }

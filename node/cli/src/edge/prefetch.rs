@@ -16,7 +16,6 @@ use indicatif::{BinaryBytes, MultiProgress, ProgressBar};
 use jiff::{SignedDuration, Timestamp, civil::Time, tz::TimeZone};
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
-use serde_json::Value;
 use tokio::time::sleep;
 
 use super::selection::ImageSelection;
@@ -28,6 +27,7 @@ use crate::{
         CommandError, CommandResult, Output, append_cause, columns_with_header, print_message,
     },
     progress,
+    reports::edge::PrefetchProgress,
 };
 
 /// The maximum length of one line of the progress response that an edge streams during a prefetch, in bytes.
@@ -251,16 +251,16 @@ async fn prefetch_image(
         unread.extend(piece);
         while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = unread.drain(..=end).collect();
-            let line: Value = serde_json::from_slice(&line).unwrap_or_default();
-            if let Some((done, total)) = line["done"].as_u64().zip(line["total"].as_u64()) {
-                bar.set_length(total);
-                bar.set_position(done);
+            let Ok(line) = serde_json::from_slice::<PrefetchProgress>(&line) else {
+                continue;
+            };
+            bar.set_length(line.total);
+            bar.set_position(line.done);
+            if let Some(cause) = line.error {
+                return Err(cause.as_str().into());
             }
-            if let Some(cause) = line["error"].as_str() {
-                return Err(cause.into());
-            }
-            if line["end"] == "ok" {
-                return Ok(u64_or_zero(&line["total"]));
+            if line.end.as_deref() == Some("ok") {
+                return Ok(line.total);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Formats an edge's status for `glimpse status` and `glimpse edge status`.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use indicatif::{BinaryBytes, HumanDuration};
 
@@ -8,6 +8,9 @@ use crate::{
     output::{append_cause, format_columns},
     reports::edge::{AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth},
 };
+
+/// The most rows for Nova's images in one state. An edge can offer tens of thousands.
+const MAX_IMAGES_PER_STATE: usize = 100;
 
 /// Returns the fraction of served bytes that were already cached, or `None` if nothing has been served.
 pub(crate) fn hit_ratio(edge: &EdgeDetails) -> Option<f64> {
@@ -100,7 +103,13 @@ fn nova_status_rows(nova: &NovaStatus) -> Vec<(&'static str, String)> {
         rows.push(("nova problem", problem.clone()));
     }
 
+    let mut counts = BTreeMap::<&str, usize>::new();
     for image in &nova.images {
+        let count = counts.entry(&image.state).or_default();
+        *count += 1;
+        if *count > MAX_IMAGES_PER_STATE {
+            continue;
+        }
         let title = if image.name.is_empty() {
             image.id.clone()
         } else {
@@ -110,6 +119,12 @@ fn nova_status_rows(nova: &NovaStatus) -> Vec<(&'static str, String)> {
         let line = format!("{title} {}, {on_disk} on disk", image.state);
         let reason = image.reason.as_deref().unwrap_or_default();
         rows.push(("nova image", append_cause(&line, reason)));
+    }
+    for (state, count) in counts {
+        if let more @ 1.. = count.saturating_sub(MAX_IMAGES_PER_STATE) {
+            let line = format!("{more} more images are {state}; `-o json` lists all");
+            rows.push(("not shown", line));
+        }
     }
 
     for boot in &nova.boots {

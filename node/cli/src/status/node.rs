@@ -3,149 +3,135 @@
 use std::time::Duration;
 
 use indicatif::HumanDuration;
-use serde_json::Value;
 
 use crate::{
-    json::{items, text, u64_or_zero},
     output::{append_cause, format_columns},
+    reports::status::{CacheCounts, ImageCounts, NodeDetails, NodeStatus, PeerStatus},
 };
 
-pub(super) fn format_node_status(status: &Value) -> String {
+type Rows = Vec<(&'static str, String)>;
+
+pub(super) fn format_node_status(status: &NodeStatus) -> String {
+    let mut rows = vec![
+        ("name", status.name.clone()),
+        ("version", status.version.clone()),
+    ];
+    rows.extend(status.commit.clone().map(|commit| ("commit", commit)));
+    rows.push(("feature level", or_unknown(status.feature_level)));
+    rows.push(("ready", status.not_ready.is_empty().to_string()));
+    for cause in &status.not_ready {
+        rows.push(("not ready", cause.clone()));
+    }
+
+    let node = status.details.as_ref();
+    let uptime = node.map(|it| HumanDuration(Duration::from_secs(it.uptime_seconds)));
+    rows.extend([
+        ("uptime", or_unknown(uptime)),
+        ("api", or_unknown(node.map(|it| it.api))),
+        (
+            "data directory",
+            or_unknown(node.map(|it| it.data_dir.display())),
+        ),
+        ("images", or_unknown(node.map(|it| it.registry.images))),
+    ]);
+    rows.extend(copy_rows(node.and_then(|it| it.images.as_ref())));
+    rows.extend(node.into_iter().flat_map(cluster_rows));
+
+    let cache = node.map(|it| format_cache_stats(&it.cache));
+    let load = node.map(|it| &it.load);
+    let connections = load.map(|it| format!("{} of {}", it.connections, it.max_connections));
+    let uploads = load.map(|it| format!("{} of {}", it.uploads, it.max_uploads));
+    let downloads = load.map(|it| format!("{} of {}", it.downloads, it.max_downloads));
+    rows.extend([
+        ("cache", or_unknown(cache)),
+        ("connections", or_unknown(connections)),
+        ("uploads", or_unknown(uploads)),
+        ("downloads", or_unknown(downloads)),
+    ]);
+
+    for warning in node.into_iter().flat_map(|it| &it.warnings) {
+        rows.push(("warning", append_cause(&warning.key, &warning.message)));
+    }
+    let cells = rows
+        .into_iter()
+        .map(|(name, value)| vec![name.to_owned(), value]);
+    format_columns(&Vec::from_iter(cells))
+}
+
+fn or_unknown(value: Option<impl ToString>) -> String {
+    value.map_or("unknown".to_owned(), |value| value.to_string())
+}
+
+/// Returns a row for each count of images that is not known to be 0.
+fn copy_rows(images: Option<&ImageCounts>) -> Rows {
+    let is_outdated = images.is_some_and(|it| it.current == Some(false));
     let mut rows = Vec::new();
-    let mut row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
-
-    row("name", text(&status["name"]).to_owned());
-    row("version", text(&status["version"]).to_owned());
-    if let Some(commit) = status["commit"].as_str() {
-        row("commit", commit.to_owned());
-    }
-    row(
-        "feature level",
-        format_count_or_unknown(&status["feature_level"]),
-    );
-    row("ready", status["ready"].to_string());
-    for cause in items(&status["not_ready"]) {
-        row("not ready", text(cause).to_owned());
-    }
-    let uptime = Duration::from_secs(u64_or_zero(&status["uptime_seconds"]));
-    row("uptime", HumanDuration(uptime).to_string());
-    row("api", text(&status["api"]).to_owned());
-    row("data directory", text(&status["data_dir"]).to_owned());
-
-    row(
-        "images",
-        format_count_or_unknown(&status["registry"]["images"]),
-    );
-    for (key, name) in [
-        ("lost", "lost images"),
-        ("unavailable", "unavailable images"),
-        ("short_of_reachable_copies", "short of copies"),
+    for (name, count) in [
+        ("lost images", images.map(|it| it.lost)),
+        ("unavailable images", images.and_then(|it| it.unavailable)),
+        (
+            "short of copies",
+            images.map(|it| it.short_of_reachable_copies),
+        ),
     ] {
-        if status["images"]["current"] == false {
-            row(
-                name,
-                "unknown; `glimpse doctor copies` counts now".to_owned(),
-            );
-        } else if status["images"][key] != 0 {
-            row(name, format_count_or_unknown(&status["images"][key]));
+        if is_outdated {
+            let advice = "unknown; `glimpse doctor copies` counts now";
+            rows.push((name, advice.to_owned()));
+        } else if count != Some(0) {
+            rows.push((name, or_unknown(count)));
         }
     }
-    if status["images"]["current"] == false {
-        row(
-            "copies",
-            "unknown: the replicator has no current count".to_owned(),
-        );
-    }
-
-    let cluster = &status["cluster"];
-    if cluster["quorum"].is_object() {
-        row("cluster", format_quorum(status));
-    }
-    for (name, peer) in cluster["peers"].as_object().into_iter().flatten() {
-        row("peer", format_peer_health(name, peer));
-    }
-    for name in items(&cluster["draining"]) {
-        row("draining", text(name).to_owned());
-    }
-
-    row("cache", format_cache_stats(&status["cache"]));
-    for name in ["connections", "uploads", "downloads"] {
-        let limit = format_count_or_unknown(&status["load"][format!("max_{name}")]);
-        row(
-            name,
-            format!(
-                "{} of {limit}",
-                format_count_or_unknown(&status["load"][name])
-            ),
-        );
-    }
-
-    for warning in items(&status["warnings"]) {
-        row(
-            "warning",
-            append_cause(text(&warning["key"]), text(&warning["message"])),
-        );
-    }
-    format_columns(&rows)
+    rows
 }
 
-fn format_count_or_unknown(value: &Value) -> String {
-    value
-        .as_u64()
-        .map_or("unknown".to_owned(), |count| count.to_string())
-}
-
-fn format_quorum(status: &Value) -> String {
-    let leader = match u64_or_zero(&status["registry"]["leader"]) {
-        0 => "no leader is known",
-        id if status["raft_id"] == id => "this node is the leader",
-        _ => "another node is the leader",
+fn cluster_rows(node: &NodeDetails) -> Rows {
+    let mut rows = Vec::new();
+    let Some(cluster) = &node.cluster else {
+        return rows;
     };
-    let [reachable, voters] = ["reachable", "voters"]
-        .map(|key| format_count_or_unknown(&status["cluster"]["quorum"][key]));
-    format!("{reachable} of {voters} voters reachable; {leader}")
+
+    if let Some(quorum) = &cluster.quorum {
+        let leader = match node.registry.leader {
+            0 => "no leader is known",
+            id if id == node.raft_id => "this node is the leader",
+            _ => "another node is the leader",
+        };
+        let voters = format!("{} of {} voters", quorum.reachable, quorum.voters);
+        rows.push(("cluster", format!("{voters} reachable; {leader}")));
+    }
+    for (name, peer) in &cluster.peers {
+        rows.push(("peer", format_peer_health(name, peer)));
+    }
+    for name in &cluster.draining {
+        rows.push(("draining", name.clone()));
+    }
+    rows
 }
 
-fn format_peer_health(name: &str, peer: &Value) -> String {
-    if peer["reachable"] != true {
-        append_cause(&format!("{name} is unreachable"), text(&peer["error"]))
-    } else if let Some(cause) = peer["not_serving"].as_str() {
+fn format_peer_health(name: &str, peer: &PeerStatus) -> String {
+    if !peer.reachable {
+        let cause = peer.error.as_deref().unwrap_or_default();
+        append_cause(&format!("{name} is unreachable"), cause)
+    } else if let Some(cause) = &peer.not_serving {
         append_cause(&format!("{name} is not serving"), cause)
-    } else if peer["far_behind"] == true {
+    } else if peer.far_behind {
         format!("{name} is far behind")
     } else {
         format!("{name} is up")
     }
 }
 
-fn format_cache_stats(cache: &Value) -> String {
-    let [used, slots, hits, misses, corrupt] =
-        ["used_slots", "slots", "hits", "misses", "corrupt"].map(|key| u64_or_zero(&cache[key]));
+fn format_cache_stats(cache: &CacheCounts) -> String {
     let percent = |part: u64, whole: u64| part.saturating_mul(100).checked_div(whole);
-    let mut line = match percent(used, slots) {
+    let mut line = match percent(cache.used_slots, cache.slots) {
         Some(full) => format!("{full} % full"),
         None => "no disk cache".to_owned(),
     };
-    if let Some(ratio) = percent(hits, hits.saturating_add(misses)) {
+    if let Some(ratio) = percent(cache.hits, cache.hits.saturating_add(cache.misses)) {
         line += &format!(", {ratio} % hits");
     }
-    if corrupt > 0 {
-        line += &format!(", {corrupt} corrupt chunks found");
+    if cache.corrupt > 0 {
+        line += &format!(", {} corrupt chunks found", cache.corrupt);
     }
     line
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::format_node_status;
-
-    #[test]
-    fn status_shows_outdated_copy_counts_as_unknown() {
-        for current in [true, false] {
-            let text = format_node_status(&json!({"images": {"current": current}}));
-            assert_eq!(text.contains("no current count"), !current, "{text}");
-        }
-    }
 }

@@ -1,15 +1,18 @@
 //! How full the stores are, and when each image was last used.
 //!
 //! Nothing here writes to the registry. Each node notes uses in memory (`last_use`), saves them in a file (`file`),
-//! and merges those of its peers (`exchange`). `space` and `forecast` build the report of `glimpse usage`, and
-//! `listing` filters and sorts images by their use.
+//! and merges those of its peers (`exchange`). `space`, `forecast` and `uploadable` build the report of
+//! `glimpse usage`, and `listing` filters and sorts images by their use.
 
 pub(crate) mod exchange;
 mod file;
 mod forecast;
 pub mod last_use;
 pub mod listing;
+#[path = "../../../reports/usage.rs"]
+mod report;
 pub mod space;
+mod uploadable;
 
 use std::{sync::Arc, time::Duration};
 

@@ -15,9 +15,15 @@ use serde::Serialize;
 
 use super::{
     exchange::{self, Capacities},
-    forecast, unix_seconds,
+    forecast,
+    report::{ProjectRow, SpaceRow, Usage},
+    unix_seconds,
+    uploadable::uploadable_bytes,
 };
-use crate::{copies::roster::Roster, services::Services};
+use crate::{
+    copies::{policy::CopyPolicy, roster::Roster},
+    services::Services,
+};
 
 /// The most projects in a report.
 const MAX_PROJECTS: usize = 1000;
@@ -27,42 +33,17 @@ const MAX_PROJECT_SERIES: usize = 20;
 
 /// The response of `GET /usage`.
 #[derive(Debug, Clone, Default, Serialize)]
+#[serde(transparent)]
 pub struct UsageReport {
-    images: u64,
-    used_bytes: u64,
-    missing_nodes: Vec<String>,
-    stores: Vec<SpaceRow>,
-    nodes: Vec<SpaceRow>,
-    projects: Vec<ProjectRow>,
-    project_count: usize,
-}
-
-/// A store, or one node's part of a store.
-#[derive(Debug, Clone, Serialize)]
-struct SpaceRow {
-    name: String,
-    /// The store, if `name` is that of a node.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    store: Option<String>,
-    copies: u64,
-    used_bytes: u64,
-    free_bytes: Option<u64>,
-    total_bytes: Option<u64>,
-    growth_bytes_per_day: Option<i64>,
-    full_at: Option<u64>,
-}
-
-#[derive(Debug, Clone, Serialize)]
-struct ProjectRow {
-    id: Option<String>,
-    images: u64,
-    used_bytes: u64,
+    usage: Usage,
 }
 
 /// Copies the latest report into the metrics. The caller must keep other scrapes out until it has encoded them.
 pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
-    report.update_metrics(&services.metrics, may_name_projects);
+    report
+        .usage
+        .update_metrics(&services.metrics, may_name_projects);
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
@@ -90,11 +71,12 @@ fn build_usage_report(
     let own_name = services.config.node.name.as_str();
     let me = services.cluster.is_some().then_some(own_name);
     let roster = Roster::read(&view, me, &BTreeMap::new())?;
+    let policy = CopyPolicy::from_config(&services.config);
     let missing = nodes.iter().filter(|(_, stores)| stores.is_none());
-    let mut report = UsageReport {
+    let mut report = Usage {
         images: view.image_count(),
         missing_nodes: missing.map(|(name, _)| name.clone()).collect(),
-        ..UsageReport::default()
+        ..Usage::default()
     };
     report.add_projects(&view)?;
 
@@ -118,7 +100,15 @@ fn build_usage_report(
             // Until the nodes have announced their disks, it is unknown whether they share this one.
             capacity_on(own_name).filter(|_| nodes.len() == 1 || roster.is_shared(store))
         };
-        let row = SpaceRow::new(&totals, store, None, capacity);
+
+        let mut row = SpaceRow::new(&totals, store, None, capacity);
+        row.uploadable_bytes = if roster.is_per_node_store(store) {
+            uploadable_bytes(&policy, &roster, store, |node| {
+                Some(capacity_on(node)?.free)
+            })
+        } else {
+            row.free_bytes
+        };
         report.used_bytes = report.used_bytes.saturating_add(row.used_bytes);
         report.stores.push(row);
     }
@@ -135,6 +125,8 @@ fn build_usage_report(
             .free_bytes
             .and_then(|free| forecast::forecast_when_store_is_full(now, free, growth));
     }
+
+    let report = UsageReport { usage: report };
     tracker.latest_report.lock().clone_from(&report);
     Ok(report)
 }
@@ -157,6 +149,7 @@ impl SpaceRow {
             copies: u64::try_from(copies).unwrap_or(u64::MAX),
             used_bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
             free_bytes: capacity.map(|capacity| capacity.free),
+            uploadable_bytes: None,
             total_bytes: capacity.map(|capacity| capacity.total),
             growth_bytes_per_day: None,
             full_at: None,
@@ -164,7 +157,7 @@ impl SpaceRow {
     }
 }
 
-impl UsageReport {
+impl Usage {
     fn add_projects(&mut self, view: &View) -> Result<()> {
         let mut owners = view.usage_by_owner()?;
         owners.retain(|(_, usage)| usage.images > 0);
@@ -173,6 +166,7 @@ impl UsageReport {
         for (id, usage) in owners.into_iter().take(MAX_PROJECTS) {
             self.projects.push(ProjectRow {
                 id,
+                name: None,
                 images: usage.images,
                 used_bytes: usage.live,
             });

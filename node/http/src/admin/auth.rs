@@ -21,7 +21,7 @@ use http::{
     header::{AUTHORIZATION, WWW_AUTHENTICATE},
 };
 
-use super::json;
+use super::{json, reports::listener::TokenRequired};
 
 /// The token of an admin listener, and its file.
 #[derive(Debug)]
@@ -77,17 +77,19 @@ pub(super) async fn require_admin_token_for_writes(
     }
     let path = own.path.to_string_lossy();
     let challenge = request.headers().get(CHALLENGE_HEADER);
-    let body = serde_json::json!({
-        "error": format!("this request needs the token in {path}, sent as `Authorization: Bearer TOKEN`"),
-        "token_file": path,
-        "listen": listen.to_string(),
-        "proof": challenge.map(|challenge| own.token.proof(challenge.as_bytes(), listen)),
-    });
+    let body = TokenRequired {
+        error: format!(
+            "this request needs the token in {path}, sent as `Authorization: Bearer TOKEN`"
+        ),
+        token_file: path.into_owned(),
+        listen: listen.to_string(),
+        proof: challenge.map(|challenge| own.token.proof(challenge.as_bytes(), listen)),
+    };
     unauthorized_response(&body)
 }
 
 /// Builds a 401 response that asks for the token.
-pub(super) fn unauthorized_response(body: &serde_json::Value) -> Response {
+pub(super) fn unauthorized_response(body: &impl serde::Serialize) -> Response {
     let mut response = json(StatusCode::UNAUTHORIZED, body);
     let scheme = HeaderValue::from_static("Bearer realm=\"glimpse-admin\"");
     response.headers_mut().insert(WWW_AUTHENTICATE, scheme);

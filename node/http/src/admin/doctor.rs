@@ -4,6 +4,8 @@ use std::fmt::Display;
 
 use serde::{Deserialize, Serialize};
 
+use super::reports::listener::CheckResult;
+
 /// The name of the check that only gives configuration advice. Its findings do not mark a node or an edge as unhealthy.
 pub const ADVICE: &str = "configuration";
 
@@ -47,11 +49,9 @@ impl Finding {
 
 /// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct CheckReport<F> {
-    well: bool,
-    /// The number of findings, including those that are not listed.
-    found: usize,
-    findings: Vec<F>,
+    result: CheckResult<F>,
 }
 
 impl<F> CheckReport<F> {
@@ -59,11 +59,12 @@ impl<F> CheckReport<F> {
     pub fn new(name: &str, mut findings: Vec<F>, max_listed: usize) -> Self {
         let found = findings.len();
         findings.truncate(max_listed);
-        Self {
+        let result = CheckResult {
             well: found == 0 || name == ADVICE,
             found,
             findings,
-        }
+        };
+        Self { result }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The console's routes for images: a page of search results, and one image with what each node has of it. They leave
 //! out locations, the tokens of holds, and the credentials in a property that is a URL.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
 use glimpse_cache::CHUNK_SIZE;
@@ -20,12 +20,13 @@ use glimpse_registry::{
 };
 use glimpse_workers::replicator::CopyCounter;
 use http::{StatusCode, Uri};
+use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{json_response_or_503, search::Search, timestamp_to_unix_seconds};
 use crate::{
-    admin::{Admin, service_unavailable_response},
+    admin::{Admin, service_unavailable_response, usage::project_names},
     app::App,
 };
 
@@ -35,9 +36,24 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A longer value of a property is cut off.
 const MAX_VALUE_CHARACTERS: usize = 2000;
 
+/// The names of projects, by ID.
+type Names = BTreeMap<String, String>;
+
+/// An image's row in the list together with its details, as one object.
+#[derive(Serialize)]
+struct ImagePage {
+    #[serde(flatten)]
+    summary: Value,
+    #[serde(flatten)]
+    details: Value,
+    nodes: Value,
+    coverage: Value,
+}
+
 /// `GET /console/api/images`, with the fields of the search form and `marker`.
 pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Response {
-    let search = match Search::parse(&uri) {
+    let names = project_names(&admin.app).await;
+    let search = match Search::parse(&uri, &names) {
         Ok(search) => search,
         Err(why) => return error_response(StatusCode::BAD_REQUEST, why),
     };
@@ -56,7 +72,9 @@ pub(super) async fn list_images(State(admin): State<Arc<Admin>>, uri: Uri) -> Re
             let why = "the image before this page was deleted; start again from the first page";
             return error_response(StatusCode::NOT_FOUND, why);
         }
-        json_response_or_503(search_images_as_json(&admin.app, &view, search, &coverage))
+        json_response_or_503(search_images_as_json(
+            &admin.app, &view, search, &coverage, &names,
+        ))
     })
     .await
 }
@@ -66,7 +84,8 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
     let Some(id) = parameter(&uri, "id").and_then(|id| id.parse::<ImageId>().ok()) else {
         return error_response(StatusCode::BAD_REQUEST, "id must be an image ID");
     };
-    let (reports, coverage, confirmed) = tokio::join!(
+    let (names, reports, coverage, confirmed) = tokio::join!(
+        project_names(&admin.app),
         reports::image_on_all_nodes(&admin.app, id),
         last_use::merge_last_uses_from_peers(&admin.app),
         timeout(CONFIRM_TIMEOUT, admin.app.registry.confirm()),
@@ -89,13 +108,16 @@ pub(super) async fn show_image(State(admin): State<Arc<Admin>>, uri: Uri) -> Res
             Ok(map) => json!({"node": node, "map": map}),
             Err(why) => json!({"node": node, "error": why}),
         });
-        json_response_or_503(
-            image_details_json(&admin.app, &view, &image).map(|mut body| {
-                body["nodes"] = Value::from_iter(nodes);
-                body["coverage"] = last_use_coverage_json(&coverage);
-                body
-            }),
-        )
+
+        json_response_or_503(CopyCounter::new(&admin.app, &view).and_then(|counter| {
+            let page = ImagePage {
+                summary: image_summary_json(&admin.app, &counter, &image, &names),
+                details: image_details_json(&admin.app, &view, &image, &names)?,
+                nodes: Value::from_iter(nodes),
+                coverage: last_use_coverage_json(&coverage),
+            };
+            Ok(json!(page))
+        }))
     })
     .await
 }
@@ -105,13 +127,14 @@ fn search_images_as_json(
     view: &View,
     search: Search,
     coverage: &Coverage,
+    names: &Names,
 ) -> Result<Value> {
     let counter = CopyCounter::new(app, view)?;
     let page = search.find_next_image_page(app, view, coverage, &counter)?;
     let rows = page
         .images
         .iter()
-        .map(|it| image_summary_json(app, &counter, it));
+        .map(|it| image_summary_json(app, &counter, it, names));
     Ok(json!({
         "images": Value::from_iter(rows),
         "next": page.next.map(|id| id.to_string()),
@@ -126,7 +149,7 @@ fn last_use_coverage_json(coverage: &Coverage) -> Value {
     })
 }
 
-fn image_details_json(app: &App, view: &View, image: &Image) -> Result<Value> {
+fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> Result<Value> {
     let properties = image.attributes.properties.iter().map(|(name, value)| {
         let mut value = value.clone().unwrap_or_default();
         if !value.contains(char::is_whitespace) {
@@ -141,29 +164,40 @@ fn image_details_json(app: &App, view: &View, image: &Image) -> Result<Value> {
         }
         json!({"name": name, "value": value})
     });
+
     let members = view.members(image.id)?.into_iter();
-    let members = members.map(|it| json!({"project": it.member_id, "status": it.status.as_str()}));
+    let members = members.map(|it| {
+        let name = names.get(&it.member_id);
+        json!({"project": it.member_id, "name": name, "status": it.status.as_str()})
+    });
     let holds = holds::valid_at(
         view,
         image.id,
         app.registry.expiry_clock(app.config.api.hold_ttl),
     )?
     .into_iter()
-    .map(|it| json!({"project": it.project(), "expires_at": timestamp_to_unix_seconds(it.until)}));
+    .map(|it| {
+        json!({
+            "project": it.project(),
+            "name": it.project().and_then(|id| names.get(id)),
+            "expires_at": timestamp_to_unix_seconds(it.until),
+        })
+    });
     let length = image.manifest.map_or(0, |manifest| manifest.length);
-    let mut body = image_summary_json(app, &CopyCounter::new(app, view)?, image);
-    body["virtual_size"] = json!(image.virtual_size);
-    body["checksum"] = json!(image.checksum);
-    body["protected"] = json!(image.attributes.protected);
-    body["tags"] = json!(image.attributes.tags);
-    body["chunks"] = json!(length.div_ceil(u64::from(CHUNK_SIZE)));
-    body["properties"] = Value::from_iter(properties);
-    body["members"] = Value::from_iter(members);
-    body["holds"] = Value::from_iter(holds);
-    Ok(body)
+
+    Ok(json!({
+        "virtual_size": image.virtual_size,
+        "checksum": image.checksum,
+        "protected": image.attributes.protected,
+        "tags": image.attributes.tags,
+        "chunks": length.div_ceil(u64::from(CHUNK_SIZE)),
+        "properties": Value::from_iter(properties),
+        "members": Value::from_iter(members),
+        "holds": Value::from_iter(holds),
+    }))
 }
 
-fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image) -> Value {
+fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image, names: &Names) -> Value {
     let copies = image.copies().map(|copy| {
         json!({
             "store": copy.store,
@@ -177,6 +211,7 @@ fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image) -> Value 
         "id": image.id.to_string(),
         "name": attributes.name,
         "owner": attributes.owner,
+        "owner_name": attributes.owner.as_ref().and_then(|id| names.get(id)),
         "status": image.status.as_str(),
         "visibility": attributes.visibility.as_str(),
         "hidden": attributes.os_hidden,

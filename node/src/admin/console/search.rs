@@ -6,6 +6,7 @@
 
 use std::{
     cmp::Ordering,
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -78,8 +79,11 @@ fn parse_optional_query_parameter<T>(
 }
 
 impl Search {
-    /// Interprets the fields of the search form.
-    pub(super) fn parse(uri: &Uri) -> Result<Self, SearchError> {
+    /// Interprets the fields of the search form. `projects` has the names of projects, by ID.
+    pub(super) fn parse(
+        uri: &Uri,
+        projects: &BTreeMap<String, String>,
+    ) -> Result<Self, SearchError> {
         let text = parameter(uri, "q").unwrap_or_default();
         if text.chars().count() > MAX_TEXT_CHARACTERS {
             return Err(SearchError::TooLong);
@@ -98,7 +102,15 @@ impl Search {
                 Ok(id) => filters.push(Filter::Id(vec![id])),
                 Err(_) => name_part = fold_case_and_accents(&text),
             },
-            "owner" => filters.push(Filter::Text(TextColumn::Owner, vec![text])),
+            "owner" => {
+                // Projects in different domains can have the same name. An ID always means only its own project.
+                let mut owners = vec![text.clone()];
+                if !projects.contains_key(&text) {
+                    let named = projects.iter().filter(|(_, name)| **name == text);
+                    owners.extend(named.map(|(id, _)| id.clone()).take(MAX_FILTER_NAMES));
+                }
+                filters.push(Filter::Text(TextColumn::Owner, owners));
+            }
             "tag" => filters.push(Filter::Tag(text)),
             "status" => {
                 filters.push(status_filter(&text.to_lowercase()).unwrap_or(Filter::Nothing))

@@ -19,17 +19,10 @@ use serde_json::{Value, json};
 
 use super::timestamp_to_unix_seconds;
 use crate::{
-    admin::{Admin, workers::worker_statuses_json},
+    admin::{Admin, workers},
     app::App,
+    reports::operations::WorkerStatus,
 };
-
-/// The fields of a worker that are shown without the token. Others, such as errors and cursors, may name images.
-const PUBLIC_FIELDS: [&str; 8] = [
-    "name", "store", "activity", "paused", "dry_run", "failures", "done", "report",
-];
-
-/// The fields of a worker's report that are shown without the token.
-const PUBLIC_REPORT_FIELDS: [&str; 4] = ["last_pass", "found", "healed", "backlog"];
 
 /// `GET /console/api/summary`
 pub(super) async fn show_node_summary(
@@ -60,16 +53,10 @@ pub(super) async fn show_node_summary(
 pub(super) async fn list_workers(State(admin): State<Arc<Admin>>, request: Request) -> Response {
     let authorized = has_token(&request);
     blocking(move || {
-        let mut workers = worker_statuses_json(&admin, &admin.workers);
-        for worker in &mut workers {
-            let findings = worker["report"]["findings"].as_array().map_or(0, Vec::len);
-            if !authorized {
-                retain_json_object_keys(worker, &PUBLIC_FIELDS);
-                retain_json_object_keys(&mut worker["report"], &PUBLIC_REPORT_FIELDS);
-            }
-            worker["finding_count"] = findings.into();
-        }
-        json(StatusCode::OK, &workers)
+        let all = admin.workers.iter();
+        let statuses = all.map(|it| workers::status::collect(&admin.app.registry, it));
+        let rows = Vec::from_iter(statuses.map(|it| describe_worker(&it, authorized)));
+        json(StatusCode::OK, &rows)
     })
     .await
 }
@@ -92,10 +79,28 @@ fn describe_newest_backup(admin: &Admin) -> Option<Value> {
     )
 }
 
-fn retain_json_object_keys(object: &mut Value, keys: &[&str]) {
-    if let Some(fields) = object.as_object_mut() {
-        fields.retain(|key, _| keys.contains(&key.as_str()));
-    }
+/// Errors and findings may name images, so they are shown only with the token.
+fn describe_worker(worker: &WorkerStatus, authorized: bool) -> Value {
+    let report = &worker.report;
+    json!({
+        "name": worker.name,
+        "description": worker.description,
+        "store": worker.store,
+        "activity": worker.activity,
+        "paused": worker.paused,
+        "dry_run": worker.dry_run,
+        "failures": worker.failures,
+        "last_error": worker.last_error.as_ref().filter(|_| authorized),
+        "done": worker.done,
+        "finding_count": report.findings.as_ref().map_or(0, Vec::len),
+        "report": {
+            "last_pass": report.last_pass,
+            "found": report.found,
+            "healed": report.healed,
+            "backlog": report.backlog,
+            "findings": report.findings.as_ref().filter(|_| authorized),
+        },
+    })
 }
 
 /// Lists the members by name. The list is empty on a standalone node, or if the registry cannot be read, which the

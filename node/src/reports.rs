@@ -1,0 +1,33 @@
+//! The types of the admin reports, which the commands share.
+
+#[path = "../reports/error.rs"]
+pub(crate) mod error;
+#[path = "../reports/operations.rs"]
+pub(crate) mod operations;
+#[path = "../reports/status.rs"]
+pub(crate) mod status;
+#[path = "../reports/usage.rs"]
+pub(crate) mod usage;
+
+use std::path::PathBuf;
+
+use glimpse_workers::Finding;
+use serde::{Deserialize, Serialize};
+
+/// The response to `POST /snapshot`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SnapshotWritten {
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: Option<u64>,
+}
+
+impl From<Finding> for operations::NamedFinding {
+    fn from(finding: Finding) -> Self {
+        Self {
+            subject: finding.subject,
+            wrong: finding.wrong,
+            remedy: finding.remedy,
+            named_subject: None,
+        }
+    }
+}
