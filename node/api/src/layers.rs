@@ -286,7 +286,11 @@ async fn authenticate_and_route_request(
     match negotiated {
         Negotiated::Versions(status) => {
             let base = app.base_url(request.headers());
-            return Ok(versions::versions_response(status, &base, offer));
+            let mut response = versions::versions_response(status, &base, offer);
+            if app.config.api.chunks {
+                versions::offer_edge_reports(request.headers(), response.headers_mut());
+            }
+            return Ok(response);
         }
         Negotiated::Root => {
             return Ok((StatusCode::FOUND, [(header::LOCATION, "/v2/")]).into_response());

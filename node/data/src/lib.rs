@@ -15,6 +15,7 @@
 //! - `stores` opens the configured stores, limits reads from them and tracks their health.
 //! - `cached` tracks cached images, pins and the prefetch queue.
 //! - `usage` reports used and free space, and tracks when each image was last used.
+//! - `edges` keeps what the edges report about themselves.
 //! - `imports` and `worker_state` contain what the API shares with the workers in memory.
 //! - The folder `records` has what is kept in or of the registry, and is part of no transfer: `holds`, `key_deletion`,
 //!   `stored_boots` and the scheduled `snapshots`.
@@ -28,6 +29,8 @@ mod compat;
 pub mod copies;
 mod counters;
 pub mod download;
+#[doc(hidden)]
+pub mod edges;
 pub mod imports;
 pub use glimpse_concurrency::keyed_locks;
 pub mod log_throttle;

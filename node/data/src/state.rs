@@ -23,6 +23,7 @@ use crate::{
         local_files::table::LocalFiles, outages::Outages, recents::RecentDownloads,
         runs::MultiChunkReads, sequential::SequentialReadDetector,
     },
+    edges::EdgeTable,
     imports::ImportJobs,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
@@ -65,6 +66,8 @@ pub struct DataState {
     pub(crate) peer_inventories: PeerInventories,
     /// Which nodes fetch the chunks that this node owns.
     pub(crate) fetch_tracker: FetchTracker,
+    /// The latest report of each edge.
+    pub(crate) edges: EdgeTable,
     /// The faults of a node without a cluster.
     pub(crate) faults: Faults,
     /// Counters exported as metrics.
@@ -109,6 +112,7 @@ impl DataState {
             trails: SequentialReadDetector::default(),
             peer_inventories: PeerInventories::default(),
             fetch_tracker: FetchTracker::default(),
+            edges: EdgeTable::default(),
             faults: Faults::default(),
             counters: Counters::default(),
             said: LogThrottle::default(),

@@ -7,6 +7,7 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
+//! | `reporter` | The reports to the upstream, for the nodes' list of edges. |
 //! | `doctor`, `status` | The checks of `glimpse doctor`, and the report of `glimpse status`. |
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
@@ -50,6 +51,7 @@ mod persistence;
 mod prefetch;
 mod proxy;
 mod reload;
+mod reporter;
 #[path = "../../reports/edge.rs"]
 mod reports;
 mod run;

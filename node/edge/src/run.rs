@@ -47,6 +47,7 @@ use crate::{
     peer_service::PeerService,
     persistence::{self, StateSaver},
     reload,
+    reporter::Reporter,
     service::Api,
     state_file::read_checksummed_json,
     upstream::{self, Endpoint, Upstream},
@@ -138,7 +139,8 @@ impl RunningEdge {
             )
         });
 
-        spawn_background_tasks(&mut tasks, &edge, &state_saver, &stopping);
+        let reporter = Reporter::new(data_dir.identity());
+        spawn_background_tasks(&mut tasks, &edge, &state_saver, reporter, &stopping);
         tracing::info!(
             api = %api.address(),
             admin = admin.as_ref().map(|admin| tracing::field::display(admin.address)),
@@ -221,11 +223,14 @@ fn spawn_background_tasks(
     tasks: &mut JoinSet<()>,
     edge: &Arc<Edge>,
     state_saver: &Arc<StateSaver>,
+    reporter: Arc<Reporter>,
     stopping: &CancellationToken,
 ) {
     for endpoint in &edge.upstream.endpoints {
-        tasks.spawn(monitor_upstream(Arc::clone(edge), Arc::clone(endpoint)).boxed());
+        let reporter = Arc::clone(&reporter);
+        tasks.spawn(monitor_upstream(Arc::clone(edge), Arc::clone(endpoint), reporter).boxed());
     }
+    tasks.spawn(reporter.run(Arc::clone(edge)).boxed());
     tasks.spawn(site::monitor_peers(Arc::clone(&edge.plane)).boxed());
     tasks
         .spawn(authorization::revalidate_authorizations_loop(Arc::clone(&edge.authorizer)).boxed());
@@ -332,10 +337,11 @@ pub enum StartError {
 }
 
 /// Periodically checks the health of one upstream address, and caches the version list that it returns.
-async fn monitor_upstream(edge: Arc<Edge>, endpoint: Arc<Endpoint>) {
+async fn monitor_upstream(edge: Arc<Edge>, endpoint: Arc<Endpoint>, reporter: Arc<Reporter>) {
     loop {
         if let Some(versions) = edge.upstream.check_health(&endpoint).await {
             edge.documents.insert("/", versions.body());
+            reporter.observe_health_check(versions.headers());
         }
         upstream::sleep_health_interval(&edge.config.edge).await;
     }

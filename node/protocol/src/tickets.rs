@@ -30,6 +30,10 @@ pub const fn boolean_header_value(value: bool) -> HeaderValue {
 /// authenticated callers get the key.
 pub const SUBSCRIBER: HeaderName = HeaderName::from_static("glimpse-subscriber");
 
+/// The header with which a node tells an edge, in the response to a health check, that it takes reports from edges.
+#[doc(hidden)]
+pub const EDGE_REPORTS: HeaderName = HeaderName::from_static("glimpse-edge-reports");
+
 /// Maximum number of subscriber keys in a request for an event stream. Each has the form `SIGNATURE.PROJECT`.
 pub const MAX_SUBSCRIBER_KEYS: usize = 8;
 

@@ -4,12 +4,13 @@
 mod cache;
 mod images;
 mod search;
+mod space;
 mod summary;
 mod tasks;
 
 use std::sync::Arc;
 
-use axum::{Router, response::Response, routing::get};
+use axum::{Extension, Router, extract::State, response::Response, routing::get};
 use glimpse_http::admin::{
     console::{self, History, Totals},
     json,
@@ -23,21 +24,28 @@ use crate::app::App;
 
 pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
     let public = Router::new()
+        .route("/console/api/space", get(space::show_space))
+        .route_layer(Extension(space::Latest::default()))
         .route("/console/api/summary", get(summary::show_node_summary))
         .route("/console/api/workers", get(summary::list_workers));
     let tenant_data = Router::new()
         .route("/console/api/cache", get(cache::list_cached_images))
         .route("/console/api/doctor", get(doctor::list_doctor_checks))
         .route("/console/api/doctor/{check}", get(doctor::run_doctor_check))
+        .route("/console/api/edges", get(list_edges))
         .route("/console/api/usage", get(usage::show_storage_usage))
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));
-    console::router(
-        public,
-        tenant_data,
-        History::start(app, cache_and_download_totals),
-    )
+    let metrics = Some(Arc::clone(&app.metrics));
+    let history = History::start_with_requests(app, cache_and_download_totals, metrics);
+    console::router(public, tenant_data, history)
+}
+
+/// The problems of edges can name images and instances, so the list needs the token.
+async fn list_edges(State(admin): State<Arc<Admin>>) -> Response {
+    let edges = glimpse_data::edges::on_all_nodes(&admin.app).await;
+    json(StatusCode::OK, &edges)
 }
 
 fn cache_and_download_totals(app: &App) -> Totals {

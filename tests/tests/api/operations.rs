@@ -8,6 +8,7 @@ mod log_outputs;
 mod notifications;
 mod reload;
 mod renamed_keys;
+mod reports;
 mod restore_drill;
 mod restore_image;
 mod systemd;

@@ -2,6 +2,7 @@
 //! behaviour.
 
 use axum::response::Response;
+use glimpse_protocol::tickets::{EDGE_REPORTS, boolean_header_value};
 use http::{HeaderMap, StatusCode, header};
 
 use crate::responses;
@@ -78,6 +79,14 @@ pub(crate) fn negotiate_version<'p>(
         (false, _) => Negotiated::Versions(StatusCode::MULTIPLE_CHOICES),
         (true, None) => Negotiated::Root,
         (true, Some(rest)) => Negotiated::Resource(rest),
+    }
+}
+
+/// Tells an edge, whose health checks request the version document, that it may report its state to this node.
+pub(crate) fn offer_edge_reports(request: &HeaderMap, response: &mut HeaderMap) {
+    let agent = request.get(header::USER_AGENT);
+    if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"glimpse-edge/")) {
+        response.insert(EDGE_REPORTS, boolean_header_value(true));
     }
 }
 

@@ -59,11 +59,14 @@ fn edge_api_json_schemas() -> Value {
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
         })),
-        "tickets": single_property_schema("tickets", json!({
-            "type": "object",
-            "maxProperties": 1024,
-            "propertyNames": {"type": "string", "format": "uuid"},
-            "additionalProperties": {"type": "string"},
+        "tickets": object_schema(&["tickets"], json!({
+            "tickets": {
+                "type": "object",
+                "maxProperties": 1024,
+                "propertyNames": {"type": "string", "format": "uuid"},
+                "additionalProperties": {"type": "string"},
+            },
+            "edge": {"description": "An edge's report about itself, for the console. A malformed one is ignored."},
         })),
     })
 }

@@ -12,10 +12,11 @@ use serde_json::Value;
 use super::{
     last_use, mislabeled,
     pages::{PAGE_SIZE, Page},
+    projects::table_with_names,
 };
 use crate::{
     json::{items, text, u64_or_zero},
-    output::{CommandError, CommandResult, Output, columns_with_header, print_message},
+    output::{CommandError, CommandResult, Output, print, print_json, print_message},
     progress::WaitNotice,
 };
 
@@ -192,7 +193,7 @@ pub(super) async fn list_images(
         let (images, _) = filter.fetch_matching_images(client, usize::MAX).await?;
         let found = mislabeled::find_mislabeled_images(client, images, limit).await;
         let keys = ["id", "name", "owner", "size", "detected_format"];
-        let code = print_images(&found.images, &keys, output);
+        let code = print_images(client, &found.images, &keys, output).await;
         return Ok(if found.is_incomplete {
             ExitCode::FAILURE
         } else {
@@ -208,7 +209,7 @@ pub(super) async fn list_images(
     if shows_last_use {
         keys.push("last_use");
     }
-    let code = print_images(&images, &keys, output);
+    let code = print_images(client, &images, &keys, output).await;
     if output == Output::Table {
         print_image_total(&images);
     }
@@ -230,7 +231,7 @@ pub(super) async fn list_deleted_images(client: &Client, output: Output) -> Comm
     let path = format!("/v2/deleted_images?limit={PAGE_SIZE}");
     let images = client.list(&path, "images", usize::MAX).await?;
     let keys = ["id", "name", "owner", "size", "deleted_at", "kept_until"];
-    Ok(print_images(&images, &keys, output))
+    Ok(print_images(client, &images, &keys, output).await)
 }
 
 fn format_image_table_cell(image: &Value, key: &str) -> String {
@@ -247,10 +248,19 @@ fn format_image_table_cell(image: &Value, key: &str) -> String {
 }
 
 /// Prints images as JSON, or as a table with one column per key.
-fn print_images(images: &[Value], keys: &[&str], output: Output) -> ExitCode {
+async fn print_images(
+    client: &Client,
+    images: &[Value],
+    keys: &[&str],
+    output: Output,
+) -> ExitCode {
+    if output == Output::Json {
+        return print_json(&images, 0);
+    }
     let rows = images
         .iter()
         .map(|image| Vec::from_iter(keys.iter().map(|key| format_image_table_cell(image, key))));
     let header = keys.join(" ").to_uppercase();
-    output.print(&images, 0, || columns_with_header(&header, rows))
+    let table = table_with_names(client, &header, "OWNER", rows.collect()).await;
+    print(&table, 0)
 }

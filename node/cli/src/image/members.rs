@@ -5,14 +5,14 @@ use glimpse_client::{Client, escape};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::find::{
-    announce, find, find_and_announce, find_image_by_id_or_name, id, image_api_path,
+use super::{
+    find::{announce, find, find_and_announce, find_image_by_id_or_name, id, image_api_path},
+    projects::table_with_names,
 };
 use crate::{
     json::text,
     output::{
-        CommandError, CommandResult, Output, columns_with_header, print_message,
-        run_and_report_each,
+        CommandError, CommandResult, Output, print, print_json, print_message, run_and_report_each,
     },
 };
 
@@ -144,10 +144,15 @@ pub(super) async fn list_image_members(
 ) -> CommandResult {
     let path = members_path(&find(client, image).await?)?;
     let members = client.list(&path, "members", usize::MAX).await?;
+    if output == Output::Json {
+        return Ok(print_json(&members, 0));
+    }
+
     let keys = ["member_id", "status", "updated_at"];
     let row = |member: &Value| keys.map(|key| text(&member[key]).to_owned()).to_vec();
-    let table = || columns_with_header("PROJECT STATUS UPDATED", members.iter().map(row));
-    Ok(output.print(&members, 0, table))
+    let rows = members.iter().map(row).collect();
+    let table = table_with_names(client, "PROJECT STATUS UPDATED", "PROJECT", rows).await;
+    Ok(print(&table, 0))
 }
 
 fn members_path(image: &Value) -> Result<String, CommandError> {

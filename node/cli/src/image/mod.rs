@@ -11,6 +11,7 @@ pub(crate) mod list;
 mod members;
 mod mislabeled;
 mod pages;
+mod projects;
 mod record;
 mod resume;
 mod source;

@@ -100,9 +100,20 @@ fn describe_boots(admin: &Admin) -> Value {
             "pinned": set.pinned,
         })
     });
+
+    // An edge can offer tens of thousands of images. Those that have failed or use the disk come first.
+    let mut nova = admin.edge.nova.as_ref().map(|nova| nova.status());
+    let total = nova.as_ref().map_or(0, |nova| nova.images.len());
+    if let Some(nova) = &mut nova {
+        nova.images
+            .sort_by_key(|image| (image.state != "failed", image.disk_bytes == 0));
+        nova.images.truncate(MAX_ROWS);
+    }
+
     json!({
         "recordings": boots::list_boot_recordings(&admin.edge),
         "boot_sets": Value::from_iter(sets),
-        "nova": admin.edge.nova.as_ref().map(|nova| nova.status()),
+        "nova": nova,
+        "nova_images": total,
     })
 }

@@ -1,13 +1,20 @@
 //! Methods that record an event in a labelled metric, or in several metrics at once.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    collections::HashMap,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
 
 use super::{
     Metrics,
     labels::{OutcomeLabel, ReasonLabel, RequestLabels, RouteLabel},
 };
+
+/// The counters of `http_requests_total`, which the library cannot iterate over.
+pub(super) type RequestSeries = Mutex<HashMap<RequestLabels, Counter>>;
 
 /// The request metrics of one route, method and status class, for recording many requests without looking them up.
 pub struct RouteMetrics {
@@ -62,12 +69,31 @@ impl Metrics {
             method: http_method_metric_label(method),
             status: status_class(status),
         };
+        let requests = self.http_requests.get_or_create_owned(&labels);
+        if requests.get() == 0 {
+            self.request_series.lock().insert(labels, requests.clone());
+        }
         RouteMetrics {
-            requests: self.http_requests.get_or_create_owned(&labels),
+            requests,
             duration: self
                 .http_request_duration
                 .get_or_create_owned(&RouteLabel { route }),
         }
+    }
+
+    /// Returns the number of requests below `/v2`, and how many of them got a 5xx status. Health checks and the edges'
+    /// reports are left out, because their number would hide the errors.
+    #[doc(hidden)]
+    pub fn requests_and_errors(&self) -> (u64, u64) {
+        let (mut requests, mut errors) = (0, 0);
+        for (labels, counter) in self.request_series.lock().iter() {
+            if labels.route.starts_with("/v2/") && labels.route != "/v2/glimpse/v1/events" {
+                let count = counter.get();
+                requests += count;
+                errors += if labels.status == "5xx" { count } else { 0 };
+            }
+        }
+        (requests, errors)
     }
 
     /// Counts one request whose handler panicked.

@@ -31,6 +31,7 @@ macro_rules! metrics {
             $(#[doc = $help] $(#[$attribute])* $visibility $field: $kind,)*
             registry: Registry,
             descriptions: Vec<Description>,
+            request_series: recording::RequestSeries,
         }
 
         impl Default for Metrics {
@@ -43,6 +44,7 @@ macro_rules! metrics {
                     $($field,)*
                     registry,
                     descriptions,
+                    request_series: recording::RequestSeries::default(),
                 }
             }
         }

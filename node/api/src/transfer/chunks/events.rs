@@ -7,6 +7,8 @@
 //! so an empty line (a heartbeat) guarantees that nothing changed. Requests without a subscriber key (see
 //! `subscribers`) may use at most half of the stream slots. A project may use a quarter, and its further requests count
 //! as having no key.
+//!
+//! An edge also uses this route, without tickets, to report its state (see `glimpse_data::edges`).
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,11 +23,12 @@ use axum::{
 };
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
-use glimpse_http::error::ApiError;
+use glimpse_http::{error::ApiError, serve::Client};
 use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
 use http::{HeaderName, HeaderValue, Request, StatusCode};
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::{
     sync::{Mutex, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
@@ -46,6 +49,7 @@ pub(super) const HEARTBEAT: Duration = Duration::from_secs(5);
 #[derive(Deserialize)]
 struct Subscription {
     tickets: BTreeMap<String, String>,
+    edge: Option<Value>,
 }
 
 /// The latest registry snapshot for checking tickets. All event streams share it, so that the work scales with the
@@ -84,16 +88,29 @@ pub(crate) async fn events(
     request: Request<Body>,
 ) -> ApiResult {
     // Take the permits before reading the body, because this endpoint is unauthenticated.
-    let project_permit =
-        subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers())
-            .into_iter()
-            .find_map(|project| edges.try_acquire_project_stream_permit(project));
+    let projects =
+        subscribers::verified_subscriber_projects(&app.registry.read_local(), request.headers());
+    let project = projects.first().map(|project| (*project).to_owned());
+    let project_permit = projects
+        .into_iter()
+        .find_map(|project| edges.try_acquire_project_stream_permit(project));
     let anonymous_permit = project_permit
         .is_none()
         .then(|| try_acquire_or_503(&edges.anonymous_streams, "anonymous event streams"))
         .transpose()?;
     let permit = try_acquire_or_503(&edges.streams, "event streams")?;
-    let tickets = read_subscription_tickets(app, request.into_body()).await?;
+
+    let address = request.extensions().get::<Client>().map(Client::address);
+    let (tickets, report) = read_subscription(app, request.into_body()).await?;
+    if let Some(report) = report {
+        if let Err(cause) = glimpse_data::edges::record(app, &report, address, project) {
+            tracing::debug!(category = ?cause.classify(), "ignored a malformed report of an edge");
+        }
+        // A report alone needs no registry, so edges stay listed without a quorum.
+        if tickets.is_empty() {
+            return Ok(responses::typed_body_response("text/plain", Body::empty()));
+        }
+    }
 
     app.metrics.http_event_streams.inc();
     let mut watch = EventStream {
@@ -144,8 +161,11 @@ pub(super) fn try_acquire_or_503(
     permit.map_err(|_| with_connection_close(ApiError::busy(what)))
 }
 
-/// Parses the subscription body. A malformed ticket is treated as a wrong ticket, not as an error.
-async fn read_subscription_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<(ImageId, Hash)>> {
+/// Returns the tickets and the edge's report. A malformed ticket is treated as a wrong ticket, not as an error.
+async fn read_subscription(
+    app: &ApiState,
+    body: Body,
+) -> ApiResult<(Vec<(ImageId, Hash)>, Option<Value>)> {
     let malformed = || {
         ApiError::bad_request(format!(
             "The body must be {{\"tickets\": {{ID: TICKET}}}}, with at most {MAX_TICKETS} images."
@@ -156,7 +176,7 @@ async fn read_subscription_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<
     let body =
         body.map_err(|_| with_connection_close(ApiError::new(StatusCode::REQUEST_TIMEOUT, "")))?;
     let body = body.map_err(|_| with_connection_close(malformed()))?;
-    let Subscription { tickets } = serde_json::from_slice(&body).map_err(|_| malformed())?;
+    let Subscription { tickets, edge } = serde_json::from_slice(&body).map_err(|_| malformed())?;
     if tickets.len() > MAX_TICKETS {
         return Err(malformed());
     }
@@ -164,7 +184,8 @@ async fn read_subscription_tickets(app: &ApiState, body: Body) -> ApiResult<Vec<
         let ticket = Hash::from_hex(ticket).unwrap_or(Hash::from_bytes([0; 32]));
         Ok((id.parse().map_err(|_| malformed())?, ticket))
     });
-    parsed.collect()
+    let parsed: ApiResult<Vec<(ImageId, Hash)>> = parsed.collect();
+    Ok((parsed?, edge))
 }
 
 /// The state of one event stream.

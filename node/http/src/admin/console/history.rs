@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::clock::SystemClock;
+use glimpse_host::{clock::SystemClock, metrics::Metrics};
 use glimpse_replication::Clock as _;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -38,18 +38,38 @@ pub(super) struct Sample {
     time: f64,
     #[serde(flatten)]
     totals: Totals,
+    requests: u64,
+    errors: u64,
 }
+
+/// The traffic, and the numbers of requests and of server errors.
+type Reading = (Totals, (u64, u64));
 
 /// The most recent samples, oldest first, each with its sequence number. Times are monotonic, so that a step of the
 /// wall clock does not distort the rates.
 #[derive(Default)]
-pub struct History(Mutex<VecDeque<(usize, Instant, Totals)>>);
+pub struct History(Mutex<VecDeque<(usize, Instant, Reading)>>);
 
 impl History {
     /// Samples `source` with `read` until either it or the history is dropped. `read` must not block.
     pub fn start<S: Send + Sync + 'static>(source: &Arc<S>, read: fn(&S) -> Totals) -> Arc<Self> {
+        Self::start_with_requests(source, read, None)
+    }
+
+    /// Like [`Self::start`], but also samples the requests and errors that `metrics` counts.
+    #[doc(hidden)]
+    pub fn start_with_requests<S: Send + Sync + 'static>(
+        source: &Arc<S>,
+        read: fn(&S) -> Totals,
+        metrics: Option<Arc<Metrics>>,
+    ) -> Arc<Self> {
+        let read = move |source: &S| {
+            let requests = metrics.as_ref().map(|it| it.requests_and_errors());
+            (read(source), requests.unwrap_or_default())
+        };
         let history = Arc::new(Self::default());
         history.add_sample(read(source));
+
         // The released `Admin::router` may be called outside a runtime. The history then keeps its first sample.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return history;
@@ -68,13 +88,13 @@ impl History {
         history
     }
 
-    fn add_sample(&self, totals: Totals) {
+    fn add_sample(&self, reading: Reading) {
         let mut samples = self.0.lock();
         let number = samples.back().map_or(0, |(last, ..)| last + 1);
         if samples.len() == MAX_SAMPLES {
             samples.pop_front();
         }
-        samples.push_back((number, Instant::now(), totals));
+        samples.push_back((number, Instant::now(), reading));
     }
 
     /// Returns the samples of the last `seconds`. They are thinned by sequence number, so that the same ones are chosen
@@ -88,10 +108,13 @@ impl History {
             .iter()
             .skip(samples.len().saturating_sub(intervals + 1));
         let chosen = recent.filter(|(number, ..)| number.is_multiple_of(step));
-        let sample = |&(_, taken, totals): &(usize, Instant, Totals)| Sample {
-            time: now.saturating_sub(taken.elapsed()).as_secs_f64(),
-            totals,
-        };
+        let sample =
+            |&(_, taken, (totals, (requests, errors))): &(usize, Instant, Reading)| Sample {
+                time: now.saturating_sub(taken.elapsed()).as_secs_f64(),
+                totals,
+                requests,
+                errors,
+            };
         chosen.map(sample).collect()
     }
 }
@@ -104,10 +127,11 @@ mod tests {
     fn traffic_history_keeps_bounded_number_of_samples() {
         let history = History::default();
         for sent in 0..=6000 {
-            history.add_sample(Totals {
+            let totals = Totals {
                 sent,
                 ..Totals::default()
-            });
+            };
+            history.add_sample((totals, (0, 0)));
         }
         assert_eq!(history.0.lock().len(), MAX_SAMPLES);
         let sent = |seconds| {

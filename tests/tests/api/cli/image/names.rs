@@ -157,3 +157,18 @@ async fn prefetch_by_property_takes_other_projects_images_last() {
     let [own, theirs] = [own, theirs].map(|id| output.stdout.find(&id));
     assert!(own.is_some() && own < theirs, "{output:?}");
 }
+
+#[tokio::test]
+async fn tables_name_the_projects_that_keystone_shows() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client.create_queued(json!({"owner": "id-1"})).await;
+    client.share(&id, "id-2").await.expect(200);
+    for (line, name) in [
+        ("list --long", "research"),
+        (format!("members {id}").as_str(), "twin"),
+    ] {
+        let output = run_as(&cli, &PASSWORD, line).await;
+        assert!(output.stdout.trim_end().ends_with(name), "{output:?}");
+    }
+}

@@ -1,0 +1,105 @@
+//! Tells a Glimpse upstream this edge's name, version and problems, which the nodes' console lists.
+
+#[path = "../../reports/edge_contact.rs"]
+mod report;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use glimpse_host::{build, data_dir::Identity};
+use glimpse_protocol::tickets::{EDGE_REPORTS, SUBSCRIBER};
+use http::{HeaderMap, Method};
+use serde_json::json;
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use self::report::EdgeReport;
+use crate::{Edge, caller, doctor};
+
+/// The pause between reports doubles from the first value to the second, so that the problems of a starting edge soon
+/// disappear from the list.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(30);
+
+const MAX_RESPONSE_BYTES: usize = 1024;
+
+pub(crate) struct Reporter {
+    /// The random ID of the data directory.
+    directory_id: String,
+    /// Whether a health check has shown, since the last failed report, that the upstream takes reports.
+    is_wanted: AtomicBool,
+}
+
+impl Reporter {
+    pub(crate) fn new(identity: &Identity) -> Arc<Self> {
+        Arc::new(Self {
+            directory_id: identity.cluster_id.clone(),
+            is_wanted: AtomicBool::new(false),
+        })
+    }
+
+    /// Reads the response to a health check. Glance and older nodes lack the header, and so get no reports.
+    pub(crate) fn observe_health_check(&self, headers: &HeaderMap) {
+        if headers.contains_key(EDGE_REPORTS) {
+            self.is_wanted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Sends reports for as long as the edge runs.
+    pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
+        let mut pause = FIRST_PAUSE;
+        loop {
+            sleep(pause).await;
+            pause = INTERVAL.min(pause * 2);
+            if self.is_wanted.load(Ordering::Relaxed)
+                && let Err(cause) = self.send(&edge).await
+            {
+                tracing::debug!(%cause, "cannot send the edge's report to the upstream");
+                self.is_wanted.store(false, Ordering::Relaxed);
+            }
+        }
+    }
+
+    async fn send(&self, edge: &Arc<Edge>) -> anyhow::Result<()> {
+        let examined = Arc::clone(edge);
+        let directory_id = self.directory_id.clone();
+        let report = spawn_blocking(move || collect(&examined, &directory_id)).await?;
+
+        let body = json!({"tickets": {}, "edge": report.bounded()});
+        let keys = edge.authorizations.subscriber_keys.all();
+        let request = || {
+            let mut request = caller::anonymous_request(Method::POST, "/v2/glimpse/v1/events");
+            let headers = keys.iter().map(|key| (SUBSCRIBER, key.clone()));
+            request.headers_mut().extend(headers);
+            caller::with_json_body(request, &body)
+        };
+        timeout(INTERVAL, edge.upstream.get(request, MAX_RESPONSE_BYTES)).await??;
+        Ok(())
+    }
+}
+
+/// Builds the report. Blocks on disk I/O.
+fn collect(edge: &Edge, directory_id: &str) -> EdgeReport {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    // Hosts that were cloned from one disk image have the same data directory.
+    let id = blake3::hash(format!("{directory_id} {host}").as_bytes());
+    let findings = doctor::current_problems(edge);
+    let problems = findings
+        .iter()
+        .map(|it| format!("{}: {}", it.subject, it.wrong));
+    EdgeReport {
+        id: id.to_string(),
+        name: edge.config.node.name.clone(),
+        host: host.trim().to_owned(),
+        version: build::join_version_and_commit(build::VERSION, build::commit()),
+        problems: problems.collect(),
+        problem_count: findings.len(),
+    }
+}

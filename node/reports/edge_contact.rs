@@ -1,0 +1,49 @@
+//! What an edge tells its upstream about itself. The crates `edge` and `data` both compile this file.
+//!
+//! A node may hear from an older edge, so every new field must be an `Option`.
+
+use serde::{Deserialize, Serialize};
+
+const MAX_LABEL_BYTES: usize = 64;
+const MAX_PROBLEMS: usize = 5;
+const MAX_PROBLEM_BYTES: usize = 300;
+
+/// The field `edge` in a request to `/v2/glimpse/v1/events`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct EdgeReport {
+    /// Stays the same across restarts. Other clients cannot guess it, so they cannot replace this edge's report.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) host: String,
+    pub(crate) version: String,
+    pub(crate) problems: Vec<String>,
+    /// The number of problems, including those that are not listed.
+    pub(crate) problem_count: usize,
+}
+
+impl EdgeReport {
+    /// Returns a copy of bounded size without control characters. Both the sender and the receiver apply this.
+    pub(crate) fn bounded(&self) -> Self {
+        let problems = self.problems.iter().take(MAX_PROBLEMS);
+        Self {
+            id: shorten(&self.id, MAX_LABEL_BYTES),
+            name: shorten(&self.name, MAX_LABEL_BYTES),
+            host: shorten(&self.host, MAX_LABEL_BYTES),
+            version: shorten(&self.version, MAX_LABEL_BYTES),
+            problems: problems.map(|it| shorten(it, MAX_PROBLEM_BYTES)).collect(),
+            problem_count: self.problem_count.max(self.problems.len()),
+        }
+    }
+}
+
+fn shorten(text: &str, max_bytes: usize) -> String {
+    let mut short = String::new();
+    for character in text.chars() {
+        if short.len() + character.len_utf8() > max_bytes {
+            short.push('…');
+            break;
+        }
+        short.push(character);
+    }
+    short.replace(char::is_control, " ")
+}
