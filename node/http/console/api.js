@@ -2,6 +2,8 @@
 
 const TOKEN_KEY = "glimpse-admin-token";
 const TIMEOUT_MS = 10_000;
+const BACKGROUND_WAIT_MS = 500;
+const MAX_AGE_MS = 30_000;
 
 /** The listener did not respond. */
 export class ConnectionError extends Error {}
@@ -39,4 +41,26 @@ export async function get(path, timeoutMs = TIMEOUT_MS) {
   const isJson = response.headers.get("content-type") === "application/json";
   const message = isJson ? JSON.parse(text).error : `the server responded with status ${response.status}`;
   throw response.status === 401 ? new TokenError(message) : new Error(message);
+}
+
+/**
+ * Returns a function that gives the latest response of a slow route, or null if there is none. The route is requested
+ * in the background, so that a peer that does not respond cannot delay the page.
+ * @template T
+ * @param {string} path
+ * @returns {() => Promise<T | null>}
+ */
+export function inBackground(path) {
+  /** @type {T | null} */
+  let latest = null;
+  let requestedAt = -Infinity;
+  return async () => {
+    const age = performance.now() - requestedAt;
+    if (age < TIMEOUT_MS) return latest;
+    if (age > MAX_AGE_MS) latest = null;
+    requestedAt = performance.now();
+    const request = get(path).catch(() => null).then((response) => (latest = response));
+    await Promise.race([request, new Promise((resolve) => setTimeout(resolve, BACKGROUND_WAIT_MS))]);
+    return latest;
+  };
 }

@@ -5,6 +5,7 @@ import { html } from "./dom.js";
 import { boots } from "./pages/boots.js";
 import { cache } from "./pages/cache.js";
 import { doctor } from "./pages/doctor.js";
+import { edges } from "./pages/edges.js";
 import { image } from "./pages/image.js";
 import { images } from "./pages/images.js";
 import { link } from "./pages/link.js";
@@ -29,7 +30,7 @@ const unlock = {
 /** @type {Page<Summary>} */
 const notFound = { title: "Not found", render: () => [heading("Not found"), empty("This server has no such page.")] };
 
-const NODE_PAGES = { overview, usage, stores, cache, images, image, workers, tasks, doctor, unlock };
+const NODE_PAGES = { overview, usage, stores, cache, images, image, edges, workers, tasks, doctor, unlock };
 const EDGE_PAGES = { overview: link, cache, boots, doctor, unlock };
 
 /** Returns the path and the parameters of the current address. */

@@ -46,10 +46,12 @@ function hitRate(before, after) {
 /** @type {(key: "sent" | "fetched") => (before: Sample, after: Sample) => number | null} */
 const throughput = (key) => (before, after) => (after[key] - before[key]) / (after.time - before.time);
 
-/** @param {View} view */
-export async function trafficPlots(view) {
+/** @type {(view: View) => Promise<Sample[]>} */
+export const trafficSamples = (view) => get(`history?seconds=${chosenMinutes(view) * 60}`);
+
+/** @type {(view: View, samples: Sample[]) => Element} */
+export function trafficPlots(view, samples) {
   const seconds = chosenMinutes(view) * 60;
-  const samples = /** @type {Sample[]} */ (await get(`history?seconds=${seconds}`));
   const [first, last] = [samples[0], samples.at(-1)];
   const end = last?.time ?? view.summary.now;
   const frame = { start: end - seconds, end, times: samples.slice(1).map(({ time }) => time) };

@@ -106,8 +106,11 @@ export interface EdgeSummary extends CommonSummary {
   };
 }
 
+/** Requests to the API, and those with a 5xx status. Only a node samples them. */
+export interface Requests { requests: number; errors: number }
+
 /** Totals since the process started. */
-export interface Sample { time: number; hits: number; misses: number; sent: number; fetched: number }
+export interface Sample extends Requests { time: number; hits: number; misses: number; sent: number; fetched: number }
 
 export interface CacheContents {
   total: number;
@@ -127,6 +130,7 @@ export interface Image {
   id: string;
   name: string | null;
   owner: string | null;
+  owner_name: string | null;
   status: string;
   visibility: string;
   hidden: boolean;
@@ -154,8 +158,8 @@ export interface ImageDetail extends Image {
   nodes: NodeMap[];
   protected: boolean;
   properties: { name: string; value: string }[];
-  members: { project: string; status: string }[];
-  holds: { project: string | null; expires_at: number }[];
+  members: { project: string; name: string | null; status: string }[];
+  holds: { project: string | null; name: string | null; expires_at: number }[];
   coverage: Coverage;
 }
 
@@ -165,26 +169,40 @@ export interface Space {
   copies: number;
   used_bytes: number;
   free_bytes: number | null;
+  uploadable_bytes?: number;
   total_bytes: number | null;
   growth_bytes_per_day: number | null;
   full_at: number | null;
 }
 
-export interface Usage {
+export interface SpaceList { stores: Space[]; nodes: (Space & { store: string })[] }
+
+/** Null is unlimited. */
+export interface Quota { bytes: number | null; images: number | null }
+
+export interface Usage extends SpaceList {
   images: number;
   used_bytes: number;
   missing_nodes: string[];
-  stores: Space[];
-  nodes: (Space & { store: string })[];
-  projects: { id: string | null; images: number; used_bytes: number }[];
+  projects: { id: string | null; name?: string; images: number; used_bytes: number }[];
   project_count: number;
+  quotas: Record<string, Quota>;
 }
+
+export interface EdgeContact {
+  report: { name: string; host: string; version: string; problems: string[]; problem_count: number };
+  address: string | null;
+  age_seconds: number;
+}
+
+export interface EdgeList { edges: EdgeContact[]; missing_nodes: string[] }
 
 export interface Finding { subject: string; named_subject?: string; wrong: string; remedy: string }
 export interface CheckReport { well: boolean; found: number; findings: Finding[] }
 
 export interface Worker {
   name: string;
+  description: string | null;
   store: string | null;
   activity: string;
   paused: boolean;
@@ -192,13 +210,13 @@ export interface Worker {
   failures: number;
   done: { bytes: number; items: number };
   finding_count: number;
-  last_error?: string | null;
+  last_error: string | null;
   report: {
     last_pass: string | null;
     found: number;
     healed: number;
     backlog: number;
-    findings?: Finding[];
+    findings: Finding[] | null;
   };
 }
 
@@ -221,6 +239,7 @@ export interface Tasks { open: Task[]; total_open: number; ended: Task[] }
 export interface Boots {
   recordings: { image: string; client: string; seconds: number; chunks: number }[];
   boot_sets: { image: string; boots: number; chunks: number; held: number; pinned: boolean }[];
+  nova_images: number;
   nova: null | {
     disk_bytes: number;
     problems: string[];

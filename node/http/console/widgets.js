@@ -56,9 +56,13 @@ export const clipped = (text) =>
 export const imageLink = (id, name) =>
   html("a", { href: address("image", { id }) }, name?.trim() ? clipped(name) : code(id));
 
-/** @type {(project: string) => Element} */
-export const projectLink = (project) =>
-  html("a", { href: address("images", { by: "owner", q: project }) }, clipped(project));
+/** @type {(id: string | null, name?: string | null) => Element} Shows a project by name, with its ID as a tooltip. */
+export const projectName = (id, name) =>
+  name ? html("bdi", { class: "clipped", title: escapeInvisible(`${name} (${id})`) }, name) : clipped(id);
+
+/** @type {(id: string, name?: string | null) => Element} */
+export const projectLink = (id, name) =>
+  html("a", { href: address("images", { by: "owner", q: id }) }, projectName(id, name));
 
 /** @type {(status: Summary["status"], text: string) => string} Only a ready node can say that something is absent. */
 export const unlessStale = ({ not_ready }, text) => (not_ready.length > 0 ? "Unknown: this node is not ready." : text);
@@ -93,14 +97,14 @@ export function facts(entries) {
  * @param {string} whenEmpty
  * @param {Column<T>[]} fields
  */
-export function table(rows, whenEmpty, fields) {
+export function table(rows, whenEmpty, fields, maxRows = MAX_ROWS) {
   if (rows.length === 0) return empty(whenEmpty);
   const head = fields.map(([title, , style]) => html("th", { scope: "col", class: style }, title));
-  const body = rows.slice(0, MAX_ROWS).map((row) =>
+  const body = rows.slice(0, maxRows).map((row) =>
     html("tr", {}, fields.map(([, cell, style]) => html("td", { class: style }, cell(row)))));
   return html("div", { class: "scroll" },
     html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body)),
-    rows.length > MAX_ROWS && empty(`${count(rows.length - MAX_ROWS)} more rows are not shown.`));
+    rows.length > maxRows && empty(`${count(rows.length - maxRows)} more rows are not shown.`));
 }
 
 /** @param {Summary["status"]} status */
@@ -114,7 +118,7 @@ export function warningCount({ warnings }) {
 }
 
 /**
- * Lists the reasons why a node or an edge is not ready. The element exists even if there are none, so that a new reason
+ * Lists the reasons why an edge is not ready. The element exists even if there are none, so that a new reason
  * does not replace the elements after it, one of which may have the focus.
  * @param {Summary["status"]} status
  */

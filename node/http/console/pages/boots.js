@@ -6,8 +6,8 @@ import { ago, badge, bar, clipped, code, empty, heading, notice, panel, stateBad
 
 /** @import { Boots, Child, EdgeSummary, Page } from "../types.js" */
 
-/** @type {(nova: Boots["nova"], now: number) => Child} */
-function novaPanels(nova, now) {
+/** @type {(nova: Boots["nova"], total: number, now: number) => Child} */
+function novaPanels(nova, total, now) {
   if (!nova) return panel("Nova's image cache", "", empty(["It is not managed: ", code("[edge.nova]"), " is off."]));
   const names = new Map(nova.images.map(({ id, name }) => [id, name]));
   return [
@@ -17,7 +17,7 @@ function novaPanels(nova, now) {
       ["ID", ({ id }) => code(id)],
       ["State", ({ state, reason }) => [stateBadge(state), " ", reason], "prose"],
       ["On disk", ({ disk_bytes }) => size(disk_bytes), "number"],
-    ])),
+    ]), total > nova.images.length && empty(`${count(total - nova.images.length)} more images are not shown.`)),
     panel("Boots from lazy images", "newest first", table(nova.boots, "No guest has booted from a lazy image.", [
       ["Image", ({ image }) => clipped(names.get(image) || image)],
       ["Time waited", ({ waited_seconds }) => latency(waited_seconds), "number"],
@@ -33,7 +33,7 @@ export const boots = {
   needsToken: true,
   refreshSeconds: 5,
   async render({ summary: { now } }) {
-    const { recordings, boot_sets, nova } = /** @type {Boots} */ (await get("boots"));
+    const { recordings, boot_sets, nova, nova_images } = /** @type {Boots} */ (await get("boots"));
     return [
       heading("Boots"),
       panel("Being recorded", "boots in progress", table(recordings, "No boot is being recorded.", [
@@ -48,7 +48,7 @@ export const boots = {
         ["Size", ({ chunks }) => size(chunks * CHUNK_BYTES), "number"],
         ["Boots learned", (set) => count(set.boots), "number"],
       ])),
-      novaPanels(nova, now),
+      novaPanels(nova, nova_images, now),
     ];
   },
 };

@@ -6,18 +6,21 @@ import { html } from "../dom.js";
 import { count, plural, size, utc } from "../format.js";
 import { copyCount, coverageNote, lastUse } from "../image-state.js";
 import {
-  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, panel, projectLink, stateBadge, table,
-  unlessStale,
+  address, ago, badge, clipped, code, columns, empty, facts, heading, muted, panel, projectLink, projectName,
+  stateBadge, table, unlessStale,
 } from "../widgets.js";
 
 /** @import { ImageDetail, NodeSummary, Page } from "../types.js" */
 
 /** @type {(image: ImageDetail, now: number) => Element} */
 function record(image, now) {
-  const { owner, checksum } = image;
+  const { owner, owner_name: name, checksum } = image;
   return panel("Record", "", facts([
     ["ID", code(image.id)],
-    ["Project", owner && html("a", { href: address("images", { by: "owner", q: owner }) }, html("bdi", {}, owner))],
+    ["Project", owner && [
+      html("a", { href: address("images", { by: "owner", q: owner }) }, html("bdi", {}, name ?? owner)),
+      name && [" ", muted(code(owner))],
+    ]],
     ["Visibility", `${image.visibility}${image.hidden ? ", hidden" : ""}`],
     ["Protected", image.protected ? "yes" : "no"],
     ["Format", image.disk_format],
@@ -54,7 +57,7 @@ function properties(image, status) {
 function members(image, status) {
   const note = image.members.length > 0 && image.visibility !== "shared" && "no effect unless the visibility is shared";
   return panel("Members", note, table(image.members, unlessStale(status, "The image has no members."), [
-    ["Project", ({ project }) => projectLink(project)],
+    ["Project", ({ project, name }) => projectLink(project, name)],
     ["Status", (member) => stateBadge(member.status)],
   ]));
 }
@@ -63,7 +66,7 @@ function members(image, status) {
 function holds(image, status) {
   const note = "keep the data readable for edges after a deletion";
   return panel("Holds", note, table(image.holds, unlessStale(status, "The image has no holds."), [
-    ["Project", ({ project }) => clipped(project)],
+    ["Project", ({ project, name }) => projectName(project, name)],
     ["Expires", ({ expires_at }) => utc(expires_at)],
   ]));
 }

@@ -5,7 +5,7 @@ import { html } from "../dom.js";
 import { MISSING, plural, size } from "../format.js";
 import { copyCount, coverageNote, lastUse } from "../image-state.js";
 import {
-  address, ago, badge, clipped, heading, imageLink, muted, panel, stateBadge, table, unlessStale,
+  address, ago, badge, heading, imageLink, muted, panel, projectName, stateBadge, table, unlessStale,
 } from "../widgets.js";
 
 /** @import { ImageList, NodeSummary, Page } from "../types.js" */
@@ -72,7 +72,8 @@ export const images = {
       panel(isFiltered ? "Matching images" : "All images", coverageNote(list.coverage), table(list.images, whenEmpty, [
         ["Name", ({ id, name }) => imageLink(id, name)],
         ["Status", (image) => [stateBadge(image.status), image.hidden && badge("hidden", "plain")]],
-        ["Project", ({ owner }) => clipped(owner), "narrow"],
+        ["Visibility", ({ visibility }) => visibility],
+        ["Project", ({ owner, owner_name }) => projectName(owner, owner_name), "narrow"],
         ["Format", ({ disk_format }) => disk_format ?? muted(MISSING)],
         ["Size", (image) => size(image.size), "number"],
         ["Copies", copyCount, "number"],

@@ -1,7 +1,7 @@
 // The first page of an edge: the link to its upstream, its traffic, and the other edges of its site.
 
 import { count, duration, percent, plural, rate, size } from "../format.js";
-import { rangeLinks, trafficPlots } from "../traffic.js";
+import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import {
   badge, code, columns, facts, heading, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
 } from "../widgets.js";
@@ -24,6 +24,7 @@ export const link = {
     return [
       heading("Overview", readiness(status), warningCount(status), rangeLinks("overview", view)),
       notReadyReasons(status),
+      warningPanel(status),
       tiles([
         offline === null
           ? ["Upstream", "Online", `${size(edge.link.bytes)} received`]
@@ -33,7 +34,7 @@ export const link = {
         ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}, ${plural(edge.images, "image")}`],
         ["Boot sets", count(edge.boot_sets), `${count(edge.boot_sets_held)} fully cached`],
       ]),
-      await trafficPlots(view),
+      trafficPlots(view, await trafficSamples(view)),
       columns(
         panel("Link to the upstream", "", facts([
           ["Rate limit", edge.link.rate > 0 ? rate(edge.link.rate) : "none"],
@@ -44,7 +45,6 @@ export const link = {
           ["Received from them", size(site.received_bytes)],
           ["Sent to them", size(site.sent_bytes)],
         ]), endpointTable(site.peers, "This edge knows no other edges."))),
-      warningPanel(status),
     ];
   },
 };

@@ -1,13 +1,18 @@
-// The first page of a node: readiness, quorum, traffic and the members of the cluster.
+// The first page of a node: what needs attention, quorum, space, errors, traffic and the members of the cluster.
 
-import { build, count, duration, plural, size } from "../format.js";
-import { rangeLinks, trafficPlots } from "../traffic.js";
-import {
-  badge, clipped, code, heading, muted, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
-} from "../widgets.js";
+import { get, inBackground } from "../api.js";
+import { attention } from "../attention.js";
+import { MISSING, build, count, duration, plural, size } from "../format.js";
+import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
+import { badge, clipped, code, heading, muted, panel, readiness, table, tiles } from "../widgets.js";
 
-/** @import { Child, Member, NodeSummary, Page } from "../types.js" */
+/** @import { Child, EdgeList, Member, NodeSummary, Page, Requests, Sample, SpaceList, Worker } from "../types.js" */
 /** @typedef {NodeSummary["status"]} Status */
+
+/** @type {() => Promise<SpaceList | null>} */
+const latestSpace = inBackground("space");
+/** @type {() => Promise<EdgeList | null>} */
+const latestEdges = inBackground("edges");
 
 /** @type {(summary: NodeSummary) => [string, string, Child]} */
 function quorumTile({ status: { cluster }, members }) {
@@ -33,6 +38,31 @@ function backupTile({ backup, now }) {
   if (!backup) return ["Last backup", "Unknown", "not scheduled on this node"];
   const age = backup.taken_at ? `${duration(now - backup.taken_at)} ago` : "Unknown";
   return ["Last backup", age, backup.problem ? badge(backup.problem, "bad") : "scheduled, of the registry"];
+}
+
+/**
+ * Shows the default store. Stores can share a file system, so a sum over them would be wrong.
+ * @type {(summary: NodeSummary, space: SpaceList | null) => [string, string, Child]}
+ */
+function spaceTile({ stores }, space) {
+  const name = stores.find((store) => store.default)?.name ?? "";
+  const { free_bytes: free = null, uploadable_bytes: uploadable } = space?.stores.find((it) => it.name === name) ?? {};
+  const detail = uploadable === undefined ? `in store ${name}` : `${size(uploadable)} can be uploaded to ${name}`;
+  return ["Free space", free === null ? "Unknown" : size(free), detail];
+}
+
+/** @type {(samples: Sample[]) => Requests} */
+function requestsDuring(samples) {
+  const [first, last] = [samples[0], samples.at(-1)];
+  if (!first || !last) return { requests: 0, errors: 0 };
+  return { requests: last.requests - first.requests, errors: last.errors - first.errors };
+}
+
+/** @type {(requests: Requests) => [string, string, Child]} The rate is rounded up, so that 0% means no error. */
+function errorTile({ requests, errors }) {
+  if (requests === 0) return ["Error rate", MISSING, "no requests on this node"];
+  const detail = `${count(errors)} of ${plural(requests, "request")} on this node`;
+  return ["Error rate", `${Math.ceil(errors * 1000 / requests) / 10}%`, detail];
 }
 
 /** @type {(member: Member, status: Status) => Child} */
@@ -68,24 +98,30 @@ function memberTable({ status, members }) {
 export const overview = {
   title: "Overview",
   async render(view) {
-    const { status, stores, cache } = view.summary;
+    const { status, cache, authorized } = view.summary;
     const { downloads, uploads, connections } = status.load;
-    const failing = stores.filter(({ error }) => error).length;
+    const [samples, workers, space, edges] = await Promise.all([
+      trafficSamples(view),
+      /** @type {Promise<Worker[]>} */ (get("workers")),
+      latestSpace(),
+      authorized ? latestEdges() : null,
+    ]);
+    const requests = requestsDuring(samples);
     const uptime = muted(`up ${duration(status.uptime_seconds)}`);
     return [
-      heading("Overview", readiness(status), warningCount(status), uptime, rangeLinks("overview", view)),
-      notReadyReasons(status),
+      heading("Overview", readiness(status), uptime, rangeLinks("overview", view)),
+      attention(view.summary, { workers, requests, space, edges }),
       tiles([
         quorumTile(view.summary),
         ["Images", count(status.registry.images), copyHealth(status)],
-        ["Stores", count(stores.length), failing > 0 ? badge(`${failing} unavailable`, "bad") : "all available here"],
+        spaceTile(view.summary, space),
+        errorTile(requests),
         backupTile(view.summary),
         ["Disk cache", size(cache.disk_used), `of ${size(cache.disk_size)}`],
         ["Downloads", count(downloads), `${plural(uploads, "upload")}, ${plural(connections, "connection")}`],
       ]),
-      await trafficPlots(view),
+      trafficPlots(view, samples),
       memberTable(view.summary),
-      warningPanel(status),
     ];
   },
 };

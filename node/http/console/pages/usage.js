@@ -4,9 +4,12 @@ import { get } from "../api.js";
 import { count, duration, plural, size } from "../format.js";
 import { badge, bar, clipped, heading, muted, notice, panel, projectLink, table } from "../widgets.js";
 
-/** @import { Child, Column, NodeSummary, Page, Space, Usage } from "../types.js" */
+/** @import { Child, Column, NodeSummary, Page, Quota, Space, Usage } from "../types.js" */
 
-const WARNING_SECONDS = 30 * 86400;
+export const WARNING_SECONDS = 30 * 86400;
+
+/** The node waits for its peers and stores, and then for Keystone. */
+const TIMEOUT_MS = 20_000;
 
 /** @type {(space: Space, now: number) => Child} */
 function forecast({ full_at: full, growth_bytes_per_day: growth }, now) {
@@ -16,17 +19,28 @@ function forecast({ full_at: full, growth_bytes_per_day: growth }, now) {
   return full - now < WARNING_SECONDS ? badge(text, "warn") : text;
 }
 
-/** @type {(now: number) => Column<Space>[]} */
-const spaceColumns = (now) => [
+/** @type {(now: number, ...afterFree: Column<Space>[]) => Column<Space>[]} */
+const spaceColumns = (now, ...afterFree) => [
   ["Capacity in use", ({ free_bytes: free, total_bytes: total }) =>
     (free === null || !total ? muted("unknown") : bar(total - free, total, `of ${size(total)}`))],
   ["Copies", ({ copies }) => count(copies), "number"],
   ["Used by images", ({ used_bytes }) => size(used_bytes), "number"],
   ["Free", ({ free_bytes: free }) => (free === null ? muted("unknown") : size(free)), "number"],
+  ...afterFree,
   ["Growth per day", ({ growth_bytes_per_day: growth }) =>
     (growth === null ? muted("unknown") : `${growth < 0 ? "−" : ""}${size(Math.abs(growth))}`), "number"],
   ["Full", (space) => forecast(space, now), "number"],
 ];
+
+/** @type {Column<Space>} */
+const uploadable =
+  ["Can be uploaded", ({ uploadable_bytes: room }) => (room === undefined ? muted("unknown") : size(room)), "number"];
+
+/** @type {(used: number, limit: number | null | undefined, format: (value: number) => string) => Child} */
+function quotaBar(used, limit, format) {
+  if (limit === undefined) return muted("unknown");
+  return limit === null ? muted("unlimited") : bar(used, limit, `of ${format(limit)}`);
+}
 
 /** @type {Page<NodeSummary>} */
 export const usage = {
@@ -34,14 +48,17 @@ export const usage = {
   needsToken: true,
   refreshSeconds: 10,
   async render({ summary: { now } }) {
-    const report = /** @type {Usage} */ (await get("usage"));
+    const report = /** @type {Usage} */ (await get("usage", TIMEOUT_MS));
     const { missing_nodes: missing, nodes } = report;
+    const quotas = new Map(Object.entries(report.quotas));
+    /** @type {(id: string | null) => Quota | undefined} */
+    const quota = (id) => (id === null ? { bytes: null, images: null } : quotas.get(id));
     return [
       heading("Usage", muted(`${plural(report.images, "image")}, ${size(report.used_bytes)}`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no report from ${missing.join(", ")}.`),
-      panel("By store", "", table(report.stores, "There are no stores.", [
+      panel("By store", "an upload needs room for all its copies", table(report.stores, "There are no stores.", [
         ["Store", ({ name }) => clipped(name)],
-        ...spaceColumns(now),
+        ...spaceColumns(now, uploadable),
       ])),
       nodes.length > 0 && panel("By node", "stores on the nodes' own disks", table(nodes, "", [
         ["Node", ({ name, store }) => [clipped(name), muted(` ${store}`)]],
@@ -49,9 +66,11 @@ export const usage = {
       ])),
       panel("By project", `${plural(report.project_count, "project")}, largest first`,
         table(report.projects, "This node knows of no images.", [
-          ["Project", ({ id }) => (id ? projectLink(id) : muted("no owner"))],
+          ["Project", ({ id, name }) => (id ? projectLink(id, name) : muted("no owner"))],
           ["Images", ({ images }) => count(images), "number"],
+          ["Image quota", ({ id, images }) => quotaBar(images, quota(id)?.images, count)],
           ["Used", ({ used_bytes }) => size(used_bytes), "number"],
+          ["Storage quota", ({ id, used_bytes }) => quotaBar(used_bytes, quota(id)?.bytes, size)],
         ])),
     ];
   },

@@ -1,6 +1,7 @@
 // The background workers of a node, and what they have found.
 
 import { get } from "../api.js";
+import { html } from "../dom.js";
 import { count, size } from "../format.js";
 import { unlockForm } from "../unlock.js";
 import { ago, badge, heading, muted, panel, stateBadge, table } from "../widgets.js";
@@ -36,7 +37,7 @@ export const workers = {
     return [
       heading("Workers"),
       panel("Background work", `on ${status.name}`, table(all, "This node runs no workers.", [
-        ["Worker", workerName],
+        ["Worker", (worker) => [workerName(worker), html("div", {}, muted(worker.description))], "prose"],
         ["State", ({ paused, activity, dry_run }) => [
           stateBadge(paused ? "paused" : activity),
           dry_run && badge("dry run", "warn"),

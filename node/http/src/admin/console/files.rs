@@ -14,6 +14,7 @@ macro_rules! embed {
 
 const FILES: &[(&str, &str)] = embed![
     "api.js",
+    "attention.js",
     "chunk-map.js",
     "dom.js",
     "format.js",
@@ -25,6 +26,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/boots.js",
     "pages/cache.js",
     "pages/doctor.js",
+    "pages/edges.js",
     "pages/image.js",
     "pages/images.js",
     "pages/link.js",

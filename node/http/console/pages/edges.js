@@ -1,0 +1,58 @@
+// The edges that have reported to any node. Anyone can send a report, so its text is only a claim.
+
+import { get } from "../api.js";
+import { html } from "../dom.js";
+import { count, plural } from "../format.js";
+import { ago, badge, clipped, heading, muted, notice, panel, table } from "../widgets.js";
+
+/** @import { Child, EdgeContact, EdgeList, NodeSummary, Page } from "../types.js" */
+
+/** An edge reports every 30 seconds. */
+const SILENT_SECONDS = 100;
+const MAX_ROWS = 2000;
+
+/** @type {(edge: EdgeContact) => boolean} */
+export const isSilent = ({ age_seconds }) => age_seconds > SILENT_SECONDS;
+
+/** @type {(edge: EdgeContact) => number} */
+const urgency = (edge) => (isSilent(edge) ? 2 : Math.min(edge.report.problem_count, 1));
+
+/** @type {(edge: EdgeContact) => Child} */
+function state(edge) {
+  if (isSilent(edge)) return badge("no contact", "bad");
+  return edge.report.problem_count > 0 ? badge("has problems", "warn") : badge("connected", "good");
+}
+
+/** @type {(edge: EdgeContact) => Child} */
+function problems({ report: { problems: listed, problem_count: total } }) {
+  if (total === 0) return muted("none");
+  const more = total - listed.length;
+  return [listed.map((text) => html("div", {}, html("bdi", {}, text))), more > 0 && muted(`and ${count(more)} more`)];
+}
+
+/** @type {Page<NodeSummary>} */
+export const edges = {
+  title: "Edges",
+  needsToken: true,
+  refreshSeconds: 10,
+  async render({ summary: { now } }) {
+    const { edges: all, missing_nodes: missing } = /** @type {EdgeList} */ (await get("edges"));
+    const { compare } = new Intl.Collator("en", { numeric: true });
+    all.sort((a, b) => urgency(b) - urgency(a) || compare(a.report.host, b.report.host));
+    const connected = all.filter((edge) => !isSilent(edge)).length;
+    const whenEmpty = "No edge has reported. Edges of earlier versions send no reports.";
+    return [
+      heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),
+      missing.length > 0 && notice("warn", "Incomplete:", `there is no list from ${missing.join(", ")}.`),
+      panel("Last 24 hours", "as the edges describe themselves; reports are not authenticated", table(all, whenEmpty, [
+        ["Host", ({ report }) => clipped(report.host)],
+        ["Name", ({ report }) => clipped(report.name), "narrow"],
+        ["State", state],
+        ["Address", ({ address }) => clipped(address), "narrow"],
+        ["Version", ({ report }) => clipped(report.version), "narrow"],
+        ["Last contact", ({ age_seconds }) => ago(now - age_seconds, now), "number"],
+        ["Problems", problems, "prose"],
+      ], MAX_ROWS)),
+    ];
+  },
+};
