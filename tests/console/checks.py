@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import samples
 from browser import Browser
 from cloud import Server, until
+from identity import node_with_keystone
 from samples import DEBIAN, HOSTILE_NAMES, IMPORTED, MARKUP, PLATFORM, RESEARCH
 from selenium.webdriver.common.keys import Keys
 
@@ -27,13 +28,18 @@ class Scene:
         node, debian = self.nodes[0], self.images[DEBIAN]
         return [
             (node, "overview", ["3 of 3", "1 voter may fail", "leader", "node-3", "rack-b", "/s average"]),
-            (node, "usage", ["By store", "By node", "node-3", "Growth per day", RESEARCH]),
+            (
+                node,
+                "usage",
+                ["By store", "By node", "node-3", "Growth per day", "Can be uploaded", "unlimited", RESEARCH],
+            ),
             (node, "doctor", ["orphans", "not checked", "OK"]),
             (node, "stores", ["available", "(default)", "write"]),
             (node, "cache", ["Cached images", "rocky-9.6-base", "% average"]),
-            (node, "images", [DEBIAN, RESEARCH]),
+            (node, "images", [DEBIAN, RESEARCH, "Visibility"]),
             (node, f"image?id={debian}", [debian, "healthy", "48 chunks"]),
-            (node, "workers", ["reaper", "store-auditor", "Findings"]),
+            (node, "edges", ["edge-1", "1 of 1 edge connected"]),
+            (node, "workers", ["reaper", "store-auditor", "Verifies every byte", "Findings"]),
             (node, "tasks", ["Running", "Ended"]),
             (self.edge, "overview", ["Online", "Link to the upstream", "/s average"]),
             (self.edge, "doctor", ["upstream", "OK"]),
@@ -166,6 +172,51 @@ def the_last_backup_and_the_results_of_doctor_are_shown(scene: Scene) -> None:
     browser.screenshot("doctor")
 
 
+def the_overview_begins_with_what_needs_attention(scene: Scene) -> None:
+    browser, node = scene.browser, scene.nodes[0]
+    browser.open(node, "overview", "store-auditor has 1 finding", "can be uploaded to local")
+    assert browser.texts("main h2, main .tile")[0] == "Needs attention"
+    assert re.search(r"Error rate\s+[\d.]+%\s+\d+ of [1-9]", browser.texts(".tiles")[0])
+    store = node.admin("GET", "/usage")["stores"][0]
+    assert store["uploadable_bytes"] == store["free_bytes"] // 2, "each image has two copies"
+
+
+def edges_of_all_nodes_are_listed_once_and_stay_text(scene: Scene) -> None:
+    browser, (node, second, third) = scene.browser, scene.nodes
+
+    def report(receiver: Server, host: str, problems: list[str]) -> None:
+        edge = {"id": host, "host": host, "name": host, "version": host, "problems": problems, "problem_count": 0}
+        receiver.api("POST", "/v2/glimpse/v1/events", {"tickets": {}, "edge": edge})
+
+    report(node, "compute-0", ["an outdated problem"])
+    for number in range(210):
+        report(second, f"compute-{number}", [])
+    report(third, MARKUP, HOSTILE_NAMES * 2)
+    browser.open(node, "edges", "212 edges", "compute-209", MARKUP, "invoice\\u{202e}", "and 5 more")
+    assert "outdated" not in browser.texts("main")[0] and not browser.texts("main img, main script")
+    assert browser.texts(NAMES)[0].startswith("<img"), "edges with problems come first"
+    for width in (380, 1360):
+        browser.resize(width, 860)
+        browser.assert_fits()
+    browser.screenshot("many-edges")
+    browser.open(node, "overview", "problems on")
+
+
+def projects_have_names_and_quotas(scene: Scene) -> None:
+    browser, token = scene.browser, {"X-Auth-Token": "token"}
+    with node_with_keystone(scene.edge.binary, scene.edge.folder.with_name("with-keystone")) as node:
+        image = node.api("POST", "/v2/images", {"name": "ours"}, **token)["id"]
+        node.api("POST", "/v2/images", {"name": "theirs", "owner": RESEARCH}, **token)
+        node.api("POST", f"/v2/images/{image}/members", {"member": RESEARCH}, **token)
+        browser.unlock(node)
+        browser.open(node, "usage", "platform", MARKUP, "25%", "of 2 GiB")
+        browser.screenshot("quotas")
+        browser.open(node, f"image?id={image}", "platform", PLATFORM, MARKUP)
+        browser.open(node, "images?by=owner&q=platform", "platform")
+        assert browser.texts(NAMES) == ["ours"]
+        browser.open(scene.nodes[0], "overview")
+
+
 def the_keyboard_is_enough(scene: Scene) -> None:
     browser, node = scene.browser, scene.nodes[0]
     browser.open(node, "overview")
@@ -249,6 +300,7 @@ def errors_dead_nodes_and_a_lost_connection_are_shown(scene: Scene) -> None:
     browser.wait_for("unreadable", "Use on node-3 is unknown.")
     browser.open(node, f"images?q={scene.images[DEBIAN]}&copies=short", DEBIAN, "readable, too few")
     browser.open(node, "usage", "no report from node-3")
+    browser.open(node, "edges", "no list from node-3", "edge-1")
     second.kill()
     browser.open(node, "images?q=debian&sort=-size", DEBIAN, "may be out of date")
     browser.open(node, "tasks", "Unknown: this node is not ready.")
@@ -274,6 +326,9 @@ CHECKS = [
     images_are_searched_sorted_and_filtered,
     an_image_shows_its_properties_members_and_holds,
     the_last_backup_and_the_results_of_doctor_are_shown,
+    the_overview_begins_with_what_needs_attention,
+    edges_of_all_nodes_are_listed_once_and_stay_text,
+    projects_have_names_and_quotas,
     the_keyboard_is_enough,
     hostile_names_stay_text,
     many_images_are_searched_and_paged,

@@ -27,11 +27,29 @@ pub(crate) fn run_check(edge: &Edge, name: &str) -> Option<CheckReport<Finding>>
     Some(CheckReport::new(name, check(edge), usize::MAX))
 }
 
+/// Returns the problems that the edge reports to its upstream. It runs often, so it tries no login. It blocks.
+pub(crate) fn current_problems(edge: &Edge) -> Vec<Finding> {
+    let checks: [CheckFn; 5] = [
+        check_cache,
+        check_nova,
+        check_reload,
+        check_link,
+        check_site,
+    ];
+    checks.iter().flat_map(|check| check(edge)).collect()
+}
+
 fn check_configuration(edge: &Edge) -> Vec<Finding> {
     let remedy = "change the setting, unless it is intentional";
     let warnings = reload::config_and_policy_warnings(edge).into_iter();
     let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
     found.extend(edge.nova.iter().flat_map(|nova| nova.notes()));
+    found.extend(check_reload(edge));
+    found
+}
+
+fn check_reload(edge: &Edge) -> Vec<Finding> {
+    let mut found = Vec::new();
     if edge.metrics.config_stale.get() > 0 {
         let problem = "rejected its last reload, and still uses the previous configuration";
         let remedy = "run `glimpse reload` to see why";
@@ -43,7 +61,7 @@ fn check_configuration(edge: &Edge) -> Vec<Finding> {
     found
 }
 
-fn check_upstream(edge: &Edge) -> Vec<Finding> {
+fn check_link(edge: &Edge) -> Vec<Finding> {
     let remedy = "check the upstream and the link to it; the edge retries automatically";
     let down = edge
         .upstream
@@ -56,7 +74,11 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
         let remedy = "restore the connection to the upstream";
         found.push(Finding::new("this edge", problem, remedy));
     }
+    found
+}
 
+fn check_upstream(edge: &Edge) -> Vec<Finding> {
+    let mut found = check_link(edge);
     let logins = tokio::runtime::Handle::current().block_on(check_logins(&edge.config));
     let remedy = "fix the login; work that needs it fails until then";
     found.extend(

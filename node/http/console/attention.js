@@ -15,10 +15,7 @@ const MAX_ERROR_FRACTION = 0.01;
 /** @type {(summary: NodeSummary) => Generator<Item>} */
 function* nodeItems({ status, backup }) {
   for (const reason of status.not_ready) yield ["bad", "not ready", reason];
-  const { lost, unavailable } = status.images;
-  if (lost + unavailable > 0) {
-    yield ["bad", "images", `${count(lost)} lost, ${count(unavailable)} unavailable`, "images?copies=short"];
-  }
+  if (status.images.lost > 0) yield ["bad", "images", `${count(status.images.lost)} lost`, "images?copies=short"];
   if (backup?.problem) yield ["bad", "backup", `the scheduled backup is ${backup.problem}`, "workers"];
 }
 

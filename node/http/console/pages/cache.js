@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { count, percent, plural, size } from "../format.js";
-import { rangeLinks, trafficPlots } from "../traffic.js";
+import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
 import { unlockForm } from "../unlock.js";
 import { ago, badge, bar, code, heading, imageLink, panel, table, tiles } from "../widgets.js";
 
@@ -40,7 +40,7 @@ export const cache = {
         tierTile("Disk", summary.cache.disk_used, summary.cache.disk_size),
         ["Evictions", count(summary.cache.evictions), "chunks since the start"],
       ]),
-      await trafficPlots(view),
+      trafficPlots(view, await trafficSamples(view)),
       summary.authorized ? await contents(summary) : unlockForm("The list of cached images is tenants' data."),
     ];
   },
