@@ -482,6 +482,14 @@ pub(crate) const STAGES: &[Stage] = &[
         run: |workspace, _| deploy::run(workspace, "overrides"),
     },
     Stage {
+        name: "deploy-edge",
+        description: "the Ansible role for edges, on a Kolla host and a package host",
+        kind: Kind::Servers,
+        seconds: 150,
+        setup_seconds: 200,
+        run: |workspace, _| deploy::run(workspace, "edge"),
+    },
+    Stage {
         name: "database-mariadb",
         description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
         kind: Kind::Servers,

@@ -1,0 +1,165 @@
+"""The role glimpse_edge through the life of a Kolla host and of a package host, whose guests must always read."""
+
+import json
+import re
+import shutil
+from os import environ
+from pathlib import Path
+from unittest.mock import patch
+
+import build
+import pytest
+from compute_hosts import INSTANCES, UPSTREAM, Image, KollaHost, PackageHost, run_playbook, share_qemu
+from hosts import STATE, VIP, run, start
+from machine import wait_until
+
+SETTINGS = {
+    "cache.size": "256MiB",
+    "edge.nova.poll_interval": "2s",
+    "edge.nova.completion_delay": "1h",
+    "edge.nova.images": [{"mode": "skip", "properties": {"os_distro": "other"}}, {"mode": "lazy", "signed": False}],
+}
+VARIABLES = {
+    "glimpse_edge_package": f"{STATE}/glimpse.deb",
+    "glimpse_edge_upstream": UPSTREAM,
+    "glimpse_edge_login": {"auth_type": "none", "auth": {"endpoint": UPSTREAM}},
+    "glimpse_edge_settings": SETTINGS,
+}
+
+
+def build_deb(revision):
+    tree = STATE / "build/tree"
+    # The list of licences needs cargo.
+    with patch("notices.render", str):
+        build.install_files(Path(environ["GLIMPSE_BIN"]), tree)
+    deb = build.build_deb(build.Build("0", revision, "Glimpse", STATE, None, True), tree)
+    deb.rename(VARIABLES["glimpse_edge_package"])
+    shutil.rmtree(tree.parent)
+
+
+def run_role(options="", code=0, **variables):
+    return run_playbook(build.OPS / "ansible/edges.yml", VARIABLES | variables, options, code)
+
+
+def changes(output):
+    return [int(count) for count in re.findall(r"changed=(\d+)", output)]
+
+
+@pytest.fixture(scope="module")
+def cloud():
+    """Replaces the fixture of conftest.py, because these tests need neither Keystone nor the image."""
+    settings = f"GLIMPSE_API__LISTEN={VIP}:9292 GLIMPSE_AUTH__ALLOW_INSECURE=true GLIMPSE_CACHE__SIZE=256MiB"
+    start("upstream", f'cd {STATE}; exec env -u GLIMPSE_BIN {settings} "$GLIMPSE_BIN" serve')
+    wait_until(lambda: run(f"curl -fsS {UPSTREAM}/healthcheck"), "the upstream serves")
+    build_deb(1)
+    hosts = KollaHost("kolla1", 11), PackageHost("package1", 12)
+    share_qemu()
+    (STATE / "inventory").write_text("\n".join(["[compute]", *(host.inventory_line() for host in hosts)]))
+
+    image = Image()
+    for host in hosts:
+        host.install_nova()
+        host.boot_downloaded(image)
+    return hosts
+
+
+def test_installation_disturbs_nothing(cloud):
+    before = cloud[0].container_starts()
+    run_role()
+    assert cloud[0].container_starts() == before
+    for host in cloud:
+        host.expect_guests_read()
+        assert json.loads(host.run("glimpse edge status -o json"))["name"] == host.name
+
+
+def test_next_boot_is_lazy(cloud):
+    image = Image()
+    for host in cloud:
+        host.boot_lazily(image)
+
+
+def test_second_run_changes_nothing(cloud):
+    before = [host.main_pids() for host in cloud]
+    assert changes(run_role()) == [0, 0]
+    assert [host.main_pids() for host in cloud] == before
+
+
+def test_invalid_setting_is_not_written(cloud):
+    output = run_role("--limit package1", code=2, glimpse_edge_settings={"edge.nova.budget": "much"})
+    assert "edge.nova.budget" in output
+    assert changes(output) == [0]
+
+
+def test_guests_survive_recreated_containers(cloud):
+    host = cloud[0]
+    before = host.container_starts()
+    host.recreate_containers()
+    assert set(host.container_starts()).isdisjoint(before)
+    host.boot_lazily(Image())
+
+
+def test_guests_survive_upgrade(cloud):
+    before = [host.main_pids() for host in cloud]
+    build_deb(2)
+    run_role()
+    image = Image()
+    for host, pids in zip(cloud, before, strict=True):
+        assert host.run("dpkg-query --show glimpse").endswith("0-2")
+        assert set(host.main_pids()).isdisjoint(pids)
+        host.boot_lazily(image)
+
+
+def test_guests_survive_killed_mount(cloud):
+    host = cloud[0]
+    host.run("systemctl kill --kill-whom=main --signal=KILL glimpse-mount")
+    host.boot_lazily(Image())
+
+
+def test_guests_resume_after_reboot(cloud):
+    host = cloud[0]
+    # Without the units' order, libvirt would be first.
+    host.write("/etc/systemd/system/glimpse-mount.service.d/slow.conf", "[Service]\nExecStartPre=sleep 10\n")
+    host.run("systemctl --no-block poweroff")
+    host.process.wait(300)
+    # The kernel keeps its boot ID here, so the chunk maps get another.
+    maps = list((STATE / host.name).glob("containers/storage/volumes/nova_compute/_data/instances/.glimpse/*/*.map"))
+    assert maps
+    for path in maps:
+        with path.open("r+b") as file:
+            file.seek(16)
+            file.write(b"another boot")
+
+    host.boot()
+    wait_until(lambda: host.run("pgrep -cxf 'sleep infinity'") == "2", "both containers have started")
+    host.boot_lazily(Image())
+
+
+def test_package_is_removed_only_after_leaving(cloud):
+    host = cloud[1]
+    guest = host.guests[-1]
+    refusal = host.run("systemctl stop glimpse-edge-nova; dpkg --remove glimpse", code=1)
+    assert "the edge is not running" in refusal
+    assert guest.name in refusal
+
+    assert guest.name in host.run("systemctl start glimpse-edge-nova; dpkg --remove glimpse")
+    host.expect_guests_read()
+
+
+def test_removal_leaves_plain_files(cloud):
+    before = cloud[0].container_starts()
+    output = run_role(glimpse_edge_state="absent")
+    assert cloud[0].guests[-1].name in output
+    assert cloud[0].guests[0].name not in output
+    assert cloud[0].container_starts() == before
+    for host in cloud:
+        host.run(f"test ! -e /usr/bin/glimpse; ! mountpoint {INSTANCES}")
+        assert host.as_nova(f"cd {INSTANCES}; find _base -type l -o -type f -links +1") == ""
+        host.expect_guests_read()
+        for guest in host.guests:
+            host.as_nova(f"cmp {guest.image.file} {guest.image.entry}")
+    assert changes(run_role(glimpse_edge_state="absent")) == [0, 0]
+
+
+def test_installation_after_removal(cloud):
+    run_role("--limit kolla1")
+    cloud[0].boot_lazily(Image())
