@@ -2,7 +2,7 @@
 
 mod allocator;
 pub(crate) mod change_log;
-mod console;
+pub(crate) mod console;
 mod lifecycle;
 mod log_outputs;
 mod notifications;
