@@ -117,9 +117,10 @@ class Host:
         name = self.name
         boot = f"""
             for top in $DEPLOY_CGROUPS; do mkdir $top/$$; echo 0 >$top/$$/cgroup.procs; done
-            SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1 exec systemd-nspawn --boot --machine={name} --directory={self.root} \
+            export SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1
+            exec nsenter --net=/run/netns/{name} systemd-nspawn --boot --machine={name} --directory={self.root} \
                 --register=no --keep-unit --link-journal=no --resolv-conf=off --console=pipe \
-                --network-namespace-path=/run/netns/{name} --system-call-filter='bpf @keyring' \
+                --capability=CAP_NET_ADMIN --system-call-filter='bpf @keyring' \
                 --bind={TOOLS} --bind={SHARED} --bind={STATE}/{name}/containers:/var/lib/containers \
                 --bind={STATE}/log/{name}:/var/log {self.options}
         """
