@@ -115,7 +115,7 @@ fn bootstrap_admin_routes(cluster: &Arc<Cluster>) -> Router {
         |_, reason| json!({"ready": false, "reasons": [reason]}),
     );
     let status = respond(StatusCode::OK, |name, reason| {
-        json!(node_status(name, vec![reason], None))
+        json!(node_status(&name, vec![reason], None))
     });
     let other = respond(unavailable, |_, reason| json!({"error": reason}));
     let routes = Router::new().fallback_service(other.clone());
