@@ -7,7 +7,8 @@ import subprocess
 from pathlib import Path
 
 import build
-from machine import Failure, wait_until
+import machine
+from machine import Failure
 
 HERE = Path(__file__).resolve().parent
 TOOLS = Path(os.environ["DEPLOY_TOOLS"])
@@ -44,6 +45,9 @@ events_logger = "file"
 """
 # Podman needs to be in one of the host's own cgroups.
 ENTER_CGROUP = ("sh", "-c", 'echo 0 >/sys/fs/cgroup/init.scope/cgroup.procs; exec env -i PATH="$PATH" "$@"', "sh")
+
+# Python services start slowly, and each poll starts several processes.
+wait_until = functools.partial(machine.wait_until, timeout=400, interval=1)
 
 
 def run(script, code=0, prefix=()):

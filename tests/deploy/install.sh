@@ -41,6 +41,12 @@ install_python() {
     "$venv/bin/python" -W ignore -m compileall -q -x '/(tests|ansible_collections|ansible_test|tempest)/' "$venv/lib"
 }
 
+# Mitogen halves the time of a playbook. It does not find the modules that Kolla imports inside functions by itself.
+install_mitogen() {
+    "$venv/bin/uv" pip install -q --python "$venv/bin/python" mitogen==0.3.54
+    cp "$venv"/share/kolla-ansible/ansible/module_utils/kolla_*.py "$venv"/lib/python3*/site-packages/ansible/module_utils
+}
+
 # Kolla's images cannot be pulled here. These have its start scripts and users, and the programs from PyPI.
 install_images() {
     local podman=(podman --root "$tools/images" --runroot "$tools/images.run" --storage-driver overlay --events-backend none)
@@ -96,4 +102,5 @@ flock 9
 once install_packages
 once install_host
 once install_python
+once install_mitogen install_python
 once install_images install_host install_python

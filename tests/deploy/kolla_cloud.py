@@ -1,12 +1,14 @@
-"""Two controllers that the real `kolla-ansible` command deploys, behind HAProxy with the section that it renders."""
+"""Controllers that the real `kolla-ansible` command deploys, behind HAProxy with the section that it renders."""
 
 import csv
 import re
+from pathlib import Path
 
+import ansible_mitogen
 import yaml
 from build import write
 from hosts import GLIMPSE_IMAGE, SHARED, STATE, VENV, VIP, Host, run, start
-from machine import wait_until
+from hosts import wait_until
 from services import PASSWORD
 
 CONFIG = STATE / "kolla"
@@ -26,10 +28,23 @@ GLOBALS = {
     "enable_cinder": True,
     # The substitutes for Kolla's images take their Python packages from here.
     "default_extra_volumes": [f"{VENV}:{VENV}:ro"],
+    # Debian's uWSGI does not have this plugin built in.
+    "glance_api_container_proxy": {"UWSGI_PLUGINS": "http"},
     "default_container_dimensions": {},
 }
-# Skips the role's slowest tasks, which do not involve the image. Use it with `register_glance`.
-REGISTERED = {"glance_ks_services": [], "glance_ks_users": []}
+# Skips the role's slowest tasks, which run in the toolbox and do not involve Glance's image.
+REGISTERED = {"glance_ks_services": [], "glance_ks_users": [], "use_preconfigured_databases": True}
+ANSIBLE_CFG = f"""
+[defaults]
+strategy_plugins = {Path(ansible_mitogen.__file__).parent}/plugins/strategy
+strategy = mitogen_linear
+timeout = 120
+inject_facts_as_vars = false
+display_skipped_hosts = false
+fact_caching = jsonfile
+fact_caching_connection = {STATE}/facts
+"""
+PLAYS = "Gather facts|Group hosts .*|Apply role (logs|kolla_toolbox|loadbalancer|glance)"
 SHARED_FILES = {"glance_file_datadir_volume": f"{SHARED}/glance"}
 # Kolla's defaults, without its chroot and syslog.
 HAPROXY = f"""
@@ -53,9 +68,18 @@ listen stats
 """
 
 
+def write_playbook():
+    """Copies the plays that concern Glance from Kolla's site.yml, because loading all roles takes long."""
+    plays = yaml.safe_load((SOURCES / "ansible/site.yml").read_text())
+    plays = [play for play in plays if re.fullmatch(PLAYS, play["name"])]
+    write(STATE / "ansible/glance.yml", yaml.dump(plays))
+    run(f"ln -s {SOURCES}/ansible/* {STATE}/ansible")
+    write(STATE / "ansible.cfg", ANSIBLE_CFG)
+
+
 class Kolla:
-    def __init__(self, settings):
-        self.hosts = [Host("control1", 11), Host("control2", 12)]
+    def __init__(self, settings, controllers=2):
+        self.hosts = [Host(f"control{number}", 10 + number) for number in range(1, controllers + 1)]
         self.haproxy = None
         (SHARED / "glance").mkdir()
         for host in self.hosts:
@@ -71,6 +95,7 @@ class Kolla:
         write(CONFIG / "passwords.yml", yaml.dump({name: value or PASSWORD for name, value in passwords.items()}))
         self.globals = yaml.dump(GLOBALS | settings)
         self.select_glance()
+        write_playbook()
 
     def select_glance(self):
         write(CONFIG / "globals.yml", self.globals)
@@ -83,6 +108,7 @@ class Kolla:
 
     def run(self, action, tags="glance", code=0):
         command = f"kolla-ansible {action} -i {CONFIG}/inventory --configdir {CONFIG} --tags {tags}"
+        command += " --playbook ansible/glance.yml"
         output = run(f"cd {STATE}; {command} 2>&1 | tee -a log/kolla-ansible.log", code)
         if not self.haproxy:
             write(STATE / "haproxy.cfg", HAPROXY)
@@ -90,12 +116,9 @@ class Kolla:
             self.haproxy = start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg -f {rendered}")
         return output
 
-    def deploy(self):
-        self.run("deploy", tags="common,glance")
-
-    def expect_serving(self, program, hosts=None):
+    def expect_serving(self, program):
         """Waits until Podman and HAProxy find the containers healthy, and checks the program that they run."""
-        for host in hosts or self.hosts:
+        for host in self.hosts:
             wait_until(lambda host=host: is_in_service(host), f"HAProxy uses {host.name}")
             assert f"42415 {program}" in host.run("ps -e -o uid=,comm=").splitlines()
 

@@ -6,7 +6,7 @@ import pytest
 import services
 from build import write
 from hosts import GLIMPSE_IMAGE, NEXT_GLIMPSE_IMAGE, STATE, VIP, run, start
-from machine import wait_until
+from hosts import wait_until
 from markdown import read_page
 from tenant import Tenant
 
@@ -55,7 +55,7 @@ class RoundTrip:
         return Tenant()
 
     def test_glance_gets_images(self, kolla, tenant):
-        kolla.deploy()
+        kolla.run("deploy")
         kolla.expect_serving("uwsgi")
         tenant.check_and_change()
 

@@ -3,7 +3,7 @@
 import keystoneauth1.identity
 import keystoneauth1.session
 from hosts import HERE, STATE, VIP, run, start
-from machine import wait_until
+from hosts import wait_until
 
 PASSWORD = "secret"
 KEYSTONE = f"http://{VIP}:5000/v3"
@@ -73,6 +73,7 @@ def register_glance():
     for interface in ("public", "internal"):
         create("endpoint", service_id=service, interface=interface, url=ENDPOINT, region_id="RegionOne")
     sql(f"create database glance; grant all on glance.* to glance@'%' identified by '{PASSWORD}'")
+    sql("set global log_bin_trust_function_creators = 1")
 
 
 def start_ceph():

@@ -33,9 +33,9 @@ def expect(condition: object, what: str) -> None:
         raise Failure(f"expected that {what}")
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
+def wait_until(condition: Callable[[], object], what: str, timeout: float = TIMEOUT, interval: float = 0.1) -> None:
     """Polls until `condition` returns a true value. A `Failure` counts as false."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + timeout
     while True:
         try:
             expect(condition(), what)
@@ -43,7 +43,7 @@ def wait_until(condition: Callable[[], object], what: str) -> None:
         except Failure as failure:
             if time.monotonic() > deadline:
                 raise Failure(f"timed out waiting until {what}: {failure}") from None
-        time.sleep(0.1)
+        time.sleep(interval)
 
 
 @dataclass
