@@ -81,10 +81,11 @@ install_images() {
                 ln -s "$venv" "$root/opt/ansible"
             fi
         )
-        "${podman[@]}" commit --quiet --change "USER ${name#*:}" \
+        "${podman[@]}" commit --quiet --change "USER ${name#*:}" --change "LABEL name=${name%:*}" \
             --change 'ENTRYPOINT ["dumb-init", "--single-child", "--"]' \
             --change "ENV PATH=$venv/bin:/usr/local/bin:/usr/sbin:/usr/bin" --change 'ENV LANG=C.UTF-8' \
-            --change "ENV UWSGI_VIRTUALENV=$venv" "$container" "localhost/kolla/${name%:*}:test"
+            --change "ENV UWSGI_VIRTUALENV=$venv" --change 'ENV UWSGI_PLUGINS=http' \
+            "$container" "localhost/kolla/${name%:*}:test"
         "${podman[@]}" rm --force "$container"
     done
 }

@@ -7,8 +7,7 @@ from pathlib import Path
 import ansible_mitogen
 import yaml
 from build import write
-from hosts import GLIMPSE_IMAGE, SHARED, STATE, VENV, VIP, Host, run, start
-from hosts import wait_until
+from hosts import GLIMPSE_IMAGE, SHARED, STATE, VENV, VIP, Host, run, start, wait_until
 from services import PASSWORD
 
 CONFIG = STATE / "kolla"
@@ -28,8 +27,6 @@ GLOBALS = {
     "enable_cinder": True,
     # The substitutes for Kolla's images take their Python packages from here.
     "default_extra_volumes": [f"{VENV}:{VENV}:ro"],
-    # Debian's uWSGI does not have this plugin built in.
-    "glance_api_container_proxy": {"UWSGI_PLUGINS": "http"},
     "default_container_dimensions": {},
 }
 # Skips the role's slowest tasks, which run in the toolbox and do not involve Glance's image.

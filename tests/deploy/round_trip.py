@@ -5,8 +5,7 @@ import re
 import pytest
 import services
 from build import write
-from hosts import GLIMPSE_IMAGE, NEXT_GLIMPSE_IMAGE, STATE, VIP, run, start
-from hosts import wait_until
+from hosts import GLIMPSE_IMAGE, NEXT_GLIMPSE_IMAGE, STATE, VIP, run, start, wait_until
 from markdown import read_page
 from tenant import Tenant
 

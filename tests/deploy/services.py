@@ -2,8 +2,7 @@
 
 import keystoneauth1.identity
 import keystoneauth1.session
-from hosts import HERE, STATE, VIP, run, start
-from hosts import wait_until
+from hosts import HERE, STATE, VIP, run, start, wait_until
 
 PASSWORD = "secret"
 KEYSTONE = f"http://{VIP}:5000/v3"

@@ -61,7 +61,12 @@ def describe_pods(values):
     manage = "glance-manage --config-file /etc/glance/glance-api.conf"
     jobs = [
         pod("glance_db_sync", "glance-manage db_sync", ["glance-api.conf"], {"tmp": "/tmp"}),
-        pod("glance_metadefs_load", f"{manage} db_load_metadefs /etc/glance/metadefs", ["glance-api.conf"], {"tmp": "/tmp"}),
+        pod(
+            "glance_metadefs_load",
+            f"{manage} db_load_metadefs /etc/glance/metadefs",
+            ["glance-api.conf"],
+            {"tmp": "/tmp"},
+        ),
     ]
     directories = {"tmp": "/tmp", "staging": "/var/lib/glance/tmp", "images": "/var/lib/glance/images"}
     api = pod("glance_api", "uwsgi --ini /etc/glance/glance-api-uwsgi.ini", FILES, directories)
