@@ -148,8 +148,9 @@ fn convert_glance_options(
     account::report_missing_auth_sections(options, draft);
     account::convert_limits_account(options, draft);
     database::convert_database_options(options, arguments, draft);
-    stores::report_missing_backends(options, &stores, draft);
     stores::convert_stores(options, &stores, files, draft);
+    // Only now does each backend have the options that it inherits.
+    stores::report_missing_backends(options, &stores, draft);
     unsupported_stores::report_unsupported_stores(options, &stores, draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
