@@ -24,7 +24,7 @@ pub(crate) const PATH: &str = "/copy-target";
 const TARGET_HEADER: HeaderName = HeaderName::from_static("node");
 
 /// How long an upload waits for the choice.
-const MAX_WAIT: Duration = Duration::from_millis(500);
+const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// How long choices are added to the reported numbers before those are read again.
 const COUNT_PERIOD: Duration = Duration::from_secs(5);

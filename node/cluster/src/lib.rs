@@ -40,6 +40,7 @@ mod raft_sender;
 mod removal;
 mod rollback;
 mod snapshots;
+mod spare_connections;
 mod token;
 pub mod wire;
 

@@ -5,7 +5,6 @@
 //! of every round.
 
 use std::{
-    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -74,9 +73,7 @@ impl LinkQuality {
 pub(crate) async fn measure_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
     let mut quality = LinkQuality::default();
     while let Some(peer) = cluster.members.get(raft_id) {
-        let address = peer.address.parse::<SocketAddr>();
-        let has_link = !address.is_ok_and(|address| address.ip().is_loopback());
-        if has_link && cluster.condition_of(raft_id).is_some() {
+        if !peer.is_on_loopback() && cluster.condition_of(raft_id).is_some() {
             // Leave connections for the probes that decide whether the peer is reachable.
             let probes = 0..PROBES.min(cluster.config.requests / 2);
             let probes = Vec::from_iter(probes.map(|_| time_probe(raft_id, cluster)));

@@ -95,6 +95,12 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    /// Returns true if the member is reached without a network link.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        let address = self.address.parse::<std::net::SocketAddr>();
+        address.is_ok_and(|address| address.ip().is_loopback())
+    }
+
     /// Creates a member whose data directory marker and process start are not known yet.
     pub(crate) fn new(raft_id: u64, name: &str, address: &str) -> Self {
         Self {

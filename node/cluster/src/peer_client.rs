@@ -8,7 +8,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::{body::Body, response::Response};
@@ -69,7 +69,9 @@ pub(crate) struct PeerPools(Mutex<HashMap<(u64, RequestPurpose), Arc<ConnectionP
 struct ConnectionPool {
     max_requests: usize,
     permits: Arc<Semaphore>,
-    idle: Mutex<Vec<SendRequest<Body>>>,
+    /// The idle connections and when each was opened. The oldest is last and is used first, because it is the most
+    /// likely to have seen an idle link (`spare_connections`).
+    idle: Mutex<Vec<(Instant, SendRequest<Body>)>>,
 }
 
 impl PeerPools {
@@ -169,9 +171,12 @@ impl Cluster {
         loop {
             let idle = pool.idle.lock().pop();
             let is_new = idle.is_none();
-            let mut sender = match idle {
-                Some(sender) => sender,
-                None => timeout(limit, self.open_peer_http_connection(node, purpose)).await??,
+            let (opened_at, mut sender) = match idle {
+                Some(idle) => idle,
+                None => (
+                    Instant::now(),
+                    timeout(limit, self.open_peer_http_connection(node, purpose)).await??,
+                ),
             };
             // If a pooled connection has closed in the meantime, nothing was sent on it, so it is safe to try another.
             let ready = timeout(limit, sender.ready()).await;
@@ -194,6 +199,7 @@ impl Cluster {
                             body,
                             ended: false,
                             sender: Some(sender),
+                            opened_at,
                             pool,
                             _permit: permit,
                             span,
@@ -276,6 +282,7 @@ struct PooledBody {
     body: Incoming,
     ended: bool,
     sender: Option<SendRequest<Body>>,
+    opened_at: Instant,
     pool: Arc<ConnectionPool>,
     _permit: OwnedSemaphorePermit,
     /// The request's span, which ends with the body.
@@ -309,7 +316,9 @@ impl Drop for PooledBody {
         if (self.ended || self.body.is_end_stream())
             && let Some(sender) = self.sender.take()
         {
-            self.pool.idle.lock().push(sender);
+            let mut idle = self.pool.idle.lock();
+            let at = idle.partition_point(|(opened_at, _)| *opened_at > self.opened_at);
+            idle.insert(at, (self.opened_at, sender));
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     connection::{self, Io, PeerIdentity, Traffic},
     link_quality,
     members::Member,
-    probes, raft_io, snapshots,
+    probes, raft_io, snapshots, spare_connections,
     wire::{self, ConnectionPurpose, Greeting, Reply},
 };
 
@@ -70,6 +70,7 @@ impl PeerQueues {
                         snapshots::send_queued_snapshots(raft_id, &cluster, snapshot_receiver),
                         probes::probe_peer_periodically(raft_id, &cluster),
                         link_quality::measure_periodically(raft_id, &cluster),
+                        spare_connections::keep_open(raft_id, &cluster),
                     )
                 }));
                 Queues {

@@ -72,7 +72,7 @@ pub struct Locations {
     pub(crate) has_external: bool,
     /// The size of the image in bytes, or 0 if it is unknown.
     size: u64,
-    /// How many of the first locations are equally good copies on the disks of healthy peers.
+    /// How many of the first locations are equally good copies on the disks of peers.
     peer_copies: usize,
     /// Whether the first location is this node's own among several copies.
     pub(super) is_first_own_copy: bool,
@@ -111,8 +111,11 @@ impl Locations {
         let is_first_own_copy =
             first.is_some_and(|(copy, store)| copy.is_exact() && store.distance_to(copy) == 0);
         let peer_copies = list.iter().take_while(|(copy, store)| {
-            store.distance_to(copy) == 1
-                && first.is_some_and(|(first, _)| first.store == copy.store)
+            let distance = store.distance_to(copy);
+            distance > 0
+                && first.is_some_and(|(first, _)| {
+                    first.store == copy.store && store.distance_to(first) == distance
+                })
                 && copy.defect().is_none()
                 && !store.is_copy_doubtful(copy.holder())
         });

@@ -26,6 +26,8 @@ use crate::{
 pub(super) const REDIRECT_HEADER: HeaderName = HeaderName::from_static("node");
 /// If no chunk has arrived after `cache.peer_timeout / HEDGE_DIVISOR`, peers that may have it cached are asked too.
 const HEDGE_DIVISOR: u32 = 4;
+/// A request to track or follow a fetch allows this many times `cache.peer_timeout` of silence, which a full link causes.
+const FOLLOW_TIMEOUT_FACTOR: u32 = 3;
 /// Maximum number of peers asked for a cached copy of a chunk.
 const MAX_PEERS_ASKED: usize = 2;
 /// How many peers may fail to read a chunk from its store before this node reads it itself.
@@ -326,9 +328,26 @@ pub(super) async fn request_chunk_once(
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<ChunkResponse> {
+    let uri = wanted.uri();
+    // The connections for data are kept open (`spare_connections`), and a timeout would close one.
+    let (purpose, max_silence) = match wanted.effort {
+        Effort::Track { .. } | Effort::Follow => (
+            RequestPurpose::Data,
+            cluster.peer_timeout().saturating_mul(FOLLOW_TIMEOUT_FACTOR),
+        ),
+        Effort::CachedOnly | Effort::AwaitFetch | Effort::ReadStore { .. } => {
+            (RequestPurpose::Chunk, cluster.peer_timeout())
+        }
+    };
+
     let pending = async {
-        let response =
-            requests::get_from_peer(cluster, node, RequestPurpose::Chunk, &wanted.uri()).await?;
+        let request = requests::get_from_peer(cluster, node, purpose, &uri);
+        // `Cluster::call` limits the wait for the headers of the other purpose.
+        let response = if purpose == RequestPurpose::Data {
+            timeout(max_silence, request).await??
+        } else {
+            request.await?
+        };
         match response.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
@@ -339,7 +358,7 @@ pub(super) async fn request_chunk_once(
             }
             _ => return Ok(ChunkResponse::Nothing),
         }
-        let mut messages = MessageReader::new(response.into_body(), cluster.peer_timeout());
+        let mut messages = MessageReader::new(response.into_body(), max_silence);
         let Some(pieces) = messages.next(CHUNK_SIZE as usize).await? else {
             return Ok(ChunkResponse::Nothing);
         };

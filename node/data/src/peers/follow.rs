@@ -27,7 +27,9 @@ pub(crate) async fn follow_earlier_fetch(
     for _ in 0..MAX_ATTEMPTS {
         let id = ask_owner(plane, cluster, wanted, holder_backlog).await?;
         let peer = cluster.others(None).into_iter().find(|it| it.raft_id == id);
-        let Some(peer) = peer.filter(|peer| cluster.is_peer_healthy(peer)) else {
+        let Some(peer) =
+            peer.filter(|peer| cluster.is_peer_healthy(peer) && !cluster.has_failed_probe(peer))
+        else {
             continue;
         };
 
