@@ -1,7 +1,8 @@
 # Runs Glimpse as OpenStack-Ansible's unit glance-api (docs/deploy.md). Install Glimpse's package on the hosts of the
 # group glance_api, and copy this file to /etc/openstack_deploy/user_glimpse.yml.
 #
-# The role still writes Glance's and uWSGI's files, and Glimpse reads them at each start.
+# The role still writes Glance's and uWSGI's files, and Glimpse reads them at each start. If you already set this
+# variable, merge the two values.
 glance_api_init_overrides:
   Service:
     Type: notify

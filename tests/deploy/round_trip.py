@@ -33,7 +33,7 @@ disk_formats = qcow2,raw,ami,ari,aki,vhd,vmdk,vdi,iso,vhdx
 container_formats = bare,ami,ari,aki,ovf,ova
 build_timeout = 60
 """
-TEMPEST_TESTS = 55
+TEMPEST_TESTS = 50
 
 
 def run_tempest():

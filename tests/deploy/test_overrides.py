@@ -8,6 +8,7 @@ import pytest
 import services
 import yaml
 from hosts import GLANCE_IMAGE, GLIMPSE_IMAGE, HERE, VENV, Host, run, wait_until
+from markdown import read_page
 from pods import run_pod
 from tenant import Tenant
 
@@ -89,6 +90,8 @@ def test_openstack_ansibles_unit_switches_and_goes_back(host):
     overrides = yaml.safe_load((OVERRIDES / "openstack-ansible.yml").read_text())
 
     for variables, program in (({}, "uwsgi"), (overrides, "glimpse serve"), ({}, "uwsgi")):
+        if variables:
+            host.run(read_page("docs/deploy.md").block("OpenStack-Ansible").text)
         write_unit(host, variables)
         # The role always runs Glance's own command.
         host.run("runuser -u glance glance-manage db_sync; systemctl daemon-reload; systemctl restart glance-api")
@@ -116,3 +119,19 @@ def test_openstack_helms_pods_switch_and_go_back(host):
         for job in jobs:
             run_pod(host, job, files)
         tenant.check()
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "message"),
+    [
+        ("uwsgi /etc/absent.ini", 2, "usage"),
+        ("uwsgi --ini /etc/passwd --pyargv x", 2, "usage"),
+        ("glance-api --config-file=/etc/other.conf", 2, "other.conf is not supported"),
+        ("healthcheck_curl http://127.0.0.1:1", 1, "refused"),
+        (f"healthcheck_curl {services.KEYSTONE}/users", 1, "401"),
+        # The list of versions has status 300.
+        (f"healthcheck_curl {services.KEYSTONE.removesuffix('/v3')}", 0, ""),
+    ],
+)
+def test_exit_codes_of_the_entry_points(host, command, code, message):
+    assert message in host.run(f"podman run --rm --network host {GLIMPSE_IMAGE} {command}", code)

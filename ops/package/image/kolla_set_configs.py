@@ -52,8 +52,9 @@ def walk(path: Path) -> Iterator[Path]:
     """Yields `path` and everything below it, parents first, without following symbolic links."""
     yield path
     if path.is_dir() and not path.is_symlink():
-        for child in sorted(path.iterdir()):
-            yield from walk(child)
+        with contextlib.suppress(FileNotFoundError):
+            for child in sorted(path.iterdir()):
+                yield from walk(child)
 
 
 def find_copies(entry: Entry) -> Iterator[tuple[Path, Path]]:
@@ -168,7 +169,9 @@ def set_permissions(entry: Entry) -> None:
     for top in map(Path, glob.glob(os.path.join("/", entry["path"]))):
         for path in walk(top) if entry.get("recurse") else [top]:
             if not any(re.search(pattern, str(path)) for pattern in entry.get("exclude", [])):
-                set_properties(path, owner, mode)
+                # A running service may share the directory, and delete a file at any time.
+                with contextlib.suppress(FileNotFoundError):
+                    set_properties(path, owner, mode)
 
 
 def copied_files() -> set[Path]:
