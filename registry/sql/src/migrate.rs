@@ -288,7 +288,11 @@ async fn create_tables_and_triggers(
         db.execute_script("PRAGMA journal_mode = WAL").await?;
     }
     for table in GLIMPSE_TABLES {
-        db.execute_script(&table.create_sql(dialect)).await?;
+        // Galera orders a schema statement across all servers even if it changes nothing. On SQLite, an existing table
+        // may still lack its indexes.
+        if dialect == Dialect::Sqlite || !tables.contains(table.name) {
+            db.execute_script(&table.create_sql(dialect)).await?;
+        }
     }
     if head.is_none() {
         let id = ImageId::from_random(rand::random()).to_string();
@@ -318,7 +322,9 @@ async fn create_tables_and_triggers(
     if all || is_unfinished || !missing.is_empty() {
         to_adopt = Some(queue_all_rows_for_reload(db, config).await?);
     }
-    db.execute(revision, &cells![REVISION]).await?;
+    if !missing.is_empty() || head.is_none_or(|head| head.revision != REVISION) {
+        db.execute(revision, &cells![REVISION]).await?;
+    }
 
     Ok(Migrated {
         made_schema,

@@ -334,3 +334,17 @@ async fn database_x509_v1_certificate_error_suggests_disabling_tls() {
     node.restart().await;
     node.client().create_queued(json!({})).await;
 }
+
+/// Deployment tools migrate before each start of a node.
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn repeated_migration_writes_nothing() {
+    let server = MariaDb::start("");
+    let database = server.create_database().migrated();
+    database.sql("SET GLOBAL read_only = 1");
+
+    let node = Setup::new().with_database(&database).prepare();
+    node.command_ok(&["registry", "migrate"]).await;
+    let again = node.command(&["registry", "migrate", "--again"]).await;
+    assert!(again.stderr.contains("read-only"), "{again:?}");
+}
