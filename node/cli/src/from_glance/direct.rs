@@ -30,6 +30,7 @@ pub(super) const UWSGI_FILE: &str = "uwsgi_file";
 const ACCEPT_LOST: &str = "accept_lost";
 
 const ENCRYPTION_KEY: &str = "metadata_encryption_key";
+const PROXY_HEADERS: &str = "enable_proxy_headers_parsing";
 const SELF_URL: &str = "worker_self_reference_url";
 
 /// Where the data directory is if Glance has no staging directory.
@@ -96,6 +97,12 @@ impl Reader for GlanceFiles {
         if !draft.has_writable_store() {
             let why = "no supported store accepts uploads, so they would stay in this host's data directory";
             draft.report_lost_option(format_group_and_option(DEFAULT, "enabled_backends"), why);
+        }
+
+        // Behind a load balancer, all clients have one address.
+        if options.is_true("oslo_middleware", PROXY_HEADERS) {
+            let source = format_group_and_option("oslo_middleware", PROXY_HEADERS);
+            draft.set("limits.connections_per_peer", 0_i64, &source);
         }
 
         let mut converted = Converted::default();

@@ -291,3 +291,16 @@ async fn own_format_is_recognized_under_glances_file_name() {
     host.write("glance-api.conf", "[node]\nname = \"converted\"\n");
     host.expect("check -o json", 0, "\"converted\"").await;
 }
+
+#[tokio::test]
+async fn load_balancer_may_use_all_connections() {
+    let host = Host::new();
+    for (has_proxy, limit) in [(false, 2048), (true, 0)] {
+        host.set_overrides(&format!(
+            "[oslo_middleware]\nenable_proxy_headers_parsing = {has_proxy}"
+        ));
+        let output = glimpse(host.folder.path(), &["check", "-o", "json"], &CONFIG).await;
+        let report: serde_json::Value = output.stdout.parse().expect(&output.stderr);
+        assert_eq!(report["config"]["limits"]["connections_per_peer"], limit);
+    }
+}
