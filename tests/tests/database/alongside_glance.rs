@@ -13,9 +13,10 @@ use glimpse_tests::{Client, Database, Node, Persona, Script, Setup, TestResponse
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
-use crate::{assert_consistent, on_both};
+use crate::{assert_consistent, migrate_and_start, on_both};
 
 on_both!(glance_accepts_schema_created_by_glimpse);
+on_both!(image_staged_by_replaced_glance_is_refused_with_advice);
 
 const KEY: &str = "a key of 24 bytes, as is";
 
@@ -465,4 +466,22 @@ async fn glance_accepts_schema_created_by_glimpse(database: Database) {
         .zip(ours.lines())
         .find(|(theirs, ours)| theirs != ours);
     assert_eq!((differs, theirs.len()), (None, ours.len()));
+}
+
+async fn image_staged_by_replaced_glance_is_refused_with_advice(database: Database) {
+    let (node, database) = migrate_and_start(database).await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    database.sql(&format!(
+        "UPDATE images SET status = 'uploading', size = 4 WHERE id = '{id}'; \
+         INSERT INTO image_properties (image_id, name, value, created_at, deleted) \
+         VALUES ('{id}', 'os_glance_stage_host', 'http://{}', '2020-01-01 00:00:00', 0)",
+        node.address()
+    ));
+
+    let refused = client
+        .import(&id, json!({"method": {"name": "glance-direct"}}))
+        .await;
+    assert!(refused.expect(409).text().contains("create it again"));
+    client.remove(&id).await.expect(204);
 }
