@@ -36,6 +36,7 @@ export const workers = {
     const all = /** @type {Worker[]} */ (await get("workers"));
     return [
       heading("Workers"),
+      authorized && findings(all),
       panel("Background work", `on ${status.name}`, table(all, "This node runs no workers.", [
         ["Worker", (worker) => [workerName(worker), html("div", {}, muted(worker.description))], "prose"],
         ["State", ({ paused, activity, dry_run }) => [
@@ -50,7 +51,7 @@ export const workers = {
         ["Data", ({ done }) => size(done.bytes), "number"],
         ["Last pass", ({ report }) => ago(Date.parse(report.last_pass ?? "") / 1000, now), "number"],
       ])),
-      authorized ? findings(all) : unlockForm("Findings name tenants' images."),
+      !authorized && unlockForm("Findings name tenants' images."),
     ];
   },
 };
