@@ -115,7 +115,7 @@ def upload(node: Server, count: int) -> None:
 
 def data_requests(node: Server) -> int:
     """Returns the number of requests for image data or manifests, including uploads."""
-    pattern = r'^glimpse_http_requests_total\{.*/(?:file|chunks|manifest)".* (\d+)$'
+    pattern = r'^http_requests_total\{.*/(?:file|chunks|manifest)".* (\d+)$'
     return sum(map(int, re.findall(pattern, call(f"{node.admin}/metrics"), re.MULTILINE)))
 
 
@@ -159,6 +159,8 @@ def main() -> int:
 
         upload(node, options.images - first)
         before = data_requests(node)
+        if before < options.images:
+            sys.exit("the node's metrics do not show the uploads")
         with compute_host(options.binary, Path(folder, "host"), node) as host:
             cost = measure_offers(host, options.images)
             start = host.cpu_seconds()
