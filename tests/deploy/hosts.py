@@ -84,6 +84,7 @@ def build_glimpse_image():
 @functools.cache
 def ssh_key():
     run(f"ssh-keygen -q -t ed25519 -N '' -f {STATE}/ssh-key")
+    run(f"sed 's/^/* /' {TOOLS}/host/etc/ssh/*.pub >{STATE}/known_hosts")
     return STATE / "ssh-key"
 
 
@@ -144,5 +145,5 @@ class Host:
         return (
             f"{self.name} ansible_host={self.address} ansible_private_key_file={ssh_key()} ansible_pipelining=true"
             f" ansible_python_interpreter={VENV}/bin/python"
-            f" ansible_ssh_common_args='-F none -o StrictHostKeyChecking=no -o UserKnownHostsFile={STATE}/known_hosts'"
+            f" ansible_ssh_common_args='-F none -o UserKnownHostsFile={STATE}/known_hosts'"
         )

@@ -78,7 +78,7 @@ def describe_pods(values):
 
 def expect_serving(host, tenant, program):
     wait_until(lambda: run(f"curl -fksS -w ok {tenant.url}/healthcheck"), f"{program} is healthy")
-    assert program in host.run("ps -o args= $(ss -Hltnp sport 9292 | grep -Po 'pid=\\K\\d+')")
+    assert program in host.run("ps -o exe= $(ss -Hltnp sport 9292 | grep -Po 'pid=\\K\\d+')")
     tenant.check_and_change()
 
 
@@ -89,7 +89,7 @@ def test_openstack_ansibles_unit_switches_and_goes_back(host):
     tenant = Tenant(f"https://{host.address}:9292", f"{host.root}/etc/glance/ca/root.crt")
     overrides = yaml.safe_load((OVERRIDES / "openstack-ansible.yml").read_text())
 
-    for variables, program in (({}, "uwsgi"), (overrides, "glimpse serve"), ({}, "uwsgi")):
+    for variables, program in (({}, "uwsgi"), (overrides, "glimpse"), ({}, "uwsgi")):
         if variables:
             host.run(read_page("docs/deploy.md").block("OpenStack-Ansible").text)
         write_unit(host, variables)
@@ -107,7 +107,7 @@ def test_openstack_helms_pods_switch_and_go_back(host):
     overrides["images"]["tags"] = dict.fromkeys(overrides["images"]["tags"], GLIMPSE_IMAGE)
 
     # The second pod of Glimpse has another name, and none of the first one's state.
-    for values, program in (({}, "uwsgi"), (overrides, "glimpse serve"), (overrides, "glimpse serve"), ({}, "uwsgi")):
+    for values, program in (({}, "uwsgi"), (overrides, "glimpse"), (overrides, "glimpse"), ({}, "uwsgi")):
         jobs, api, files = describe_pods(values)
         if not tenant.images:
             run_pod(host, jobs[0], files)
