@@ -3,6 +3,8 @@
 //!
 //! Each side has the data in memory, but `O_DIRECT` keeps the kernel from caching the FUSE file, so every read reaches
 //! the file system's process. One reader waits for each read, and verifies it while the clock is stopped.
+//!
+//! Nova's view is an exception in the sequential row: it reads a completed image from the disk.
 
 use std::{
     fs::File,
