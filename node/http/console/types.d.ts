@@ -158,7 +158,7 @@ export interface ImageDetail extends Image {
   nodes: NodeMap[];
   protected: boolean;
   properties: { name: string; value: string }[];
-  members: { project: string; name: string | null; status: string }[];
+  members: { project: string; name?: string; status: string }[];
   holds: { project: string | null; name: string | null; expires_at: number }[];
   coverage: Coverage;
 }

@@ -166,9 +166,9 @@ fn image_details_json(app: &App, view: &View, image: &Image, names: &Names) -> R
     });
 
     let members = view.members(image.id)?.into_iter();
-    let members = members.map(|it| {
-        let name = names.get(&it.member_id);
-        json!({"project": it.member_id, "name": name, "status": it.status.as_str()})
+    let members = members.map(|it| match names.get(&it.member_id) {
+        Some(name) => json!({"project": it.member_id, "name": name, "status": it.status.as_str()}),
+        None => json!({"project": it.member_id, "status": it.status.as_str()}),
     });
     let holds = holds::valid_at(
         view,
