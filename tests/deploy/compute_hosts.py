@@ -59,7 +59,8 @@ def share_qemu():
         chmod 755 {SHARED}
         install -d -m 1777 {QEMU} {SHARED}/guests
         cp /usr/bin/qemu-{{img,nbd}} {QEMU}
-        ldd /usr/bin/qemu-{{img,nbd}} | awk '$2 == "=>" && $1 !~ /^lib[cm]\\.so/ {{print $3}}' | sort -u | xargs cp -t {QEMU}
+        ldd /usr/bin/qemu-{{img,nbd}} | awk '$2 == "=>" && $1 !~ /^lib[cm]\\.so/ {{print $3}}' |
+            sort -u | xargs cp -t {QEMU}
     """)
     (QEMU / "start-guest").write_text(START_GUEST)
 
