@@ -134,6 +134,13 @@ def test_guests_resume_after_reboot(cloud):
     host.boot_lazily(Image())
 
 
+def test_role_does_not_remove_package_that_cannot_leave(cloud):
+    cloud[1].run("mv /usr/share/glimpse/leave-nova.sh /root")
+    output = run_role("--limit package1", code=2, glimpse_edge_state="absent")
+    assert changes(output) == [0]
+    cloud[1].run("test -e /usr/bin/glimpse; mv /root/leave-nova.sh /usr/share/glimpse")
+
+
 def test_package_is_removed_only_after_leaving(cloud):
     host = cloud[1]
     guest = host.guests[-1]

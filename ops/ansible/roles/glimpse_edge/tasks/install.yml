@@ -13,7 +13,7 @@
     # The module apt would need python3-apt, which a tool's virtual environment may lack.
     - name: Install the deb
       ansible.builtin.command: >-
-        apt-get install --yes --no-remove --no-install-recommends
+        apt-get install --yes --allow-downgrades --no-remove --no-install-recommends
         -o DPkg::Lock::Timeout=300 -o DPkg::Options::=--force-confold {{ _glimpse_package }}
       environment: {DEBIAN_FRONTEND: noninteractive, LC_ALL: C, NEEDRESTART_SUSPEND: "1"}
       register: _glimpse_apt
@@ -23,6 +23,7 @@
     - name: Install the rpm
       ansible.builtin.dnf:
         name: "{{ _glimpse_package }}"
+        allow_downgrade: true
         disable_gpg_check: true
       when: ansible_facts.os_family != 'Debian'
 

@@ -1,7 +1,10 @@
 - name: Complete the images in use, and stop the edge and the mount
   ansible.builtin.shell:
-    cmd: sh /usr/share/glimpse/leave-nova.sh && systemctl disable glimpse-edge-nova glimpse-mount
-    removes: /usr/share/glimpse/leave-nova.sh
+    cmd: |
+      script=/usr/share/glimpse/leave-nova.sh
+      [ -e $script ] || { echo "Upgrade Glimpse first: this version cannot complete the images in use." >&2; exit 1; }
+      sh $script && systemctl disable glimpse-edge-nova glimpse-mount
+    removes: /usr/bin/glimpse
   register: _glimpse_left
   changed_when: "'plain files' in _glimpse_left.stdout"
 
