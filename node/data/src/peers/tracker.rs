@@ -1,6 +1,7 @@
 //! Remembers which nodes fetch the chunks that this node owns, and tells each further node which of them to follow.
 //!
-//! A node only ever follows one that asked before it, so no two wait for each other.
+//! A node only follows one that asked before it, so no two wait for each other. If they disagree about the owner they
+//! can, until the time limit in `follow` ends the wait.
 
 use std::{collections::HashMap, mem};
 
