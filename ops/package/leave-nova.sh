@@ -4,16 +4,18 @@
 set -eu
 config=/etc/glimpse/edge.toml
 
-has_mount() {
+# Looks for signs of use that do not depend on the configuration.
+is_in_use() {
+    find /var/lib/nova/instances/_base -lname '../.glimpse/*' 2>/dev/null | grep -q . && return
     [ -d /run/systemd/system ] && systemctl --quiet is-active glimpse-mount.service
 }
 
-has_mount || grep -qs '^[^#]*nova' "$config" || exit 0
+is_in_use || grep -qs '^[^#]*nova' "$config" || exit 0
 
 code=0
 glimpse edge leave --config "$config" || code=$?
-# With exit code 2, the configuration leads to no directory that an edge has used.
-if [ "$code" = 2 ] && ! has_mount; then
+# With exit code 2, the configuration is invalid or leads to no directory that an edge has used.
+if [ "$code" = 2 ] && ! is_in_use; then
     exit 0
 elif [ "$code" != 0 ]; then
     echo "Glimpse is not removed, because Nova's instances may need it. Fix the cause above, and try again." >&2

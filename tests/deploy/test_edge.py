@@ -148,6 +148,10 @@ def test_package_is_removed_only_after_leaving(cloud):
     assert "the edge is not running" in refusal
     assert guest.name in refusal
 
+    host.run("systemctl stop glimpse-mount; mv /etc/glimpse/edge.toml /root")
+    assert "Glimpse is not removed" in host.run("dpkg --remove glimpse", code=1)
+    host.run("mv /root/edge.toml /etc/glimpse")
+
     assert guest.name in host.run("systemctl start glimpse-edge-nova; dpkg --remove glimpse")
     host.expect_guests_read()
 

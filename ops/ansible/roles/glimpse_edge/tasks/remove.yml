@@ -12,6 +12,12 @@
   ansible.builtin.debug: {var: _glimpse_left.stdout_lines}
   when: _glimpse_left is changed
 
+- name: Remove the link to the view
+  ansible.builtin.command: find {{ _glimpse_instances }}/.glimpse -maxdepth 1 -name view -type l -print -delete
+  args: {removes: "{{ _glimpse_instances }}/.glimpse"}
+  register: _glimpse_unlinked
+  changed_when: _glimpse_unlinked.stdout.endswith('/view')
+
 # Never delete this directory: while it is bound, it holds the guests' disks. The operator may have a unit of that name.
 - name: Unbind the instances directory
   ansible.builtin.shell: |
