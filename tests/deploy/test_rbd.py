@@ -5,11 +5,13 @@ import re
 import pytest
 import services
 from build import write
-from kolla_cloud import CONFIG, REGISTERED, Kolla
+from kolla_cloud import CONFIG, REGISTERED, SHARED_FILES, Kolla
 from round_trip import RoundTrip
 
 SETTINGS = {
     "glance_backend_ceph": True,
+    # Tempest needs a second store that it can write to. Ceph is the default one.
+    "glance_backend_file": True,
     "ceph_glance_user": "image",
     "glance_enable_rolling_upgrade": True,
     "kolla_enable_tls_backend": True,
@@ -29,6 +31,6 @@ class TestCephAndTls(RoundTrip):
     def kolla(self, cloud):
         services.register_glance()
         prepare_ceph()
-        kolla = Kolla(REGISTERED | SETTINGS)
+        kolla = Kolla(REGISTERED | SHARED_FILES | SETTINGS)
         services.issue_certificate(CONFIG / "certificates", kolla.hosts)
         return kolla
