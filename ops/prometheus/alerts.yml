@@ -281,7 +281,7 @@ groups:
       - alert: GlimpseGuestWaiting
         # The last line is for edges that do not name the instances.
         expr: >
-          edge_nova_affected_instances{job="glimpse-edge", state="waiting"}
+          edge_nova_affected_instances{job="glimpse-edge", state="waiting"} > 0
           and on (instance) edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
           or on (instance) edge_nova_longest_read_wait_seconds{job="glimpse-edge"} > 30
         labels: {severity: critical}

@@ -351,6 +351,7 @@ tests:
       - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="bad"}', values: 0+60x10}
       - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="good"}', values: 2x10}
       - {series: 'edge_nova_longest_read_wait_seconds{job="glimpse-edge", instance="old"}', values: 0+60x10}
+      - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="bad", state="waiting"}', values: 0x10}
       - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="bad", server="a", state="waiting"}', values: 1x10}
       - {series: 'edge_nova_affected_instances{job="glimpse-edge", instance="good", server="b", state="waiting"}', values: 1x10}
     promql_expr_test:

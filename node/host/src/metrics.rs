@@ -515,6 +515,10 @@ impl Metrics {
                 drop(family.get_or_create(&OutcomeLabel { outcome }));
             }
         }
+        for state in ["waiting", "refused", "lost"] {
+            let labels = vec![("state", state.to_owned())];
+            drop(metrics.nova_affected_instances.get_or_create(&labels));
+        }
         metrics
     }
 

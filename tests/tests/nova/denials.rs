@@ -44,7 +44,7 @@ async fn assert_reported(site: &Site, id: &str, state: &str) {
 async fn wait_until_nothing_is_reported(site: &Site) {
     eventually("no instance is reported", async || {
         let metrics = site.host.edge.admin().get("/metrics").await.text();
-        (!metrics.contains(&format!("{METRIC}{{"))).then_some(())
+        (!metrics.contains(&format!("{METRIC}{{server="))).then_some(())
     })
     .await;
 }

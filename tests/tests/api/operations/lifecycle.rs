@@ -398,8 +398,6 @@ async fn exported_metrics_match_documentation() {
         .set("notifications.uri_filter.allowed_hosts", vec!["127.0.0.1"])
         .set("notifications.uri_filter.allowed_ports", Vec::<i64>::new());
     shown.extend(shown_metrics(&notifying.start().await).await);
-    // This one appears only while a guest waits, which needs root. `tests/tests/nova/denials.rs` checks it.
-    shown.insert("edge_nova_affected_instances".to_owned());
     assert_eq!(shown, documented_metrics());
 }
 

@@ -44,6 +44,7 @@ impl LazyImages {
     pub(super) async fn report_affected_loop(self: &Arc<Self>) {
         let nova = &self.shared.nova;
         let mut reported = Vec::new();
+        let mut published: Vec<Affected> = Vec::new();
         let mut reported_at = Instant::now();
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -62,7 +63,8 @@ impl LazyImages {
 
             let lazy = Arc::clone(self);
             if let Ok(affected) = blocking(move || Ok(lazy.find_affected(problems))).await {
-                publish(nova, &affected);
+                publish(nova, &published, &affected);
+                published = affected;
             }
         }
     }
@@ -110,7 +112,7 @@ impl LazyImages {
     }
 }
 
-fn publish(nova: &Nova, affected: &[Affected]) {
+fn publish(nova: &Nova, previous: &[Affected], affected: &[Affected]) {
     let findings = Vec::from_iter(affected.iter().map(finding));
     let before = std::mem::replace(&mut *nova.affected.lock(), findings.clone());
     if findings == before {
@@ -121,7 +123,9 @@ fn publish(nova: &Nova, affected: &[Affected]) {
     }
 
     let family = &nova.plane.metrics.nova_affected_instances;
-    family.clear();
+    for labels in previous.iter().flat_map(series) {
+        family.remove(&labels);
+    }
     for labels in affected.iter().flat_map(series).take(MAX_SERIES) {
         family.get_or_create(&labels).set(1);
     }
