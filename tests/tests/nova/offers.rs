@@ -47,12 +47,21 @@ async fn scan_of_all_entries_checks_few_images_and_hides_none_from_a_boot() {
 async fn image_deleted_since_the_listing_has_no_entry() {
     let mut host = Host::start(true).await;
     reconfigure_edge(&mut host, "edge.nova.poll_interval", "1h").await;
-    let id = host
-        .upload_to_nova_cache("lazy", "raw", &random_bytes(MIB, 1))
+    for has_empty_file in [false, true] {
+        let id = host
+            .upload_to_nova_cache("lazy", "raw", &random_bytes(4 * MIB, 1))
+            .await;
+        if has_empty_file {
+            assert!(host.nova_finds(&id).await);
+        }
+        host.upstream.client().remove(&id).await.expect(204);
+        // The kernel remembers a lookup for a second.
+        eventually("Nova finds no entry", async || {
+            (!host.nova_finds(&id).await).then_some(())
+        })
         .await;
-    host.upstream.client().remove(&id).await.expect(204);
-    assert!(!host.nova_finds(&id).await);
-    assert!(!host.nova.entry(&id).is_symlink());
+        assert!(!host.nova.entry(&id).is_symlink());
+    }
 }
 
 #[tokio::test]

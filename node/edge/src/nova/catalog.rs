@@ -36,6 +36,7 @@ pub(super) struct Selected {
     /// What the edge can offer, or why it leaves the image to Nova.
     pub(super) offer: Result<Offer, &'static str>,
     pub(super) rank: Rank,
+    owner: String,
 }
 
 impl Selected {
@@ -52,7 +53,7 @@ pub(super) struct Rank {
     is_eligible: bool,
     is_seeded: bool,
     is_public: bool,
-    updated_at: String,
+    created_at: String,
 }
 
 /// An image that the edge can put into Nova's cache.
@@ -76,7 +77,8 @@ pub(super) struct Selection {
     pub(super) obstacles: Obstacles,
     rules: Vec<NovaRule>,
     /// The images that are named as a kernel or a ramdisk. Nova copies their entries, so these must not be links.
-    copied: BTreeSet<ImageId>,
+    /// An image that is not public speaks only for its owner's images, so that no tenant can slow down the others.
+    copied: BTreeSet<(ImageId, Option<String>)>,
 }
 
 impl Selection {
@@ -90,7 +92,9 @@ impl Selection {
                 [] => vec![NovaRule::default()],
                 rules => rules.to_vec(),
             },
-            copied: rescue.filter_map(|id| id.parse::<ImageId>().ok()).collect(),
+            copied: rescue
+                .filter_map(|id| Some((id.parse::<ImageId>().ok()?, None)))
+                .collect(),
         }
     }
 
@@ -102,10 +106,13 @@ impl Selection {
 
     /// Adds, replaces or removes the record's image. Returns true if that was a change.
     pub(super) fn add(&mut self, nova: &Nova, record: &Value) -> bool {
+        let owner =
+            (text_field(record, "visibility") != "public").then(|| text_field(record, "owner"));
         for key in ["kernel_id", "ramdisk_id"] {
             if let Ok(id) = text_field(record, key).parse::<ImageId>()
-                && self.copied.insert(id)
+                && self.copied.insert((id, owner.map(str::to_owned)))
                 && let Some(selected) = Arc::make_mut(&mut self.catalog).get_mut(&id)
+                && owner.is_none_or(|owner| owner == selected.owner)
                 && selected.offer.as_ref().is_ok_and(|offer| offer.is_lazy)
             {
                 selected.offer = Err(COPIED);
@@ -133,11 +140,11 @@ impl Selection {
             .iter()
             .find(|rule| image_matches_rule(rule, record))?
             .mode;
+        let owner = text_field(record, "owner").to_owned();
+        let is_copied =
+            self.copied.contains(&(id, None)) || self.copied.contains(&(id, Some(owner.clone())));
         let obstacle = match mode {
-            NovaMode::Lazy => self
-                .obstacles
-                .lazy
-                .or(self.copied.contains(&id).then_some(COPIED)),
+            NovaMode::Lazy => self.obstacles.lazy.or(is_copied.then_some(COPIED)),
             NovaMode::Seed => self.obstacles.seed,
             NovaMode::Skip => return None,
         };
@@ -150,11 +157,12 @@ impl Selection {
             |key: &str| String::from_iter(text_field(record, key).chars().take(MAX_TEXT_CHARS));
         Some(Selected {
             title: text("name"),
+            owner,
             rank: Rank {
                 is_eligible: offer.is_ok(),
                 is_seeded: mode == NovaMode::Seed,
                 is_public: text_field(record, "visibility") == "public",
-                updated_at: text("updated_at"),
+                created_at: text("created_at"),
             },
             offer,
         })

@@ -33,6 +33,8 @@ use crate::caller::Caller;
 const PAGE_SIZE: usize = 200;
 /// The size of the first page of changes, which is usually the only one.
 const CHANGES_PAGE_SIZE: usize = 10;
+/// Maximum size of a page. A node ends a page only after it has reached `limits.page_size`, and Glance has no limit.
+const MAX_PAGE_BYTES: usize = 64 << 20;
 /// Maximum number of pages for one visibility. Older images are left to Nova.
 const MAX_PAGES: usize = 1000;
 /// A full listing is repeated after one poll for every so many of its records.
@@ -158,20 +160,28 @@ async fn refresh(
         }
     }
 
-    let mut listed = Listed::list_all(nova, settings).await?;
-    // An upstream may treat an expired token as anonymous, and list fewer images. Confirm a loss with a new token.
-    let has_lost_images = known.as_ref().is_some_and(|before| {
-        let mut ids = before.selection.catalog.keys();
-        ids.any(|id| !listed.selection.catalog.contains_key(id))
-    });
-    if has_lost_images && nova.config.credentials.is_some() {
+    // An upstream may treat an expired token as anonymous, and list fewer images. A loss therefore counts only with a
+    // new token. A large catalog nearly always has one, so it gets the token first.
+    let before = known
+        .as_ref()
+        .map(|known| Arc::clone(&known.selection.catalog));
+    if let Some(before) = before.filter(|_| nova.config.credentials.is_some()) {
+        if before.len() < RECORDS_PER_POLL {
+            let listed = Listed::list_all(nova, settings).await?;
+            if before
+                .keys()
+                .all(|id| listed.selection.catalog.contains_key(id))
+            {
+                *known = Some(listed);
+                return Ok(());
+            }
+        }
         let old = nova.account.get_or_renew_session(LOCALHOST, None).await?;
         nova.account
             .get_or_renew_session(LOCALHOST, Some(&old))
             .await?;
-        listed = Listed::list_all(nova, settings).await?;
     }
-    *known = Some(listed);
+    *known = Some(Listed::list_all(nova, settings).await?);
     Ok(())
 }
 
@@ -282,7 +292,7 @@ impl Page {
             let request = || caller.build_authenticated_request(Method::GET, path);
             plane
                 .upstream
-                .get(request, plane.config.limits.page_bytes)
+                .get(request, MAX_PAGE_BYTES.max(plane.config.limits.page_bytes))
                 .await
         };
         let body = nova.with_login(fetch).await?;

@@ -33,7 +33,6 @@ use crate::{
         base::Entry,
         blocking,
         catalog::{Catalog, Offer},
-        links,
     },
     upstream::Priority,
 };
@@ -125,8 +124,15 @@ impl LazyImages {
         self.lookups.refusals.lock().insert(offer.name, cause);
         nova.needs_update.notify_one();
         // For a migration, Nova copies a deleted image from the other host. It would write through the link.
-        blocking(move || links::remove(&nova, name)).await?;
-        Ok(false)
+        let lazy = Arc::clone(self);
+        blocking(move || {
+            let locked = nova.base.lock_image_entry(name.id)?;
+            if !lazy.is_reserved(name) && locked.entry()? == Entry::Link(name) {
+                locked.remove()?;
+            }
+            Ok(false)
+        })
+        .await
     }
 
     async fn prepare_for_open(self: &Arc<Self>, offer: &Offer) -> Result<(), OfferError> {

@@ -40,3 +40,23 @@ async fn most_useful_images_stay_beyond_the_limit() {
     assert_eq!(shown["images"].as_array().unwrap().len(), 16);
     assert!(shown["problems"].to_string().contains("too many images"));
 }
+
+#[tokio::test]
+async fn tenants_records_do_not_affect_public_images() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let public = client.create_active(public_attributes(), "data").await;
+    let mut attributes = json!({"visibility": "private", "owner": "tenant"});
+    let own = client.create_active(attributes.clone(), "data").await;
+    attributes["kernel_id"] = json!(public);
+    attributes["ramdisk_id"] = json!(own);
+    for key in ["a", "b"] {
+        attributes[key] = json!("x".repeat(60_000));
+    }
+    client.create_active(attributes, "data").await;
+
+    let nova = Instances::new();
+    let setup = nova.edge_setup(&url, "{ visibility = ['public', 'private'] }");
+    let edge = setup.set("limits.page_size", "64KiB").start().await;
+    wait_for_state(&edge, &own, "skipped", "kernels").await;
+    wait_for_state(&edge, &public, "skipped", "not mounted").await;
+}
