@@ -58,6 +58,8 @@ fn serialized_defaults_match_last_release() {
     expected["limits"]["upload_drain_size"] = "1TiB".into();
     expected["limits"]["upload_drain_timeout"] = "1h".into();
     expected["limits"]["upload_window"] = "16MiB".into();
+    // The built-in store was made thin on purpose.
+    expected["stores"][0]["thin_provisioning"] = true.into();
     let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {
         assert!(defaults.contains(&line), "{line} is not the default");
