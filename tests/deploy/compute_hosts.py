@@ -6,8 +6,7 @@ import random
 import shlex
 import uuid
 
-from hosts import HERE, SHARED, STATE, VENV, VIP, Host, run
-from machine import wait_until
+from hosts import HERE, SHARED, STATE, VENV, VIP, Host, run, wait_until
 
 MIB = 1 << 20
 UPSTREAM = f"http://{VIP}:9292"
@@ -154,7 +153,6 @@ class KollaHost(ComputeHost):
         sources = VENV / "share/kolla-ansible/ansible"
         variables = {
             "sources": str(sources),
-            "generation": str(uuid.uuid4()),
             "kolla_container_engine": "podman",
             "default_extra_volumes": [f"{SHARED}:{SHARED}", f"{VENV}:{VENV}:ro"],
         }

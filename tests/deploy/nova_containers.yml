@@ -7,13 +7,20 @@
       loop: [group_vars/all, roles/nova-cell/defaults]
 
     - kolla_container:
+        action: stop_and_remove_container
+        container_engine: podman
+        name: "{{ item }}"
+        restart_policy: unless-stopped
+        ignore_missing: true
+      loop: [nova_compute, nova_libvirt]
+
+    - kolla_container:
         action: start_container
         container_engine: podman
         name: "{{ service.container_name }}"
         image: localhost/debian:latest
         command: dumb-init --single-child -- sh /var/lib/kolla/config_files/start.sh
-        # A changed variable makes the module recreate the container.
-        environment: {KOLLA_CONFIG_STRATEGY: COPY_ALWAYS, GENERATION: "{{ generation }}"}
+        environment: {KOLLA_CONFIG_STRATEGY: COPY_ALWAYS}
         restart_policy: unless-stopped
         privileged: "{{ service.privileged }}"
         pid_mode: "{{ service.pid_mode | default(omit) }}"

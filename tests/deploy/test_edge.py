@@ -10,8 +10,8 @@ from unittest.mock import patch
 import build
 import pytest
 from compute_hosts import INSTANCES, UPSTREAM, Image, KollaHost, PackageHost, run_playbook, share_qemu
-from hosts import STATE, VIP, run, start
-from machine import wait_until
+from hosts import STATE, VIP, run, start, wait_until
+from kolla_cloud import ANSIBLE_CFG
 
 SETTINGS = {
     "cache.size": "256MiB",
@@ -66,6 +66,8 @@ def cloud():
 def test_installation_disturbs_nothing(cloud):
     before = cloud[0].container_starts()
     run_role()
+    # Later runs use Mitogen, which is faster.
+    (STATE / ".ansible.cfg").write_text(ANSIBLE_CFG)
     assert cloud[0].container_starts() == before
     for host in cloud:
         host.expect_guests_read()
