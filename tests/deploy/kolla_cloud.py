@@ -104,6 +104,10 @@ class Kolla:
         write(CONFIG / "config/glance/glance-api.conf", text)
 
     def run(self, action, tags="glance", code=0):
+        for host in self.hosts:
+            # Otherwise systemd unloads a newly enabled unit when it stops, and Kolla waits two minutes for its state.
+            host.run("systemctl daemon-reload")
+
         command = f"kolla-ansible {action} -i {CONFIG}/inventory --configdir {CONFIG} --tags {tags}"
         command += " --playbook ansible/glance.yml"
         output = run(f"cd {STATE}; {command} 2>&1 | tee -a log/kolla-ansible.log", code)
@@ -113,9 +117,9 @@ class Kolla:
             self.haproxy = start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg -f {rendered}")
         return output
 
-    def expect_serving(self, program):
+    def expect_serving(self, program, hosts=None):
         """Waits until Podman and HAProxy find the containers healthy, and checks the program that they run."""
-        for host in self.hosts:
+        for host in hosts or self.hosts:
             wait_until(lambda host=host: is_in_service(host), f"HAProxy uses {host.name}")
             assert f"42415 {program}" in host.run("ps -e -o uid=,comm=").splitlines()
 
