@@ -38,7 +38,11 @@ TRUSTED_CAS = Path("/usr/local/share/ca-certificates")
 # The image's user has the ID of kolla's "glance". The account of that name has OpenStack-Helm's ID.
 ALIASES = {"glance": "glimpse"}
 # Kolla expects Glance's image to create this directory, in a volume that the image's user cannot write to.
-GLANCE_LOGS = {"path": "/var/log/kolla/glance", "owner": "glance", "perm": "0755"}
+# Fluentd could not read a log file that the node had created.
+GLANCE_LOGS = {
+    "directories": [{"path": "/var/log/kolla/glance", "owner": "glance", "perm": "0755"}],
+    "files": [{"path": "/var/log/kolla/glance/glance-api.log", "owner": "glance", "perm": "0644"}],
+}
 
 Entry = dict[str, Any]
 
@@ -253,7 +257,7 @@ def main() -> None:
         sys.exit("KOLLA_CONFIG_STRATEGY must be COPY_ONCE or COPY_ALWAYS")
     if strategy == "COPY_ALWAYS" or not MARKER.exists():
         if command.partition(" ")[0] in ("uwsgi", "glance-api"):
-            create_paths({"directories": [GLANCE_LOGS]})
+            create_paths(GLANCE_LOGS)
         create_paths(config)
         copy_files([*entries, *ca_entries(entries)])
         for entry in config.get("permissions", []):
