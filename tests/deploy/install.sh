@@ -25,18 +25,19 @@ install_host() {
     mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
         --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
         --include=systemd-sysv,dbus,openssh-server,sudo,iproute2,procps,podman,runc,python3-dbus,tzdata,fuse3 \
-        --include=ca-certificates,curl,dumb-init,python3-rbd,uwsgi-core,uwsgi-plugin-python3 \
+        --include=ca-certificates,curl,dumb-init,python3-rados,python3-rbd,uwsgi-core,uwsgi-plugin-python3 \
         bookworm "$tools/host"
 }
 
 # The hosts and the containers use this environment too, and add Debian's modules for D-Bus and Ceph.
+# This Ansible's OpenStack modules fail with openstacksdk 4.26.
 install_python() {
     /usr/bin/python3 -m venv --system-site-packages "$venv"
     "$venv/bin/pip" install -q uv
     "$venv/bin/uv" pip install -q --python "$venv/bin/python" \
-        kolla-ansible==22.2.0 kolla==22.2.0 ansible==12.3.0 ansible-runner podman==5.8.0 openstacksdk==4.26.0 \
+        kolla-ansible==22.2.0 kolla==22.2.0 ansible==12.3.0 ansible-runner podman==5.8.0 openstacksdk==4.11.0 \
         keystone==30.0.0 glance==33.0.0 glance_store==5.7.0 tempest==47.0.0 pytest==9.2.0 \
-        cheroot pymysql python-cinderclient python-memcached setuptools
+        cheroot os-brick oslo.rootwrap pymysql python-cinderclient python-memcached setuptools
     # Containers cannot save bytecode.
     "$venv/bin/python" -W ignore -m compileall -q -x '/(tests|ansible_collections|ansible_test|tempest)/' "$venv/lib"
 }
