@@ -108,6 +108,8 @@ def check_host(results, sandbox, boot_id):
     originals = {name: sandbox.root / f"{name}.original" for name in NAMES}
     for name, original in originals.items():
         original.hardlink_to(host.entry(ID[name]) if name in FINISHED else host.backing_file(ID[name]))
+        # Nova touches the images in use. With the fixture's date, they would count as unused and age out.
+        original.touch()
     with ports.bind(ports.UPSTREAM_PORT):
         host.edge.start()
         expect_offline_reads(results, host)

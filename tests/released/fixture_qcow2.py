@@ -64,6 +64,7 @@ def check_qcow2(results, sandbox, fixture):
     # These links stand for the files that running guests have open.
     for image_id in DISKS:
         (sandbox.root / image_id).hardlink_to(host.backing_file(image_id))
+        (sandbox.root / image_id).touch()
     with ports.bind(ports.UPSTREAM_PORT):
         host.edge.start().wait_for("the edge has looked at its files", host.states)
         for image_id, disk in DISKS.items():
