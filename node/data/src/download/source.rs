@@ -334,15 +334,17 @@ impl ChunkSource {
     /// Returns the locations and their indexes in the order to try them now.
     fn ordered_locations(&self) -> Vec<(usize, &ReadLocation)> {
         let mut order: Vec<_> = self.locations.iter().enumerate().collect();
-        let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
-        order.rotate_left(first.unwrap_or(0));
-        if let Some(cluster) = self.follows_in.as_ref().filter(|_| first == Some(0))
+        if let Some(cluster) = &self.follows_in
             && let Some(holder) = self.locations.choose_holder(cluster)
             && let Some(at) = order
                 .iter()
                 .position(|(_, copy)| copy.peer.as_ref() == Some(&holder.name))
         {
+            // A retry must not continue after the last holder, because the copies before it may be untried.
             order.swap(0, at);
+        } else {
+            let first = self.next.load(Ordering::Relaxed).checked_rem(order.len());
+            order.rotate_left(first.unwrap_or(0));
         }
 
         let damaged = self.damaged.lock().clone();

@@ -1,7 +1,8 @@
 //! Tests that a cluster spreads its own traffic over the nodes, and sends data only to those that need it.
 
-use std::cell::Cell;
+use std::{cell::Cell, fs};
 
+use futures_util::future::join_all;
 use glimpse_tests::{Node, RawConnection, eventually, random_bytes};
 use serde_json::json;
 
@@ -93,4 +94,42 @@ async fn second_copy_goes_to_idle_peer_in_another_zone() {
         }
     }
     panic!("the copies were never balanced");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_without_copy_finds_the_intact_one_of_three() {
+    const CHUNKS: usize = 6;
+    let nodes = single_fetch::start(4, |setup| {
+        setup
+            .set_store_key("hedge_after", "1m")
+            .set("cluster.copies", 3)
+            .set("cluster.min_copies", 3)
+            .set("workers.replicator.poll", "1d")
+    })
+    .await;
+
+    // The uploader's copy is first in the record. Each of the other two is the intact one in turn.
+    for intact in [1_usize, 2] {
+        let data = random_bytes(CHUNKS * MIB, intact as u64);
+        let id = nodes[0]
+            .client()
+            .create_active(json!({}), data.clone())
+            .await;
+        let mut holders = nodes_with_copy(&nodes, &id, &data);
+        let reader = (0..4_usize).find(|at| !holders.contains(at)).unwrap();
+        holders.remove(intact);
+        for holder in holders {
+            fs::write(nodes[holder].store_dir().join(&id), vec![1_u8; data.len()]).unwrap();
+        }
+
+        // Concurrent reads begin at different holders.
+        let client = nodes[reader].client();
+        let ranges = Vec::from_iter(
+            (0..CHUNKS).map(|index| format!("bytes={}-{}", index * MIB, index * MIB + 9)),
+        );
+        let responses = join_all(ranges.iter().map(|range| client.range(&id, range))).await;
+        for (response, chunk) in responses.into_iter().zip(data.chunks(MIB)) {
+            assert!(response.expect(206).body == chunk[..10]);
+        }
+    }
 }
