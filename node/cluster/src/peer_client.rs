@@ -137,6 +137,9 @@ impl Cluster {
 
     /// Sends a request to another node. The caller is responsible for the overall timeout. The connection is reused
     /// only if the response body is read to its end.
+    ///
+    /// A `Duration` in the extensions of a request for [`RequestPurpose::Data`] limits the wait for the response headers.
+    /// Unlike a timeout around this call, it excludes the wait for this node's own limit on concurrent requests.
     pub async fn call(
         self: &Arc<Self>,
         node: u64,
@@ -163,11 +166,14 @@ impl Cluster {
         let permit = permit.map_err(|_| io::ErrorKind::ResourceBusy)?;
         let permit = permit.map_err(io::Error::other)?;
 
-        let limit = if purpose.expects_immediate_response_headers() {
-            self.peer_timeout
+        let header_timeout = if purpose == RequestPurpose::Data {
+            request.extensions().get::<Duration>().copied()
         } else {
-            self.config.timeout
+            purpose
+                .expects_immediate_response_headers()
+                .then_some(self.peer_timeout)
         };
+        let limit = header_timeout.unwrap_or(self.config.timeout);
         loop {
             let idle = pool.idle.lock().pop();
             let is_new = idle.is_none();
@@ -185,7 +191,7 @@ impl Cluster {
             }
 
             let sent = sender.try_send_request(request);
-            let response = if purpose.expects_immediate_response_headers() {
+            let response = if header_timeout.is_some() {
                 timeout(limit, sent).await?
             } else {
                 sent.await

@@ -4,6 +4,7 @@
 use std::{io, pin::pin, sync::Arc};
 
 use anyhow::{Context as _, ensure};
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
@@ -13,11 +14,11 @@ use futures_util::{
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Permit, Source, Turn, Work};
 use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose};
 use glimpse_registry::image::ImageId;
-use http::{HeaderName, StatusCode};
+use http::{HeaderName, Request, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    peers::{hedge::HedgeTimer, requests},
+    peers::hedge::HedgeTimer,
     plane::DataPlane,
     stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
@@ -328,7 +329,6 @@ pub(super) async fn request_chunk_once(
     node: &Peer,
     wanted: &ChunkRequest,
 ) -> io::Result<ChunkResponse> {
-    let uri = wanted.uri();
     // The connections for data are kept open (`spare_connections`), and a timeout would close one.
     let (purpose, max_silence) = match wanted.effort {
         Effort::Track { .. } | Effort::Follow => (
@@ -341,13 +341,9 @@ pub(super) async fn request_chunk_once(
     };
 
     let pending = async {
-        let request = requests::get_from_peer(cluster, node, purpose, &uri);
-        // `Cluster::call` limits the wait for the headers of the other purpose.
-        let response = if purpose == RequestPurpose::Data {
-            timeout(max_silence, request).await??
-        } else {
-            request.await?
-        };
+        let request = Request::get(wanted.uri()).extension(max_silence);
+        let request = request.body(Body::empty()).map_err(io::Error::other)?;
+        let response = cluster.call(node.raft_id, purpose, request).await?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::SEE_OTHER => {
