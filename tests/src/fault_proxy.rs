@@ -42,6 +42,7 @@ struct ProxyState {
     after: u64,
     faults_remaining: AtomicUsize,
     bytes_forwarded: AtomicU64,
+    open_connections: AtomicUsize,
     /// The total number of forwarded bytes at which all connections pause.
     pause_at: AtomicU64,
     /// A fault for all connections, and the total number of forwarded bytes at which it starts.
@@ -59,6 +60,7 @@ impl FaultProxy {
             after,
             faults_remaining: AtomicUsize::new(times),
             bytes_forwarded: AtomicU64::new(0),
+            open_connections: AtomicUsize::new(0),
             pause_at: AtomicU64::new(u64::MAX),
             outage: Mutex::default(),
         });
@@ -71,6 +73,7 @@ impl FaultProxy {
                     let Ok(server) = TcpStream::connect(&address).await else {
                         return;
                     };
+                    state.open_connections.fetch_add(1, Ordering::SeqCst);
                     let (mut from_client, mut to_client) = client.into_split();
                     let (mut from_server, mut to_server) = server.into_split();
                     // The first error in either direction closes both connections.
@@ -79,6 +82,7 @@ impl FaultProxy {
                         state.forward(&mut from_server, &mut to_client),
                     );
                     drop(both);
+                    state.open_connections.fetch_sub(1, Ordering::SeqCst);
                 });
             }
         });
@@ -93,6 +97,11 @@ impl FaultProxy {
     /// Returns the total number of bytes forwarded in both directions.
     pub fn bytes_forwarded(&self) -> u64 {
         self.state.bytes_forwarded.load(Ordering::SeqCst)
+    }
+
+    /// Returns the number of connections that are being forwarded.
+    pub fn open_connections(&self) -> usize {
+        self.state.open_connections.load(Ordering::SeqCst)
     }
 
     /// Forwards `bytes` more bytes, then injects the fault on every connection until [`FaultProxy::end_outage`] is called.

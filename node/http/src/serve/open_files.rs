@@ -10,6 +10,10 @@ use super::splice;
 /// are still closing, the 64 store files that can be served in place, and a margin.
 const RESERVED_FILES: usize = 224;
 
+/// File descriptors reserved on a cluster member for the 16 spare connections to each of eight peers, and as many from
+/// them. The limits are set before the members are known.
+const SPARE_CONNECTION_FILES: usize = 8 * 2 * 16;
+
 /// Raises the soft limit on open files to the hard limit, and lowers the connection limits if that is still not enough.
 pub fn fit_connection_limits(config: &mut Config) {
     let limit = getrlimit(Resource::Nofile);
@@ -46,7 +50,13 @@ pub fn fit_connection_limits(config: &mut Config) {
 /// Returns the number of connections that fit within a limit of `files` open files.
 fn max_connections_for_file_limit(config: &Config, files: usize) -> usize {
     let stores: usize = config.stores.iter().map(|store| store.threads).sum();
+    let peers = if config.cluster.listen.is_empty() {
+        0
+    } else {
+        SPARE_CONNECTION_FILES
+    };
     let others = RESERVED_FILES
+        .saturating_add(peers)
         .saturating_add(splice_descriptor_count())
         .saturating_add(config.admin.connections)
         .saturating_add(max_concurrent_store_reads(config))
@@ -80,6 +90,14 @@ fn max_concurrent_store_reads(config: &Config) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cluster_member_reserves_files_for_spare_connections() {
+        let mut config = Config::default();
+        let alone = max_connections_for_file_limit(&config, 65_536);
+        config.cluster.listen = "127.0.0.1:9393".to_owned();
+        assert_eq!(max_connections_for_file_limit(&config, 65_536), alone - 256);
+    }
 
     #[test]
     fn connection_capacity_fits_open_file_limit() {

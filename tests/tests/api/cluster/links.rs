@@ -3,10 +3,17 @@
 use std::{cell::Cell, fs};
 
 use futures_util::future::join_all;
-use glimpse_tests::{Node, RawConnection, eventually, random_bytes};
+use glimpse_tests::{
+    Fault, FaultProxy, Node, RawConnection, Setup, TestAuthority, eventually, free_port,
+    random_bytes,
+};
 use serde_json::json;
 
-use crate::cluster::{durable_uploads::nodes_with_copy, single_fetch};
+use crate::cluster::{
+    durable_uploads::nodes_with_copy,
+    membership::{join, named_setup},
+    single_fetch,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -132,4 +139,46 @@ async fn node_without_copy_finds_the_intact_one_of_three() {
             assert!(response.expect(206).body == chunk[..10]);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_node_opens_spare_connections_and_replaces_them() {
+    // The 16 spare connections, and the 8 that measure the link.
+    const EXPECTED: usize = 16 + 8;
+    let authority = TestAuthority::generate();
+    let with_tls = |name: &str| {
+        let setup = Setup::new();
+        let tls = authority.write(setup.folder(), name);
+        setup.set("cluster.tls", tls)
+    };
+    let (first, address) = named_setup(with_tls("one"), "one");
+    let _first = first.start().await;
+
+    // A peer at a loopback address gets no spare connections, but one with a host name does.
+    let listen = format!("127.0.0.1:{}", free_port());
+    let proxy = FaultProxy::start(listen.clone(), Fault::Cut, 0, 0).await;
+    let second = with_tls("two")
+        .set("node.name", "two")
+        .set("cluster.listen", listen)
+        .set(
+            "cluster.advertise",
+            proxy.url().replace("http://127.0.0.1", "localhost"),
+        );
+    let mut second = join(second, &address, &[]).await;
+    let are_open = || proxy.open_connections() >= EXPECTED;
+    eventually("the connections are open", async || {
+        are_open().then_some(())
+    })
+    .await;
+
+    second.kill();
+    eventually("the connections have closed", async || {
+        (proxy.open_connections() == 0).then_some(())
+    })
+    .await;
+    second.restart().await;
+    eventually("the connections are open again", async || {
+        are_open().then_some(())
+    })
+    .await;
 }
