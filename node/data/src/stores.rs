@@ -131,13 +131,21 @@ pub fn open(
             None => opened,
         };
 
+        // A directory that hangs is most likely a network share.
+        let keep = cache_tiers_for_store(store, is_remote || health.is_hung());
+        let trusted = store.cache == StoreCache::Trust;
+        health.is_served_in_place = keep == Keep::Again
+            && !trusted
+            && store
+                .weighted_directories()
+                .all(|(path, _)| same_file_system(path, &data_dir.cache()));
+
         let named = NamedStore {
             shares,
-            // A directory that hangs is most likely a network share.
-            keep: cache_tiers_for_store(store, is_remote || health.is_hung()),
+            keep,
             health: Arc::new(health),
             meter,
-            trusted: store.cache == StoreCache::Trust,
+            trusted,
             description: store.description.clone(),
             weight: store.weight,
             elsewhere,

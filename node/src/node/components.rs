@@ -89,7 +89,7 @@ pub(super) fn build_app(
 
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth_client);
-    let mut plane = DataPlane {
+    let plane = DataPlane {
         outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
@@ -103,7 +103,6 @@ pub(super) fn build_app(
         staging,
         data,
     };
-    plane.select_stores_served_in_place();
     let services = Services {
         plane: Arc::new(plane),
         key_manager: Arc::new(key_manager),

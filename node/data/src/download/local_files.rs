@@ -17,14 +17,13 @@ pub(crate) mod table;
 
 use std::sync::Arc;
 
-use glimpse_cache::{Cause, ChunkName, Found, Keep, LocalFile};
-use glimpse_config::StoreConfig;
+use glimpse_cache::{Cause, ChunkName, Found, LocalFile};
 use glimpse_store::layers::{Layer as _, Operation};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use self::table::MAX_MAPPED_BYTES;
 use super::{locations::ReadLocation, reader::ImageReader};
-use crate::{manifests::LoadedManifest, plane::DataPlane, stores::same_file_system};
+use crate::{manifests::LoadedManifest, plane::DataPlane};
 
 /// How much of the end of a response is copied. It exceeds what a connection can buffer with Linux's default limits: 4 MiB
 /// for sending, and 32 MiB for a receiver on the same machine.
@@ -33,26 +32,10 @@ pub(super) const COPIED_END_BYTES: u64 = 40 << 20;
 /// The most bytes that are copied at a time, which limits the memory that a stalled client holds.
 pub(super) const MAX_COPY_BYTES: usize = 256 << 10;
 
-impl DataPlane {
-    /// Decides which stores' large images are served in place. Call it at startup. Blocks.
-    #[doc(hidden)]
-    pub fn select_stores_served_in_place(&mut self) {
-        let cache = self.config.node.data_dir.join("cache");
-        let is_beside_cache = |store: &&StoreConfig| {
-            let named = self.stores.get(&store.name);
-            named.is_some_and(|named| named.keep == Keep::Again && !named.trusted)
-                && store
-                    .weighted_directories()
-                    .all(|(path, _)| same_file_system(path, &cache))
-        };
-        let stores = self.config.stores.iter().filter(is_beside_cache);
-        self.data.local_files.stores = stores.map(|store| store.name.clone()).collect();
-    }
-}
-
 /// Returns whether the large images in this node's directories of a store are served in place.
 pub(crate) fn is_served_in_place(plane: &DataPlane, store: &str) -> bool {
-    plane.data.local_files.stores.contains(store)
+    let named = plane.stores.get(store);
+    named.is_some_and(|named| named.health.is_served_in_place)
 }
 
 impl<D> ImageReader<D> {

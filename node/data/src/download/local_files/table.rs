@@ -1,7 +1,6 @@
 //! The store files that are open for serving in place, and the limits on them.
 
 use std::{
-    collections::HashSet,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -29,8 +28,6 @@ const MAX_FAILED_OPENS: u64 = 1024;
 
 /// The store files that are open for serving in place.
 pub(crate) struct LocalFiles {
-    /// The names of the stores whose files are served in place.
-    pub(super) stores: HashSet<String>,
     /// A file leaves this list only when no download uses it, and on a thread that may block while it is closed.
     open: Arc<Mutex<Vec<OpenFile>>>,
     /// Held while a file is opened, so that concurrent downloads share it.
@@ -57,7 +54,6 @@ impl LocalFiles {
     pub(crate) fn new() -> Self {
         let failed_opens = Cache::builder().max_capacity(MAX_FAILED_OPENS);
         Self {
-            stores: HashSet::new(),
             open: Arc::default(),
             opening: Arc::default(),
             failed_opens: failed_opens.time_to_live(OPEN_BACKOFF).build(),
