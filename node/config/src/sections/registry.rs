@@ -59,7 +59,7 @@ glimpse_text::section! {
         pub keep_entries: u64 = 10_000;
         /// Maximum total size of the entries retained for slow followers.
         pub keep_size: u64 = 16 << 20, with "values::size";
-        /// Size of a log file; the next is preallocated. With under about five times this free on any node, writes that
+        /// Size of a log file; the next is preallocated. Unless a quorum has about five times this free, writes that
         /// need space get 503; reading, deleting and ending uploads work (docs/reference/sizing.md).
         pub segment_size: u64 = 16 << 20, with "values::size" => min_size(1 << 20);
         /// Memory for tables: half for cached pages, most of the rest for changes, which are written when it fills. A
