@@ -1,4 +1,6 @@
 //! Finds runs of zeros in data, and reads and writes them as holes in files.
+//!
+//! The cache has its own `zeros` and `is_zero`, because neither crate may depend on the other.
 
 use std::{
     fs::Metadata,
