@@ -301,7 +301,11 @@ impl ChunkBody {
                     }
                 }
             };
-            if found.cause > Cause::Shared {
+            // Over busy links, some chunks take many times the average. Without a fetch time, the window never shrinks.
+            let cluster = reader.plane.cluster.as_ref();
+            if found.cause > Cause::Shared
+                && !cluster.is_some_and(|it| reader.locations.follows_peers(it))
+            {
                 stream.record_fetch_time(began.elapsed());
             }
             chunks.record_miss_cause(index, found.cause, from);
