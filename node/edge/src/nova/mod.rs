@@ -30,6 +30,7 @@ mod eviction;
 mod format;
 mod inventory;
 mod lazy;
+#[doc(hidden)]
 pub mod leave;
 mod links;
 mod listing;
