@@ -60,8 +60,12 @@ pub(super) fn create(nova: &Nova, name: ImageName) -> io::Result<()> {
     )
 }
 
-/// Removes an image's link, unless it has a backing file. Fails with `WouldBlock` if Nova is downloading the image.
-pub(super) fn remove(nova: &Nova, name: ImageName) -> io::Result<()> {
+/// Removes an image's link, unless `is_needed`. Fails with `WouldBlock` if Nova is downloading the image.
+pub(super) fn remove_unless(
+    nova: &Nova,
+    name: ImageName,
+    is_needed: impl FnOnce() -> io::Result<bool>,
+) -> io::Result<()> {
     let base = &nova.base;
     let entry = nova_cache_file_name(name.id);
     // Nova creates the lock file before a download, so without one no download is about to replace the link.
@@ -69,7 +73,7 @@ pub(super) fn remove(nova: &Nova, name: ImageName) -> io::Result<()> {
     let _locked = has_lock_file
         .then(|| base.lock_image_entry(name.id))
         .transpose()?;
-    if !nova.layout.backing_file(name).try_exists()? && base.entry(name.id)? == Entry::Link(name) {
+    if !is_needed()? && base.entry(name.id)? == Entry::Link(name) {
         not_found_as_none(fs::remove_file(base.path.join(entry)))?;
     }
     Ok(())

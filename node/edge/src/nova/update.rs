@@ -284,7 +284,8 @@ impl Updater {
             }
 
             self.links.forget(name.id);
-            match links::remove(&self.nova, name) {
+            let has_file = || self.nova.layout.backing_file(name).try_exists();
+            match links::remove_unless(&self.nova, name, has_file) {
                 // Nova's download is about to replace the link.
                 Err(cause) if cause.kind() == WouldBlock => {}
                 removed => removed?,

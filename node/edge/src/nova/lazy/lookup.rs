@@ -33,6 +33,7 @@ use crate::{
         base::Entry,
         blocking,
         catalog::{Catalog, Offer},
+        links,
     },
     upstream::Priority,
 };
@@ -125,14 +126,8 @@ impl LazyImages {
         nova.needs_update.notify_one();
         // For a migration, Nova copies a deleted image from the other host. It would write through the link.
         let lazy = Arc::clone(self);
-        blocking(move || {
-            let locked = nova.base.lock_image_entry(name.id)?;
-            if !lazy.is_reserved(name) && locked.entry()? == Entry::Link(name) {
-                locked.remove()?;
-            }
-            Ok(false)
-        })
-        .await
+        blocking(move || links::remove_unless(&nova, name, || Ok(lazy.is_reserved(name)))).await?;
+        Ok(false)
     }
 
     async fn prepare_for_open(self: &Arc<Self>, offer: &Offer) -> Result<(), OfferError> {
