@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::{
     Nova,
+    entry_index::EntryIndex,
     format::{self, QCOW2, RAW},
     settings::Obstacles,
 };
@@ -73,6 +74,7 @@ pub(super) struct Offer {
 pub(super) struct Selection {
     /// A change copies the catalog if it has been published.
     pub(super) catalog: Arc<Catalog>,
+    pub(super) entries: EntryIndex,
     pub(super) is_truncated: bool,
     pub(super) obstacles: Obstacles,
     rules: Vec<NovaRule>,
@@ -86,6 +88,7 @@ impl Selection {
         let rescue = settings.rescue_kernel_and_ramdisk.iter();
         Self {
             catalog: Arc::default(),
+            entries: EntryIndex::default(),
             is_truncated: false,
             obstacles: Obstacles::new(settings, &nova.config),
             rules: match nova.config.images.as_slice() {
@@ -126,12 +129,18 @@ impl Selection {
         if self.catalog.get(&id) == selected.as_ref() {
             return false;
         }
-        let catalog = Arc::make_mut(&mut self.catalog);
-        match selected {
-            Some(selected) => catalog.insert(id, selected),
-            None => catalog.remove(&id),
-        };
+        if let Some(selected) = selected {
+            Arc::make_mut(&mut self.catalog).insert(id, selected);
+            self.entries.insert(id);
+        } else {
+            self.remove(id);
+        }
         true
+    }
+
+    fn remove(&mut self, id: ImageId) {
+        Arc::make_mut(&mut self.catalog).remove(&id);
+        self.entries.remove(id);
     }
 
     fn select(&self, nova: &Nova, id: ImageId, record: &Value) -> Option<Selected> {
@@ -183,7 +192,7 @@ impl Selection {
         ranked.sort_by_key(|&(id, selected)| Reverse((local.contains(id), &selected.rank)));
         let dropped = Vec::from_iter(ranked.into_iter().skip(limit).map(|(id, _)| *id));
         for id in dropped {
-            Arc::make_mut(&mut self.catalog).remove(&id);
+            self.remove(id);
         }
         self.is_truncated = true;
     }

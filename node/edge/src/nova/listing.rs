@@ -25,6 +25,7 @@ use tokio::{
 use super::{
     LOCALHOST, Nova, blocking,
     catalog::{Catalog, Selection, text_field},
+    entry_index::EntryIndex,
     inventory,
     settings::Obstacles,
 };
@@ -50,6 +51,7 @@ const MAX_SUBSCRIBE_DELAY: Duration = Duration::from_secs(300);
 #[derive(Clone, Default)]
 pub(super) struct Listing {
     pub(super) catalog: Option<Arc<Catalog>>,
+    pub(super) entries: EntryIndex,
     pub(super) failure: Option<String>,
     /// All attempts have failed for at least `edge.nova.poll_interval`.
     pub(super) keeps_failing: bool,
@@ -214,6 +216,7 @@ impl Listed {
     /// Puts the catalog into `listing`, and returns true if that had another.
     fn publish(&self, listing: &mut Listing) -> bool {
         let catalog = &self.selection.catalog;
+        listing.entries = self.selection.entries.clone();
         listing.is_truncated = self.selection.is_truncated;
         let before = listing.catalog.replace(Arc::clone(catalog));
         before.is_none_or(|before| !Arc::ptr_eq(&before, catalog))

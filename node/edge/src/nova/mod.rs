@@ -17,7 +17,7 @@
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
 //! | `uses` | Reports of the images that instances' disks use. |
 //! | `seed`, `lazy` | The two ways in which an image's data gets into a file. |
-//! | `listing`, `catalog` | The upstream's images, and the rules that select them. |
+//! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `format` | The format checks that Nova skips for a cached file. |
 //! | `qcow2` | Reads a qcow2 image as a raw disk. |
@@ -26,6 +26,7 @@ mod apply;
 mod base;
 mod catalog;
 mod disks;
+mod entry_index;
 mod eviction;
 mod format;
 mod inventory;

@@ -1,18 +1,12 @@
 //! Keeps the authorizations of the images in Nova's cache fresh. Nova downloads an image at most once, but reads its
 //! record for every boot, and an offline edge serves a record only within `edge.offline_grace` of an authorization.
 
-use std::{collections::BTreeSet, ffi::OsStr, fs, io, sync::Arc};
+use std::{collections::BTreeSet, fs, io, sync::Arc};
 
 use glimpse_registry::image::ImageId;
 use tokio::sync::watch;
 
-use super::{
-    Nova,
-    base::{Entry, nova_cache_file_name},
-    blocking,
-    listing::Listing,
-    scan::Disks,
-};
+use super::{Nova, blocking, entry_index::EntryIndex, listing::Listing, scan::Disks};
 use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.
@@ -24,14 +18,13 @@ pub(super) async fn renew_authorizations_loop(
     let mut authorized = BTreeSet::new();
     while listings.changed().await.is_ok() {
         let listing = listings.borrow_and_update().clone();
-        let (Some(catalog), None) = (listing.catalog, listing.failure) else {
+        if listing.failure.is_some() {
             continue;
-        };
+        }
 
-        let mut known: BTreeSet<ImageId> = catalog.keys().copied().collect();
-        known.extend(nova.plane.images.all().iter().map(|image| image.id));
+        let index = listing.entries;
         let shared = Arc::clone(&nova);
-        let Ok(cached) = blocking(move || images_cached_for_offline_use(&shared, known)).await
+        let Ok(cached) = blocking(move || images_cached_for_offline_use(&shared, &index)).await
         else {
             continue;
         };
@@ -71,25 +64,18 @@ pub(super) async fn renew_authorizations_loop(
     }
 }
 
-/// Returns the images of `known` whose entries would stay in Nova's cache during an outage. Blocks on disk I/O.
-fn images_cached_for_offline_use(
-    nova: &Nova,
-    known: BTreeSet<ImageId>,
-) -> io::Result<BTreeSet<ImageId>> {
+/// Returns the known images whose entries would stay in Nova's cache during an outage. Blocks on disk I/O.
+fn images_cached_for_offline_use(nova: &Nova, index: &EntryIndex) -> io::Result<BTreeSet<ImageId>> {
     let disks = Disks::scan(nova);
-    let mut files = BTreeSet::new();
+    let mut entries = BTreeSet::new();
     for found in fs::read_dir(&nova.base.path)? {
         let found = found?;
-        if found.file_type().is_ok_and(|kind| !kind.is_symlink()) {
-            files.insert(found.file_name());
+        let entry = found.file_name().into_string().unwrap_or_default();
+        if found.file_type().is_ok_and(|kind| !kind.is_symlink())
+            || disks.may_use_backing_file(&entry)
+        {
+            entries.insert(entry);
         }
     }
-
-    let mut cached = BTreeSet::new();
-    for id in known {
-        let stays = files.contains(OsStr::new(&nova_cache_file_name(id)))
-            || (disks.may_use_image(id) && nova.base.entry(id)? != Entry::Absent);
-        cached.extend(stays.then_some(id));
-    }
-    Ok(cached)
+    Ok(index.find_images(nova, &entries))
 }

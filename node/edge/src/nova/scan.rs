@@ -29,7 +29,7 @@ impl Disks {
     }
 
     /// Returns true if an instance may use a file of this name, as a backing file or through its own copy of a link.
-    fn may_use_backing_file(&self, name: &str) -> bool {
+    pub(super) fn may_use_backing_file(&self, name: &str) -> bool {
         !matches!(&self.0, Ok(disks) if !disks.contains_key(name))
     }
 

@@ -2,7 +2,6 @@
 //! the updates, so that a slow upstream cannot delay the removal of a dead link.
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io,
     sync::{Arc, OnceLock},
@@ -109,15 +108,9 @@ impl NovaCache {
                 listing_receiver.clone(),
             ));
         }
-        let cache = Arc::clone(&self);
-        let known_images = move || {
-            let mut ids = BTreeSet::from_iter(cache.report.lock().images.keys().copied());
-            ids.extend(cache.nova.plane.images.all().iter().map(|image| image.id));
-            ids
-        };
         tasks.spawn(uses::report_disk_uses_loop(
             Arc::clone(&self.nova),
-            known_images,
+            listing_receiver.clone(),
         ));
         self.update_loop(&lazy, listing_receiver, is_on_network, &stopping)
             .await;
