@@ -1,6 +1,6 @@
 //! What an offer costs, when Nova finds it, and when its disk space is free again.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, time::SystemTime};
 
 use glimpse_tests::{Node, Setup, SmallDisk, eventually, random_bytes};
 use serde_json::json;
@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use crate::{
     compute::Compute,
     host::{Host, MIB, edge_setup},
-    lazy::{assert_block, open, reconfigure_edge, wait_for_reason},
+    lazy::{assert_block, assert_not_offered, open, reconfigure_edge, wait_for_reason},
 };
 
 fn count_files(directory: PathBuf) -> usize {
@@ -40,6 +40,42 @@ async fn scan_of_all_entries_checks_few_images_and_hides_none_from_a_boot() {
     });
     nova.await.unwrap();
     assert!(count_files(host.own_directory("images")) < 40);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn idle_edge_notices_changes_of_entries_and_images() {
+    let host = Host::start(true).await;
+    let data = random_bytes(4096, 1);
+    let id = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let entry = host.nova.entry(&id);
+    // The edge stops reading a directory that has not changed for a while.
+    let become_idle = async || {
+        let base = fs::File::open(entry.parent().unwrap()).unwrap();
+        base.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        let before = host.edge.metric("edge_nova_updates_total").await;
+        eventually("further updates", async || {
+            (host.edge.metric("edge_nova_updates_total").await >= before + 3.0).then_some(())
+        })
+        .await;
+    };
+
+    become_idle().await;
+    wait_for_reason(&host, &id, "lazy").await;
+    let lazy = host
+        .edge
+        .metric_with_labels("edge_nova_images", &["lazy"])
+        .await;
+    assert_eq!(lazy, 1.0);
+    fs::remove_file(&entry).unwrap();
+    eventually("the link is back", async || {
+        entry.is_symlink().then_some(())
+    })
+    .await;
+
+    become_idle().await;
+    host.upstream.client().remove(&id).await.expect(204);
+    assert_not_offered(&host, &id).await;
 }
 
 #[tokio::test]

@@ -10,7 +10,8 @@
 //! | --- | --- |
 //! | `update_loop` | The task that runs listings, updates, offers and seeds. |
 //! | `update`, `scan`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
-//! | `links`, `eviction` | The links of images without a file; the files that give their space back. |
+//! | `links`, `link_check` | The links of images without a file, and when they must be checked again. |
+//! | `eviction` | The files that give their space back. |
 //! | `report`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
@@ -33,6 +34,7 @@ mod inventory;
 mod lazy;
 #[doc(hidden)]
 pub mod leave;
+mod link_check;
 mod links;
 mod listing;
 mod notes;

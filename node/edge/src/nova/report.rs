@@ -1,13 +1,13 @@
 //! The state of Nova's image cache after the latest update, as `/status`, the metrics and `glimpse doctor` show it.
 
-use std::{collections::BTreeMap, io};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 use glimpse_host::metrics::{Metrics, StateLabel};
 use glimpse_http::admin::doctor::Finding;
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Access, access};
 
-use super::{Nova, notes::kernel_allows_standby, settings};
+use super::{Nova, link_check::LinkCheck, notes::kernel_allows_standby, settings};
 use crate::reports::{BootReport, NovaImage, NovaStatus};
 
 /// The state of one image. `docs/nova.md` explains each.
@@ -74,7 +74,9 @@ pub(super) const GRANT_ACCESS: &str = "run the edge as Nova's user, who must own
 /// The result of one update.
 #[derive(Default)]
 pub(super) struct Report {
+    /// All images except `links.only_linked`, whose state is `Lazy`.
     pub(super) images: BTreeMap<ImageId, ImageReport>,
+    pub(super) links: Arc<LinkCheck>,
     pub(super) problems: Vec<Finding>,
     pub(super) disk_bytes: u64,
     pub(super) is_mounted: bool,
@@ -102,6 +104,16 @@ impl Report {
             reason: image.reason.clone(),
             disk_bytes: image.disk_bytes,
         });
+        let only_linked = self.links.only_linked.iter().map(|(id, title)| NovaImage {
+            id: id.to_string(),
+            name: title.clone(),
+            state: State::Lazy.name().to_owned(),
+            reason: None,
+            disk_bytes: 0,
+        });
+        let mut images = Vec::from_iter(images.chain(only_linked));
+        images.sort_by(|a, b| a.id.cmp(&b.id));
+
         let affected = nova.affected.lock().clone();
         let problems = affected
             .iter()
@@ -112,18 +124,21 @@ impl Report {
             disk_bytes: self.disk_bytes,
             budget_bytes: nova.config.budget,
             problems: problems.collect(),
-            images: images.collect(),
+            images,
             boots,
         }
     }
 
     pub(super) fn set_metrics(&self, metrics: &Metrics) {
         for (state, name) in STATES {
-            let count = self
+            let mut count = self
                 .images
                 .values()
                 .filter(|image| image.state == state)
                 .count();
+            if state == State::Lazy {
+                count += self.links.only_linked.len();
+            }
             metrics
                 .nova_images
                 .get_or_create(&StateLabel { state: name })

@@ -26,6 +26,7 @@ use super::{
     eviction::{self, LastUses},
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
+    link_check::{LinkCheck, LinkInputs},
     links::{self, Links},
     plan::{self, Attachment},
     report::{GRANT_ACCESS, Report, State},
@@ -54,6 +55,8 @@ pub(super) struct Updater {
     withdrawals: Withdrawals,
     last_uses: LastUses,
     links: Links,
+    /// The latest check of the links, if it may be reused.
+    link_check: Option<(LinkInputs, Arc<LinkCheck>)>,
     /// The disk space that the next seed waits for.
     wanted_space: u64,
 }
@@ -117,6 +120,7 @@ impl Updater {
             withdrawals: Withdrawals::new(),
             last_uses: LastUses::default(),
             links: Links::default(),
+            link_check: None,
             wanted_space: 0,
         }
     }
@@ -145,12 +149,13 @@ impl Updater {
     /// Updates Nova's cache. `no_links` is the reason why the edge can make no links, if there is one.
     pub(super) fn update_nova_cache(
         &mut self,
-        catalog: Option<&Catalog>,
+        shared_catalog: Option<&Arc<Catalog>>,
         no_links: Option<&'static str>,
         has_lookups: bool,
         max_unused_age: Option<Duration>,
     ) -> io::Result<Outcome> {
         let nova = Arc::clone(&self.nova);
+        let catalog: Option<&Catalog> = shared_catalog.map(Arc::as_ref);
         let mut outcome = Outcome::default();
         nova.base.create_directories()?;
         for (name, cause) in self.lazy.lookups.refusals.lock().drain() {
@@ -204,13 +209,17 @@ impl Updater {
             }
         }
 
-        let linked = self.prune_links(&files, catalog, &host)?;
+        let check = self.check_links(&files, shared_catalog, &host)?;
+        outcome.report.links = Arc::clone(&check);
         let rechecks = outcome.offers.len();
         self.wanted_space = 0;
-        for (id, selected) in catalog.into_iter().flatten() {
+        for (id, is_linked) in &check.others {
+            let Some(selected) = catalog.and_then(|catalog| catalog.get(id)) else {
+                continue;
+            };
             if !handled.contains(id) {
                 let (state, reason) = match &selected.offer {
-                    Ok(_) if linked.contains(id) => (State::Lazy, no_links.map(str::to_owned)),
+                    Ok(_) if *is_linked => (State::Lazy, no_links.map(str::to_owned)),
                     Ok(offer) => self.plan_image_without_file(offer, &host, &mut outcome)?,
                     Err(reason) => (State::Skipped, Some((*reason).to_owned())),
                 };
@@ -251,13 +260,42 @@ impl Updater {
         }
     }
 
-    /// Removes the links without a backing file that Nova should not find, and returns the images of the others.
+    /// Compares the links with the catalog, unless nothing has changed since the last update.
+    fn check_links(
+        &mut self,
+        files: &[ScannedFile<'_>],
+        catalog: Option<&Arc<Catalog>>,
+        host: &HostFacts,
+    ) -> io::Result<Arc<LinkCheck>> {
+        let can_link = host.no_links.is_none() && host.has_lookups;
+        let failed = Vec::from_iter(self.failed_offers.failures.keys().copied());
+        let inputs = catalog
+            .filter(|_| can_link)
+            .and_then(|catalog| LinkInputs::read(&self.nova, catalog, files, &host.disks, failed));
+
+        let (check, is_done) = match self.link_check.take() {
+            Some((before, check)) if inputs.as_ref() == Some(&before) => (check, true),
+            Some(_) | None => {
+                let catalog: Option<&Catalog> = catalog.map(Arc::as_ref);
+                let (linked, is_done) = self.prune_links(files, catalog, host)?;
+                let check = LinkCheck::new(catalog, files, &linked, can_link);
+                (Arc::new(check), is_done)
+            }
+        };
+        if is_done {
+            self.link_check = inputs.map(|inputs| (inputs, Arc::clone(&check)));
+        }
+        Ok(check)
+    }
+
+    /// Removes the links without a backing file that Nova should not find. Returns the images of the others, and false
+    /// if a removal must be repeated. Whatever this decides by must be part of [`LinkInputs`].
     fn prune_links(
         &mut self,
         files: &[ScannedFile<'_>],
         catalog: Option<&Catalog>,
         host: &HostFacts,
-    ) -> io::Result<HashSet<ImageId>> {
+    ) -> io::Result<(HashSet<ImageId>, bool)> {
         let mut backed = HashSet::new();
         for found in files.iter().filter(|found| found.file.seeded_as.is_none()) {
             self.links.forget(found.file.name.id);
@@ -265,6 +303,7 @@ impl Updater {
         }
 
         let mut kept = HashSet::new();
+        let mut is_done = true;
         for name in self.links.scan(&self.nova)? {
             if backed.contains(&name) {
                 continue;
@@ -287,11 +326,11 @@ impl Updater {
             let has_file = || self.nova.layout.backing_file(name).try_exists();
             match links::remove_unless(&self.nova, name, has_file) {
                 // Nova's download is about to replace the link.
-                Err(cause) if cause.kind() == WouldBlock => {}
+                Err(cause) if cause.kind() == WouldBlock => is_done = false,
                 removed => removed?,
             }
         }
-        Ok(kept)
+        Ok((kept, is_done))
     }
 
     /// Returns true if the image gets no link until a check in the background has succeeded.

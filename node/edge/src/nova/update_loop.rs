@@ -191,7 +191,7 @@ impl NovaCache {
             let shared = Arc::clone(&updater);
             let updated = blocking(move || {
                 shared.lock().update_nova_cache(
-                    catalog.as_deref(),
+                    catalog.as_ref(),
                     no_links,
                     has_lookups,
                     max_unused_age,
