@@ -2,6 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, time::SystemTime};
 
+use bytes::Bytes;
 use glimpse_tests::{Node, Setup, SmallDisk, eventually, random_bytes};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -98,6 +99,31 @@ async fn image_deleted_since_the_listing_has_no_entry() {
         .await;
         assert!(!host.nova.entry(&id).is_symlink());
     }
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn tenants_image_in_wrong_format_is_no_problem_of_the_host() {
+    let mut host = Host::start(true).await;
+    let rules: toml::Table = "rules = [{ visibility = ['private'] }]".parse().unwrap();
+    host.edge.stop().await;
+    host.edge
+        .configure("edge.nova.images", rules["rules"].clone());
+    host.edge.restart().await;
+
+    let attributes = json!({"disk_format": "raw", "visibility": "private"});
+    let data = Bytes::from([&b"WithoutFreeSpace"[..], &[0; 1000][..]].concat());
+    let id = host.upstream.client().create_active(attributes, data).await;
+    let entry = host.nova.entry(&id);
+    eventually("the image is offered", async || {
+        entry.is_symlink().then_some(())
+    })
+    .await;
+
+    assert!(!host.nova_finds(&id).await);
+    wait_for_reason(&host, &id, "Nova does not accept").await;
+    let found = host.edge.command(&["doctor", "nova"]).await.stdout;
+    assert!(found.contains("nova") && !found.contains(&id), "{found}");
 }
 
 #[tokio::test]

@@ -68,6 +68,7 @@ pub(super) struct Offer {
     /// QEMU's name for the format that Nova would give the file.
     pub(super) format: &'static str,
     pub(super) is_lazy: bool,
+    pub(super) is_public: bool,
 }
 
 /// Builds a catalog from records.
@@ -261,5 +262,6 @@ fn check_nova_cache_eligibility(
         source_format,
         format,
         is_lazy,
+        is_public: text_field(record, "visibility") == "public",
     })
 }

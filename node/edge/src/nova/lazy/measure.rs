@@ -55,8 +55,12 @@ pub(super) async fn check_image(
     reader.wait_until_servable().await?;
     if !offer.needs_conversion() {
         let start = Box::pin(reader.read_chunk_with_retries(0, Duration::ZERO)).await?;
-        check_first_chunk_format(&plane.config, offer.format, &start)
-            .map_err(|cause| OfferError::Refused(cause.0))?;
+        match check_first_chunk_format(&plane.config, offer.format, &start) {
+            Ok(()) => {}
+            Err(cause) if offer.is_public => return Err(OfferError::Refused(cause.0)),
+            // A tenant's mistake must not fail the host's `glimpse doctor`.
+            Err(cause) => return Err(OfferError::Unsuitable(cause.0)),
+        }
     }
     Ok(measurement)
 }
