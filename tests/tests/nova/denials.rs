@@ -124,6 +124,13 @@ async fn hold_survives_wiped_data_directory_and_reboot() {
 #[ignore = "needs FUSE and root"]
 async fn hold_serves_guest_while_password_is_refused() {
     let (site, _, disk, file) = start_guest("raw").await;
+    let notes = site
+        .host
+        .edge
+        .command_ok(&["doctor", "configuration"])
+        .await;
+    assert!(notes.contains("has a password"), "{notes}");
+
     site.gateway.lock().password += 1;
     site.host.edge.wait_for_log("cannot log in").await;
     let reading = read(&file, 0, disk.len());

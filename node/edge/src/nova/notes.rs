@@ -1,5 +1,6 @@
 //! What `glimpse doctor` says about a correct host without failing it. All functions block on disk I/O.
 
+use glimpse_config::cloud::credentials::Credentials;
 use glimpse_http::admin::doctor::Finding;
 
 use super::Nova;
@@ -23,7 +24,26 @@ pub(super) fn find_notes(nova: &Nova, lacks_standby: bool) -> Vec<Finding> {
             "remove the section, or run `glimpse edge leave --undo`",
         ));
     }
+    if uses_password(nova) {
+        found.push(Finding::new(
+            "edge.nova.credentials",
+            "has a password; after it changes, hosts with the old one can make Keystone lock the user for all hosts",
+            "use an application credential, which can be replaced host by host",
+        ));
+    }
     found
+}
+
+/// Every host sends an outdated password at least once, so no backoff can keep many hosts from causing a lockout.
+fn uses_password(nova: &Nova) -> bool {
+    let login = nova
+        .config
+        .cloud()
+        .and_then(|cloud| Credentials::from_cloud(&cloud));
+    let Ok(Credentials::Keystone { request, .. }) = login else {
+        return false;
+    };
+    request.is_some_and(|body| body["auth"]["identity"]["password"].is_object())
 }
 
 /// Returns false if the kernel is known to be too old for the mount's standby.
