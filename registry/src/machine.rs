@@ -95,6 +95,12 @@ pub trait StateView {
     fn rewind(&self, _to: Timestamp, _index: LogIndex) -> Result<(Vec<Change>, bool), Fault> {
         Ok((Vec::new(), false))
     }
+    /// Returns true if the registry is in a database. Only the proposer then applies a command, and the other nodes
+    /// read the resulting records, so a rule may differ between releases.
+    #[doc(hidden)]
+    fn is_database(&self) -> bool {
+        false
+    }
 }
 
 /// A single change to the state, produced by the state machine.
@@ -410,8 +416,17 @@ impl<V: StateView> CommandContext<'_, V> {
 
     /// Records a changed image with a new version and update time, and returns it.
     fn put_image(&mut self, before: Arc<Image>, mut after: Image) -> Decision<Arc<Image>> {
-        after.version = self.index;
         after.updated_at = self.now;
+        self.put_image_keeping_time(before, after)
+    }
+
+    /// Records a changed image with a new version, and returns it.
+    fn put_image_keeping_time(
+        &mut self,
+        before: Arc<Image>,
+        mut after: Image,
+    ) -> Decision<Arc<Image>> {
+        after.version = self.index;
         after.upload = None;
         self.update_image_usage(Some(&before), Some(&after))?;
         let after = Arc::new(after);

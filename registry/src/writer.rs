@@ -160,6 +160,10 @@ impl StateView for MachineState<'_> {
         rewind::next_changes(&view, to, index).map_err(fault("rewinding the time"))
     }
 
+    fn is_database(&self) -> bool {
+        self.dedup.is_none()
+    }
+
     fn closed(&self) -> Option<&str> {
         self.state.closed.as_deref()
     }

@@ -29,10 +29,7 @@ class Tenant:
         self.call("PUT", f"images/{image}/file", {"Content-Type": "application/octet-stream"}, data=data)
 
     def show(self, image):
-        record = self.call("GET", f"images/{image}").json()
-        # It changes when a node first reads one of Glance's images, and records its manifest.
-        del record["updated_at"]
-        return record
+        return self.call("GET", f"images/{image}").json()
 
     def download(self, image):
         return self.call("GET", f"images/{image}/file").content

@@ -19,9 +19,9 @@ use std::{
 
 use glimpse_registry::{
     Error, Registry, View,
-    command::{Bounds, Command, CommandId, CopyCommand, Envelope},
+    command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData},
     events::{EventSettings, Report},
-    image::Timestamp,
+    image::{ManifestRef, Timestamp},
     metadef::{Kind, MetadefCommand},
     mirror::Mirror,
     outcome::{Outcome, Rejection},
@@ -64,6 +64,7 @@ on_every_backend!(
     oversized_or_late_commands_are_refused,
     closed_registry_refuses_requests,
     events_persist_until_acknowledged,
+    new_manifest_keeps_update_time_only_in_a_database,
 );
 
 /// A clock whose time the test sets, in microseconds.
@@ -275,6 +276,31 @@ fn next_command(random: &mut StdRng, view: &View, now: u64) -> Command {
     let pending = view.pending_deletes(0, 9).unwrap();
     let pending = Vec::from_iter(pending.iter().map(|it| it.sequence));
     random_command(random, IDS, now, known, &pending)
+}
+
+async fn new_manifest_keeps_update_time_only_in_a_database(storage: TestStorage) {
+    let registry = storage.open("first").await;
+    for (number, checksum) in [(1, None), (2, Some("a".repeat(32)))] {
+        let id = image_id(number);
+        let before = registry.create_image(id, attributes()).await.unwrap();
+        storage.clock.0.fetch_add(5 * SECOND, Ordering::Relaxed);
+
+        let keeps_time = storage.database.is_some() && checksum.is_none();
+        let data = ImageData {
+            checksum,
+            manifest: Some(ManifestRef {
+                name: [1; 32],
+                length: 0,
+                chunk_size: 1 << 20,
+            }),
+            ..ImageData::from_image(&before)
+        };
+        let set = registry.set_data(id, before.version, attributes(), data, None);
+        let after = set.await.unwrap();
+        assert!(after.manifest.is_some() && after.version > before.version);
+        assert_eq!(after.updated_at == before.updated_at, keeps_time);
+    }
+    registry.stop().await.unwrap();
 }
 
 fn event_settings() -> EventSettings {

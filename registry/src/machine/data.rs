@@ -90,7 +90,13 @@ impl<V: StateView> CommandContext<'_, V> {
             }
         }
 
-        let after = self.put_image(before, after)?;
+        // Glance's images get a manifest at their first read, which must not look like a change to clients. The
+        // members of a replicated registry must all set the time, because earlier releases do.
+        let after = if self.view.is_database() && only_adds_manifest(&before, &after) {
+            self.put_image_keeping_time(before, after)?
+        } else {
+            self.put_image(before, after)?
+        };
         let upload = self.view.upload(id)?.map(|state| state.upload);
         Ok(image_outcome(after, upload))
     }
@@ -134,4 +140,12 @@ impl<V: StateView> CommandContext<'_, V> {
         }
         Ok(())
     }
+}
+
+fn only_adds_manifest(before: &Image, after: &Image) -> bool {
+    let without_manifest = Image {
+        manifest: None,
+        ..after.clone()
+    };
+    after.manifest.is_some() && *before == without_manifest
 }
