@@ -4,6 +4,7 @@ import os
 
 import requests
 import services
+from hosts import wait_until
 
 
 class Tenant:
@@ -12,6 +13,7 @@ class Tenant:
         self.ca = ca
         self.token = services.log_in().get_token()
         self.images = {}
+        self.staged = None
 
     def call(self, method, path, headers=None, **body):
         headers = {"X-Auth-Token": self.token} | (headers or {})
@@ -56,3 +58,13 @@ class Tenant:
             self.upload(image, data)
             self.images[image] = self.show(image), data
         self.check()
+
+    def import_and_stage(self):
+        """Imports the image that the previous step staged, and stages another."""
+        if self.staged:
+            image, data = self.staged
+            self.call("POST", f"images/{image}/import", json={"method": {"name": "glance-direct"}})
+            wait_until(lambda: self.show(image)["status"] == "active", "the staged image is active")
+            assert self.download(image) == data
+        image, data = self.staged = self.create(name="staged"), bytes(512) + os.urandom(70_000)
+        self.call("PUT", f"images/{image}/stage", {"Content-Type": "application/octet-stream"}, data=data)

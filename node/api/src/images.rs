@@ -493,6 +493,9 @@ pub(crate) async fn delete_image(
             Ok(()) => {
                 app.data.end_uploads(image.id);
                 app.data.reaper_wake.send_replace(());
+                if image.is_staged_by_glance() {
+                    Box::pin(app.remove_glance_staged_file(image.id)).await;
+                }
                 if let Some(key) = key {
                     // Delete the image's encryption key in a separate task, which a client disconnect cannot cancel.
                     let app = Arc::clone(app);

@@ -57,6 +57,8 @@ pub struct Report {
     pub unsupported_stores: Vec<(String, String)>,
     /// The data directory that applies unless the operator chooses one.
     pub default_data_dir: PathBuf,
+    /// Glance's staging directory, if an option names it.
+    pub staging_dir: Option<PathBuf>,
 }
 
 impl Report {

@@ -125,8 +125,9 @@ fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging
     } else {
         0
     };
-    Staging::open(
+    Staging::open_beside_glance(
         dir,
+        config.glance().and_then(|it| it.staging_dir.clone()),
         &data_dir.identity().cluster_id,
         config.import.staging_size,
         keep_free,

@@ -12,14 +12,14 @@ use std::sync::Arc;
 
 use super::{
     Change, CommandContext, Decision, StateView, UploadState, image_outcome,
-    tasks::add_image_location,
+    tasks::{add_image_location, staged_quota_bytes},
 };
 use crate::{
     command::UploadedData,
     image::{Image, ImageId, Timestamp, Upload, UploadId},
     outcome::{Outcome, Rejection},
     status::Status,
-    task::{STAGING, Staged},
+    task::{STAGE_HOST, STAGING, Staged},
 };
 
 /// The lease expiry value that marks an upload as revoked.
@@ -29,6 +29,16 @@ impl Upload {
     /// Returns true if the upload's lease has been revoked, so that the upload can only be aborted.
     pub fn is_revoked(&self) -> bool {
         self.lease_until == REVOKED_LEASE
+    }
+}
+
+impl Image {
+    /// Returns true if a Glance on the same database has staged the image's data, or is doing so.
+    #[doc(hidden)]
+    pub fn is_staged_by_glance(&self) -> bool {
+        self.status == Status::Uploading
+            && self.upload.is_none()
+            && self.import.as_ref().is_none_or(|it| it.staged.is_none())
     }
 }
 
@@ -113,6 +123,15 @@ impl<V: StateView> CommandContext<'_, V> {
         data: &UploadedData,
         quota: Option<u64>,
     ) -> Decision {
+        // `Registry::adopt_staged_data` sends a node's ID, whereas the IDs of uploads use all 128 bits.
+        if self.view.is_database()
+            && data.location.store == STAGING
+            && let Ok(node) = u64::try_from(upload.0)
+            && self.view.upload(id)?.is_none()
+        {
+            return self.adopt_staged_data(id, node, data);
+        }
+
         let state = self.require_upload(id, upload)?;
         if self.now > state.upload.lease_until {
             return Err(Rejection::UploadLost.into());
@@ -159,6 +178,28 @@ impl<V: StateView> CommandContext<'_, V> {
             location: data.location.clone(),
             manifest: data.manifest,
         });
+        self.put_image(before, after).map(Outcome::Image)
+    }
+
+    /// Records that `node` has the data that Glance staged.
+    fn adopt_staged_data(&mut self, id: ImageId, node: u64, data: &UploadedData) -> Decision {
+        let before = self.view.image(id)?.ok_or(Rejection::UploadLost)?;
+        if !before.is_staged_by_glance() || before.size != Some(data.size) {
+            return Err(Rejection::UploadLost.into());
+        }
+
+        let mut after = Image::clone(&before);
+        after.attributes.properties.remove(STAGE_HOST);
+        after.import.get_or_insert_default().staged = Some(Staged {
+            node,
+            location: data.location.clone(),
+            manifest: data.manifest,
+        });
+        self.change_reserved_quota_bytes(
+            before.attributes.owner.as_deref(),
+            0,
+            staged_quota_bytes(&after),
+        )?;
         self.put_image(before, after).map(Outcome::Image)
     }
 

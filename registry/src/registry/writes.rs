@@ -186,6 +186,15 @@ impl Registry {
         .await
     }
 
+    /// Records that this node's staging area has the data that Glance staged. Only a registry in a database accepts it.
+    ///
+    /// No upload is begun for this, because aborting it after a crash would discard the data.
+    #[doc(hidden)]
+    pub async fn adopt_staged_data(&self, id: ImageId, data: UploadedData) -> Result<Image> {
+        let upload = UploadId(u128::from(self.proposer.raft_id));
+        self.finish_upload(id, upload, data, None).await
+    }
+
     /// Revokes an upload's lease, so that the upload can never finish and its bytes can be deleted. `lease_seen` is the
     /// expiry that the caller observed. Rejected if the lease has been renewed since.
     pub async fn condemn_upload(

@@ -80,6 +80,7 @@ pub(crate) async fn start_import(
         return Ok(StatusCode::ACCEPTED.into_response());
     };
 
+    let image = Box::pin(app.adopt_glance_staged_file(image)).await?;
     if let Some(host) = stage_host::find_staging_glance_worker(app, &image, &headers) {
         precondition::check_write_preconditions(&headers, image.version)?;
         return stage_host::forward_to_staging_glance_worker(

@@ -94,7 +94,7 @@ pub(crate) async fn forward_to_staging_glance_worker(
     match status.as_u16() {
         200..300 => Ok((status, Body::empty()).into_response()),
         409 if import.is_some() => Err(ApiError::conflict(
-            "The stage host rejected the request. If Glimpse has replaced Glance there since the data was staged, \
+            "The stage host rejected the request. If it no longer has the staged data, \
              delete the image and create it again.",
         )),
         400.. => Err(ApiError::new(status, "The stage host rejected the request")),

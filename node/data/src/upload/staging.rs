@@ -8,6 +8,7 @@
 //!
 //! Only the file name in a location matters, so staged data is still found after the directory has moved.
 
+mod glance;
 pub(super) mod space;
 
 use std::{
@@ -61,6 +62,19 @@ impl Staging {
         keep_free: u64,
         step: u64,
     ) -> Result<Self, String> {
+        Self::open_beside_glance(dir, None, cluster, size, keep_free, step)
+    }
+
+    /// Like [`Self::open`]. Deleting a file also deletes its link in Glance's staging directory, `glance_dir`.
+    #[doc(hidden)]
+    pub fn open_beside_glance(
+        dir: &Path,
+        glance_dir: Option<PathBuf>,
+        cluster: &str,
+        size: u64,
+        keep_free: u64,
+        step: u64,
+    ) -> Result<Self, String> {
         let owner = Owner {
             cluster: cluster.to_owned(),
             store: STAGING.to_owned(),
@@ -90,6 +104,8 @@ impl Staging {
             .map_err(|cause| cause.to_string())?;
         let store = SizeLimitedStore {
             files,
+            root: dir.to_owned(),
+            glance_dir,
             space: Arc::clone(&space),
             step,
         };
@@ -195,12 +211,14 @@ fn is_staged_file_needed(
     let staged = import
         .staged
         .is_some_and(|staged| file_name(&staged.location.url) == file_name(url));
-    Ok(staged || import.task.is_some() || image.upload.is_some())
+    Ok(staged || import.task.is_some() || image.upload.is_some() || image.is_staged_by_glance())
 }
 
 /// A file store that enforces the staging size limit.
 struct SizeLimitedStore {
     files: FileStore,
+    root: PathBuf,
+    glance_dir: Option<PathBuf>,
     space: Arc<StagingSpace>,
     step: u64,
 }
@@ -261,7 +279,13 @@ impl Store for SizeLimitedStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let key = file_name(url);
-        let deleted = self.files.delete(&self.files.url(key)?).await;
+        let url = self.files.url(key)?;
+        if let Some(dir) = &self.glance_dir
+            && glance::is_same_file(&self.root.join(key), &dir.join(key)).await
+        {
+            glance::remove_file(&dir.join(key)).await;
+        }
+        let deleted = self.files.delete(&url).await;
         if let Ok(()) | Err(StoreError::NotFound) = &deleted {
             self.space.release(key);
         }

@@ -304,6 +304,9 @@ impl UploadTask {
                 CommitLeftover::Object(url) => self.remove_uploaded_object(Some(url)).await,
             }
         }
+        if staging && finished.is_ok() {
+            self.plane.share_staged_file(self.lease.id).await;
+        }
         finished.map_err(|failure| failure.broken)
     }
 

@@ -244,6 +244,45 @@ async fn only_directory_with_the_databases_images_is_marked() {
 }
 
 #[tokio::test]
+async fn staged_data_survives_a_switch_in_both_directions() {
+    let host = Host::new();
+    let client = &host.client;
+    let glance_file = |id: &str| host.path("staging").join(id);
+    let direct = json!({"method": {"name": "glance-direct"}});
+    host.sync().await;
+    let mut node = host.start().await;
+    let mut ids: [String; 3] = Default::default();
+    for id in &mut ids {
+        *id = client.create_queued(json!({})).await;
+        client.stage(id, "data").await.expect(204);
+        assert_eq!(fs::read(glance_file(id)).unwrap(), b"data");
+    }
+    let [linked, copied, partial] = &ids;
+
+    // This leaves only the rows and the files that Glance would have written.
+    node.kill().await.unwrap();
+    host.expect("registry unmigrate --yes", 0, "").await;
+    fs::rename(glance_file(copied), host.path("elsewhere")).unwrap();
+    std::os::unix::fs::symlink(host.path("elsewhere"), glance_file(copied)).unwrap();
+    fs::write(glance_file(partial), "da").unwrap();
+    host.sync().await;
+    let _node = host.start().await;
+
+    for id in [linked, copied] {
+        client.import(id, direct.clone()).await.expect(202);
+        client.wait_for_status(id, "active").await;
+        assert_eq!(client.download(id).await.expect(200).body, "data");
+        assert!(fs::symlink_metadata(glance_file(id)).is_err());
+    }
+
+    assert_ne!(client.import(partial, direct).await.status, 202);
+    assert_eq!(client.show(partial).await.field("status"), "uploading");
+    assert!(glance_file(partial).exists());
+    client.remove(partial).await.expect(204);
+    assert!(!glance_file(partial).exists());
+}
+
+#[tokio::test]
 async fn glance_manage_prepares_the_database() {
     let host = Host::new();
     host.expect("glance-manage db check", 3, "").await;
