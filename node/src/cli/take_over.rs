@@ -8,6 +8,7 @@ use std::{
     fs::{self, File},
     io::ErrorKind,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
@@ -21,6 +22,11 @@ use glimpse_host::{
 use glimpse_replication::Clock as _;
 use glimpse_sql::UnsupportedStores;
 use glimpse_store::file::{MARKER, NotOurs, Owner};
+
+/// How long a start waits for the database. systemd gives up on a Kolla container that exits ten times in two minutes,
+/// and after a power cut the database can be down for longer than that.
+const DATABASE_WAIT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What a start has to change on this host.
 pub(super) struct Plan {
@@ -49,6 +55,7 @@ pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
         tracing::info!(option = note.key, "{}", note.message);
     }
     report.check()?;
+    wait_for_database(&database(config)?)?;
     let plan = inspect(config, &mut report)?;
     report.check()?;
 
@@ -77,6 +84,20 @@ pub(super) fn database(config: &Config) -> Result<glimpse_sql::Config, CommandEr
         .database()
         .map_err(|problem| problem.to_string())?;
     database.ok_or_else(|| "no database is configured".into())
+}
+
+/// Waits until the database responds, or for `DATABASE_WAIT`. Its next use reports any error. Blocks.
+fn wait_for_database(database: &glimpse_sql::Config) -> Result<(), CommandError> {
+    let started = Instant::now();
+    block_on(async {
+        while let Err(glimpse_sql::Error::Lost(cause)) = glimpse_sql::identify(database).await
+            && started.elapsed() < DATABASE_WAIT
+        {
+            tracing::warn!(%cause, "waiting for the database");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    })
 }
 
 /// Compares the database with the stores, and adds to `report` why a node must not start. Changes nothing. Blocks.

@@ -343,3 +343,23 @@ async fn load_balancer_may_use_all_connections() {
         assert_eq!(report["config"]["limits"]["connections_per_peer"], limit);
     }
 }
+
+#[tokio::test]
+async fn start_waits_for_the_database() {
+    let host = Host::new();
+    // A socket that does not listen refuses connections.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    host.set_overrides(&format!(
+        "[database]\nconnection = mysql+pymysql://glance:secret@{address}/glance"
+    ));
+
+    let _node = command(host.folder.path(), &["serve"], &CONFIG)
+        .spawn()
+        .unwrap();
+    eventually("a second attempt", || async {
+        (host.log().matches("waiting for the database").count() > 1).then_some(())
+    })
+    .await;
+}
