@@ -5,6 +5,7 @@
 //! directory of the earlier ID are replaced here, so that a cloud can switch a second time.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -27,6 +28,9 @@ use glimpse_store::file::{MARKER, NotOurs, Owner};
 /// and after a power cut the database can be down for longer than that.
 const DATABASE_WAIT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The maximum number of directories and pools that a refusal names.
+const MAX_NAMED_PLACES: usize = 100;
 
 /// What a start has to change on this host.
 pub(super) struct Plan {
@@ -106,24 +110,39 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
     let failed =
         |cause: glimpse_sql::Error| CommandError::Failed(format!("{}: {cause}", database.target));
     let cluster_id = block_on(async { glimpse_sql::identify(&database).await.map_err(failed) })?;
-    let mut directories = find_unmarked_directories(config, &cluster_id);
-    if directories.is_empty() && report.unsupported_stores.is_empty() {
+    let is_restart = read_cluster_id(&config.node.data_dir)
+        .is_ok_and(|id| id.as_deref() == Some(cluster_id.as_str()));
+    let mut directories = find_unmarked_directories(config, &cluster_id, is_restart);
+    if is_restart && directories.is_empty() && report.unsupported_stores.is_empty() {
         return Ok(Plan {
             cluster_id,
             directories,
         });
     }
 
+    let mut places = BTreeSet::<String>::new();
     let mut visit = |url: &str| {
-        directories
-            .iter_mut()
-            .for_each(|directory| directory.record_location(url))
+        for directory in &mut directories {
+            directory.record_location(url);
+        }
+        if !is_restart && places.len() < MAX_NAMED_PLACES {
+            places.extend(place_outside_stores(config, url));
+        }
     };
     let unreadable = block_on(async {
-        UnsupportedStores::from_database_with(&database, &mut visit)
-            .await
-            .map_err(failed)
+        match UnsupportedStores::from_database_with(&database, &mut visit).await {
+            Err(glimpse_sql::Error::Schema(why)) => {
+                report.refuse_unless_accepted("image_locations", &why);
+                Ok(UnsupportedStores::default())
+            }
+            counted => counted.map_err(failed),
+        }
     })?;
+    for place in places {
+        let why = "has image data but belongs to no store, so only Glance can read it: have Glance copy those images \
+                   to another store";
+        report.refuse_unless_accepted(&place, why);
+    }
     for (group, kind) in report.unsupported_stores.clone() {
         if let Some(why) = unreadable.describe(&kind) {
             report.refuse_unless_accepted(&format!("[{group}]"), &why);
@@ -152,11 +171,38 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
     })
 }
 
-fn find_unmarked_directories(config: &Config, cluster_id: &str) -> Vec<Directory> {
+/// Returns the directory or the RBD pool of a location, if no store has it. Glance follows such a location, and a node
+/// does not.
+fn place_outside_stores(config: &Config, url: &str) -> Option<String> {
+    if let Some(path) = url.strip_prefix("rbd://") {
+        let pool = path.split('/').nth(1).filter(|pool| !pool.contains('%'))?;
+        let is_known = config
+            .stores
+            .iter()
+            .any(|store| store.kind == "rbd" && store.rbd.pool == pool);
+        return (!is_known).then(|| format!("pool {pool}"));
+    }
+
+    let file = Path::new(url.strip_prefix("file://")?);
+    let parent = file.parent()?;
+    let roots = || {
+        config
+            .stores
+            .iter()
+            .flat_map(|store| store.weighted_directories())
+    };
+    let is_known = roots().any(|(root, _)| root == parent)
+        || roots().any(|(root, _)| root.canonicalize().is_ok_and(|real| real == parent));
+    (!is_known && file.exists()).then(|| parent.display().to_string())
+}
+
+fn find_unmarked_directories(
+    config: &Config,
+    cluster_id: &str,
+    is_restart: bool,
+) -> Vec<Directory> {
     let hung = find_hung_directories(config);
     let used_before = read_store_roots(&config.node.data_dir).unwrap_or_default();
-    let is_restart =
-        read_cluster_id(&config.node.data_dir).is_ok_and(|id| id.as_deref() == Some(cluster_id));
 
     let mut found = Vec::new();
     for store in &config.stores {

@@ -123,4 +123,13 @@ async fn image_in_cinder_prevents_start_from_glance_files(database: Database) {
             "{text}"
         );
     }
+
+    for (url, cause) in [
+        ("rbd://f/old/1/snap", "pool old"),
+        ("encrypted", "is not a URL"),
+    ] {
+        add_location(&database, 1, url);
+        let text = run(&["check"], 2).await;
+        assert!(text.contains(cause), "{text}");
+    }
 }

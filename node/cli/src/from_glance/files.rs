@@ -189,7 +189,14 @@ fn report_unread_config_files(paths: &[PathBuf], draft: &mut Draft) {
     for folder in BTreeSet::from_iter(folders) {
         for name in ["glance.conf", MAIN, IMPORT] {
             let path = folder.join(name);
-            if path.exists() && !paths.contains(&path) {
+            if !path.exists() || paths.contains(&path) {
+                continue;
+            }
+            if draft.is_for_start {
+                let why =
+                    "is not read, but may restrict access: move its options into glance-api.conf";
+                draft.report_lost_option(name, why);
+            } else {
                 let why = "is not read; add it to the arguments if your Glance reads it";
                 draft.report_note(path.display().to_string(), why);
             }

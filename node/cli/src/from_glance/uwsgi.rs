@@ -28,8 +28,8 @@ const LISTENERS: [&str; 5] = [
 ];
 
 /// The options that read further files or restrict clients.
-const UNSUPPORTED: [&str; 8] = [
-    "ini", "include", "inherit", "yaml", "xml", "json", "https2", "sni",
+const UNSUPPORTED: [&str; 9] = [
+    "envdir", "ini", "include", "inherit", "yaml", "xml", "json", "https2", "sni",
 ];
 
 /// Replaces Glance's address and certificate with those in the uWSGI file, if there is one.
@@ -57,7 +57,9 @@ fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> an
     let entries = parse(&text);
     for (name, value) in &entries {
         let is_rule = name.starts_with("route") && !value.ends_with("donotlog:");
-        if is_rule || UNSUPPORTED.contains(name) {
+        let variable = value.split('=').next().unwrap_or_default();
+        let sets_option = *name == "env" && variable.starts_with("OS_") && variable.contains("__");
+        if is_rule || sets_option || UNSUPPORTED.contains(name) {
             draft.report_lost_option(
                 format_group_and_option(GROUP, name),
                 "this option of uWSGI is not supported",

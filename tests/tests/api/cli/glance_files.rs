@@ -172,7 +172,15 @@ async fn unsafe_conversion_prevents_the_start() {
     let host = Host::new();
     host.sync().await;
     host.write("socket.ini", "[uwsgi]\nsocket = /run/glance\n");
+    host.write(
+        "env.ini",
+        "[uwsgi]\nhttp = 127.0.0.1:0\nenv = OS_PASTE_DEPLOY__FLAVOR=keystone\n",
+    );
+    host.write("glance.conf", "[paste_deploy]\nflavor = keystone\n");
+    host.expect_refusal("may restrict access").await;
+    fs::remove_file(host.path("glance.conf")).unwrap();
     for (overrides, text) in [
+        ("[glimpse]\nuwsgi_file = env.ini", "[uwsgi] env"),
         ("[DEFAULT]\nca_file = ca.pem", "[DEFAULT] ca_file"),
         (
             "[DEFAULT]\nproperty_protection_file = absent",
@@ -226,6 +234,13 @@ async fn only_directory_with_the_databases_images_is_marked() {
     host.expect_refusal("mount its file system").await;
     assert!(!host.path("images").exists());
     fs::rename(host.path("unmounted"), host.path("images")).unwrap();
+
+    host.set_overrides(&format!(
+        "[file]\nfilesystem_store_datadir = {}",
+        host.path("new").display()
+    ));
+    host.expect_refusal("belongs to no store").await;
+    host.set_overrides("");
 
     // The second start finds the marker and the data directory of the first migration.
     for _ in 0..2 {
