@@ -16,6 +16,13 @@ INSTALL = read_page("docs/install.md")
 UPGRADE = read_page("docs/upgrade.md")
 CONFIG = "/etc/glimpse/glimpse.toml"
 EDGE = "http://127.0.0.1:9392"
+TLS_CONFIG = """
+node.data_dir = "/var/lib/glimpse/glimpse-data"
+auth.allow_insecure = true
+api.listen = "0.0.0.0:9292"
+api.tls.cert_file = "/etc/glimpse/api.pem"
+api.tls.key_file = "/etc/glimpse/api.key"
+"""
 EDGE_CONFIG = """
 node.data_dir = "/var/lib/glimpse-edge/glimpse-data"
 api.listen = "127.0.0.1:9392"
@@ -216,6 +223,22 @@ def kill_mount(debian: Debian) -> None:
     """)
 
 
+def serve_with_tls(debian: Debian) -> None:
+    """On the node itself, the client needs no address."""
+    debian.run(f"""
+        echo "127.0.0.1 $(uname -n)" >> /etc/hosts
+        cd /etc/glimpse
+        new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        $new -subj /CN=ca -keyout /srv/ca.key -out /srv/ca.pem
+        $new -subj /CN=node -keyout api.key -out api.pem -CA /srv/ca.pem -CAkey /srv/ca.key \\
+            -addext basicConstraints=CA:FALSE -addext "subjectAltName=DNS:$(uname -n)"
+        chown glimpse api.key
+        echo '{TLS_CONFIG}' > {CONFIG}
+        systemctl restart glimpse
+    """)
+    debian.expect_image("first", "disk.qcow2", "--cafile /srv/ca.pem")
+
+
 def remove(debian: Debian) -> None:
     debian.run(f"apt remove -y glimpse; test ! -e /usr/bin/glimpse; grep -q image_conversion {CONFIG}")
     debian.run("pgrep -x glimpse", code=1)
@@ -245,6 +268,7 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
         configure_from_nova(debian)
         kill_mount(debian)
         remove(debian)
+        serve_with_tls(debian)
 
 
 def the_deb_upgrades_the_last_release(packages: Packages) -> None:

@@ -13,7 +13,7 @@ use crate::{
     admin::is_admin_listener,
     arguments::{ConfigFile, OutputFormat},
     output::{CommandError, CommandResult, Output, print_cloud_warnings, print_message},
-    packaged::{EDGE_FILE, NODE_FILE, api_is_listening, find_usable_config},
+    packaged,
     progress::WaitNotice,
 };
 
@@ -134,16 +134,7 @@ impl ServerOptions {
 
     /// Returns the API URL of the local node, according to its configuration.
     fn local_api_url(&self) -> Result<String, CommandError> {
-        let config = find_usable_config(
-            self.config.load()?,
-            &[NODE_FILE, EDGE_FILE],
-            api_is_listening,
-        );
-        let scheme = match config.api.tls.files() {
-            Some(_) => "https",
-            None => "http",
-        };
-        Ok(format!("{scheme}://{}", config.api.listen))
+        Ok(packaged::local_api_url(self.config.load()?))
     }
 }
 

@@ -42,6 +42,38 @@ pub fn find_usable_config(
     packaged.into_iter().nth(index).unwrap_or(config)
 }
 
+/// Returns the API URL of the node or edge on this machine. `config` is the configuration that the user chose, if any.
+pub(crate) fn local_api_url(config: Config) -> String {
+    let port = |config: &Config| Some(config.api.listen.rsplit_once(':')?.1.to_owned());
+    let serves_tls = |config: &Config| config.api.tls.files().is_some() && api_is_listening(config);
+
+    // A packaged node with TLS may be what accepts connections at the default address, and it refuses plain HTTP.
+    let files = [NODE_FILE, EDGE_FILE];
+    let with_tls = find_usable_config(config.clone(), &files, serves_tls);
+    let config = if port(&with_tls) == port(&config) && serves_tls(&with_tls) {
+        with_tls
+    } else {
+        find_usable_config(config, &files, api_is_listening)
+    };
+
+    let listen = &config.api.listen;
+    if config.api.tls.files().is_none() {
+        return format!("http://{listen}");
+    }
+    format!(
+        "https://{}",
+        by_host_name(listen).as_ref().unwrap_or(listen)
+    )
+}
+
+/// Replaces a wildcard address, which no certificate lists, with this machine's name if that reaches the listener.
+fn by_host_name(listen: &str) -> Option<String> {
+    let address: std::net::SocketAddr = listen.parse().ok()?;
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let named = format!("{}:{}", host.trim(), address.port());
+    (address.ip().is_unspecified() && is_listening(&named)).then_some(named)
+}
+
 /// Returns true if the admin address of `config` accepts connections.
 pub fn admin_is_listening(config: &Config) -> bool {
     is_listening(&config.admin.listen)
