@@ -8,6 +8,7 @@ use futures_util::TryStreamExt as _;
 use glimpse_store::{
     Attempt, Store, StoreError, Write, discard_attempts,
     file::{self, FileStore},
+    layers::Retry,
     testing::{collect, conformance, sample},
 };
 use glimpse_tests::eventually;
@@ -69,6 +70,8 @@ async fn swift_conforms_on_ceph_gateway() {
 }
 
 async fn check_conformance(mut container: TestContainer) {
+    // Two dozen uploads race to create the container. Retry like a node, not once after 1 ms as the fault tests do.
+    container.settings.retry = Retry::default();
     let (store, part) = (container.store(), container.part_size());
     conformance(&*store, part).await;
     container.settings.owner = "others".to_owned();
