@@ -163,8 +163,10 @@ impl<'a> Runner<'a> {
     }
 
     /// Prints the table. Returns true if no stage failed.
-    pub(crate) fn finish(self) -> bool {
+    pub(crate) fn finish(mut self) -> bool {
         println!("\n{:<17} {:<9} result", "stage", "time");
+        // Failures come last, so that they are in the tail of a log.
+        self.rows.sort_by_key(|row| row.verdict == Verdict::Failed);
         for row in &self.rows {
             println!("{:<17} {:<9} {}", row.name, row.time, row.text);
         }

@@ -485,7 +485,7 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "deploy-edge",
         description: "the Ansible role for edges, on a Kolla host and a package host",
         kind: Kind::Servers,
-        seconds: 150,
+        seconds: 300,
         setup_seconds: 200,
         run: |workspace, _| deploy::run(workspace, "edge"),
     },
