@@ -57,6 +57,7 @@ class RoundTrip:
         kolla.run("deploy")
         kolla.expect_serving("uwsgi")
         tenant.check_and_change()
+        tenant.import_and_stage()
 
     def test_one_line_switches_to_glimpse(self, kolla, tenant):
         namespaces = tenant.namespaces()
@@ -64,6 +65,7 @@ class RoundTrip:
         kolla.run("reconfigure")
         kolla.expect_serving("glimpse")
         tenant.check_and_change()
+        tenant.import_and_stage()
         assert tenant.namespaces() == namespaces != set()
 
     def test_tempest_passes(self):
@@ -88,6 +90,7 @@ class RoundTrip:
         kolla.run("reconfigure")
         kolla.expect_serving("uwsgi")
         tenant.check_and_change()
+        tenant.import_and_stage()
 
     def test_the_guide_removes_glimpses_tables(self, kolla, tenant):
         command = read_page("docs/deploy.md").block("After going back").text
