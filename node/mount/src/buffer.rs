@@ -1,6 +1,6 @@
-//! Each FUSE thread's buffer for reads that need not wait.
+//! Buffers for reads that need not wait.
 //!
-//! It is aligned for direct I/O. As one huge page, it also costs the kernel less to read into and to copy from.
+//! Each is aligned for direct I/O. As one huge page, it also costs the kernel less to read into and to copy from.
 
 use std::cell::RefCell;
 
@@ -9,7 +9,23 @@ use memmap2::{Advice, MmapMut};
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 thread_local! {
-    static MEMORY: RefCell<Option<MmapMut>> = RefCell::new(allocate());
+    static BUFFER: RefCell<Buffer> = RefCell::default();
+}
+
+/// Memory that is allocated at its first use.
+#[derive(Default)]
+pub(crate) struct Buffer(Option<MmapMut>);
+
+impl Buffer {
+    /// Returns the first `length` bytes, or `None` if there is not enough memory.
+    pub(crate) fn first_bytes(&mut self, length: usize) -> Option<&mut [u8]> {
+        if self.0.is_none() {
+            self.0 = allocate();
+        }
+        let bytes = self.0.as_deref_mut()?;
+        let start = bytes.as_ptr().align_offset(HUGE_PAGE_BYTES);
+        bytes.get_mut(start..)?.get_mut(..length)
+    }
 }
 
 fn allocate() -> Option<MmapMut> {
@@ -19,16 +35,10 @@ fn allocate() -> Option<MmapMut> {
     Some(memory)
 }
 
-/// Calls `read` with a buffer of `length` bytes, which may hold the data of an earlier read.
+/// Calls `read` with `length` bytes of this thread's buffer, which may hold the data of an earlier read.
 pub(crate) fn with_buffer(length: usize, read: impl FnOnce(&mut [u8])) {
-    MEMORY.with_borrow_mut(|memory| {
-        let aligned = memory.as_deref_mut().and_then(|bytes| {
-            let start = bytes.as_ptr().align_offset(HUGE_PAGE_BYTES);
-            bytes.get_mut(start..)?.get_mut(..length)
-        });
-        match aligned {
-            Some(buffer) => read(buffer),
-            None => read(&mut vec![0; length]),
-        }
+    BUFFER.with_borrow_mut(|buffer| match buffer.first_bytes(length) {
+        Some(bytes) => read(bytes),
+        None => read(&mut vec![0; length]),
     });
 }

@@ -280,6 +280,9 @@ impl<S: Source> Filesystem for ImageFilesystem<S> {
         if range.is_empty() {
             return reply.data(&[]);
         }
+        if let Some(data) = file.image.try_read_ahead(&range) {
+            return reply.data(&data);
+        }
 
         let length = (range.end - range.start) as usize;
         with_buffer(length, |buffer| match file.image.try_read(&range, buffer) {

@@ -5,6 +5,7 @@ use std::{hash::Hash, io, ops::Range, pin::Pin, sync::Arc, time::SystemTime};
 
 use fuser::{FileHandle, FileType, INodeNo};
 use glimpse_registry::image::ImageId;
+use parking_lot::MappedMutexGuard;
 
 /// The names and types of the entries of a directory.
 pub(crate) type Listing = Vec<(String, FileType)>;
@@ -70,6 +71,11 @@ pub(crate) trait OpenImage: Send + Sync + 'static {
 
     /// Waits until it is known whether the image can be read.
     fn confirm(self: Arc<Self>) -> impl Future<Output = io::Result<()>> + Send;
+
+    /// Returns the bytes of `range` from the image's own buffer, if it reads ahead there. Errors are left to `try_read`.
+    fn try_read_ahead(&self, _range: &Range<u64>) -> Option<MappedMutexGuard<'_, [u8]>> {
+        None
+    }
 
     /// Fills `buffer` with the bytes of `range` and returns true, or returns false if that needs another process.
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool>;

@@ -46,4 +46,7 @@ async fn completed_image_is_read_past_page_cache() {
     // Direct I/O refuses these.
     assert_read(7, MIB).await;
     assert_read(15 * MIB, MIB + 100).await;
+    for offset in (15 * MIB..data.len()).step_by(96 << 10) {
+        assert_read(offset, (data.len() - offset).min(96 << 10)).await;
+    }
 }

@@ -2,10 +2,13 @@
 //!
 //! The guest caches what it reads, so a copy in the host's page cache would only cost memory and CPU time. Small
 //! scattered reads still use that cache, where it makes up for the delay that FUSE adds.
+//!
+//! The kernel does not read ahead for direct I/O, so this module does, into one buffer for each image.
 
 use std::{
     fs::File,
     io,
+    ops::Range,
     os::{
         fd::AsRawFd as _,
         unix::fs::{FileExt as _, MetadataExt as _},
@@ -17,7 +20,11 @@ use std::{
     thread,
 };
 
+use glimpse_cache::CHUNK_SIZE;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
+
+use crate::buffer::Buffer;
 
 /// A read of this size is direct even if it does not continue the previous one.
 const LARGE_READ_BYTES: usize = 128 << 10;
@@ -29,6 +36,16 @@ pub(super) struct DirectReader {
     file: OnceLock<Option<File>>,
     /// Where the previous read ended.
     position: AtomicU64,
+    /// Where the sequential reads began that have led to `position`.
+    sequence_start: AtomicU64,
+    ahead: Mutex<ReadAhead>,
+}
+
+/// The bytes of `range` of the file.
+#[derive(Default)]
+struct ReadAhead {
+    buffer: Buffer,
+    range: Range<u64>,
 }
 
 impl DirectReader {
@@ -36,6 +53,10 @@ impl DirectReader {
     pub(super) fn read(&self, backing: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let end = offset + buffer.len() as u64;
         let is_sequential = self.position.swap(end, Ordering::Relaxed) == offset;
+        if !is_sequential {
+            self.sequence_start.store(offset, Ordering::Relaxed);
+        }
+
         // A direct read fails if it is not aligned as the disk requires.
         if (is_sequential || buffer.len() >= LARGE_READ_BYTES)
             && let Some(file) = self.direct_file(backing)
@@ -44,6 +65,47 @@ impl DirectReader {
             return Ok(());
         }
         backing.read_exact_at(buffer, offset)
+    }
+
+    /// Returns true if the image is complete, and `range` is less than a chunk and continues the previous read.
+    pub(super) fn should_read_ahead(&self, range: &Range<u64>) -> bool {
+        matches!(self.file.get(), Some(Some(_)))
+            && self.position.load(Ordering::Relaxed) == range.start
+            && range.end - range.start < u64::from(CHUNK_SIZE)
+    }
+
+    /// Returns the bytes of `range` of a file of `size` bytes, or `None` if the caller must use [`Self::read`].
+    ///
+    /// It reads only from the chunks of `range`, which the caller has found in the map. It reads no further ahead than
+    /// the sequence is long, so that at most half of the disk's work is wasted.
+    pub(super) fn read_ahead(
+        &self,
+        range: &Range<u64>,
+        size: u64,
+    ) -> Option<MappedMutexGuard<'_, [u8]>> {
+        let file = self.file.get()?.as_ref()?;
+        self.position.store(range.end, Ordering::Relaxed);
+
+        let mut ahead = self.ahead.lock();
+        if range.start < ahead.range.start || range.end > ahead.range.end {
+            let sequence_start = self.sequence_start.load(Ordering::Relaxed);
+            let wanted_end = range.end + range.start.saturating_sub(sequence_start);
+            let chunk_end = range.end.next_multiple_of(u64::from(CHUNK_SIZE));
+            let end = wanted_end.min(chunk_end).min(size);
+
+            // A read that fails may have changed the buffer.
+            ahead.range = Range::default();
+            let bytes = ahead.buffer.first_bytes((end - range.start) as usize)?;
+            file.read_exact_at(bytes, range.start).ok()?;
+            ahead.range = range.start..end;
+        }
+
+        let start = (range.start - ahead.range.start) as usize;
+        let end = (range.end - ahead.range.start) as usize;
+        MutexGuard::try_map(ahead, |ahead| {
+            ahead.buffer.first_bytes(end)?.get_mut(start..)
+        })
+        .ok()
     }
 
     fn direct_file(&self, backing: &File) -> Option<&File> {
@@ -65,4 +127,40 @@ fn reopen(backing: &File) -> io::Result<File> {
     let cached = file.try_clone()?;
     thread::Builder::new().spawn(move || fadvise(cached, 0, None, Advice::DontNeed))?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_ahead_stays_within_requested_chunks() {
+        let chunk = u64::from(CHUNK_SIZE);
+        let size = 2 * chunk + 100;
+        let data: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
+        for length in [4096, 100_000, chunk / 2] {
+            let file = tempfile::tempfile().unwrap();
+            file.set_len(size).unwrap();
+            let reader = DirectReader::default();
+            reader.file.set(file.try_clone().ok()).unwrap();
+
+            let mut filled = 0;
+            for start in (0..size).step_by(length as usize) {
+                let range = start..size.min(start + length);
+                // Each chunk is a hole until a read needs it.
+                let needed = range.end.next_multiple_of(chunk).min(size) as usize;
+                file.write_all_at(&data[filled..needed], filled as u64)
+                    .unwrap();
+                filled = needed;
+
+                assert!(reader.should_read_ahead(&range));
+                let found = reader.read_ahead(&range, size).unwrap().to_vec();
+                assert!(
+                    found == data[start as usize..range.end as usize],
+                    "{range:?}"
+                );
+            }
+            assert!(!reader.should_read_ahead(&(0..length)));
+        }
+    }
 }

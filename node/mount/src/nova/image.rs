@@ -15,7 +15,7 @@ use std::{
 
 use glimpse_cache::overlapping_chunks;
 use glimpse_registry::image::ImageId;
-use parking_lot::Mutex;
+use parking_lot::{MappedMutexGuard, Mutex};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -151,6 +151,13 @@ impl LazyImage {
         spawn_blocking(move || image.missing_chunks(chunks)).await?
     }
 
+    fn report_first_reads(&self, range: &Range<u64>) {
+        for index in overlapping_chunks(range).filter(|index| self.mark_chunk_read_reported(*index))
+        {
+            self.connection.report_read(index);
+        }
+    }
+
     /// Marks a chunk as reported, and returns true if it was not before.
     fn mark_chunk_read_reported(&self, index: u32) -> bool {
         let reported = self.reported.get(index as usize);
@@ -178,16 +185,23 @@ impl OpenImage for LazyImage {
         }
     }
 
+    fn try_read_ahead(&self, range: &Range<u64>) -> Option<MappedMutexGuard<'_, [u8]>> {
+        if !self.reader.should_read_ahead(range)
+            || !self.map.has_all_chunks(overlapping_chunks(range)).ok()?
+        {
+            return None;
+        }
+        self.report_first_reads(range);
+        self.reader.read_ahead(range, self.size())
+    }
+
     fn try_read(&self, range: &Range<u64>, buffer: &mut [u8]) -> io::Result<bool> {
         let chunks = overlapping_chunks(range);
         if !self.map.has_all_chunks(chunks.clone())? && !self.missing_chunks(chunks)?.is_empty() {
             return Ok(false);
         }
         self.reader.read(&self.file, buffer, range.start)?;
-        for index in overlapping_chunks(range).filter(|index| self.mark_chunk_read_reported(*index))
-        {
-            self.connection.report_read(index);
-        }
+        self.report_first_reads(range);
         Ok(true)
     }
 
