@@ -106,6 +106,25 @@ async fn leaving_gives_up_during_outage_and_can_be_repeated() {
 
 #[tokio::test]
 #[ignore = "needs FUSE and root"]
+async fn leaving_completes_unopened_image_after_earlier_attempts() {
+    let (mut host, id, data) = start_host().await;
+    let copy = add_disk(&host, "guest-1", &id).with_file_name("kernel");
+    symlink(fs::read_link(host.nova.entry(&id)).unwrap(), &copy).unwrap();
+    host.edge.stop().await;
+    assert_eq!(host.edge.command(&["edge", "leave"]).await.code, Some(1));
+
+    fs::write(host.nova.instances().join(".glimpse/left"), "").unwrap();
+    host.edge.restart().await;
+    eventually("the command succeeds", async || {
+        (host.edge.command(&["edge", "leave"]).await.code == Some(0)).then_some(())
+    })
+    .await;
+    assert_plain(copy, &data);
+    assert_plain(host.nova.entry(&id), &data);
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
 async fn skip_rule_ends_while_guest_runs() {
     let (mut host, id, data) = start_host().await;
     let file = open(host.nova.entry(&id)).await.unwrap();

@@ -26,6 +26,7 @@ use crate::{
 /// The part of a lazy image's state file that matters here.
 #[derive(Deserialize)]
 struct SavedStage {
+    size: u64,
     stage: String,
 }
 
@@ -52,11 +53,37 @@ impl Host {
             .collect())
     }
 
+    /// Returns the stage in the image's state file, unless the backing file is missing or has the wrong size.
+    fn stage(&self, name: ImageName) -> Option<String> {
+        let saved: SavedStage =
+            read_checksummed_json(&self.layout.images(), &format!("{name}.state"))?;
+        let file = fs::symlink_metadata(self.layout.backing_file(name)).ok()?;
+        (file.is_file() && file.len() == saved.size).then_some(saved.stage)
+    }
+
+    /// Returns true if the image has been opened, after which a running edge completes it.
+    pub(super) fn is_started(&self, name: ImageName) -> bool {
+        self.stage(name).is_some_and(|stage| stage != "offered")
+    }
+
     /// Returns true if the edge has verified and synced the image's backing file.
     pub(super) fn is_complete(&self, name: ImageName) -> bool {
-        read_checksummed_json::<SavedStage>(&self.layout.images(), &format!("{name}.state"))
-            .is_some_and(|saved| saved.stage == "complete")
-            && self.layout.backing_file(name).exists()
+        self.stage(name).is_some_and(|stage| stage == "complete")
+    }
+
+    /// Returns the complete files of the images that a disk uses although their entry has been removed.
+    pub(super) fn find_files_without_entry(&self) -> io::Result<Vec<PathBuf>> {
+        let users = find_instances_by_backing_file(&self.base.instances)?;
+        let mut files = Vec::new();
+        for name in self.backing_files()? {
+            if users.contains_key(&nova_cache_file_name(name.id))
+                && self.is_complete(name)
+                && self.base.entry(name.id)? == Entry::Absent
+            {
+                files.push(self.layout.backing_file(name));
+            }
+        }
+        Ok(files)
     }
 
     pub(super) fn size_and_missing_bytes(&self, name: ImageName) -> io::Result<(u64, u64)> {
@@ -73,7 +100,13 @@ impl Host {
         let copy = link.with_file_name(".glimpse-copy");
         let replaced = fs::copy(self.layout.backing_file(name), &copy)
             .and_then(|_| File::open(&copy)?.sync_all())
-            .and_then(|()| fs::rename(&copy, link));
+            .and_then(|()| {
+                // A rebuild during the copy may have put another image's file there.
+                if fs::read_link(link).ok().as_deref().and_then(linked_image) != Some(name) {
+                    return Err(io::ErrorKind::WouldBlock.into());
+                }
+                fs::rename(&copy, link)
+            });
         if replaced.is_err() {
             drop(fs::remove_file(&copy));
         }

@@ -11,7 +11,7 @@ use std::{
     fmt,
     fs::{self, File},
     io,
-    path::Path,
+    path::{Path, PathBuf},
     sync::mpsc,
     thread,
     time::{Duration, Instant},
@@ -36,6 +36,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const BOOT_GRACE: Duration = Duration::from_secs(30);
 /// The slowest expected check of a complete file, in bytes per second. The check shows no progress.
 const MIN_VERIFY_RATE: u64 = 20 << 20;
+const NOT_RUNNING: &str = "the edge is not running; start it, or delete the instances that need it";
 
 /// Nova's image cache on the host that leaves.
 pub struct Host {
@@ -105,9 +106,8 @@ impl Host {
     /// Returns once no link is left and no open image is incomplete. Fails after `timeout` without progress.
     pub fn leave(&self, timeout: Duration, report: impl Fn(&str)) -> anyhow::Result<()> {
         self.base.create_directories()?;
-        if self.base.try_lock_for_edge()?.is_none() {
-            self.open_links_in_use(timeout)?;
-        }
+        self.start_images_in_use(timeout)?;
+
         // The lock makes a second command wait for this one.
         let marker = File::create(self.base.leave_marker())?;
         marker.lock()?;
@@ -129,12 +129,16 @@ impl Host {
                 if is_stopped {
                     self.remove_own_files()?;
                 }
+                for file in self.find_files_without_entry()? {
+                    let file = file.display();
+                    report(&format!(
+                        "warning: keep {file}, because an instance uses that image and Nova's cache has no entry for it"
+                    ));
+                }
                 return Ok(());
             }
             if is_stopped && !remaining.images.is_empty() {
-                bail!(
-                    "the edge is not running; start it, or delete the instances that need it:{remaining}"
-                );
+                bail!("{NOT_RUNNING}:{remaining}");
             }
             drop(edge_lock);
 
@@ -158,22 +162,44 @@ impl Host {
         }
     }
 
-    /// Opens each link that an instance uses, because the edge fills an image only after its first open.
-    fn open_links_in_use(&self, timeout: Duration) -> io::Result<()> {
-        let users = find_instances_by_backing_file(&self.base.instances)?;
-        let mut links = self.find_links()?;
-        links.retain(|(_, name)| users.contains_key(&nova_cache_file_name(name.id)));
-
-        // A stopped mount would block an open for ever. An image that fails here is reported later, as incomplete.
-        let (done, has_ended) = mpsc::channel();
-        thread::Builder::new().spawn(move || {
-            for (path, _) in links {
-                drop(File::open(path));
+    /// Returns once the edge has begun to fill every image that an instance uses. It begins at the first open, which it
+    /// refuses while the marker exists.
+    fn start_images_in_use(&self, timeout: Duration) -> anyhow::Result<()> {
+        let began = Instant::now();
+        loop {
+            let is_stopped = self.base.try_lock_for_edge()?.is_some();
+            let users = find_instances_by_backing_file(&self.base.instances)?;
+            let mut links = Vec::new();
+            let mut needed = BTreeMap::new();
+            for (path, name) in self.find_links()? {
+                if let Some(instances) = users.get(&nova_cache_file_name(name.id))
+                    && !self.is_complete(name)
+                    && (is_stopped || !self.is_started(name))
+                {
+                    links.push(path);
+                    needed.insert(name, instances.clone());
+                }
             }
-            done.send(())
-        })?;
-        let _ = has_ended.recv_timeout(timeout);
-        Ok(())
+            if needed.is_empty() {
+                return Ok(());
+            }
+
+            let remaining = Remaining {
+                images: self.read_progress(needed),
+                links: 0,
+            };
+            if is_stopped {
+                bail!("{NOT_RUNNING}:{remaining}");
+            }
+            if began.elapsed() >= timeout {
+                bail!(
+                    "the edge cannot begin to fetch these images; `glimpse doctor` shows its problems:{remaining}"
+                );
+            }
+            self.undo()?;
+            open_each(links, timeout)?;
+            thread::sleep(POLL_INTERVAL);
+        }
     }
 
     /// Replaces the links to complete images with plain files, and removes the unused links if that is allowed.
@@ -202,24 +228,33 @@ impl Host {
             }
         }
 
-        // A running guest keeps its file even if the link is gone.
+        // An image whose link is gone is still needed by a running guest, and by a disk for which Nova has no file.
         for name in self.backing_files()? {
-            if !self.is_complete(name) && chunk_map::is_open(&self.layout, name)? {
-                let instances = users.get(&nova_cache_file_name(name.id));
+            let instances = users.get(&nova_cache_file_name(name.id));
+            let is_only_copy = instances.is_some()
+                && self.is_started(name)
+                && self.base.entry(name.id)? == Entry::Absent;
+            if !self.is_complete(name) && (is_only_copy || chunk_map::is_open(&self.layout, name)?)
+            {
                 needed.insert(name, instances.cloned().unwrap_or_default());
             }
         }
 
-        for (name, instances) in needed {
+        remaining.images = self.read_progress(needed);
+        Ok(remaining)
+    }
+
+    fn read_progress(&self, needed: BTreeMap<ImageName, BTreeSet<String>>) -> Vec<Pending> {
+        let images = needed.into_iter().map(|(name, instances)| {
             let (size, missing_bytes) = self.size_and_missing_bytes(name).unwrap_or_default();
-            remaining.images.push(Pending {
+            Pending {
                 name,
                 instances,
                 size,
                 missing_bytes,
-            });
-        }
-        Ok(remaining)
+            }
+        });
+        images.collect()
     }
 
     /// Fails with `WouldBlock` if Nova holds its lock for the entry, or has just made a disk from it.
@@ -237,4 +272,17 @@ impl Host {
         }
         locked.remove()
     }
+}
+
+/// Opens and closes each link, on another thread because a suspended mount would block an open for ever.
+fn open_each(links: Vec<PathBuf>, timeout: Duration) -> io::Result<()> {
+    let (done, has_ended) = mpsc::channel();
+    thread::Builder::new().spawn(move || {
+        for path in links {
+            drop(File::open(path));
+        }
+        done.send(())
+    })?;
+    let _ = has_ended.recv_timeout(timeout);
+    Ok(())
 }

@@ -55,6 +55,7 @@ async fn leaving_without_edge_removes_only_unused_links() {
     assert!(refused.stderr.contains("not running"), "{refused:?}");
     assert!(refused.stderr.contains(&format!("instance-{id}")));
     assert!(nova.entry(id).is_symlink() && backing.exists());
+    assert!(!nova.path(".glimpse/left").exists());
 
     fs::remove_file(disk).unwrap();
     edge.command_ok(&["edge", "leave"]).await;
