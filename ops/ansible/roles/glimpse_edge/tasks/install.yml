@@ -2,13 +2,19 @@
   when: glimpse_edge_package | length > 0
   vars:
     _glimpse_package: /var/cache/glimpse-edge{{ glimpse_edge_package | splitext | last }}
-  notify: Restart the mount
   block:
     - name: Copy the package
       ansible.builtin.copy:
         src: "{{ glimpse_edge_package }}"
         dest: "{{ _glimpse_package }}"
         mode: "0644"
+
+    # An older mount would not start on a Kolla host, and an older package is removed even if guests need it.
+    - name: Check that the package has `glimpse edge leave`
+      ansible.builtin.shell: >-
+        {{ 'dpkg-deb --contents' if ansible_facts.os_family == 'Debian' else 'rpm --query --list --package' }}
+        {{ _glimpse_package }} | grep /leave-nova.sh
+      changed_when: false
 
     # The module apt would need python3-apt, which a tool's virtual environment may lack.
     - name: Install the deb
@@ -19,6 +25,7 @@
       register: _glimpse_apt
       changed_when: "'Setting up glimpse' in _glimpse_apt.stdout"
       when: ansible_facts.os_family == 'Debian'
+      notify: Restart the mount
 
     - name: Install the rpm
       ansible.builtin.dnf:
@@ -26,6 +33,7 @@
         allow_downgrade: true
         disable_gpg_check: true
       when: ansible_facts.os_family != 'Debian'
+      notify: Restart the mount
 
 - name: Let QEMU read the mount under SELinux
   ansible.builtin.shell: getsebool virt_use_fusefs | grep 'on$' || setsebool -P virt_use_fusefs on

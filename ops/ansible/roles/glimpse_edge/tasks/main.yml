@@ -9,6 +9,22 @@
     path: "{{ node_config_directory | default('/etc/kolla') }}/nova-compute/nova.conf"
   register: _glimpse_kolla_config
 
+# An edge that was set up by hand has another port than the role's.
+- name: Check that Nova does not lose its endpoint
+  ansible.builtin.shell: |
+    ports=$(sed -nE 's,^endpoint_override *= *https?://(127.0.0.1|localhost):([0-9]+).*,\2,p' {{ _glimpse_nova_config }} |
+        grep -vx '{{ _glimpse_port if glimpse_edge_state == "present" else "" }}')
+    for used in $ports; do
+        ss -Hltn --cgroup sport = :$used | grep glimpse-edge || continue
+        echo "Nova uses the edge on port $used. Remove its endpoint_override, or keep that port with api.listen." >&2
+        exit 1
+    done
+  vars:
+    _glimpse_nova_config: "{{ _glimpse_kolla_config.stat.path | default('/etc/nova/nova.conf') }}"
+    _glimpse_port: "{{ glimpse_edge_settings.get('api.listen', _glimpse_settings['api.listen']).split(':') | last }}"
+  changed_when: false
+  check_mode: false
+
 - name: Install the edge
   ansible.builtin.import_tasks: install.yml
   when: glimpse_edge_state == 'present'

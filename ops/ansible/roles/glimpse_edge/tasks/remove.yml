@@ -3,7 +3,7 @@
     cmd: |
       script=/usr/share/glimpse/leave-nova.sh
       [ -e $script ] || { echo "Upgrade Glimpse first: this version cannot complete the images in use." >&2; exit 1; }
-      sh $script && systemctl disable glimpse-edge-nova glimpse-mount
+      sh $script && systemctl disable --now glimpse-edge-nova glimpse-mount
     removes: /usr/bin/glimpse
   register: _glimpse_left
   changed_when: "'plain files' in _glimpse_left.stdout"
@@ -27,8 +27,12 @@
   register: _glimpse_unbound
   changed_when: _glimpse_unbound.stdout != ''
 
-- name: Check whether this host also runs the image service
-  ansible.builtin.command: systemctl is-enabled glimpse glance-api
+- name: Check whether this host also runs the image service or the catalog
+  ansible.builtin.shell: |
+    for unit in glimpse glance-api glimpse-catalog.timer; do
+        systemctl is-enabled $unit
+        systemctl is-active $unit
+    done
   register: _glimpse_node
   changed_when: false
   failed_when: false
@@ -38,7 +42,7 @@
   ansible.builtin.command:
     cmd: "{{ 'dpkg --remove' if ansible_facts.os_family == 'Debian' else 'rpm --erase' }} glimpse"
     removes: /usr/bin/glimpse
-  when: "'enabled' not in _glimpse_node.stdout_lines"
+  when: "'enabled' not in _glimpse_node.stdout_lines and 'active' not in _glimpse_node.stdout_lines"
 
 - name: Delete the edge's configuration and cache
   ansible.builtin.file: {path: "{{ item }}", state: absent}
