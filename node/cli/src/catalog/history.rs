@@ -218,6 +218,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn stored_history_stays_readable() {
+        let stored = include_str!("../../fixtures/history-1/history.json");
+        let history: History = serde_json::from_str(stored).unwrap();
+        let expected: serde_json::Value = serde_json::from_str(stored).unwrap();
+        assert_eq!(json!(history), expected);
+        assert_eq!(
+            object_path(&history.status.name),
+            "/v2/metadefs/namespaces/Glimpse::Catalog::3c2270647fd7721a1989863189b5264e/objects/history"
+        );
+    }
+
+    #[test]
     fn long_history_keeps_its_latest_builds() {
         let mut history = History::default();
         for number in 0..1000 {

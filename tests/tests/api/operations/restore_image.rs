@@ -136,3 +136,24 @@ async fn refused_image_restore_leaves_no_reservation() {
     let after = fs::read(node.folder().join("after")).unwrap();
     assert!(!String::from_utf8_lossy(&after).contains("restoring/"));
 }
+
+/// The fixture is the backup of an unconfirmed cluster, in which the restore of an image has failed.
+#[tokio::test]
+async fn stored_restore_records_stay_readable() {
+    let mut node = Setup::new().set("registry.type", "replicated").prepare();
+    let backup = include_bytes!("../../../fixtures/restore-1/unfinished.snapshot");
+    fs::write(node.folder().join("saved"), backup).unwrap();
+    node.command_ok(&["restore", "saved"]).await;
+    fs::create_dir_all(node.store_dir()).unwrap();
+    fs::write(node.store_dir().join(".glimpse-store"), "").unwrap();
+    node.restart().await;
+
+    let id = "0a1b2c3d-0000-4000-8000-00000000000f";
+    let refused = node.client().upload(id, "x").await;
+    assert!(refused.expect(409).text().contains("being restored"));
+
+    // Only the stored record names the cluster that the backup's cluster was to replace.
+    node.command_ok(&["restore", "--confirm"]).await;
+    node.wait_for_log("f611c829-c5c9-42d6-ab11-7fdd1156298f")
+        .await;
+}

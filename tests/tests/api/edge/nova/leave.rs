@@ -61,3 +61,31 @@ async fn leaving_without_edge_removes_only_unused_links() {
     edge.command_ok(&["edge", "leave"]).await;
     assert!(!nova.entry(id).is_symlink() && !backing.exists());
 }
+
+#[tokio::test]
+async fn stored_marker_ends_offers() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let id = client.create_active(public_attributes(), "data").await;
+    let edge = nova.edge_setup(&url, SEED_ALL).start().await;
+    wait_for_state(&edge, &id, "seeded", "").await;
+    fs::write(nova.path(".glimpse/left"), "").unwrap();
+    nova.wait_until_removed(&id).await;
+}
+
+#[tokio::test]
+async fn leaving_needs_incomplete_image_without_entry() {
+    let id = "0a1b2c3d-0000-4000-8000-00000000000f";
+    let nova = Instances::new();
+    let edge = nova.edge_setup("http://127.0.0.1:1", SEED_ALL).prepare();
+    let backing = format!(".glimpse/images/{id}.1652711e44da7e59");
+    let state = include_bytes!("../../../../../node/edge/fixtures/state-1/image.state");
+    fs::write(nova.path(&format!("{backing}.state")), state).unwrap();
+    let file = fs::File::create(nova.path(&backing)).unwrap();
+    file.set_len(12 << 20).unwrap();
+    nova.add_disk(id, "raw");
+
+    let refused = edge.command(&["edge", "leave"]).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains(&format!("instance-{id}")));
+}

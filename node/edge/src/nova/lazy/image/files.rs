@@ -288,3 +288,25 @@ impl LazyImage {
         Ok(true)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_digests_stay_readable() {
+        let stored = include_bytes!("../../../../fixtures/state-1/image.state");
+        let saved: SavedState = state_file::parse_checksummed_json(stored).unwrap();
+        assert!(saved.stage == Stage::Reserved && saved.hold.is_some());
+
+        let image = Image::from_saved_state(saved.image.unwrap()).unwrap();
+        let name = glimpse_mount::layout::ImageName::new(image.id, &image.tag);
+        assert_eq!(
+            name.to_string(),
+            "0a1b2c3d-0000-4000-8000-00000000000f.1652711e44da7e59"
+        );
+        assert!(image.manifest().is_some());
+        let chunk = bytes::Bytes::from(vec![b'a'; 1 << 20]);
+        assert!(image.chunk_digest(11) == Some(glimpse_cache::ChunkName::of([&chunk])));
+    }
+}
