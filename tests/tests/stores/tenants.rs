@@ -59,6 +59,8 @@ impl User {
             "name": "swift", "type": "swift", "part_size": "1MiB", "probe_interval": "1s", "swift": keys,
         });
         (keystone.setup())
+            // This Keystone has one thread, for which Swift and the other tests also wait.
+            .set("auth.keystone.timeout", "60s")
             .set("api.show_multiple_locations", true)
             .set("workers.max_backoff", "1s")
             .set("workers.reaper.interval", "100ms")
