@@ -74,9 +74,10 @@ def run_inside(packages: Packages, words: str) -> int:
     if os.getpid() != 1:
         sys.exit("--inside is only for the script's own use")
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    run("ip", "link", "set", "lo", "up")
 
     def run_group(tests: list[Test]) -> list[bool]:
-        return [passes(test, packages) for test in tests if words in test.__name__]
+        return [passes(test, packages) for test in tests if any(word in test.__name__ for word in words.split(","))]
 
     with ThreadPoolExecutor() as pool:
         results = [result for group in pool.map(run_group, GROUPS) for result in group]
@@ -95,7 +96,7 @@ def main() -> int:
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
     parser.add_argument("--release", metavar="COMMIT", help="run only the upgrade from this release")
     parser.add_argument("--release-binary", type=lambda path: Path(path).absolute(), help="that release's binary")
-    parser.add_argument("--only", default="", help="run only the tests whose names contain this")
+    parser.add_argument("--only", default="", help="run only the tests whose names contain this, or one of A,B")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     tools = options.helm, options.syft, options.clients
