@@ -63,6 +63,7 @@ impl Disks {
             min_free_bytes: 0,
             is_required: true,
         };
+
         // Check each directory separately, because each may be on its own file system.
         let mut watched = vec![
             required("the data directory", data_dir.clone()),
@@ -78,6 +79,7 @@ impl Disks {
                 ..required("the disk cache (pool)", data_dir.join("cache"))
             },
         ];
+
         for store in &config.stores {
             let label = format!("store {:?}", store.name);
             for (path, _) in store.weighted_directories() {
@@ -87,6 +89,7 @@ impl Disks {
                 });
             }
         }
+
         Self {
             watched: watched.into(),
             stores: Stores::default(),

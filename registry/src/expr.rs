@@ -55,8 +55,10 @@ impl Expr {
         if within.is_empty() {
             return Ok(RoaringBitmap::new());
         }
+
         match self {
             Self::Posting(posting) => Ok(view.state().bitmap(posting, chunk)?.rows()? & within),
+
             Self::And(all) => {
                 let mut rows = within.clone();
                 for each in all {
@@ -72,6 +74,7 @@ impl Expr {
                 Ok(rows)
             }
             Self::Not(inner) => Ok(within - inner.eval(view, chunk, within)?),
+
             Self::Rows(range) => {
                 let mut rows = within.clone();
                 rows.remove_range(..saturate_to_u32(range.start));

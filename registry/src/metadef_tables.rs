@@ -63,6 +63,7 @@ impl State {
                 self.put_row(NAMES, name, Some(append_checksum(id.to_vec())));
                 self.put_encoded_row(NAMESPACES, &id, &*after)?;
             }
+
             MetadefChange::RemoveNamespace(namespace) => {
                 // A mirror receives database records in any order, so the name may already belong to another namespace.
                 if self.namespace_named(&namespace.attributes.name)? == Some(namespace.id) {
@@ -77,6 +78,7 @@ impl State {
                     }
                 }
             }
+
             MetadefChange::PutDefinition(id, kind, definition) => {
                 let key = metadef_definition_table_key(id, kind, &definition.name);
                 self.put_encoded_row(DEFINITIONS, &key, &definition)?;
@@ -88,11 +90,13 @@ impl State {
                     None,
                 );
             }
+
             MetadefChange::PutResourceType(resource_type) => {
                 let key = resource_type.name.as_bytes();
                 self.put_encoded_row(RESOURCE_TYPES, key, &resource_type)?;
             }
         }
+
         Ok(())
     }
 }

@@ -53,6 +53,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
                 state.changes_mut().update_indexes(Some(&image), None);
             }
         }
+
         Change::PutMember { row, before, after } => {
             if let Some(before) = before {
                 let posting = Posting::member(&before.member_id, before.status);
@@ -68,9 +69,12 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             state.put_encoded_row(tables::MEMBERS, &key, &after)?;
         }
         Change::RemoveMember { row, member } => remove_member(state, row, &member),
+
         Change::PutUpload(id, upload) => state.put_encoded_row(tables::UPLOADS, &id.0, &upload)?,
         Change::RemoveUpload(id) => state.put_row(tables::UPLOADS, &id.0, None),
+
         Change::PutTask { before, after } => {
+            // Remove the old task first, because the new one may use the same keys.
             if let Some(before) = before {
                 remove_task(state, &before);
             }
@@ -82,11 +86,13 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             state.put_encoded_row(tables::TASKS, &key, &after)?;
         }
         Change::RemoveTask(task) => remove_task(state, &task),
+
         Change::PutUsage(owner, usage) => {
             let value = (usage != Usage::default()).then(|| encode_table_value(&usage));
             let key = tables::owner_usage_table_key(owner.as_deref());
             state.put_row(tables::USAGE, &key, value.transpose()?);
         }
+
         Change::PutPendingDelete(pending) => {
             let key = tables::pending_delete_key(pending.image_id, pending.sequence);
             state.put_row(tables::DELETES_BY_IMAGE, &key, Some(Vec::new()));
@@ -100,6 +106,7 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
                 state.put_row(tables::PENDING_DELETES, &sequence.to_be_bytes(), None);
             }
         }
+
         Change::Metadef(change) => state.apply_metadef_change(change)?,
         Change::PutCluster(cluster) => {
             state.put_encoded_row(tables::META, tables::CLUSTER_KEY, &cluster)?;
@@ -114,15 +121,18 @@ pub(crate) fn apply_change(state: &mut State, change: Change) -> Result<(), Faul
             let note = note.as_ref().map(encode_table_value).transpose()?;
             state.put_row(tables::META, &tables::note_key(&key), note);
         }
+
         Change::Reindex(row, stale) => {
             recount::rebuild_image_index_entries(state, row, stale.as_deref())?
         }
         Change::Mend(table, key) => repair::reindex_or_drop_orphaned_row(state, table, &key)?,
         Change::RemoveTombstone(id) => state.put_row(tables::TOMBSTONES, &id.0, None),
+
         Change::PutCounters(counters) => state.meta.counters = counters,
         // Only `Store` has a deduplication history, and it records the outcome there itself.
         Change::Remember(..) => {}
     }
+
     Ok(())
 }
 

@@ -172,20 +172,24 @@ pub(crate) async fn list_images(
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
+
     let uses = match last_use::take_last_use_parameters(&mut listing.query.filters)? {
         Some(wanted) => {
             Some(Box::pin(UseListing::authorize_and_fetch_uses(app, &context, wanted)).await?)
         }
         None => None,
     };
+
     protection::mask_unreadable_property_filters(&app.policy, &context, &mut listing.query.filters);
     glimpse_config::apply_name_match(&mut listing.query, app.config.api.name_match);
+
     if listing.is_cheap() && uses.is_none() {
         let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
         return Ok(age.add_header(render_image_list_page(
             app, &context, &view, &listing, None,
         )?));
     }
+
     // Take the permit before building the page, so that waiting requests use little memory.
     let share =
         shares::acquire_project_permit(app, &app.extension().shares.pages, &context).await?;
@@ -194,6 +198,7 @@ pub(crate) async fn list_images(
         Arc::clone(&app.extension().page_limiter).acquire_owned(),
     )
     .await?;
+
     let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let app = Arc::clone(app);
     let page = run_blocking(move || {

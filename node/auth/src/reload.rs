@@ -93,12 +93,14 @@ impl ReloadTargets<'_> {
             report.check()?;
         }
         open_files::fit_connection_limits(&mut new);
+
         let changed = changed_keys(config, &new);
         let next = config.with_live_keys_of(&new);
         if let Some(problem) = next.problems().into_iter().next() {
             return Err(ReloadError::Together(problem));
         }
         telemetry::parse_level(&next.log.level).map_err(ReloadError::Log)?;
+
         let (applied, restart): (Vec<_>, Vec<_>) =
             changed.into_iter().partition(|key| config.can_reload(key));
         let sources = Sources::from_config(&next.auth);
@@ -112,17 +114,20 @@ impl ReloadTargets<'_> {
                 return Err(ReloadError::TooOften);
             }
         }
+
         // The policy is reloaded even if no key has changed.
         if let Some(policy) = self.policy {
             policy.replace(sources)?;
             self.metrics.policy_reloads.inc();
         }
+
         telemetry::update_filter(&config.log);
         glimpse_keystone::refusals::clear();
         // An unusable certificate or key was already rejected by the validation above.
         if let Some(certificate) = self.certificate {
             certificate.reload_and_log();
         }
+
         Ok(Reloaded {
             applied,
             restart,

@@ -408,6 +408,7 @@ impl Members {
             let replaced = known.live().any(|one| one.address == node.address);
             !replaced && group.iter().any(|peer| peer.raft_id == node.raft_id)
         };
+
         let leaving = known.nodes.iter().filter(|node| node.removed);
         self.leaving.lock().extend(leaving.map(|node| node.raft_id));
         let left = known.nodes.iter();
@@ -415,6 +416,7 @@ impl Members {
         let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
         self.removed.lock().clone_from(&left);
         *self.features.lock() = known.features;
+
         self.modify_and_persist(|members| {
             members
                 .retain(|member| member.raft_id == self.own_id || !left.contains(&member.raft_id));
@@ -422,12 +424,14 @@ impl Members {
                 if node.raft_id == self.own_id || left.contains(&node.raft_id) {
                     continue;
                 }
+
                 if find_member_by_id(members, node.raft_id).is_none() {
                     members.push(Member::new(node.raft_id, &node.name, &node.address));
                 }
                 let Some(member) = find_member_by_id(members, node.raft_id) else {
                     continue;
                 };
+
                 member.name.clone_from(&node.name);
                 member.disk = Some(node.disk.clone());
                 // Take the registry's address only when it changes: the member may have reported a newer one.

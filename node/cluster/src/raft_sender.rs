@@ -108,6 +108,7 @@ async fn send_queued_messages(
 ) {
     let mut delays = RECONNECT_BACKOFF.build();
     let mut last_error = String::new();
+
     while !queue.is_closed()
         && let Some(peer) = cluster.members.get(raft_id)
     {
@@ -117,12 +118,14 @@ async fn send_queued_messages(
             Ok(stream) => {
                 tracing::info!(peer.name, peer.id = raft_id, "connected to a peer");
                 (delays, last_error) = (RECONNECT_BACKOFF.build(), String::new());
+
                 let sent = tokio::select! {
                     sent = write_message_batches(stream, &mut queue) => sent,
                     () = cluster.members.wait_until_rolled_back(raft_id) => {
                         Err(io::Error::other("its data directory was rolled back"))
                     }
                 };
+
                 let Err(mut error) = sent else {
                     return;
                 };
@@ -131,6 +134,7 @@ async fn send_queued_messages(
                 }
                 tracing::info!(peer.name, %error, "lost the connection to a peer");
             }
+
             // Log only when the error changes.
             Err(error) if error.to_string() != last_error => {
                 last_error = error.to_string();
@@ -139,6 +143,7 @@ async fn send_queued_messages(
             }
             Err(_) => {}
         }
+
         tokio::time::sleep(delays.next().unwrap_or_default()).await;
         // Drop the messages that were queued in the meantime. They are stale, and Raft resends them.
         while queue.try_recv().is_ok() {}

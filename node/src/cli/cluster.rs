@@ -129,12 +129,15 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
             }
             backup::run_snapshot_command(command)
         }
+
         ClusterCommand::Status(common) => block_on(show_cluster_status(common)),
+
         ClusterCommand::Init { replace_ca, common } => {
             setup::create_ca_and_join_tokens(common, *replace_ca)
         }
         ClusterCommand::Token { count, common } => setup::run_cluster_token_command(common, *count),
         ClusterCommand::Join(join) => block_on(join.run()),
+
         ClusterCommand::Drain {
             node,
             cancel,
@@ -146,6 +149,7 @@ pub(super) fn run_cluster_command(command: &ClusterCommand) -> CommandResult {
             lose_data,
             common,
         } => block_on(remove_node(common, node, *lose_data)),
+
         ClusterCommand::Promote { node, common } => {
             let request = AdminRequest::Promote(node.clone());
             block_on(request_cluster_membership_change(

@@ -198,6 +198,7 @@ impl SocketSession {
         let registry = &self.app.registry;
         let config = &self.app.config.registry;
         let refused = |why: &str| Error::Refused(why.to_owned());
+
         match request {
             SocketRequest::Snapshot => {
                 let view = self.runtime.block_on(registry.read_last())?;
@@ -215,9 +216,12 @@ impl SocketSession {
                 let image = self.restore_image(&saved, data)?;
                 return Ok((serde_json::to_vec(&*image).map_err(io::Error::from)?, None));
             }
+
+            // This arm must stay here: only the requests above work with a registry in a database.
             _ if config.is_database() => {
                 return Err(refused("this node keeps its registry in a database"));
             }
+
             SocketRequest::Follow => {
                 let follower = registry.follow(config.history.try_into().unwrap_or(usize::MAX));
                 self.follower =
@@ -234,6 +238,7 @@ impl SocketSession {
                 })?;
                 return Ok((records.encode()?, None));
             }
+
             SocketRequest::SetClosed(why) => {
                 tracing::warn!(
                     closed = why,
@@ -242,6 +247,7 @@ impl SocketSession {
                 self.runtime.block_on(registry.set_closed(why))?;
             }
         }
+
         Ok((Vec::new(), None))
     }
 }

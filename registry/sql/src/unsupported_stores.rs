@@ -95,6 +95,7 @@ impl UnsupportedStores {
              ON l.image_id = i.id AND NOT i.deleted AND NOT l.deleted AND l.status = 'active' ORDER BY i.id",
             db.non_blob_id_condition()
         );
+
         let mut found = Self::default();
         let mut last_id = String::new();
         loop {
@@ -114,9 +115,11 @@ impl UnsupportedStores {
                         "a location of image {last_id} is not a URL; it may be encrypted with another key"
                     )));
                 }
+
                 visit(&url);
                 urls.entry(last_id.clone()).or_default().push(url);
             }
+
             if last_id == after {
                 return Ok(found);
             }

@@ -27,12 +27,14 @@ impl<V: StateView> CommandContext<'_, V> {
                     ..self.view.recounted_totals()?
                 };
             }
+
             UpkeepCommand::Reindex { row, stale } => {
                 self.changes.push(Change::Reindex(*row, stale.clone()));
             }
             UpkeepCommand::Mend { table, key } => {
                 self.changes.push(Change::Mend(*table, key.clone()));
             }
+
             UpkeepCommand::DropDuty(duty) => {
                 let mut cluster = self.view.cluster()?;
                 if cluster.duties.contains(duty) {
@@ -51,6 +53,7 @@ impl<V: StateView> CommandContext<'_, V> {
                     }
                 }
             }
+
             #[cfg(any(test, feature = "testing"))]
             UpkeepCommand::Miscount { owner, bytes } => {
                 self.update_usage(owner.as_deref(), |usage| {
@@ -58,6 +61,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 })?;
             }
         }
+
         Ok(Outcome::Done)
     }
 }

@@ -83,6 +83,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 self.push_metadef_change(MetadefChange::RemoveNamespace(Box::new(namespace)));
                 Ok(Outcome::Done)
             }
+
             MetadefCommand::AddDefinition {
                 id,
                 definition,
@@ -109,6 +110,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 self.bump_namespace_version(namespace);
                 Ok(Outcome::Done)
             }
+
             MetadefCommand::UpdateDefinition {
                 id,
                 name,
@@ -116,6 +118,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 definition,
                 bounds,
             } => self.update_definition(*id, name, *expected, definition, bounds),
+
             MetadefCommand::RemoveDefinition {
                 id,
                 kind,

@@ -33,6 +33,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 }
                 self.begin_task(id, *image, task, *quota, *steal_after)
             }
+
             TaskCommand::Claim {
                 node,
                 incarnation,
@@ -48,6 +49,7 @@ impl<V: StateView> CommandContext<'_, V> {
                 success,
                 message,
             } => self.end_task(id, *incarnation, *success, message),
+
             TaskCommand::Cancel => {
                 let before = self.require_open_task(id)?;
                 let mut after = before.clone();

@@ -61,6 +61,7 @@ impl Keystone {
             Some(_) => "limits.keystone",
             None => "auth.keystone",
         };
+
         let (key, message) = match error {
             Error::Refused(StatusCode::UNAUTHORIZED) => (
                 "",
@@ -78,6 +79,7 @@ impl Keystone {
                 ".auth_url",
                 format!("the login at Keystone returned {status}"),
             ),
+
             // The released error has only the text of its cause.
             Error::Unreachable(cause) if cause.contains("UnknownIssuer") => (
                 ".cafile",
@@ -95,6 +97,7 @@ impl Keystone {
                 (".auth_url", format!("Keystone is unavailable: {error}"))
             }
         };
+
         Problem::new(format!("{section}{key}"), message)
     }
 }

@@ -118,6 +118,7 @@ enum CatalogTask {
 pub fn run(command: &CatalogCommand) -> CommandResult {
     let server = &command.server;
     let output = server.output();
+
     match &command.task {
         CatalogTask::Init { examples } => {
             let chosen = EXAMPLES.into_iter().filter(|(name, _)| {
@@ -126,6 +127,7 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
             let file = Vec::from_iter(chosen.map(|(_, entry)| entry)).join("\n");
             Ok(output.print(&json!({"catalog": file}), 0, || file.clone()))
         }
+
         CatalogTask::Sync {
             file,
             dry_run,
@@ -145,6 +147,7 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
                 Ok(run.print_report(output))
             })
         }
+
         CatalogTask::Rollback { name } => server.with_client(async |client| {
             let mut run = CatalogRun::new(client, false);
             run.roll_back(name).await?;

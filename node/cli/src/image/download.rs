@@ -190,6 +190,7 @@ async fn download_remainder_once(
     bar.set_position(from);
     let range = (from > 0).then(|| format!("bytes={from}-"));
     let response = open_download(client, path, range.as_deref()).await?;
+
     // The number of bytes to skip if the server ignored the `Range` header.
     let skip = match response.status() {
         StatusCode::OK => from,
@@ -206,6 +207,7 @@ async fn download_remainder_once(
         }
         _ => return Err(TransferError::from_response(response).await),
     };
+
     let mut pieces = stream_response_body(response, skip);
     while let Some(piece) = pieces.try_next().await? {
         let written = match out {
@@ -213,6 +215,8 @@ async fn download_remainder_once(
             Target::File(file) => file.write(&piece).await,
         };
         written.map_err(|cause| TransferError::Refused(cause.to_string()))?;
+
+        // Hash a piece only after it is written, because a retry resumes at the hashed offset.
         let hashed = hashes.update(&piece).await;
         hashed.map_err(TransferError::Refused)?;
         bar.set_position(hashes.offset);

@@ -153,11 +153,13 @@ pub fn run(command: &ImageCommand) -> CommandResult {
     server.with_client(async |client| match &command.task {
         ImageAction::List(filter) => list::list_images(client, filter, output).await,
         ImageAction::Show { image } => Ok(show(&find(client, image).await?, output)),
+
         ImageAction::Create(record) => Ok(show(&record.create(client, None, None).await?, output)),
         ImageAction::Upload(upload) => Ok(show(&upload.run(client).await?, output)),
         ImageAction::Download(download) => download.run(client, output).await,
         ImageAction::Url(url) => url.run(client, server).await,
         ImageAction::Import(import) => import.run(client, output).await,
+
         ImageAction::Set(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Unset(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Publish(args) => {
@@ -180,13 +182,16 @@ pub fn run(command: &ImageCommand) -> CommandResult {
             args.request_action_on_each(client, "reactivate", "reactivated", output)
                 .await
         }
+
         ImageAction::Share(args) => args.share(client, output).await,
         ImageAction::Unshare(args) => args.unshare(client, output).await,
         ImageAction::Members { image } => members::list_image_members(client, image, output).await,
         ImageAction::Accept(args) => args.set_status(client, "accepted", output).await,
         ImageAction::Reject(args) => args.set_status(client, "rejected", output).await,
+
         ImageAction::Copy(args) => Ok(show(&args.run(client).await?, output)),
         ImageAction::Move(args) => Ok(show(&args.run(client).await?, output)),
+
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
                 let image = find::find_image_to_delete(client, image, output).await?;

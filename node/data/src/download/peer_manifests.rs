@@ -24,25 +24,30 @@ pub(crate) async fn fetch_manifest_from_peers(
         .length
         .div_ceil(u64::from(reference.chunk_size.max(1)));
     let max_bytes = usize::try_from(OVERHEAD + chunks * 40).ok()?;
+
     let mut peers = cluster.others(holder);
+    // Ask the peers that are least likely to answer last, because each may cost a timeout.
     peers.sort_by_cached_key(|peer| {
         (
             cluster.has_failed_probe(peer),
             cluster.has_left_service(peer),
         )
     });
+
     for node in peers {
         let uri = format!("/manifests/{}", hex::encode(reference.name));
         let request = get_body_from_peer(cluster, &node, &uri, max_bytes);
         let Ok(Some(body)) = timeout(cluster.request_timeout() * 2, request).await else {
             continue;
         };
+
         let Ok(manifest) = Manifest::decode(ManifestName(reference.name), &body) else {
             continue;
         };
         if manifest.length() != reference.length {
             continue;
         }
+
         let files = Arc::clone(&plane.manifests);
         let saved = manifest.clone();
         let saved = tokio::task::spawn_blocking(move || files.put(&saved)).await;
@@ -51,5 +56,6 @@ pub(crate) async fn fetch_manifest_from_peers(
         }
         return Some(manifest);
     }
+
     None
 }

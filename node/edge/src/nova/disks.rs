@@ -54,6 +54,7 @@ fn visit_backing_files(
         if folder.ends_with("lost+found") || !has_type(&folder, fs::Metadata::is_dir)? {
             continue;
         }
+
         let files = not_found_as_none(fs::read_dir(&folder))
             .map_err(|cause| read_error_with_path(&folder, &cause))?;
         for file in files.into_iter().flatten() {
@@ -73,11 +74,13 @@ fn visit_backing_files(
                 visit(&folder, name.to_string(), None);
                 continue;
             }
+
             if !file.file_name().as_encoded_bytes().starts_with(b"disk")
                 || !has_type(&path, fs::Metadata::is_file)?
             {
                 continue;
             }
+
             let header = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
                 .map_err(|cause| read_error_with_path(&path, &cause))?
                 .unwrap_or_default();

@@ -402,6 +402,7 @@ impl Updater {
             &mut self.withdrawals,
             host.withdrawal_delay,
         );
+
         let (state, reason) = match applied {
             Ok(has_removed) => {
                 outcome.has_removed |= has_removed;
@@ -415,12 +416,14 @@ impl Updater {
                 Some(format!("cannot update its file or entry: {cause}")),
             ),
         };
+
         let is_handled = found.facts.is_wanted != Some(false)
             || matches!(found.facts.attachment, Attachment::Link | Attachment::File)
             || (found.file.seeded_as.is_none() && found.offer.is_some());
         if is_handled || !outcome.report.images.contains_key(&id) {
             outcome.report.set_state(id, state, reason);
         }
+
         if let Some(image) = outcome.report.images.get_mut(&id) {
             image.disk_bytes += found.file.usage;
         }
@@ -439,6 +442,7 @@ impl Updater {
             Some(SeedError::NoSpace(needed)) if !is_seeding => *needed,
             Some(_) | None => 0,
         };
+
         let skipped = |reason: &str| (State::Skipped, Some(reason.to_owned()));
         let state = if self.nova.base.entry(offer.name.id)? != Entry::Absent {
             (State::Foreign, None)

@@ -212,6 +212,7 @@ fn write_human_access_line(
         access.duration.as_micros(),
         access.outcome,
     )?;
+
     if let Some(client) = access.client {
         write!(out, " client.address={client}")?;
     }
@@ -232,6 +233,7 @@ fn write_human_access_line(
     if let Some(trace) = access.trace {
         write!(out, " trace.id={trace:032x}")?;
     }
+
     writeln!(out)
 }
 
