@@ -97,37 +97,6 @@ proptest! {
     }
 }
 
-/// Measures the cost of a hit. Run with `cargo test --profile dist -p glimpse-cache -- --ignored --nocapture hit`.
-#[tokio::test]
-#[ignore = "a measurement"]
-async fn measure_cache_hit_cost() {
-    for residency_interval in [
-        Duration::from_secs(600),
-        Duration::from_millis(100),
-        Duration::ZERO,
-    ] {
-        let dir = tempfile::tempdir().unwrap();
-        let cache = Cache::open(Config {
-            residency_interval,
-            ..config(dir.path(), 64)
-        });
-        let cache = cache.unwrap();
-        for number in 0..64 {
-            fill_numbered_chunk(&cache, number).await;
-        }
-        let names: Vec<_> = (0..64).map(|number| full_chunk(number).0).collect();
-        let rounds = 20_000;
-        let begun = Instant::now();
-        for _ in 0..rounds {
-            for name in &names {
-                assert!(cache.get(*name).is_some());
-            }
-        }
-        let each = begun.elapsed() / (rounds * 64);
-        println!("pages looked up every {residency_interval:?}: {each:?} a hit");
-    }
-}
-
 #[test]
 fn zero_chunk_contains_only_zeros() {
     for len in [0, 1, MIB] {

@@ -302,16 +302,13 @@ async fn uploads_leave_space_for_raft_log() {
     let (_, put) = with_node(config.clone(), async |api| try_upload(api, "data").await).await;
     assert!(put.starts_with("HTTP/1.1 413"), "{put}");
     assert!(put.contains("node.keep_free"), "{put}");
-    // Use tmpfs as a second file system, if it is available.
-    let Ok(other) = tempfile::tempdir_in("/dev/shm") else {
-        return;
-    };
-    if !glimpse_data::stores::same_file_system(other.path(), temp.path()) {
-        // Use a new store name, because the node expects the existing store at its old path.
-        config.stores[0].name = "other".to_owned();
-        config.stores[0].path = other.path().join("images");
-        with_node(config, async |api| upload(api, "data").await).await;
-    }
+
+    // A store on another file system, here a tmpfs, cannot fill the log's disk.
+    let other = tempfile::tempdir_in("/dev/shm").unwrap();
+    // Use a new store name, because the node expects the existing store at its old path.
+    config.stores[0].name = "other".to_owned();
+    config.stores[0].path = other.path().join("images");
+    with_node(config, async |api| upload(api, "data").await).await;
 }
 
 /// Sends a raw request and reads the response until the connection closes.

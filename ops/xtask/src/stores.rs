@@ -24,8 +24,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let servers = start(workspace)?;
     let mut drivers = test_command(workspace, &servers, "servers")?;
-    if budget == Budget::Full {
-        drivers.env("FULL_SIZE", "1");
+    if budget == Budget::Standard {
+        drivers.args(["--skip", "five_gib_image_round_trips_in_thick_stores"]);
     }
     command::run_tests(&mut drivers, 20, &["rbd", "s3", "swift"])?;
 

@@ -198,9 +198,12 @@ async fn sparse_five_gib_image_round_trips() {
     let mut pool = Pool::new().await;
     pool.settings.thin_provisioning = true;
     round_trip_sparse_image(&*pool.store()).await;
-    if std::env::var_os("FULL_SIZE").is_none() {
-        return;
-    }
+}
+
+#[tokio::test]
+#[ignore = "needs servers: cargo xtask test --stage stores --full"]
+async fn five_gib_image_round_trips_in_thick_stores() {
+    let mut pool = Pool::new().await;
     pool.settings.thin_provisioning = false;
     round_trip_sparse_image(&*pool.store()).await;
     drop(pool);
