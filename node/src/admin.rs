@@ -117,7 +117,7 @@ impl Admin {
         }
         if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
             let text = "this node started without images, but nodes of another cluster are trying to reach it: if its \
-                data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace`)";
+                data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace --token TOKEN`)";
             reasons.push(text.to_owned());
         }
         if self.app.metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {

@@ -37,7 +37,7 @@ pub enum MembersError {
     #[error(
         "cluster.bootstrap: this node was first started without a cluster, so leave the list empty and add other \
          nodes with `glimpse cluster join`. If it was a founding node, its MEMBERS file is lost: replace the node \
-         (`glimpse cluster join --replace`)"
+         (`glimpse cluster join --replace --token TOKEN`)"
     )]
     BeganAlone,
     /// The node is a cluster member, but `cluster.listen` is not set.
@@ -547,7 +547,7 @@ impl Members {
         if let Some(how) = defect {
             bail!(
                 "the data directory of {:?} was {how}: the node may have lost acknowledged writes and must not vote; \
-                 replace it (`glimpse cluster join --replace`)",
+                 replace it (`glimpse cluster join --replace --token TOKEN`)",
                 from.name
             );
         }

@@ -110,7 +110,7 @@ async fn switch_registry_to_database(
     why: &str,
 ) -> Result<()> {
     let in_doubt = |error| {
-        let advice = "the registry may be closed now: run this command again, or run `glimpse registry reopen`";
+        let advice = "the registry may be closed now: run this command again, or see `glimpse registry reopen --help`";
         Error::Refused(format!("{}\n{advice}", Error::format_with_findings(&error)))
     };
     node.close_or_reopen_registry(Some(why)).map_err(in_doubt)?;

@@ -32,7 +32,7 @@ pub(super) async fn fail_if_former_cluster_member(config: &Config) -> Result<(),
     {
         return Err(StartError::Home(format!(
             "{} has no registry, but the members of a cluster connect to {listen}: if this node has lost its disk, rejoin with \
-             `glimpse cluster join --replace`; otherwise choose another cluster.listen",
+             `glimpse cluster join --replace --token TOKEN`; otherwise choose another cluster.listen",
             root.display()
         )));
     }

@@ -127,7 +127,7 @@ pub(crate) fn report_faults(app: &App, clock: &TrustedClock, peers: &PeerClocks)
 
     let cause = app.registry.time_ahead().map(|ahead| {
         let ahead = HumanDuration(ahead);
-        format!("the registry's time is {ahead} ahead of the clock: correct the clock or, if it is right, run `glimpse clock reset`")
+        format!("the registry's time is {ahead} ahead of the clock: correct the clock or, if it is right, run `glimpse clock reset --yes`")
     });
     app.faults().set(FaultKind::Clock, "registry", cause);
 }

@@ -290,7 +290,8 @@ impl NovaCache {
             let remedy = if reason == OTHER_BOOT_ID {
                 "unmount /proc/sys/kernel/random/boot_id, which systemd-nspawn covers, and restart both"
             } else {
-                "run `glimpse mount --nova` on a local disk, or use only rules with mode = \"seed\""
+                "start `glimpse mount --nova` on a local disk (`systemctl start glimpse-mount`), or use only rules \
+                 with mode = \"seed\""
             };
             found.push(Finding::new("lazy images", reason, remedy));
         }

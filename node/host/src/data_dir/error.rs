@@ -82,7 +82,7 @@ pub enum DataDirError {
     /// `MEMBERS` exists without `FORMAT`, as after an interrupted `glimpse cluster join`.
     #[error(
         "{}: FORMAT is missing, because it was lost or a cluster join was interrupted. Join again with \
-         `glimpse cluster join --replace`",
+         `glimpse cluster join --replace --token TOKEN`",
         dir.display()
     )]
     JoinCut {
