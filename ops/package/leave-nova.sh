@@ -10,6 +10,19 @@ is_in_use() {
     [ -d /run/systemd/system ] && systemctl --quiet is-active glimpse-mount.service
 }
 
+# Succeeds if Nova downloads its images through an edge on this host.
+is_nova_endpoint() {
+    sed -sn '/^\[glance]/,/^\[/p' /etc/nova/nova.conf /etc/kolla/nova-compute/nova.conf 2>/dev/null |
+        grep -qE '^endpoint_override *= *https?://(127\.0\.0\.1|localhost)[:/]' &&
+        systemctl --quiet is-active glimpse-edge.service glimpse-edge-nova.service 2>/dev/null
+}
+
+if is_nova_endpoint; then
+    echo "Glimpse is not removed, because Nova uses the edge as its endpoint." \
+        "Remove endpoint_override from [glance] in nova.conf, and restart nova-compute." >&2
+    exit 1
+fi
+
 is_in_use || grep -qs '^[^#]*nova' "$config" || exit 0
 
 code=0

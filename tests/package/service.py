@@ -239,6 +239,14 @@ def serve_with_tls(debian: Debian) -> None:
     debian.expect_image("first", "disk.qcow2", "--cafile /srv/ca.pem")
 
 
+def refuse_removal_of_novas_endpoint(debian: Debian) -> None:
+    debian.run(f"printf '[glance]\\nendpoint_override = {EDGE}\\n' >> /etc/nova/nova.conf")
+    refusal = debian.run("! apt remove -y glimpse 2>&1")
+    expect("endpoint_override" in refusal, f"the refusal names the setting: {refusal}")
+    debian.expect_image("first", "disk.qcow2", f"--endpoint {EDGE}")
+    debian.run("sed -i /^endpoint_override/d /etc/nova/nova.conf")
+
+
 def remove(debian: Debian) -> None:
     debian.run(f"apt remove -y glimpse; test ! -e /usr/bin/glimpse; grep -q image_conversion {CONFIG}")
     debian.run("pgrep -x glimpse", code=1)
@@ -267,6 +275,7 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
         upgrade(debian, packages.find("*.deb", "newer"))
         configure_from_nova(debian)
         kill_mount(debian)
+        refuse_removal_of_novas_endpoint(debian)
         remove(debian)
         serve_with_tls(debian)
 

@@ -82,8 +82,10 @@ impl Report {
         if !self.left {
             return "The edge may offer images to Nova again.\n".to_owned();
         }
-        let mut lines =
-            vec!["Nova's image cache has only plain files. You can stop the edge and the mount."];
+        let mut lines = vec![
+            "Nova's image cache has only plain files. You can stop the edge and the mount.",
+            "If Nova's endpoint_override names this edge, remove that setting first.",
+        ];
         if self.guests_on_mount.is_empty() {
             lines.push("No guest reads through the mount.");
         } else {
