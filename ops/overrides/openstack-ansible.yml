@@ -9,6 +9,6 @@ glance_api_init_overrides:
     Environment: OS_GLIMPSE__UWSGI_FILE=/etc/uwsgi/glance-api.ini
     ExecStartPre: /usr/bin/glimpse glance-manage db_sync
     ExecStart: /usr/bin/glimpse serve --config /etc/glance/glance-api.conf
-    ExecReload: /bin/kill -HUP $MAINPID
+    ExecReload: /usr/bin/glimpse reload --config /etc/glance/glance-api.conf
     LimitNOFILE: 65536
     LimitMEMLOCK: infinity
