@@ -287,13 +287,17 @@ async fn query_records_after(
     db.query(&sql, &values).await
 }
 
+/// Reads one record directly from the database.
+pub(crate) async fn read_record(db: &mut Connection, key: &Key) -> Result<Option<Record>> {
+    let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
+    let row = db.query_row(sql, &cells![key.to_string()]).await?;
+    let found = row.map(|row| parse_record_row(row, db.cipher()));
+    Ok(found.transpose()?.and_then(|(_, _, record)| record))
+}
+
 /// Reads the value of an internal key-value record directly from the database.
 pub(crate) async fn read_note(db: &mut Connection, key: &str) -> Result<Option<String>> {
-    let sql = "SELECT name, version, record FROM glimpse_records WHERE name = ?";
-    let name = cells![Key::Note(key.to_owned()).to_string()];
-    let row = db.query_row(sql, &name).await?;
-    let found = row.map(|row| parse_record_row(row, db.cipher()));
-    let Some((_, _, Some(Record::Note(note)))) = found.transpose()? else {
+    let Some(Record::Note(note)) = read_record(db, &Key::Note(key.to_owned())).await? else {
         return Ok(None);
     };
     Ok(Some(note))

@@ -39,6 +39,7 @@ mod ledger;
 mod migrate;
 mod put;
 mod reads;
+mod running_nodes;
 mod schema;
 mod session;
 mod soft_deleted;

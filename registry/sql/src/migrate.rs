@@ -11,6 +11,7 @@ use crate::{
     fence,
     id_scan::{IdScan, ScanOrder},
     ledger::{self, Head},
+    running_nodes,
     schema::{
         CACHE_TABLES, EARLIER_REVISIONS, GLANCE_REVISION, GLANCE_TABLES, GLIMPSE_TABLES, METADEFS,
         REVISION,
@@ -402,8 +403,11 @@ async fn insert_inbox_entries_atomically(
 }
 
 /// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
+/// Fails if a node is still running on the database.
 pub async fn remove(config: &Config) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
+    running_nodes::require_none(&mut db).await?;
+
     // Drop the triggers first: without the inbox table they would make Glance's writes fail.
     for (name, _) in all_trigger_definitions(db.dialect()) {
         let sql = format!("DROP TRIGGER IF EXISTS {name}");

@@ -14,6 +14,7 @@ on_both!(
     lost_or_stale_mirror_is_rebuilt,
     earlier_glance_schemas_are_supported,
     database_snapshot_restores_as_replicated_registry,
+    unmigrate_spares_the_tables_of_a_running_node,
 );
 
 async fn start_failure(database: &Database) -> String {
@@ -234,6 +235,22 @@ async fn doctor_finds_missing_trigger(database: Database) {
         output.code == Some(1) && output.stdout.contains("glimpse_images_update"),
         "{output:?}"
     );
+}
+
+async fn unmigrate_spares_the_tables_of_a_running_node(database: Database) {
+    let (mut node, _database) = migrate_and_start(database).await;
+    let unmigrate = ["registry", "unmigrate", "--yes"];
+    let image = node.client().create_active(json!({}), "data").await;
+    node.command_ok(&["worker", "run", "reaper"]).await;
+
+    let refused = node.command(&unmigrate).await;
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("stop all nodes"), "{refused:?}");
+    assert_eq!(node.client().download(&image).await.text(), "data");
+    assert_consistent(&node).await;
+
+    node.kill();
+    node.command_ok(&unmigrate).await;
 }
 
 async fn earlier_glance_schemas_are_supported(database: Database) {
