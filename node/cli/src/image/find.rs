@@ -38,14 +38,24 @@ pub(super) async fn find_image_to_change(
 ) -> Result<Value, CommandError> {
     let scopes: &[&str] = &["&visibility=all", "&visibility=all&os_hidden=true"];
     let found = find_image_by_id_or_name(client, image, &[scopes]).await?;
-    let is_certain = has_id_prefix(&found, image) && image.len() >= MIN_DELETE_PREFIX_LENGTH;
-    if !is_certain && is_foreign(client, &found).await? {
+    refuse_foreign_match(client, image, &found).await?;
+    Ok(found)
+}
+
+/// Fails if a name or a short prefix has selected an image of another project that is not public.
+pub(super) async fn refuse_foreign_match(
+    client: &Client,
+    asked: &str,
+    found: &Value,
+) -> Result<(), CommandError> {
+    let is_certain = has_id_prefix(found, asked) && asked.len() >= MIN_DELETE_PREFIX_LENGTH;
+    if !is_certain && is_foreign(client, found).await? {
         return Err(CommandError::Failed(format!(
-            "{image} matches only an image of another project: {}; use its ID if you mean that image",
-            id_and_owner(&found)
+            "{asked} matches only an image of another project: {}; use its ID if you mean that image",
+            id_and_owner(found)
         )));
     }
-    Ok(found)
+    Ok(())
 }
 
 /// Finds an image as [`find_image_to_change`] does, and says which one it is. This is for the commands that do not

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use reqwest::Method;
 use serde_json::json;
 
-use super::{find, id};
+use super::{find, find::refuse_foreign_match, id};
 use crate::{
     client::ServerOptions,
     output::{CommandError, CommandResult},
@@ -50,11 +50,15 @@ impl TempUrl {
             let first = api.temp_urls.keys.first().cloned();
             first.ok_or_else(|| CommandError::Usage(message.to_owned()))?
         };
+
+        // A URL publishes the image, and cannot be revoked on its own.
         let image = find(client, &self.image).await?;
+        refuse_foreign_match(client, &self.image, &image).await?;
         let status = image["status"].as_str().unwrap_or_default();
         if status != "active" {
             return Err(format!("image {} is {status}, not active", self.image).into());
         }
+
         let now = Timestamp::now().as_second();
         let seconds = now.saturating_add_unsigned(self.expires.as_secs());
         let expires_at = Timestamp::from_second(seconds)

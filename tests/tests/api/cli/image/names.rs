@@ -51,6 +51,7 @@ async fn name_never_selects_another_projects_image_for_a_change() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
     std::fs::write(cli.path("disk.raw"), "data").unwrap();
+    std::fs::write(cli.path("key"), "0123456789abcdef".repeat(4)).unwrap();
     let retired = client
         .create_queued(json!({"name": "debian", "owner": "operator", "os_hidden": true}))
         .await;
@@ -78,6 +79,7 @@ async fn name_never_selects_another_projects_image_for_a_change() {
         "copy debian --to b",
         "move debian --to b",
         "upload disk.raw --image debian",
+        "url debian --key-file key",
         "import debian --method copy-image --stores b",
         format!("publish {}", &theirs[..8]).as_str(),
     ] {
