@@ -80,6 +80,12 @@ impl Upload {
                 let hint = "was kept, because the upload may have succeeded";
                 return Err(format!("{cause} (the image {} {hint})", id(&image)).into());
             }
+            // An earlier request or run may have completed the upload. A file that cannot be read does not disprove that.
+            Err(error) if state_file.is_some() && may_be_active(client, &path).await => {
+                let error = CommandError::from(error);
+                let hint = "was kept; run the command again to verify it";
+                return Err(format!("{error} (the image {} {hint})", id(&image)).into());
+            }
             Err(error) => Err(CommandError::from(error)),
         };
 
@@ -170,6 +176,14 @@ impl Upload {
 async fn is_queued(client: &Client, path: &str) -> bool {
     let image = client.get(path).await;
     image.is_ok_and(|image| image["status"] == "queued")
+}
+
+/// Returns false if the server confirms that the image is gone or is not active.
+async fn may_be_active(client: &Client, path: &str) -> bool {
+    match client.find(path).await {
+        Ok(image) => image.is_some_and(|image| image["status"] == "active"),
+        Err(_) => true,
+    }
 }
 
 /// Returns the image that an earlier run of the command started uploading to, if it is still usable.
