@@ -225,8 +225,11 @@ pub(super) fn is_available(image: &Value) -> bool {
 }
 
 /// Returns whether the catalog file itself selects the build, so that its age does not matter.
-fn is_chosen_by_operator(entry: &Entry, build: &Build, last: &KnownBuild) -> bool {
-    build.is_pinned || (!entry.url.path().contains('*') && last.is_other_file_than(entry))
+fn is_chosen_by_operator(entry: &Entry, build: &Build, last: &KnownBuild, versions: &Versions) -> bool {
+    // After a rollback, the current build may be from an earlier `url`, although the present one is not new.
+    let mut latest = versions.history.builds.last().into_iter().chain([last]);
+    let is_new_url = latest.all(|known| known.is_other_file_than(entry));
+    build.is_pinned || (!entry.url.path().contains('*') && is_new_url)
 }
 
 fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision, CommandError> {
@@ -256,7 +259,7 @@ fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision,
     // A known build keeps the dates that it first had, because a mirror can give an old file a new date.
     let known = versions.find_known(&offered);
     let order = match current.as_ref().or(versions.history.builds.last()) {
-        Some(last) if !is_chosen_by_operator(entry, build, last) => {
+        Some(last) if !is_chosen_by_operator(entry, build, last, versions) => {
             known.unwrap_or(&offered).compare(last, entry.url.path())
         }
         Some(_) | None => Some(Ordering::Greater),

@@ -82,6 +82,21 @@ async fn catalog_file_can_select_an_older_build() {
 }
 
 #[tokio::test]
+async fn rollback_to_a_build_of_an_earlier_url_allows_no_downgrade() {
+    let fixture = CatalogFixture::start("").await;
+    for (name, number) in [("first", 1), ("first", 2), ("second", 3)] {
+        fixture.write("catalog.toml", &fixture.catalog("").replace("disk*", name));
+        fixture.offer(&format!("{name}.img"), &disk(number), number.into());
+        fixture.sync(&[], 0, "import").await;
+    }
+    fixture.run(&["rollback", NAME], 0, "restore").await;
+
+    fixture.offer("second.img", &disk(1), 1);
+    fixture.sync(&[], 0, "earlier version").await;
+    fixture.assert_current(2).await;
+}
+
+#[tokio::test]
 async fn withdrawn_build_stays_withdrawn_under_any_name_or_hash() {
     let fixture = CatalogFixture::start("").await;
     let client = fixture.node.client();
@@ -343,6 +358,19 @@ async fn doctor_and_metrics_report_a_stopped_catalog() {
     fixture.sync(&[], 0, "current").await;
     node.command_ok(&doctor).await;
     assert!(node.metric("catalog_sync_age_seconds").await < 86_400.0);
+}
+
+#[tokio::test]
+async fn doctor_reports_an_entry_that_has_never_synced() {
+    let fixture = CatalogFixture::start("").await;
+    fixture.mock.state.lock().files.remove("/SUMS");
+    fixture.sync(&[], 1, "404").await;
+    let output = fixture.node.command(&["doctor", "catalog"]).await;
+    assert_eq!(output.code, Some(1), "{output:?}");
+    assert!(output.stdout.contains("404"), "{output:?}");
+
+    fixture.publish(1).await;
+    fixture.node.command_ok(&["doctor", "catalog"]).await;
 }
 
 #[tokio::test]
