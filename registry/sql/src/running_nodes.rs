@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use glimpse_registry::{
     cluster::Duty,
-    records::{Key, Record},
+    record::{Key, Record},
 };
 use tokio::time::{Instant, sleep};
 
@@ -36,7 +36,8 @@ pub(crate) async fn require_none(db: &mut Connection) -> Result<()> {
         sleep(POLL_INTERVAL).await;
         leases = read_leases(db).await?;
         if leases.iter().any(|lease| !before.contains(lease)) {
-            let message = "a node is still using this database; stop all nodes, and run the command again";
+            let message =
+                "a node is still using this database; stop all nodes, and run the command again";
             return Err(Error::InTheWay(message.to_owned()));
         }
     }

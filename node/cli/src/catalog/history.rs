@@ -109,7 +109,9 @@ impl History {
         let encoded = self.encode();
         let is_unchanged = match &self.stored.text {
             Some(stored) => *stored == encoded,
-            None => self.builds.is_empty() && self.properties.is_empty() && self.status.error.is_none(),
+            None => {
+                self.builds.is_empty() && self.properties.is_empty() && self.status.error.is_none()
+            }
         };
         if is_unchanged || self.stored.is_read_only {
             return Ok(());

@@ -225,7 +225,12 @@ pub(super) fn is_available(image: &Value) -> bool {
 }
 
 /// Returns whether the catalog file itself selects the build, so that its age does not matter.
-fn is_chosen_by_operator(entry: &Entry, build: &Build, last: &KnownBuild, versions: &Versions) -> bool {
+fn is_chosen_by_operator(
+    entry: &Entry,
+    build: &Build,
+    last: &KnownBuild,
+    versions: &Versions,
+) -> bool {
     // After a rollback, the current build may be from an earlier `url`, although the present one is not new.
     let mut latest = versions.history.builds.last().into_iter().chain([last]);
     let is_new_url = latest.all(|known| known.is_other_file_than(entry));

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use reqwest::Method;
 use serde_json::json;
 
-use super::{find, find::refuse_foreign_match, id};
+use super::find::{find, id, refuse_foreign_match};
 use crate::{
     client::ServerOptions,
     output::{CommandError, CommandResult},

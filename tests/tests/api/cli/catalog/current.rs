@@ -86,7 +86,7 @@ async fn rollback_to_a_build_of_an_earlier_url_allows_no_downgrade() {
     let fixture = CatalogFixture::start("").await;
     for (name, number) in [("first", 1), ("first", 2), ("second", 3)] {
         fixture.write("catalog.toml", &fixture.catalog("").replace("disk*", name));
-        fixture.offer(&format!("{name}.img"), &disk(number), number.into());
+        fixture.offer(&format!("{name}.img"), &disk(number), number);
         fixture.sync(&[], 0, "import").await;
     }
     fixture.run(&["rollback", NAME], 0, "restore").await;

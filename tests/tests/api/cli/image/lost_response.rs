@@ -1,6 +1,12 @@
 //! Tests an upload that succeeds without the command learning of it.
 
-use std::{fs, io, sync::{Arc, atomic::{AtomicBool, Ordering}}};
+use std::{
+    fs, io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use glimpse_tests::command;
 use tokio::{
@@ -52,7 +58,10 @@ async fn forward(
 #[tokio::test]
 async fn upload_whose_response_is_lost_keeps_its_image() {
     let cli = ImageCli::new().await;
-    let url = start_proxy(&cli, |piece| Some(piece).filter(|it| !it.starts_with("HTTP/1.1 204"))).await;
+    let url = start_proxy(&cli, |piece| {
+        Some(piece).filter(|it| !it.starts_with("HTTP/1.1 204"))
+    })
+    .await;
 
     fs::write(cli.path("disk"), "data").unwrap();
     let args = ["image", "upload", "-", "--name=a", "--disk-format=raw"];
