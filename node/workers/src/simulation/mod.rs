@@ -124,6 +124,12 @@ fn cluster_invariants_hold_under_faults() {
     assert!(answers > 0, "nothing happened");
 }
 
+/// With this seed, the clocks end up 21 s apart, and the reaper runs on the slowest one.
+#[test]
+fn cluster_recovers_although_its_clocks_are_far_apart() {
+    assert!(simulate(375).responses > 0);
+}
+
 #[test]
 fn same_seed_gives_same_run() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);

@@ -12,7 +12,7 @@ use std::{
 
 use glimpse_registry::Registry;
 use glimpse_replication::{
-    Beginning, Status,
+    Beginning, Clock as _, Status,
     testing::{Invariants, Random},
 };
 use glimpse_tests::history::History;
@@ -237,7 +237,8 @@ impl World {
     /// Ends all faults and waits until the cluster has recovered and all nodes agree.
     pub(super) async fn wait_for_recovery(&mut self) {
         self.end_faults();
-        let until = self.now + RECOVERY_TIMEOUT_MS;
+        // A lease ends only when the reaper's own clock says so, and clocks that have jumped stay wrong.
+        let until = self.now + RECOVERY_TIMEOUT_MS + self.clock_skew_ms();
         while !(self.is_cluster_healthy() && self.is_cleaned_up()) {
             assert!(self.now < until, "not all is well again: {}", self.report());
             self.step().await;
@@ -259,6 +260,18 @@ impl World {
             );
             self.step().await;
         }
+    }
+
+    /// Returns how far the slowest clock is behind the fastest one, or behind the registry's time if that is later.
+    fn clock_skew_ms(&self) -> u64 {
+        let clocks = self.hosts.values().map(|host| host.clock.wall());
+        let registries = self.shared.registries.lock();
+        let recorded = registries
+            .values()
+            .map(|registry| Duration::from_micros(registry.read_local().time().0));
+        let latest = clocks.clone().chain(recorded).max().unwrap_or_default();
+        let earliest = clocks.min().unwrap_or(latest);
+        (latest - earliest).as_millis() as u64
     }
 
     /// Repairs all disks.
@@ -357,7 +370,7 @@ impl World {
                 .running
                 .as_ref()
                 .map(|running| running.registry.status());
-            format!("\n{id}: {status:?}")
+            format!("\n{id}: clock {:?}, {status:?}", host.clock.wall())
         });
         let views = self.shared.registries.lock();
         let left = views.values().next().map(Registry::read_local).map(|view| {
