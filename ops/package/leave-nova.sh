@@ -12,9 +12,11 @@ is_in_use() {
 
 # Succeeds if Nova downloads its images through an edge on this host.
 is_nova_endpoint() {
-    sed -sn '/^\[glance]/,/^\[/p' /etc/nova/nova.conf /etc/kolla/nova-compute/nova.conf 2>/dev/null |
-        grep -qE '^endpoint_override *= *https?://(127\.0\.0\.1|localhost)[:/]' &&
-        systemctl --quiet is-active glimpse-edge.service glimpse-edge-nova.service 2>/dev/null
+    port=$(sed -snE '/^\[glance]/,/^\[/s,^endpoint_override *= *https?://(127\.0\.0\.1|localhost):([0-9]+).*,\2,p' \
+        /etc/nova/nova.conf /etc/kolla/nova-compute/nova.conf 2>/dev/null | tail -n 1)
+    [ -n "$port" ] &&
+        systemctl --quiet is-active glimpse-edge.service glimpse-edge-nova.service 2>/dev/null &&
+        glimpse check --config "$config" --output json 2>/dev/null | grep -q "\"listen\": \".*:$port\""
 }
 
 if is_nova_endpoint; then

@@ -20,13 +20,11 @@ const MAX_EXACT_COUNT: usize = 100;
 
 /// The commands that a remedy means to be run for the examined node.
 const LOCAL_COMMANDS: &[&str] = &[
-    "glimpse clock reset",
     "glimpse cluster drain",
     "glimpse cluster remove",
     "glimpse doctor orphans",
     "glimpse edge leave",
     "glimpse hold",
-    "glimpse registry migrate",
     "glimpse reload",
     "glimpse store",
     "glimpse worker",
