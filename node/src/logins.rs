@@ -23,7 +23,7 @@ pub(crate) async fn start_watching(app: &Arc<App>, stopping: &CancellationToken)
     }
     let checked = Arc::new(Notify::new());
     let watching = watch(Arc::clone(app), Arc::clone(&checked));
-    tokio::spawn(stopping.clone().run_until_cancelled_owned(watching));
+    glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(watching));
     let _ = tokio::time::timeout(START_WAIT, checked.notified()).await;
 
     // The node is ready until it knows that a peer can log in, and a rolling restart would continue in that time.

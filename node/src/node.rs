@@ -118,7 +118,7 @@ impl Node {
         let mut serve_peers = |registry: &Registry| {
             let (listener, cluster) = listener.take().zip(cluster.clone())?;
             let runs = cluster.run(listener, registry.clone(), Arc::clone(&handler_slot));
-            Some(AbortOnDropHandle::new(tokio::spawn(runs)))
+            Some(AbortOnDropHandle::new(glimpse_concurrency::spawn(runs)))
         };
         let mut opened = None;
         let mut peers = None;
@@ -138,7 +138,7 @@ impl Node {
             opened = Some(registry);
         }
         let members = cluster.clone();
-        let (app, data_dir) = tokio::task::spawn_blocking(move || {
+        let (app, data_dir) = glimpse_concurrency::spawn_blocking(move || {
             let storage = (&backend, &data_dir);
             let members = members.as_ref();
             let app = build_app(
@@ -192,26 +192,28 @@ impl Node {
             glimpse_http::admin::spawn(server, routes.router())
         });
         let comparing = clocks::run(Arc::clone(&app));
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(comparing));
-        tokio::spawn(clock::watch(app.registry.clone(), stopping.clone()));
-        tokio::spawn(cache_space::shrink_cache_when_disk_fills(
+        glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(comparing));
+        glimpse_concurrency::spawn(clock::watch(app.registry.clone(), stopping.clone()));
+        glimpse_concurrency::spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),
             stopping.clone(),
         ));
-        tokio::spawn(monitor::watch_node(
+        glimpse_concurrency::spawn(monitor::watch_node(
             Arc::clone(&app.plane),
             stopping.clone(),
         ));
-        tokio::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
+        glimpse_concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
-        tokio::spawn(stopping.clone().run_until_cancelled_owned(usage));
+        glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
-            tokio::spawn(certificate.watch(app.config.api.tls.reload_interval, stopping.clone()));
+            glimpse_concurrency::spawn(
+                certificate.watch(app.config.api.tls.reload_interval, stopping.clone()),
+            );
         }
         let api = service.spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
-            socket: AbortOnDropHandle::new(tokio::spawn(socket)),
+            socket: AbortOnDropHandle::new(glimpse_concurrency::spawn(socket)),
             app,
             api,
             admin,

@@ -238,7 +238,7 @@ async fn run_check<T: Send + 'static>(
     let checking = async move {
         // The semaphore is never closed.
         let permit = Arc::clone(limiter).acquire_owned().await.ok()?;
-        let task = tokio::task::spawn_blocking(move || {
+        let task = glimpse_concurrency::spawn_blocking(move || {
             let _permit = permit;
             check()
         });

@@ -63,7 +63,7 @@ async fn send_to_systemd(states: Vec<NotifyState<'static>>) {
     if !has_systemd_socket() {
         return;
     }
-    let sending = tokio::task::spawn_blocking(move || {
+    let sending = glimpse_concurrency::spawn_blocking(move || {
         if let Err(cause) = sd_notify::notify(&states) {
             tracing::warn!(%cause, "cannot report to systemd through NOTIFY_SOCKET");
         }

@@ -504,7 +504,9 @@ pub(crate) async fn delete_image(
                 if let Some(key) = key {
                     // Delete the image's encryption key in a separate task, which a client disconnect cannot cancel.
                     let app = Arc::clone(app);
-                    drop(tokio::spawn(async move { key.delete_key(&app).await }).await);
+                    drop(
+                        glimpse_concurrency::spawn(async move { key.delete_key(&app).await }).await,
+                    );
                 }
                 return Ok(no_content());
             }

@@ -245,7 +245,7 @@ pub(crate) async fn run_url_check_with_permit<T: Send + 'static>(
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
     let permit = acquire_project_permit(app, &app.extension().shares.lookups, context).await?;
-    let task = tokio::spawn(glimpse_trace::propagate(async move {
+    let task = glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
         let _permit = permit;
         check.await
     }));

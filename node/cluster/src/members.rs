@@ -492,7 +492,7 @@ impl Members {
             applied: greeting.applied,
         };
         let check = move || members.verify_and_record_member(&from, &identity, is_new, log);
-        tokio::task::spawn_blocking(check).await?
+        glimpse_concurrency::spawn_blocking(check).await?
     }
 
     /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back. Blocks on disk I/O

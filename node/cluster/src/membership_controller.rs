@@ -70,7 +70,8 @@ pub(crate) async fn sync_members_from_registry(
     let members = Arc::clone(&cluster.members);
     let update = known.clone();
     let group = registry.status().members;
-    tokio::task::spawn_blocking(move || members.sync_from_registry(&update, &group)).await??;
+    glimpse_concurrency::spawn_blocking(move || members.sync_from_registry(&update, &group))
+        .await??;
     Ok(known)
 }
 

@@ -264,7 +264,7 @@ impl Cluster {
                 .await
                 .map_err(io::Error::other)?;
             // Drive the connection in a task, which ends when `sender` is dropped.
-            tokio::spawn(async move {
+            glimpse_concurrency::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::debug!(peer.name, %error, "a request connection to a peer failed");
                 }

@@ -94,7 +94,8 @@ pub(crate) async fn share_findings(members: &Arc<Members>, registry: &Registry) 
         let shared: Option<Rollback> = note.and_then(|note| serde_json::from_str(&note).ok());
         if shared > member.rollback {
             let members = Arc::clone(members);
-            tokio::task::spawn_blocking(move || members.record_rollback(raft_id, shared)).await??;
+            glimpse_concurrency::spawn_blocking(move || members.record_rollback(raft_id, shared))
+                .await??;
         } else if shared < member.rollback && registry.status().leader != 0 {
             let note = serde_json::to_string(&member.rollback)?;
             registry.put_note(&key, Some(note)).await?;

@@ -22,6 +22,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_http::fields;
 use glimpse_registry::Registry;
 use glimpse_replication::transport::{Attached, Message, Snapshot};
@@ -29,7 +30,6 @@ use http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use tokio::{
     io::AsyncWriteExt as _,
     sync::{Mutex, Notify, mpsc, oneshot},
-    task::spawn_blocking,
     time::timeout,
 };
 

@@ -15,14 +15,18 @@ pub mod rate_limit;
 #[doc(hidden)]
 pub mod retries;
 pub mod single_flight;
+mod task;
 
 use std::io;
+
+#[doc(hidden)]
+pub use self::task::{BlockingTask, spawn, spawn_blocking};
 
 /// Runs disk I/O on a blocking thread. A panic in it becomes an error.
 #[doc(hidden)]
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let joined = tokio::task::spawn_blocking(work).await;
+    let joined = spawn_blocking(work).await;
     joined.map_err(io::Error::other)?
 }

@@ -11,12 +11,13 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::ChunkName;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_protocol::{
     blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
     delta_base::MIN_NEW_CHUNKS,
 };
 use glimpse_registry::image::Image;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use self::table::Key;
 pub use self::table::{BaseIndexes, BaseStatus};

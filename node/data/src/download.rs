@@ -457,7 +457,7 @@ impl ChunkBody {
 fn spawn_prefetch(
     fetch: impl Future<Output = Result<Found, Error>> + Send + 'static,
 ) -> impl Future<Output = Result<Found, Error>> + Send {
-    let task = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(fetch)));
+    let task = AbortOnDropHandle::new(glimpse_concurrency::spawn(glimpse_trace::propagate(fetch)));
     async move {
         let ended = |_| Err(Error::Source("a read-ahead task did not finish".into()));
         task.await.unwrap_or_else(ended)

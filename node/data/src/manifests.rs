@@ -102,7 +102,7 @@ async fn load_manifest_from_disk(
     name: ManifestName,
     files: Arc<Manifests>,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
-    let manifest = tokio::task::spawn_blocking(move || files.get(name))
+    let manifest = glimpse_concurrency::spawn_blocking(move || files.get(name))
         .await
         .map_err(|error| ManifestError::Task(error.to_string()))??
         .ok_or(ManifestError::Missing)?;

@@ -99,7 +99,7 @@ impl Account {
 
     async fn log_in(&self) -> anyhow::Result<HeaderMap> {
         let credentials = Arc::clone(&self.credentials);
-        let cloud = tokio::task::spawn_blocking(move || credentials()).await;
+        let cloud = glimpse_concurrency::spawn_blocking(move || credentials()).await;
         let login = Login::from_cloud(&cloud??).map_err(anyhow::Error::msg)?;
         let mut headers = HeaderMap::new();
         if let Some(token) = login.token().await.map_err(anyhow::Error::msg)? {

@@ -3,14 +3,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_concurrency::spawn_blocking;
 use glimpse_host::{
     cache_audit::{Audited, MIN_BATCH_INTERVAL},
     timestamp,
 };
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use crate::{Edge, clock, reports::AuditStatus};
 

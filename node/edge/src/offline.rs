@@ -112,7 +112,7 @@ pub(crate) async fn serve_metadata_offline(
 /// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
 async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
-    let count = tokio::task::spawn_blocking(move || {
+    let count = glimpse_concurrency::spawn_blocking(move || {
         let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero_chunk(*index));
         let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
         let known: Vec<_> = names.iter().flatten().copied().collect();

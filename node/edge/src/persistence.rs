@@ -95,7 +95,7 @@ impl StateSaver {
             drop(timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await);
             let saver = Arc::clone(&self);
             let plane = Arc::clone(&plane);
-            drop(tokio::task::spawn_blocking(move || saver.save(&plane)).await);
+            drop(glimpse_concurrency::spawn_blocking(move || saver.save(&plane)).await);
             sleep(MIN_SAVE_INTERVAL).await;
         }
     }

@@ -65,24 +65,26 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
 
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
-    let work = AbortOnDropHandle::new(tokio::spawn(glimpse_trace::propagate(async move {
-        let _slot = slot;
-        prefetch_chunks(&reader, &indexes, rate, &counted).await?;
-        if reader.count_cached_chunks(indexes.iter().copied()) < indexes.len() {
-            return Err(EdgeError::Uncacheable("not all of it fits into cache.size"));
-        }
-        if !only_set {
-            reader.plane.boots.invalidate_pins();
-            return reader.start_or_join_verification().await;
-        }
-        if indexes.is_empty() || reader.pin_boot_set().await {
-            Ok(())
-        } else {
-            Err(EdgeError::Uncacheable(
-                "its boot set does not fit into cache.pinned_size",
-            ))
-        }
-    })));
+    let work = AbortOnDropHandle::new(glimpse_concurrency::spawn(glimpse_trace::propagate(
+        async move {
+            let _slot = slot;
+            prefetch_chunks(&reader, &indexes, rate, &counted).await?;
+            if reader.count_cached_chunks(indexes.iter().copied()) < indexes.len() {
+                return Err(EdgeError::Uncacheable("not all of it fits into cache.size"));
+            }
+            if !only_set {
+                reader.plane.boots.invalidate_pins();
+                return reader.start_or_join_verification().await;
+            }
+            if indexes.is_empty() || reader.pin_boot_set().await {
+                Ok(())
+            } else {
+                Err(EdgeError::Uncacheable(
+                    "its boot set does not fit into cache.pinned_size",
+                ))
+            }
+        },
+    )));
 
     let lines = stream::unfold(Some(work), move |work| {
         let done = Arc::clone(&done);

@@ -11,14 +11,12 @@ use std::{
     time::Duration,
 };
 
+use glimpse_concurrency::spawn_blocking;
 use glimpse_host::{build, data_dir::Identity};
 use glimpse_protocol::tickets::{EDGE_REPORTS, SUBSCRIBER};
 use http::{HeaderMap, Method};
 use serde_json::json;
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use self::report::EdgeReport;
 use crate::{Edge, caller, doctor};

@@ -88,7 +88,7 @@ impl RunningEdge {
         let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
         let site = keys.map(|keys| Site::new(data_dir.identity().raft_id, keys));
 
-        let built = tokio::task::spawn_blocking(move || {
+        let built = glimpse_concurrency::spawn_blocking(move || {
             build_edge(config, metrics, site, &data_dir).map(|built| (built, data_dir))
         });
         let ((edge, state_saver), data_dir) = built.await??;
@@ -192,7 +192,7 @@ impl RunningEdge {
         }
         use_reports::report_image_uses_at_shutdown(&self.edge.plane).await;
         self.tasks.shutdown().await;
-        let saved = tokio::task::spawn_blocking(move || {
+        let saved = glimpse_concurrency::spawn_blocking(move || {
             self.state_saver.save(&self.edge);
             self.edge.cache.checkpoint().map_err(|it| it.to_string())
         });

@@ -195,8 +195,8 @@ fn average_runtime_thread_busy_time() -> Duration {
 /// Waits in the scheduler's queue as long as a newly arrived request would. Tokio runs the most recently woken task
 /// first, so a second task is spawned to push the first to the back of the queue.
 async fn wait_in_run_queue() {
-    let queued = tokio::spawn(async {});
-    tokio::spawn(async {});
+    let queued = glimpse_concurrency::spawn(async {});
+    glimpse_concurrency::spawn(async {});
     // An empty task cannot fail.
     let _ = queued.await;
 }

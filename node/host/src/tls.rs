@@ -230,7 +230,7 @@ impl Certificate {
         while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(interval)).await {
             let this = Arc::clone(&self);
             // Ignore the join error, which occurs only while the process is exiting.
-            let _ = tokio::task::spawn_blocking(move || this.reload_and_log()).await;
+            let _ = glimpse_concurrency::spawn_blocking(move || this.reload_and_log()).await;
         }
     }
 }

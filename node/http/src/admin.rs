@@ -111,7 +111,7 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// Builds a response on a blocking thread, so that slow work does not delay other requests. A panic is logged and
 /// becomes a 500, as in any other admin handler.
 pub async fn blocking(respond: impl FnOnce() -> Response + Send + 'static) -> Response {
-    let response = tokio::task::spawn_blocking(respond).await;
+    let response = glimpse_concurrency::spawn_blocking(respond).await;
     response.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => panic_response(panic),
         // The runtime is shutting down and cancelled the task.

@@ -10,13 +10,11 @@ use std::{
 
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use glimpse_cache::CHUNK_SIZE;
+use glimpse_concurrency::{BlockingTask, spawn_blocking};
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    runtime::Handle,
-    task::{JoinHandle, spawn_blocking},
-};
+use tokio::runtime::Handle;
 
 use crate::{filesystem::ImageFilesystem, layout::is_fuse_mount, source::Source};
 
@@ -105,7 +103,7 @@ fn device_of(path: &Path) -> io::Result<(u32, u32)> {
 pub struct Mount {
     point: MountPoint,
     unmounter: SessionUnmounter,
-    session: JoinHandle<io::Result<()>>,
+    session: BlockingTask<io::Result<()>>,
     on_drop: Option<Box<dyn FnOnce() + Send + Sync>>,
 }
 

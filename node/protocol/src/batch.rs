@@ -12,10 +12,8 @@ use std::{sync::Arc, thread::available_parallelism};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use foyer_memory::{CacheBuilder, S3FifoConfig};
 use glimpse_cache::{Cache, ChunkName};
-use tokio::{
-    sync::Semaphore,
-    task::{JoinError, spawn_blocking},
-};
+use glimpse_concurrency::spawn_blocking;
+use tokio::{sync::Semaphore, task::JoinError};
 
 use crate::{
     blocks::{BlockIndex, PartialChunk},

@@ -228,7 +228,7 @@ async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
         let identify = move || runtime.block_on(glimpse_sql::identify(&database));
-        match tokio::task::spawn_blocking(identify).await {
+        match glimpse_concurrency::spawn_blocking(identify).await {
             Ok(Err(glimpse_sql::Error::Schema(problem))) => {
                 let remedy = "fix the schema; no node can start on this database until then";
                 found.push(Finding::new("the database", problem, remedy));

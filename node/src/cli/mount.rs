@@ -82,9 +82,9 @@ impl MountCommand {
         let mut interrupt = listen(SignalKind::interrupt())?;
         // A closed terminal must not take the disks from running guests.
         let mut hangup = listen(SignalKind::hangup())?;
-        tokio::spawn(async move {
+        glimpse_concurrency::spawn(async move {
             while hangup.recv().await.is_some() {
-                drop(tokio::task::spawn_blocking(telemetry::reopen_file).await);
+                drop(glimpse_concurrency::spawn_blocking(telemetry::reopen_file).await);
             }
         });
 
@@ -133,7 +133,8 @@ impl MountCommand {
             // Without a name of its own, the process would appear as `exe`.
             let _ = std::fs::write("/proc/self/comm", "glimpse-standby");
             let standby =
-                tokio::task::spawn_blocking(|| run_standby(build_standby_mount_command())).await;
+                glimpse_concurrency::spawn_blocking(|| run_standby(build_standby_mount_command()))
+                    .await;
             let mount = standby.map_err(std::io::Error::from).flatten();
             return mount.map_err(|cause| format!("the mount's standby failed: {cause}").into());
         }

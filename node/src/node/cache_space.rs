@@ -33,7 +33,10 @@ pub(super) async fn shrink_cache_when_disk_fills(app: Arc<App>, stopping: Cancel
     while shares_with_registry && !stopping.is_cancelled() {
         let Some(cache) = cache.upgrade() else { return };
         drop(
-            tokio::task::spawn_blocking(move || cache.free_disk_space_best_effort(keep_free)).await,
+            glimpse_concurrency::spawn_blocking(move || {
+                cache.free_disk_space_best_effort(keep_free)
+            })
+            .await,
         );
         stopping
             .run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL))

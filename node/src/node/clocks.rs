@@ -6,13 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_concurrency::{BlockingTask, spawn_blocking};
 use glimpse_host::{data_dir::clock_file, faults::FaultKind, timestamp};
 use glimpse_registry::clock::{MAX_SKEW, Reading, TrustedClock};
 use indicatif::HumanDuration;
-use tokio::{
-    task::{JoinHandle, spawn_blocking},
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::app::App;
 
@@ -47,7 +45,7 @@ pub(super) async fn run(app: Arc<App>) {
         return;
     };
     let mut saved_at: Option<Instant> = None;
-    let mut saving: Option<JoinHandle<()>> = None;
+    let mut saving: Option<BlockingTask<()>> = None;
     let mut leaderless_at = Instant::now();
     loop {
         let peers = read_peer_clocks(&app).await;
@@ -91,7 +89,7 @@ pub(super) async fn run(app: Arc<App>) {
 
         // Do not wait for the disk, which may hang.
         saved_at = saved_at.filter(|at| !has_changed && at.elapsed() < SAVE_INTERVAL);
-        if saved_at.is_none() && saving.as_ref().is_none_or(JoinHandle::is_finished) {
+        if saved_at.is_none() && saving.as_ref().is_none_or(BlockingTask::is_finished) {
             saving = Some(save(&app, clock));
             saved_at = Some(Instant::now());
         }
@@ -100,7 +98,7 @@ pub(super) async fn run(app: Arc<App>) {
 }
 
 /// Saves the trusted time. A failure is only logged, because an older file cannot make anything expire early.
-pub(crate) fn save(app: &App, clock: &Arc<TrustedClock>) -> JoinHandle<()> {
+pub(crate) fn save(app: &App, clock: &Arc<TrustedClock>) -> BlockingTask<()> {
     let (root, clock) = (app.config.node.data_dir.clone(), Arc::clone(clock));
     spawn_blocking(move || {
         if let Err(error) = clock_file::save(&root, &clock) {

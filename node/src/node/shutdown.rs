@@ -61,8 +61,9 @@ impl Node {
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
         self.transfer_leadership().await;
-        let leaderless =
-            AbortOnDropHandle::new(tokio::spawn(stop_registry_if_leaderless(self.app.clone())));
+        let leaderless = AbortOnDropHandle::new(glimpse_concurrency::spawn(
+            stop_registry_if_leaderless(self.app.clone()),
+        ));
 
         let mut first_error = None;
         let mut record = |part: &'static str, cause: &dyn Display| {
@@ -106,7 +107,7 @@ impl Node {
         }
 
         let app = Arc::clone(&self.app);
-        let checkpoint = tokio::task::spawn_blocking(move || {
+        let checkpoint = glimpse_concurrency::spawn_blocking(move || {
             app.data.last_use.save();
             app.data.cached.save().unwrap_or_else(|cause| {
                 tracing::warn!(

@@ -28,7 +28,7 @@ pub async fn serve(
 
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
-    tokio::spawn(async move {
+    glimpse_concurrency::spawn(async move {
         loop {
             tokio::select! {
                 _ = terminate.recv() => {}
@@ -71,7 +71,7 @@ pub async fn serve(
 
     let registry = node.app.registry.clone();
     let until = stop.clone();
-    let _reports = AbortOnDropHandle::new(tokio::spawn(async move {
+    let _reports = AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
         until
             .run_until_cancelled(systemd::report_availability_to_systemd(&registry))
             .await;
@@ -87,9 +87,9 @@ fn spawn_sighup_reload_task(
     mut hangup: Signal,
     reload: impl Fn() + Clone + Send + 'static,
 ) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(async move {
+    AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
         while hangup.recv().await.is_some() {
-            drop(tokio::task::spawn_blocking(reload.clone()).await);
+            drop(glimpse_concurrency::spawn_blocking(reload.clone()).await);
         }
     }))
 }

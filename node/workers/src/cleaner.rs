@@ -137,7 +137,7 @@ pub(crate) async fn evict_from_cache(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, glimpse_registry::Error> + Send + 'static,
 ) -> Result<T, StepError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = glimpse_concurrency::spawn_blocking(work).await;
     Ok(done.map_err(|died| StepError::CachedImages(died.to_string()))??)
 }
 

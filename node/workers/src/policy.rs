@@ -28,7 +28,7 @@ impl Worker for PolicyReader {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let policy = Arc::clone(&self.services.policy);
-        let reread = tokio::task::spawn_blocking(move || policy.reread()).await;
+        let reread = glimpse_concurrency::spawn_blocking(move || policy.reread()).await;
         let metrics = &self.services.metrics;
         match reread {
             Ok(ReloadOutcome::Unchanged) => {}

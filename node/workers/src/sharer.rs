@@ -82,7 +82,8 @@ impl Sharer {
         }
         // The blocking task can fail if the runtime is shutting down. Leave the permissions as they are then.
         let Ok(all) =
-            tokio::task::spawn_blocking(move || compute_object_read_acls(&services, &view)).await
+            glimpse_concurrency::spawn_blocking(move || compute_object_read_acls(&services, &view))
+                .await
         else {
             return Ok(());
         };

@@ -159,7 +159,7 @@ impl OwnToken {
         } else {
             self.config.password_file.clone()?
         };
-        let reading = tokio::task::spawn_blocking(move || glimpse_text::read(&path));
+        let reading = glimpse_concurrency::spawn_blocking(move || glimpse_text::read(&path));
         let text = reading.await.ok()?.ok()?;
         let secret = text.trim_end_matches(['\r', '\n']);
         (!secret.is_empty()).then(|| secret.to_owned())

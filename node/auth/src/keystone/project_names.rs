@@ -89,7 +89,7 @@ async fn refresh(keystone: Arc<Keystone>, limits: Option<Arc<Keystone>>) {
         return;
     }
 
-    let listing = tokio::spawn(async move {
+    let listing = glimpse_concurrency::spawn(async move {
         // An account that may read the limits of all projects may normally list the projects too.
         let (client, account) = match &limits {
             Some(limits) => (limits, &limits.system_token),

@@ -177,7 +177,7 @@ pub(crate) async fn handle_peer_copy_request(
     };
     let plane = Arc::clone(plane);
     let (respond, response) = oneshot::channel();
-    tokio::spawn(glimpse_trace::propagate(
+    glimpse_concurrency::spawn(glimpse_trace::propagate(
         incoming.run(respond, move |writer, ended| {
             store_copy_from_peer(plane, store, body, size, writer, ended)
         }),

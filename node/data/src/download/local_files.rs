@@ -18,8 +18,9 @@ pub(crate) mod table;
 use std::sync::Arc;
 
 use glimpse_cache::{Cause, ChunkName, Found, LocalFile};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_store::layers::{Layer as _, Operation};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use self::table::MAX_MAPPED_BYTES;
 use super::{locations::ReadLocation, reader::ImageReader};

@@ -50,7 +50,7 @@ pub(crate) async fn fetch_manifest_from_peers(
 
         let files = Arc::clone(&plane.manifests);
         let saved = manifest.clone();
-        let saved = tokio::task::spawn_blocking(move || files.put(&saved)).await;
+        let saved = glimpse_concurrency::spawn_blocking(move || files.put(&saved)).await;
         if !matches!(saved, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");
         }

@@ -92,7 +92,7 @@ impl<D> ImageReader<D> {
                 let len = manifest.chunk_len(index);
                 let cache = Arc::clone(&self.plane.cache);
                 let stream = Arc::clone(stream);
-                tokio::spawn(async move {
+                glimpse_concurrency::spawn(async move {
                     let began = Instant::now();
                     // Errors are ignored; the client that needs the chunk fetches it again.
                     if cache.chunk(name, len, source, Turn::Ahead).await.is_ok() {

@@ -269,7 +269,7 @@ impl ChunkSource {
     pub async fn verify(&self, len: u32) -> Result<(), String> {
         let _permit = self.permit(Work::Read).await;
         let pieces = self.read(len).await?;
-        let named = tokio::task::spawn_blocking(move || ChunkName::of(&pieces)).await;
+        let named = glimpse_concurrency::spawn_blocking(move || ChunkName::of(&pieces)).await;
         if named.map_err(|error| error.to_string())? == self.chunk {
             return Ok(());
         }

@@ -391,7 +391,7 @@ pub(crate) fn digests_match_record(
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
     let files = Arc::clone(&plane.manifests);
     let manifest = manifest.clone();
-    let saved = tokio::task::spawn_blocking(move || files.put(&manifest)).await;
+    let saved = glimpse_concurrency::spawn_blocking(move || files.put(&manifest)).await;
     let failure = match saved {
         Ok(Ok(_)) => {
             tracing::info!(image.id = %image.id, "saved the manifest");

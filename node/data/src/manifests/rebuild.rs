@@ -87,7 +87,7 @@ impl Rebuilds {
             reference,
             progress: Arc::clone(&reading),
         };
-        tokio::spawn(glimpse_trace::propagate(async move {
+        glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
             // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
             let result = pass.fetch_or_compute().await;

@@ -147,7 +147,7 @@ async fn verify_peer_manifest(
 pub(crate) fn chunk_digest_response_body(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
-    tokio::spawn(glimpse_trace::propagate(async move {
+    glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
         if let Err(error) = send_chunk_digests_to_peer(&plane, id, &sender).await {
             let error = error.to_string();
             tracing::debug!(image.id = %id, error, "cannot send an image's chunk digests to a peer");

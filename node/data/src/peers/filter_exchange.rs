@@ -6,7 +6,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_cache::ChunkName;
 use glimpse_cluster::Peer;
-use tokio::{task::spawn_blocking, time::timeout};
+use glimpse_concurrency::spawn_blocking;
+use tokio::time::timeout;
 
 use super::{
     inventories::{BloomFilter, PeerInventories},
@@ -41,7 +42,9 @@ impl PeerInventories {
         };
         if is_stale {
             let plane = Arc::clone(plane);
-            tokio::spawn(async move { plane.data.peer_inventories.refresh_filters(&plane).await });
+            glimpse_concurrency::spawn(async move {
+                plane.data.peer_inventories.refresh_filters(&plane).await
+            });
         }
         let mut others = cluster.others(None);
         let filters = self.filters.lock();

@@ -163,7 +163,7 @@ async fn serve_manifest(plane: &DataPlane, name: &str) -> Result<Response, Store
     let name = blake3::Hash::from_hex(name).map_err(|_| StoreError::NotFound)?;
     let name = ManifestName(*name.as_bytes());
     let manifests = Arc::clone(&plane.manifests);
-    let read = tokio::task::spawn_blocking(move || manifests.get(name)).await;
+    let read = glimpse_concurrency::spawn_blocking(move || manifests.get(name)).await;
     match read {
         Ok(Ok(Some(manifest))) => Ok(Response::new(Body::from(manifest.encode().1))),
         Ok(Ok(None) | Err(_)) => Err(StoreError::NotFound),

@@ -82,7 +82,7 @@ pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
 pub(super) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
     let plane = Arc::clone(plane);
-    let runs = tokio::task::spawn_blocking(move || {
+    let runs = glimpse_concurrency::spawn_blocking(move || {
         let image = plane.registry.image_local(id).ok()??;
         let name = plane.config.node.name.as_str();
         let mut copies = image.copies();

@@ -83,7 +83,7 @@ impl OpenResponses {
         }
         responses.push((url.clone(), fetch));
         drop(responses);
-        tokio::spawn(async move {
+        glimpse_concurrency::spawn(async move {
             tokio::time::sleep(OPEN_RESPONSE_TTL).await;
             let is_unused = |(open_url, fetch): &(String, Fetch)| {
                 *open_url == url && fetch.reusable_offset() == Some(at)

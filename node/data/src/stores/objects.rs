@@ -50,7 +50,7 @@ pub async fn finish(
     } = received;
     let manifests = Arc::clone(&plane.manifests);
     let manifest = digests.manifest;
-    let keep = tokio::task::spawn_blocking(move || {
+    let keep = glimpse_concurrency::spawn_blocking(move || {
         let name = manifests.put(&manifest)?;
         Ok::<_, glimpse_cache::Error>((name, manifest))
     });

@@ -108,7 +108,7 @@ pub async fn ensure_location_trusts(
         ensure_trust(&plane, &context, &headers, &image, &stores).await;
     });
     if timeout(TRUST_TIMEOUT, &mut creating).await.is_err() {
-        tokio::spawn(creating);
+        glimpse_concurrency::spawn(creating);
     }
 }
 

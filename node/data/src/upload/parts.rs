@@ -258,7 +258,8 @@ impl ResumableUploads {
     pub async fn ended(&self, image: ImageId) -> Option<ResumableState> {
         let dir = self.dir.clone();
         let read =
-            tokio::task::spawn_blocking(move || read_resumable_upload_state(&dir, image)).await;
+            glimpse_concurrency::spawn_blocking(move || read_resumable_upload_state(&dir, image))
+                .await;
         read.ok()?.ok()?.filter(|state| state.ended.is_some())
     }
 
@@ -513,7 +514,7 @@ impl ResumableUploads {
 async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = glimpse_concurrency::spawn_blocking(work).await;
     let done = done.map_err(StoreError::unavailable)?;
     done.map_err(|error| StoreError::from_io(&error))
 }

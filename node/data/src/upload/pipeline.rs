@@ -266,7 +266,7 @@ where
 
 /// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
 async fn verify_signature(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
-    let fits = tokio::task::spawn_blocking(move || signature.matches_hash(&hash)).await;
+    let fits = glimpse_concurrency::spawn_blocking(move || signature.matches_hash(&hash)).await;
     let fits =
         fits.map_err(|error| TransferError::Fault(format!("verifying the signature: {error}")))?;
     fits.then_some(()).ok_or(TransferError::NotSigned)

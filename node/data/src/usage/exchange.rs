@@ -5,11 +5,12 @@ use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, sync::Arc, time
 
 use futures_util::future::join_all;
 use glimpse_cluster::{Cluster, Peer};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_config::StoreConfig;
 use glimpse_host::disk_space::DiskSpace;
 use glimpse_store::Capacity;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::{last_use::UseList, unix_seconds};
 use crate::{

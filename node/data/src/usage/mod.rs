@@ -16,11 +16,9 @@ mod uploadable;
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_concurrency::spawn_blocking;
 use glimpse_registry::image::Timestamp;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::services::Services;
 

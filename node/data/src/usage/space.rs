@@ -56,8 +56,10 @@ pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<UsageRepor
     );
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
-    let built =
-        tokio::task::spawn_blocking(move || build_usage_report(&services, &servers, &nodes)).await;
+    let built = glimpse_concurrency::spawn_blocking(move || {
+        build_usage_report(&services, &servers, &nodes)
+    })
+    .await;
     built.map_err(|error| Fault::new("measuring the used space", error))?
 }
 

@@ -172,7 +172,9 @@ impl Authorizer {
         if renews {
             let this = Arc::clone(self);
             let caller = Arc::clone(caller);
-            tokio::spawn(async move { this.authorize_upstream(&caller, id).await.map(drop) });
+            glimpse_concurrency::spawn(async move {
+                this.authorize_upstream(&caller, id).await.map(drop)
+            });
         }
 
         Some(Ok(Authorization {

@@ -44,7 +44,7 @@ pub(super) async fn fetch_and_cache_authorization(
     match result {
         Ok((authorization, grant)) => {
             if authorizer.offline.is_some() && grant.roles.is_none() {
-                tokio::spawn(add_roles_to_grant(
+                glimpse_concurrency::spawn(add_roles_to_grant(
                     Arc::clone(&authorizer),
                     Arc::clone(&caller),
                     id,

@@ -100,7 +100,7 @@ impl Reader {
         let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
             Entry::Vacant(entry) if may_record => {
-                tokio::spawn(
+                glimpse_concurrency::spawn(
                     self.with_priority(Priority::Interactive)
                         .prefetch_boot_set_chunks(),
                 );
@@ -143,7 +143,7 @@ impl Reader {
     pub(crate) async fn pin_boot_set(&self) -> bool {
         let plane = Arc::clone(&self.plane);
         let id = self.image.id;
-        let pinned = tokio::task::spawn_blocking(move || {
+        let pinned = glimpse_concurrency::spawn_blocking(move || {
             pin_boot_sets(&plane);
             plane.boots.pinned.lock().contains(&id)
         });
@@ -215,7 +215,7 @@ pub(crate) async fn merge_recordings_into_boot_sets(plane: &Arc<EdgePlane>, all:
     }
     if !plane.boots.pins_are_current.swap(true, Ordering::Relaxed) {
         let plane = Arc::clone(plane);
-        drop(tokio::task::spawn_blocking(move || pin_boot_sets(&plane)).await);
+        drop(glimpse_concurrency::spawn_blocking(move || pin_boot_sets(&plane)).await);
     }
     learned
 }

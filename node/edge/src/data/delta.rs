@@ -7,15 +7,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_protocol::{
     batch::{self, DeltaError},
     delta_base::{self, BaseOffer, MAX_INDEX_WAIT, MIN_NEW_CHUNKS},
 };
 use parking_lot::Mutex;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout, timeout_at},
-};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{EdgePlane, FetchMethod, Image, Reader, batches::ChunkFrame};
@@ -107,7 +105,7 @@ impl Reader {
         let guard = ended.clone().drop_guard();
         if !candidates.is_empty() {
             let reader = self.clone();
-            tokio::spawn(glimpse_trace::propagate(async move {
+            glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
                 let _guard = guard;
                 let offer = reader.negotiate_delta_base(candidates).await;
                 *reader.image.delta.offer.lock() = offer;

@@ -289,7 +289,7 @@ impl EdgePlane {
         }
         let cache = Arc::clone(&self.cache);
         let others = self.images.all();
-        tokio::task::spawn_blocking(move || {
+        glimpse_concurrency::spawn_blocking(move || {
             // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
             // other images' chunks.
             let mut fetched: HashSet<_> = fetched.into_iter().filter_map(ChunkRef::name).collect();

@@ -61,7 +61,8 @@ async fn fetch_chunk_by_index(
         frame = batches::fetch_chunk_frame_unbatched(reader, index, permit, None).await?;
     }
     let len = reader.image.chunk_len(index);
-    let decoded = tokio::task::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
+    let decoded =
+        glimpse_concurrency::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
     decoded
         .await
         .or(Err(EdgeError::Busy))?

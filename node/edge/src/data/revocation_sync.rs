@@ -10,9 +10,10 @@ use std::{
 
 use axum::body::{Body, to_bytes};
 use futures_util::future::join_all;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_config::peer_tls::revocations::MAX_LIST_BYTES;
 use http::Method;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     membership::{self, Peer},
@@ -91,7 +92,7 @@ fn broadcast_revocations(site: &Site, peers: &[Peer], limit: Duration) {
     let list = site.tls.revocations().to_list();
     for peer in peers {
         if peer.is_up() && peer.id != Some(site.id) {
-            tokio::spawn(exchange_revocations(peer.clone(), list.clone(), limit));
+            glimpse_concurrency::spawn(exchange_revocations(peer.clone(), list.clone(), limit));
         }
     }
 }

@@ -140,14 +140,16 @@ async fn find_peer_with_chunk(
         let endpoint = Arc::clone(&peer.endpoint);
         let request = build_peer_chunk_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
-        checks.push(tokio::spawn(glimpse_trace::propagate(async move {
-            let sent = endpoint.send(request, PoolKind::Own);
-            let response = endpoint
-                .await_with_health_checks(interval, sent)
-                .await
-                .ok()?;
-            (response.status() == StatusCode::OK).then_some(endpoint)
-        })));
+        checks.push(glimpse_concurrency::spawn(glimpse_trace::propagate(
+            async move {
+                let sent = endpoint.send(request, PoolKind::Own);
+                let response = endpoint
+                    .await_with_health_checks(interval, sent)
+                    .await
+                    .ok()?;
+                (response.status() == StatusCode::OK).then_some(endpoint)
+            },
+        )));
     }
     let first = async {
         loop {

@@ -34,7 +34,7 @@ impl Metrics {
         let metrics = Arc::clone(self);
         let observe = async move {
             let permit = LIMITER.acquire().await;
-            tokio::task::spawn_blocking(move || {
+            glimpse_concurrency::spawn_blocking(move || {
                 metrics.measure_disks(&directories, keep_free);
                 drop(permit);
             })

@@ -67,7 +67,7 @@ impl ConnectionRejector {
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
             return;
         };
-        tokio::spawn(async move {
+        glimpse_concurrency::spawn(async move {
             let rest = async {
                 stream.shutdown().await?;
                 let mut request = (&mut stream).take(MAX_DISCARD_BYTES);

@@ -28,7 +28,7 @@ impl Server {
     ) -> RunningListener {
         RunningListener {
             address: self.address,
-            task: tokio::spawn(self.run(service, mappings, stop.clone())),
+            task: glimpse_concurrency::spawn(self.run(service, mappings, stop.clone())),
             stop,
             aborts_on_drop: false,
         }

@@ -40,7 +40,7 @@ pub async fn mount_api(
     let catalog =
         catalog.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
     let catalog = Arc::new(RwLock::new(catalog));
-    tokio::spawn(refresh_catalog(
+    glimpse_concurrency::spawn(refresh_catalog(
         Arc::clone(&endpoint),
         Arc::downgrade(&catalog),
         refresh_interval,

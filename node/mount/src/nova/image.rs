@@ -14,12 +14,10 @@ use std::{
 };
 
 use glimpse_cache::overlapping_chunks;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_registry::image::ImageId;
 use parking_lot::{MappedMutexGuard, Mutex};
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep, timeout},
-};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     NovaView,

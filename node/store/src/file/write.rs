@@ -235,7 +235,7 @@ impl FileWrite {
         let file = Arc::clone(&self.file);
         let plan = self.plan_write(buffer.as_slice().len());
         let space = Arc::clone(&self.free_space);
-        self.writing = Some(tokio::spawn(async move {
+        self.writing = Some(glimpse_concurrency::spawn(async move {
             let call = limiter.run(move || {
                 let data = buffer.as_slice();
                 let written = health.measure(data.len(), || plan.write(&*file, &space, data));

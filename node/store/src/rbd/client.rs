@@ -90,7 +90,7 @@ impl Client {
         let client = Arc::clone(self);
         // Connect in a separate task, so that if the first caller is cancelled, the next does not start a second
         // connection.
-        let connecting = tokio::spawn(async move {
+        let connecting = glimpse_concurrency::spawn(async move {
             let connect = async || {
                 let limiter = client.limiter.clone();
                 let session = limiter.run(move || Ok(client.connect())).await;

@@ -216,7 +216,7 @@ impl Store for RbdStore {
             .run_blocking(|pool| pool.list_removed_parents())
             .await?;
         // Continue in the background, because a full trash takes longer than the store's timeout.
-        tokio::spawn(async move {
+        glimpse_concurrency::spawn(async move {
             let _permit = permit;
             for id in ids {
                 if session.failed.get().is_some() {

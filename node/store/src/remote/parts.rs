@@ -8,11 +8,9 @@ use std::{mem, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
+use glimpse_concurrency::spawn_blocking;
 use reqwest::Response;
-use tokio::{
-    sync::Semaphore,
-    task::{JoinSet, spawn_blocking},
-};
+use tokio::{sync::Semaphore, task::JoinSet};
 
 use super::{
     Settings,

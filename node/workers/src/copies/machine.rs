@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     copies::policy::CopyPolicy, manifests::ManifestError, peers, services::Services,
 };
@@ -14,7 +15,7 @@ use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore, Owner},
 };
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use crate::{
     copies::storage_context::{Machine, StorageContext},

@@ -7,11 +7,12 @@
 use std::{cell::Cell, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use glimpse_cache::CHUNK_SIZE;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_config::WorkersConfig;
 use glimpse_data::no_pause;
 use parking_lot::Mutex;
 use tokio::{
-    task::{JoinError, spawn_blocking},
+    task::JoinError,
     time::{Instant, sleep_until},
 };
 

@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     stores::objects,
     upload::staging::{Staging, WORK_DIR_PREFIX},
@@ -18,7 +19,6 @@ use glimpse_data::{
 use glimpse_format::Inspector;
 use glimpse_registry::command::UploadedData;
 use glimpse_store::{StoreError, Stored, Write, sparse::hole_bytes};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::{

@@ -44,7 +44,7 @@ pub(super) struct OutputHasher {
 impl OutputHasher {
     /// Starts hashing the file at `path`, which is complete once `written` is cancelled.
     pub(super) fn start(path: PathBuf, written: CancellationToken, algorithm: Algorithm) -> Self {
-        let task = tokio::spawn(hash(sparse_file::follow(path, written), algorithm));
+        let task = glimpse_concurrency::spawn(hash(sparse_file::follow(path, written), algorithm));
         Self {
             algorithm,
             task: AbortOnDropHandle::new(task),

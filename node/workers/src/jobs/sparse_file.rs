@@ -4,8 +4,9 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc, ti
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_store::{buffer::BLOCK, sparse};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{JobFailure, decompress::Body, job_failure};

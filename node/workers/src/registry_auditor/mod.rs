@@ -51,7 +51,7 @@ impl ParkedAudit {
     fn new(audit: Audit, max_hold: Duration) -> Self {
         let (call, called) = oneshot::channel();
         let held = async move { timeout(max_hold, called).await.ok().map(|_| audit) };
-        Self(call, tokio::spawn(held))
+        Self(call, glimpse_concurrency::spawn(held))
     }
 
     async fn take(self) -> Option<Audit> {

@@ -34,7 +34,7 @@ pub(super) async fn find_pending_sync_actions(
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     let site = site.clone();
-    let all = tokio::task::spawn_blocking(move || {
+    let all = glimpse_concurrency::spawn_blocking(move || {
         let mut entries = SiteLedger(&site.name).read_entries(&view)?;
         let mut all = Vec::new();
         let now = services.registry.clock();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     services::Services,
     snapshots::{
@@ -13,7 +14,7 @@ use glimpse_data::{
 use glimpse_host::data_dir::{DataDirError, StoreRoots, read_cluster_id, read_store_roots};
 use glimpse_registry::image::Timestamp;
 use glimpse_store::StoreError;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::JoinError;
 
 use super::retention::Retention;
 use crate::framework::pass_schedule::PassSchedule;

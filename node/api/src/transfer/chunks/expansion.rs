@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     download::{ImageReader, open::download_slot},
     stores::{
@@ -24,10 +25,7 @@ use glimpse_protocol::{
 use glimpse_registry::image::ImageId;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use tokio::{
-    sync::{Mutex, oneshot},
-    task::spawn_blocking,
-};
+use tokio::sync::{Mutex, oneshot};
 
 use super::find_downloadable_image;
 use crate::{ApiResult, state::ApiState};

@@ -6,10 +6,11 @@ use std::{
 };
 
 use glimpse_cache::{LocalFile, ManifestName};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_registry::image::ImageId;
 use moka::sync::Cache;
 use parking_lot::{Mutex, Once};
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 /// Maximum number of open files. The listener reserves as many file descriptors.
 const MAX_FILES: usize = 64;
@@ -64,7 +65,7 @@ impl LocalFiles {
     /// Starts the task that closes deleted and changed files, unless it is running.
     pub(super) fn start_closing_stale_files(&self) {
         self.start_closing.call_once(|| {
-            tokio::spawn(close_stale_files(Arc::downgrade(&self.open)));
+            glimpse_concurrency::spawn(close_stale_files(Arc::downgrade(&self.open)));
         });
     }
 

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_config::Config;
 use glimpse_registry::{View, snapshot};
 use glimpse_replication::transport::Snapshot;
@@ -19,7 +20,7 @@ use glimpse_store::{
     Listed, Result, Store, StoreError, Stored,
     file::{self, FileStore, disk::make_folder},
 };
-use tokio::{sync::mpsc, task::spawn_blocking};
+use tokio::sync::mpsc;
 
 use super::{header::Head, name::SnapshotName};
 use crate::{

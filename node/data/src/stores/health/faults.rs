@@ -3,10 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use glimpse_concurrency::spawn_blocking;
 use glimpse_host::faults::FaultKind;
 use glimpse_store::Capacity;
 use parking_lot::Mutex;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 use super::Health;
 use crate::{plane::DataPlane, stores::named::NamedStore, usage::exchange::measure_store_capacity};

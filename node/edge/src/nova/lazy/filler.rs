@@ -432,7 +432,9 @@ impl Filler {
     async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
         if self.login.take_needs_continuation() {
             let reader = reader.clone();
-            tokio::spawn(async move { drop(reader.request_continuation_token().await) });
+            glimpse_concurrency::spawn(
+                async move { drop(reader.request_continuation_token().await) },
+            );
         }
         reader.wait_until_servable().await?;
         match Box::pin(

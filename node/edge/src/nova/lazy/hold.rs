@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_protocol::{
     batch,
     hold::{GONE, HEADER, HoldGrant},
@@ -13,7 +14,7 @@ use glimpse_protocol::{
 use glimpse_registry::image::{ImageId, Timestamp};
 use http::{HeaderValue, Method, StatusCode};
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::error::LazyError;
 use crate::{

@@ -243,7 +243,7 @@ impl LazyImage {
         });
         if starts {
             let image = Arc::clone(self);
-            tokio::spawn(async move {
+            glimpse_concurrency::spawn(async move {
                 image
                     .stopping
                     .run_until_cancelled(image.run_fill_task())

@@ -288,7 +288,9 @@ impl LazyImages {
     async fn clean_up_loop(self: &Arc<Self>) {
         loop {
             let lazy = Arc::clone(self);
-            drop(tokio::task::spawn_blocking(move || lazy.finalize_or_remove_images()).await);
+            drop(
+                glimpse_concurrency::spawn_blocking(move || lazy.finalize_or_remove_images()).await,
+            );
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }

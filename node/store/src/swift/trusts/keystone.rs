@@ -6,11 +6,12 @@
 use std::io::{self, BufReader, Read};
 
 use bytes::{Buf as _, Bytes};
+use glimpse_concurrency::spawn_blocking;
 use http::Method;
 use reqwest::Response;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
-use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
     Result, StoreError,
