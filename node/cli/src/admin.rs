@@ -58,11 +58,6 @@ impl AdminOptions {
         self.output.output
     }
 
-    /// Returns the value of `--config`.
-    pub(crate) fn config_argument(&self) -> Option<&str> {
-        self.config.config.as_deref()?.to_str()
-    }
-
     /// Returns the listener that `--endpoint` or else the configuration names.
     pub(crate) fn listener(&self) -> Result<AdminListener, CommandError> {
         self.select_listener(

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
+    hints,
     output::{CommandError, CommandResult},
     progress,
     reports::{self, listener::CheckResult, operations::NamedFinding},
@@ -17,18 +18,6 @@ use crate::{
 
 /// The number of findings after which a check may stop looking for more.
 const MAX_EXACT_COUNT: usize = 100;
-
-/// The commands that a remedy means to be run for the examined node.
-const LOCAL_COMMANDS: &[&str] = &[
-    "glimpse cluster drain",
-    "glimpse cluster remove",
-    "glimpse doctor orphans",
-    "glimpse edge leave",
-    "glimpse hold",
-    "glimpse reload",
-    "glimpse store",
-    "glimpse worker",
-];
 
 /// The result of a check, or the reason why it did not run.
 type Outcome = Result<CheckResult<NamedFinding>, String>;
@@ -72,36 +61,14 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
         .all(|result| result.as_ref().is_ok_and(|it| it.well));
     let report = json!({"well": is_healthy, "checks": responses});
 
-    if let Some(file) = command.common.config_argument() {
-        for result in results.values_mut().flatten() {
-            add_config_to_remedies(&mut result.findings, file);
+    for result in results.values_mut().flatten() {
+        for finding in &mut result.findings {
+            finding.wrong = hints::with_config(&finding.wrong);
+            finding.remedy = hints::with_config(&finding.remedy);
         }
     }
     let output = command.common.output();
     Ok(output.print(&report, u8::from(!is_healthy), || format_results(&results)))
-}
-
-/// Adds `--config` to the commands in a check's remedies, so that they select the same node when they are pasted.
-fn add_config_to_remedies(findings: &mut [NamedFinding], file: &str) {
-    let is_plain = file
-        .chars()
-        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    let option = if is_plain {
-        format!(" --config {file}")
-    } else {
-        format!(" --config '{}'", file.replace('\'', r"'\''"))
-    };
-
-    for NamedFinding { remedy, .. } in findings {
-        // A command is either the whole remedy or in backticks.
-        let mut parts = Vec::from_iter(remedy.split('`').map(str::to_owned));
-        for part in &mut parts {
-            if LOCAL_COMMANDS.iter().any(|it| part.starts_with(*it)) {
-                part.push_str(&option);
-            }
-        }
-        *remedy = parts.join("`");
-    }
 }
 
 /// Runs the checks in parallel and returns their results by name. On a terminal, a spinner lists the checks that are

@@ -16,6 +16,8 @@ pub mod doctor;
 pub mod edge;
 pub mod from_glance;
 #[doc(hidden)]
+pub mod hints;
+#[doc(hidden)]
 pub mod hold;
 pub mod image;
 pub mod json;

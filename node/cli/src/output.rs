@@ -17,7 +17,7 @@ use glimpse_text::{
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::arguments::EXIT_USAGE;
+use crate::{arguments::EXIT_USAGE, hints};
 
 /// The format of a command's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -253,7 +253,7 @@ fn write_escaped(out: &mut impl Write, text: &str) -> io::Result<()> {
 /// Prints an error to standard error and returns `code` as the exit code.
 pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
     let prefix = glimpse_host::telemetry::priority::error_prefix();
-    print_lines(prefix, &error.to_string());
+    print_lines(prefix, &hints::with_config(&error.to_string()));
     ExitCode::from(code)
 }
 

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     edge::status as edge_status,
+    hints,
     output::{CommandError, CommandResult, Output, print, print_json},
     progress::WaitNotice,
     reports::{self, edge::EdgeStatus},
@@ -68,7 +69,7 @@ fn print_status(
         }
         Output::Table => node::format_node_status(&reports::parse(&json)?),
     };
-    Ok(print(&text, code))
+    Ok(print(&hints::with_config(&text), code))
 }
 
 /// Adds `ready` to a status, and `edge.hit_ratio` to that of an edge. All other fields pass through.

@@ -10,6 +10,7 @@ use glimpse_cli::{
     admin::AdminListener,
     arguments::{ConfigAndOutput, OutputFormat},
     client::runtime,
+    hints,
     output::{CommandError, CommandResult, Output, show},
     packaged::{NODE_FILE, admin_is_listening, find_usable_config},
 };
@@ -278,7 +279,7 @@ error.to_string()
     }
     text += &format!("restored a new cluster in {root}: now start the node\n");
     if !is_confirmed {
-        text += &format!("{UNCONFIRMED_REASON}\n");
+        text += &format!("{}\n", hints::with_config(UNCONFIRMED_REASON));
     }
 
     let report = json!({

@@ -10,6 +10,7 @@ use glimpse_tests::{
 use serde_json::json;
 
 const CONFIRM: &str = "glimpse restore --confirm";
+const CONFIRM_WITH_CONFIG: &str = "`glimpse restore --confirm --config glimpse.toml`";
 
 fn replicated() -> Setup {
     Setup::new().set("registry.type", "replicated")
@@ -31,7 +32,11 @@ async fn restore_copy(original: &Node, setup: Setup, flags: &[&str]) -> Node {
     let printed = node
         .command_ok(&[&["restore", "saved"], flags].concat())
         .await;
-    assert_eq!(printed.contains(CONFIRM), flags.is_empty(), "{printed}");
+    assert_eq!(
+        printed.contains(CONFIRM_WITH_CONFIG),
+        flags.is_empty(),
+        "{printed}"
+    );
     node
 }
 
@@ -59,7 +64,12 @@ async fn restored_cluster_changes_no_site_until_confirmed() {
         drill.restart().await;
         drill.client().remove(&id).await.expect(204);
         wait_until_paused(&drill, "site-replicator").await;
-        assert!(drill.command_ok(&["status"]).await.contains(CONFIRM));
+        assert!(
+            drill
+                .command_ok(&["status"])
+                .await
+                .contains(CONFIRM_WITH_CONFIG)
+        );
         site.client().show(&id).await.expect(200);
 
         original.stop().await;
