@@ -101,6 +101,29 @@ async fn hedged_read_skips_damaged_copy() {
 }
 
 #[tokio::test]
+async fn failed_copy_is_retried_while_another_hangs() {
+    let (rig, hung) = add_hanging_store(TestNode::new(), Operation::Get);
+    let faults = Arc::<Faults>::default();
+    let refused = || Fault::Fails(StoreError::Unavailable("refused".to_owned()));
+    faults.plan(Operation::Get, [refused(), refused()]);
+    let files = Arc::clone(&rig.app.stores.get("local").unwrap().store);
+    let mut flaky = named_store("flaky", around(files, Arc::clone(&faults)));
+    Arc::get_mut(&mut flaky.health).unwrap().hedge_after = Some(Duration::from_millis(1));
+    let rig = rig.add_store(flaky);
+
+    let id = rig.image().await;
+    rig.put(id, "data").await.unwrap();
+    let url = rig.record(id).locations[0].url.clone();
+    rig.locate(id, &[("slow", "any"), ("flaky", &url)]).await;
+
+    let locations = Arc::new(Locations::of(&rig.record(id), &rig.app.stores, &[]));
+    let source =
+        ChunkSource::from_plane(Arc::clone(&rig.app), locations, ChunkName::of(["data"]), 0);
+    assert_eq!(source.read(4).await.unwrap().concat(), b"data");
+    assert_eq!((hung.remaining(), faults.remaining()), (0, 0));
+}
+
+#[tokio::test]
 async fn unhealthy_store_is_read_last() {
     let (rig, faults) = add_hanging_store(TestNode::new(), Operation::Get);
     let id = rig.image().await;

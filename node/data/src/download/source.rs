@@ -5,6 +5,7 @@
 //! next one is tried. If a server is slow, or a file stops delivering data, a hedged request goes to the next one.
 
 use std::{
+    collections::VecDeque,
     future,
     pin::pin,
     sync::{
@@ -40,6 +41,9 @@ use crate::{
     plane::DataPlane,
     stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
+
+/// How often the fetch of a chunk returns to a location that has failed, while its other reads are stalled.
+const MAX_RETRIES: u32 = 4;
 
 /// The source from which the cache fills one chunk of an image.
 pub struct ChunkSource {
@@ -287,19 +291,24 @@ impl ChunkSource {
             None => None,
         };
 
-        let mut order = self.ordered_locations().into_iter().peekable();
+        let mut order = VecDeque::from(self.ordered_locations());
+        let mut failed = VecDeque::<(usize, &ReadLocation)>::new();
+        let mut retries = 0;
         let mut pending = Vec::<(usize, &ReadLocation)>::new();
         let mut reads = FuturesUnordered::new();
         let mut failure = "no configured store holds the image".to_owned();
         loop {
             let mut time_limit = None;
             // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
-            let should_try =
-                |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
-            if let Some((index, location)) = order.next_if(should_try) {
+            let should_try = |(index, _): &mut (usize, _)| {
+                reads.is_empty() || !self.damaged.lock().contains(index)
+            };
+            if let Some((index, location)) = order.pop_front_if(should_try) {
                 let read = self.read_from_location(index, location, len);
                 reads.push(async move { (index, location, read.await) });
                 pending.push((index, location));
+                time_limit = location.health.hedge_after;
+            } else if let Some((_, location)) = failed.front() {
                 time_limit = location.health.hedge_after;
             }
 
@@ -324,9 +333,16 @@ impl ChunkSource {
                 Ok(Some((index, location, Err(cause)))) => {
                     pending.retain(|(other, _)| *other != index);
                     failure = format!("store {}: {cause}", location.name);
+                    if retries < MAX_RETRIES
+                        && matches!(cause.downcast_ref(), Some(StoreError::Unavailable(_)))
+                    {
+                        retries += 1;
+                        failed.push_back((index, location));
+                    }
                 }
                 Ok(None) => bail!(failure),
-                Err(_late) => {}
+                // One failed connection to the healthy copy must not leave the fetch waiting for a hung one.
+                Err(_late) => order.extend(failed.pop_front()),
             }
         }
     }
