@@ -73,7 +73,7 @@ pub struct DirectoryHealth {
     owner: Option<Owner>,
     moved_bytes: AtomicU64,
     slow_calls: AtomicU64,
-    fault: Mutex<Option<DirectoryFault>>,
+    pub(super) fault: Mutex<Option<DirectoryFault>>,
 }
 
 impl DirectoryHealth {
@@ -88,6 +88,11 @@ impl DirectoryHealth {
             slow_calls: AtomicU64::new(0),
             fault: Mutex::default(),
         }
+    }
+
+    /// Returns the directory's path.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the result of the last check.

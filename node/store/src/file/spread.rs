@@ -37,12 +37,13 @@ impl SpreadStore {
     async fn rank_directories_for_upload(&self) -> Vec<&FileStore> {
         let mut ranked = Vec::new();
         for (weight, store) in &self.directories {
-            // An unresponsive directory ranks last for its weight. Its error surfaces if a write is attempted.
+            // A directory with a fault ranks last. Its error surfaces if a write is attempted.
+            let is_healthy = store.health.fault().is_none();
             let free = store
                 .run_after_owner_check(&store.health.reads, |disk| disk.free())
                 .await
                 .unwrap_or(0);
-            ranked.push((Reverse((*weight, free)), store));
+            ranked.push((Reverse((is_healthy, *weight, free)), store));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         ranked.into_iter().map(|(_, store)| store).collect()

@@ -49,6 +49,8 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
             let reads = read_fault(named);
             let writes = write_fault(health, measured).filter(|_| reads.is_none());
             let writes = writes.map(|fault| format!("store {name:?} {fault}"));
+            let partial = directory_fault(named).filter(|_| reads.is_none() && writes.is_none());
+            plane.faults().set(FaultKind::Other, name, partial);
             plane.faults().set(FaultKind::Store, name, reads);
             plane.faults().set(FaultKind::StoreWrites, name, writes);
             sleep(INTERVAL).await;
@@ -89,4 +91,16 @@ fn write_fault(health: &Health, capacity: Option<Capacity>) -> Option<String> {
     let faults = health.directories.iter().map(|it| it.fault());
     let faults = faults.collect::<Option<Vec<_>>>()?;
     faults.first().map(ToString::to_string)
+}
+
+/// Returns the fault of any one directory. It harms no client while another directory takes the uploads.
+fn directory_fault(named: &NamedStore) -> Option<String> {
+    named.health.directories.iter().find_map(|directory| {
+        let fault = directory.fault()?;
+        Some(format!(
+            "directory {} of store {:?} {fault}",
+            directory.path().display(),
+            named.name
+        ))
+    })
 }

@@ -98,3 +98,16 @@ async fn missing_directory_does_not_block_others() {
     fs::rename(&moved_path, root.path().join("first")).unwrap();
     assert_eq!(store.stat(&first).await.unwrap().size, 4);
 }
+
+#[tokio::test]
+async fn upload_avoids_slow_directory() {
+    let [slow, healthy] = ["/slow", "/healthy"]
+        .map(|path| FileStore::with_disk(Config::new(path), Arc::new(SimDisk::new())));
+    let health = slow.health();
+    let store = SpreadStore::new(vec![(2, slow), (1, healthy)]);
+
+    *health.fault.lock() = Some(crate::file::health::DirectoryFault::Slow);
+    assert_eq!(put_and_locate(&store, "a", None).await.unwrap(), "healthy");
+    *health.fault.lock() = None;
+    assert_eq!(put_and_locate(&store, "b", None).await.unwrap(), "slow");
+}
