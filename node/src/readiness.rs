@@ -11,6 +11,7 @@ use glimpse_host::{
     faults::{Fault, FaultKind},
     metrics::Metrics,
 };
+use glimpse_store::StoreError;
 use rustix::fs::Access;
 use tokio::sync::Semaphore;
 
@@ -140,11 +141,13 @@ impl Disks {
         let faults = self.cluster.iter().flat_map(|it| it.disabling_faults());
         for fault in faults {
             // A member that can still serve reads must not hold up a rolling upgrade. The outage of a store's server is
-            // listed as `degraded`.
-            let named = self.stores.get(&fault.subject);
-            let is_file_store = named.is_some_and(|it| !it.store.capabilities().one_server);
-            let counts =
-                fault.kind == FaultKind::Login || fault.kind == FaultKind::Store && is_file_store;
+            // listed as `degraded`, unless the server refuses this node's credentials.
+            let is_local_problem = self.stores.get(&fault.subject).is_some_and(|it| {
+                !it.store.capabilities().one_server
+                    || matches!(it.health.check(), Err(StoreError::Denied(_)))
+            });
+            let counts = fault.kind == FaultKind::Login
+                || fault.kind == FaultKind::Store && is_local_problem;
             if counts && !found.reasons.contains(&fault.cause) {
                 found.reasons.push(fault.cause);
             }

@@ -20,7 +20,13 @@ pub async fn check_logins(config: &Config) -> Vec<Problem> {
             return None;
         }
         match Keystone::new(&config.auth.keystone) {
-            Ok(client) => within_timeout("auth.keystone", client.check_login(reads_limits)).await,
+            Ok(client) => {
+                within_timeout(
+                    "auth.keystone",
+                    check_service_account(&client, reads_limits),
+                )
+                .await
+            }
             Err(error) => Some(Problem::new(
                 format!("auth.keystone.{}", error.key),
                 error.cause,
@@ -53,6 +59,22 @@ pub async fn check_logins(config: &Config) -> Vec<Problem> {
 
     let (auth, limits, clouds) = tokio::join!(auth, limits, join_all(clouds));
     [auth, limits].into_iter().chain(clouds).flatten().collect()
+}
+
+/// Tries the login of `[auth.keystone]`, and checks that Keystone's default policy lets it validate clients' tokens.
+async fn check_service_account(client: &Keystone, reads_limits: bool) -> Option<Problem> {
+    if let Some(problem) = client.check_login(reads_limits).await {
+        return Some(problem);
+    }
+
+    let token = client.own_token().await.ok()?;
+    let roles = client.validate(&token, false).await.ok()??.roles;
+    let may_validate = roles
+        .iter()
+        .any(|role| role.eq_ignore_ascii_case("service") || role.eq_ignore_ascii_case("admin"));
+    let message = "the user has neither the role `service` nor `admin`; Keystone's default policy requires one of \
+        them to validate tokens";
+    (!may_validate).then(|| Problem::new("auth.keystone", message))
 }
 
 async fn check_cloud(table: String, cloud: Option<Cloud>) -> Option<Problem> {

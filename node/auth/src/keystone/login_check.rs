@@ -27,6 +27,15 @@ impl Keystone {
             return Some(Problem::new(key, format!("cannot read quotas: {message}")));
         }
 
+        // Any user may validate its own token, so only a client's token shows whether the account has the role for it.
+        let denied = self.denied_token.lock().clone();
+        if let Some(token) = denied {
+            if let Err(error) = self.validate(&token, false).await {
+                return Some(self.describe_failure(&error));
+            }
+            *self.denied_token.lock() = None;
+        }
+
         // A node that has left the load balancer gets no request that could end these failures.
         if was_unreachable || before == Some(Error::Refused(StatusCode::UNAUTHORIZED)) {
             let _ = self.log_availability_change(Ok(()));

@@ -96,6 +96,8 @@ pub struct Keystone {
     timeout: Duration,
     /// Why the most recent call for a request failed, if it did.
     failure: Mutex<Option<Error>>,
+    /// The last token that the service account was not allowed to validate, until a check finds that it is.
+    denied_token: Mutex<Option<HeaderValue>>,
     project_names: ProjectNames,
 }
 
@@ -127,6 +129,7 @@ impl Keystone {
             limits_endpoint: None,
             timeout: config.timeout,
             failure: Mutex::new(None),
+            denied_token: Mutex::new(None),
             project_names: ProjectNames::default(),
         })
     }
@@ -204,7 +207,12 @@ impl Keystone {
             }
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::FORBIDDEN if error_blames_validated_token(&response.body) => Ok(None),
-            StatusCode::FORBIDDEN => Err(Error::Refused(response.status)),
+            StatusCode::FORBIDDEN => {
+                let mut token = token.clone();
+                token.set_sensitive(true);
+                *self.denied_token.lock() = Some(token);
+                Err(Error::Refused(response.status))
+            }
             status => Err(Error::Answer(format!("token validation returned {status}"))),
         }
     }

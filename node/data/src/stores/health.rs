@@ -12,7 +12,7 @@ use glimpse_store::{Store, StoreError};
 use tokio::time::{sleep, timeout};
 
 #[doc(hidden)]
-pub use self::faults::record_store_faults;
+pub use self::faults::{probe_servers, record_store_faults};
 pub use self::state::Health;
 use super::fence;
 use crate::stores::named::NamedStore;
@@ -43,31 +43,38 @@ pub async fn probe(store: &dyn Store, time_limit: Duration) -> Result<(), StoreE
 
 /// Probes a store forever and keeps its health up to date.
 pub async fn watch(named: NamedStore) {
+    let health = &named.health;
+    loop {
+        update_health(&named).await;
+        let pause = match health.check() {
+            Err(StoreError::Unavailable(_)) => health.probe_interval.min(MAX_DOWN_PROBE_INTERVAL),
+            _ => health.probe_interval,
+        };
+        sleep(pause).await;
+    }
+}
+
+/// Probes a store once, and records the result.
+async fn update_health(named: &NamedStore) {
     let NamedStore {
         name,
         store,
         health,
         ..
     } = named;
-    loop {
-        let check = async {
-            probe(store.as_ref(), health.timeout).await?;
-            fence::ensure_not_fenced(store.as_ref(), &health.cluster_id).await
-        };
-        let failure = check.await.err();
-        if failure.is_none() {
-            health.reached.get_or_init(|| ());
-        }
-        let pause = match failure {
-            Some(StoreError::Unavailable(_)) => health.probe_interval.min(MAX_DOWN_PROBE_INTERVAL),
-            _ => health.probe_interval,
-        };
-        let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
-        match (before, failure) {
-            (None, Some(error)) => tracing::error!(store = name, %error, "a store is unavailable"),
-            (Some(_), None) => tracing::info!(store = name, "a store is available again"),
-            (None, None) | (Some(_), Some(_)) => {}
-        }
-        sleep(pause).await;
+    let check = async {
+        probe(store.as_ref(), health.timeout).await?;
+        fence::ensure_not_fenced(store.as_ref(), &health.cluster_id).await
+    };
+    let failure = check.await.err();
+    if failure.is_none() {
+        health.reached.get_or_init(|| ());
+    }
+
+    let before = std::mem::replace(&mut *health.failure.lock(), failure.clone());
+    match (before, failure) {
+        (None, Some(error)) => tracing::error!(store = name, %error, "a store is unavailable"),
+        (Some(_), None) => tracing::info!(store = name, "a store is available again"),
+        (None, None) | (Some(_), Some(_)) => {}
     }
 }

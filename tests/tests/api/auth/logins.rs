@@ -5,11 +5,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port};
+use glimpse_tests::{Node, Setup, TestAuthority, eventually, free_port, mock_s3, mock_server};
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 use super::keystone::{client_with_new_token, read_request_head, token_body};
+use crate::cluster::{durable_uploads::start_two, with_long_election_timeout};
 
 /// The only account of the mock Keystone.
 struct Account {
@@ -214,4 +215,81 @@ async fn swift_store_does_not_repeat_refused_password() {
     })
     .await;
     assert_eq!(account.lock().unwrap().refusals, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn denied_validation_is_a_fault_until_the_role_is_granted() {
+    let status = Arc::new(Mutex::new(200));
+    let shared = Arc::clone(&status);
+    let keystone = mock_server("x-subject-token: own", move |method, _| {
+        let body = token_body(json!({"roles": [{"name": "member"}]}));
+        let validation = *shared.lock().unwrap();
+        (
+            if method == "POST" { 201 } else { validation },
+            body.to_string(),
+        )
+    })
+    .await;
+    let node = keystone_node(1, "right")
+        .set("auth.keystone.auth_url", keystone)
+        .start()
+        .await;
+    let check = node.command_ok(&["check"]).await;
+    assert!(check.contains("neither the role `service`"), "{check}");
+
+    *status.lock().unwrap() = 403;
+    client_with_new_token(&node).list("").await.expect(503);
+    wait_for_login_faults(&node, 1.0).await;
+
+    // No client calls a node that has left the load balancer.
+    *status.lock().unwrap() = 200;
+    wait_for_login_faults(&node, 0.0).await;
+    assert!(!node.command_ok(&["status"]).await.contains("Keystone"));
+}
+
+/// Starts a stopped member, and waits until `/ready` fails with `cause`.
+async fn restart_until_not_ready(node: &mut Node, cause: &str) {
+    node.restart_until(503).await;
+    eventually(cause, async || {
+        let ready = node.admin().get("/ready").await.json();
+        ready["reasons"].to_string().contains(cause).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_is_not_ready_while_its_first_login_gets_no_answer() {
+    let port = free_port();
+    start_keystone(port).await;
+    let [_peer, mut node] =
+        start_two(|_| with_long_election_timeout(keystone_node(port, "right"))).await;
+
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    node.stop().await;
+    node.configure(
+        "auth.keystone.auth_url",
+        format!("http://{}", silent.local_addr().unwrap()),
+    );
+    node.configure("auth.keystone.timeout", "2m");
+    restart_until_not_ready(&mut node, "has not answered").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_is_not_ready_while_a_store_refuses_its_credentials() {
+    let bucket = |url: &str| -> toml::Table {
+        let text = format!(
+            "name = 'bucket'\ntype = 's3'\ns3 = {{endpoint = '{url}', bucket = 'b', access_key = 'a', secret_key = 's'}}"
+        );
+        text.parse().unwrap()
+    };
+    let (accepting, _) = mock_s3().await;
+    let [_peer, mut node] = start_two(|_| {
+        with_long_election_timeout(Setup::new()).set("stores", vec![bucket(&accepting)])
+    })
+    .await;
+
+    let refusing = mock_server("server: mock", |_, _| (403, String::new())).await;
+    node.stop().await;
+    node.configure("stores", vec![bucket(&refusing)]);
+    restart_until_not_ready(&mut node, "403").await;
 }

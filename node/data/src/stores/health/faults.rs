@@ -9,7 +9,7 @@ use glimpse_store::Capacity;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::Health;
+use super::{Health, update_health};
 use crate::{plane::DataPlane, stores::named::NamedStore, usage::exchange::measure_store_capacity};
 
 /// The pause between updates.
@@ -23,6 +23,22 @@ pub async fn record_store_faults(plane: Arc<DataPlane>) {
     let stores = plane.stores.by_name.values();
     let watches = Vec::from_iter(stores.map(|named| watch_store(&plane, named)));
     join_all(watches).await;
+}
+
+/// Probes the server of each store once, and records its fault without waiting for the next update.
+pub async fn probe_servers(plane: Arc<DataPlane>) {
+    let mut probes = Vec::new();
+    for named in plane.stores.by_name.values() {
+        if named.store.capabilities().one_server {
+            probes.push(async {
+                update_health(named).await;
+                plane
+                    .faults()
+                    .set(FaultKind::Store, &named.name, read_fault(named));
+            });
+        }
+    }
+    join_all(probes).await;
 }
 
 async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
