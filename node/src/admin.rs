@@ -26,7 +26,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::{Request, State},
+    extract::{RawQuery, Request, State},
     response::Response,
     routing::{get, post},
 };
@@ -254,7 +254,10 @@ async fn metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response 
     .await
 }
 
-async fn handle_readiness_request(State(admin): State<Arc<Admin>>) -> Response {
+async fn handle_readiness_request(
+    State(admin): State<Arc<Admin>>,
+    RawQuery(query): RawQuery,
+) -> Response {
     #[derive(Serialize)]
     struct Ready {
         ready: bool,
@@ -264,7 +267,13 @@ async fn handle_readiness_request(State(admin): State<Arc<Admin>>) -> Response {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         degraded: Vec<String>,
     }
-    let reasons = admin.not_ready_reasons(admin.disks.check_directories().await.reasons);
+
+    let mut reasons = admin.not_ready_reasons(admin.disks.check_directories().await.reasons);
+    // In Kubernetes this one probe is also the load balancer's health check.
+    if reasons.is_empty() && query.as_deref() == Some("faults=all") {
+        reasons.extend(admin.app.disabling_faults().into_iter().map(|it| it.cause));
+    }
+
     let ready = reasons.is_empty();
     let status = if ready {
         StatusCode::OK

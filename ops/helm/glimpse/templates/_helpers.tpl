@@ -50,7 +50,7 @@ livenessProbe:
   timeoutSeconds: 5
   failureThreshold: 6
 readinessProbe:
-  httpGet: {path: /ready, port: admin}
+  httpGet: {path: "/ready?faults=all", port: admin}
   periodSeconds: 5
   timeoutSeconds: 3
 {{- end }}

@@ -147,6 +147,16 @@ async fn full_member_leaves_only_while_a_peer_serves() {
     wait_for_healthcheck(&nodes[1], 503, "NODE DEGRADED").await;
     wait_for_output(&nodes[1], &["doctor", "node"], "is full or nearly full").await;
     wait_for_readiness(&nodes[1], 200, "").await;
+    eventually(
+        "the probe of Kubernetes fails for the full member alone",
+        async || {
+            let healthy = nodes[0].admin().get("/ready?faults=all").await;
+            let full = nodes[1].admin().get("/ready?faults=all").await;
+            (healthy.status == 200 && full.status == 503 && full.text().contains("is full"))
+                .then_some(())
+        },
+    )
+    .await;
 
     fs::write(nodes[0].folder().join("disabled"), "").unwrap();
     wait_for_healthcheck(&nodes[1], 200, "OK").await;
