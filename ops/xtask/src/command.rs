@@ -2,11 +2,15 @@
 //! terminal are printed before they start.
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead as _, BufReader},
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
+    sync::mpsc::{self, Receiver, RecvTimeoutError},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use rustix::process::Pid;
 
 use crate::leaks;
 
@@ -41,34 +45,63 @@ const MAX_FAILURE_EXCERPT: (usize, usize) = (60, 300);
 /// Runs a `cargo test` command. Also fails if fewer than `at_least` tests passed, or if one of `parts` occurs in no
 /// test's name. Otherwise a name filter that matches nothing would pass unnoticed.
 pub(crate) fn run_tests(command: &mut Command, at_least: usize, parts: &[&str]) -> Result<()> {
+    run_tests_with_timeout(command, at_least, parts, Duration::MAX)
+}
+
+/// Like [`run_tests`], but kills the tests if some are running and none ends for `timeout`. The error names them.
+pub(crate) fn run_tests_with_timeout(
+    command: &mut Command,
+    at_least: usize,
+    parts: &[&str],
+    timeout: Duration,
+) -> Result<()> {
     println!("+ {}", format_command_line(command));
     let mut child = leaks::mark(command)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
         .with_context(|| format!("cannot start {}", program_name(command)))?;
+    let lines = read_lines(&mut child);
+
     let mut passed = 0;
     let mut unseen = parts.to_vec();
+    let mut slow = BTreeSet::new();
     let mut failures: Option<Vec<String>> = None;
-    if let Some(stdout) = child.stdout.take() {
-        for text in BufReader::new(stdout).lines().map_while(Result::ok) {
-            println!("{text}");
-            passed += passed_count(&text);
-            if text == "failures:" {
-                failures.get_or_insert_default();
+    loop {
+        let text = match lines.recv_timeout(timeout) {
+            Ok(text) => text,
+            Err(RecvTimeoutError::Disconnected) => break,
+            // The build prints nothing to the standard output.
+            Err(RecvTimeoutError::Timeout) if slow.is_empty() => continue,
+            Err(RecvTimeoutError::Timeout) => {
+                leaks::kill_with_descendants(Pid::from_child(&child));
+                child.wait().with_context(|| program_name(command))?;
+                bail!("these tests hang: {}", Vec::from_iter(slow).join(", "));
             }
-            if let Some(lines) = failures
-                .as_mut()
-                .filter(|lines| lines.len() < MAX_FAILURE_EXCERPT.0)
-                && !is_backtrace_line(&text)
-            {
-                lines.push(text.chars().take(MAX_FAILURE_EXCERPT.1).collect());
-            }
-            if text.starts_with("test ") {
-                unseen.retain(|part| !text.contains(part));
+        };
+        println!("{text}");
+
+        passed += passed_count(&text);
+        if text == "failures:" {
+            failures.get_or_insert_default();
+        }
+        if let Some(lines) = failures
+            .as_mut()
+            .filter(|lines| lines.len() < MAX_FAILURE_EXCERPT.0)
+            && !is_backtrace_line(&text)
+        {
+            lines.push(text.chars().take(MAX_FAILURE_EXCERPT.1).collect());
+        }
+        if let Some((name, state)) = text.strip_prefix("test ").and_then(|it| it.split_once(' ')) {
+            unseen.retain(|part| !text.contains(part));
+            if state.starts_with("has been running") {
+                slow.insert(name.to_owned());
+            } else {
+                slow.remove(name);
             }
         }
     }
+
     let status = child.wait().with_context(|| program_name(command))?;
     if !status.success() {
         let words = failures.unwrap_or_default().join("\n");
@@ -84,6 +117,16 @@ pub(crate) fn run_tests(command: &mut Command, at_least: usize, parts: &[&str]) 
         bail!("no test is named after {}", unseen.join(", "));
     }
     Ok(())
+}
+
+/// Reads the child's standard output on another thread.
+fn read_lines(child: &mut Child) -> Receiver<String> {
+    let (sender, receiver) = mpsc::sync_channel(64);
+    if let Some(stdout) = child.stdout.take() {
+        let mut lines = BufReader::new(stdout).lines().map_while(Result::ok);
+        std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+    }
+    receiver
 }
 
 /// Returns true for a line of a backtrace. Error messages omit these lines to leave room for the node's log, which
@@ -163,7 +206,21 @@ fn format_command_line(command: &Command) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::passed_count;
+    use super::*;
+
+    #[test]
+    fn hung_test_is_killed_and_named() {
+        let report = "test slow has been running for over 60 seconds\n\
+            test hung has been running for over 60 seconds\ntest slow ... ok";
+        // A shell would be killed by the test of leaked processes.
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("{report}\n")).unwrap();
+        let mut tests = Command::new("tail");
+        tests.arg("-f").arg(file.path());
+
+        let error = run_tests_with_timeout(&mut tests, 1, &[], Duration::from_secs(3));
+        assert_eq!(error.unwrap_err().to_string(), "these tests hang: hung");
+    }
 
     #[test]
     fn passed_count_is_parsed_from_summary() {

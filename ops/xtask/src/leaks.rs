@@ -46,9 +46,20 @@ pub(crate) fn check(program: &str) -> Result<()> {
     Err(anyhow!(message))
 }
 
+/// Kills a process and all that it has started.
+pub(crate) fn kill_with_descendants(id: Pid) {
+    // Find the children first, because they get another parent when this process ends.
+    let parent = format!("\nPPid:\t{id}\n");
+    let children = find_processes(|process| {
+        fs::read_to_string(process.join("status")).is_ok_and(|status| status.contains(&parent))
+    });
+    kill_process(id, Signal::KILL).ok();
+    children.into_iter().for_each(kill_with_descendants);
+}
+
 fn find_marked_processes(program: &str) -> Vec<Pid> {
     let marker = format!("{MARKER}={}", std::process::id());
-    let is_leaked = |process: &Path| {
+    find_processes(|process| {
         let executable = fs::read_link(process.join("exe")).unwrap_or_default();
         let name = executable.file_name().unwrap_or_default();
         name.to_string_lossy().starts_with(program)
@@ -56,10 +67,14 @@ fn find_marked_processes(program: &str) -> Vec<Pid> {
                 all.split(|&byte| byte == 0)
                     .any(|it| it == marker.as_bytes())
             })
-    };
+    })
+}
+
+/// Returns the processes whose directory in `/proc` is wanted.
+fn find_processes(is_wanted: impl Fn(&Path) -> bool) -> Vec<Pid> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
-        .filter(|process| is_leaked(&process.path()))
+        .filter(|process| is_wanted(&process.path()))
         .filter_map(|process| Pid::from_raw(process.file_name().to_str()?.parse().ok()?))
         .collect()
 }

@@ -1,6 +1,6 @@
 //! Stages that run `cargo test`, each with its own selection of tests and its own budget.
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
 use anyhow::Result;
 
@@ -50,9 +50,13 @@ const POWER_CUTS: &[&str] = &[
     "repeated_power_cuts_keep_acknowledged_writes",
 ];
 
+/// The unit and API tests count as hung if none ends for this long: by default, and with `--full`.
+const HANG_TIMEOUT: (Duration, Duration) = (Duration::from_mins(10), Duration::from_hours(2));
+
 /// Runs the crates' own tests, including documentation examples.
-pub(crate) fn run_unit_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    command::run_tests(&mut crate_test_command(workspace), 500, &[])?;
+pub(crate) fn run_unit_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    let timeout = budget.select(HANG_TIMEOUT);
+    command::run_tests_with_timeout(&mut crate_test_command(workspace), 500, &[], timeout)?;
     command::run(workspace.cargo().args(["test", "--workspace", "--doc"]))?;
     Ok(Outcome::Passed)
 }
@@ -65,7 +69,8 @@ pub(crate) fn run_api_stage(workspace: &Workspace, budget: Budget) -> Result<Out
     let mut api = black_box_command(workspace);
     api.args(["--test", "api", "--", "--test-threads", "8"]);
     api.env("GLIMPSE_ERASED_DISKS", budget.select(("5", "200")));
-    command::run_tests(&mut api, 710, &["cluster::", "edge::site::"])?;
+    let timeout = budget.select(HANG_TIMEOUT);
+    command::run_tests_with_timeout(&mut api, 710, &["cluster::", "edge::site::"], timeout)?;
     let mut model = black_box_command(workspace);
     model
         .args(["--test", "model", "--", "--nocapture"])
