@@ -20,6 +20,10 @@ pub async fn check_logins(config: &Config) -> Vec<Problem> {
             return None;
         }
         match Keystone::new(&config.auth.keystone) {
+            // An edge's doctor fails for any problem, and a cloud's own policy may accept other roles.
+            Ok(client) if config.edge.is_on() => {
+                within_timeout("auth.keystone", client.check_login(reads_limits)).await
+            }
             Ok(client) => {
                 within_timeout(
                     "auth.keystone",

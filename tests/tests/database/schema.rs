@@ -31,7 +31,7 @@ async fn unsuitable_database_is_rejected_with_reason(database: Database) {
     assert!(
         start_failure(&database)
             .await
-            .contains("run `glimpse registry migrate`")
+            .contains("run `glimpse registry migrate --config ")
     );
     let database = database.migrated();
     let node = Setup::new().with_database(&database).prepare();

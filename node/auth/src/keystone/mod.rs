@@ -208,9 +208,12 @@ impl Keystone {
             StatusCode::NOT_FOUND => Ok(None),
             StatusCode::FORBIDDEN if error_blames_validated_token(&response.body) => Ok(None),
             StatusCode::FORBIDDEN => {
-                let mut token = token.clone();
-                token.set_sensitive(true);
-                *self.denied_token.lock() = Some(token);
+                // A proxy may reject one odd token forever, so only a denial by Keystone's policy becomes a fault.
+                if String::from_utf8_lossy(&response.body).contains("identity:validate_token") {
+                    let mut token = token.clone();
+                    token.set_sensitive(true);
+                    *self.denied_token.lock() = Some(token);
+                }
                 Err(Error::Refused(response.status))
             }
             status => Err(Error::Answer(format!("token validation returned {status}"))),

@@ -291,7 +291,7 @@ impl ChunkSource {
             None => None,
         };
 
-        let mut order = VecDeque::from(self.ordered_locations());
+        let mut order = self.ordered_locations();
         let mut failed = VecDeque::<(usize, &ReadLocation)>::new();
         let mut retries = 0;
         let mut pending = Vec::<(usize, &ReadLocation)>::new();
@@ -300,10 +300,10 @@ impl ChunkSource {
         loop {
             let mut time_limit = None;
             // Do not hedge with a copy known to be corrupt: it could only win the race with bad data.
-            let should_try = |(index, _): &mut (usize, _)| {
-                reads.is_empty() || !self.damaged.lock().contains(index)
-            };
-            if let Some((index, location)) = order.pop_front_if(should_try) {
+            let should_try =
+                |(index, _): &(usize, _)| reads.is_empty() || !self.damaged.lock().contains(index);
+            if let Some(position) = order.iter().position(should_try) {
+                let (index, location) = order.remove(position);
                 let read = self.read_from_location(index, location, len);
                 reads.push(async move { (index, location, read.await) });
                 pending.push((index, location));

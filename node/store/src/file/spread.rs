@@ -23,7 +23,7 @@ pub struct SpreadStore {
 
 impl SpreadStore {
     /// Creates a store from directories and their weights. Higher weights are filled first. Among equal weights, the
-    /// directory with the most free space is preferred.
+    /// directory with the most free space is preferred. A directory with a fault comes last.
     pub fn new(mut directories: Vec<(i64, FileStore)>) -> Self {
         directories.sort_by_key(|(weight, _)| Reverse(*weight));
         Self { directories }

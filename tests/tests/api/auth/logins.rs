@@ -222,7 +222,8 @@ async fn denied_validation_is_a_fault_until_the_role_is_granted() {
     let status = Arc::new(Mutex::new(200));
     let shared = Arc::clone(&status);
     let keystone = mock_server("x-subject-token: own", move |method, _| {
-        let body = token_body(json!({"roles": [{"name": "member"}]}));
+        let mut body = token_body(json!({"roles": [{"name": "member"}]}));
+        body["error"] = json!({"message": "Not authorized: identity:validate_token."});
         let validation = *shared.lock().unwrap();
         (
             if method == "POST" { 201 } else { validation },
