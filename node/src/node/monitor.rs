@@ -1,4 +1,4 @@
-//! Records the node's faults, tells its peers whether it can serve, and gives up the leadership while it is slow.
+//! Records the node's faults, tells its peers whether it can serve, and gives up the leadership while it is degraded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,6 +20,8 @@ const MIN_CPU_PERCENT: u64 = 20;
 const POOR_LINK_UPDATES: u32 = 10;
 /// The pause after an attempt to hand over the leadership, during which writes have to wait.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
+/// How long a fault that only takes a leader out of the load balancer must last before the leader hands over.
+const MIN_FAULT_AGE: Duration = Duration::from_secs(5);
 
 /// Watches the node until `stopping` is cancelled.
 pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToken) {
@@ -28,7 +30,7 @@ pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToke
         record_store_faults(Arc::clone(&plane)),
         record_faults(&plane),
         report_ability_to_serve(&plane, cluster),
-        hand_over_while_slow(&plane, cluster),
+        hand_over_while_degraded(&plane, cluster),
     );
     stopping.run_until_cancelled(all).await;
     if let Some(cluster) = cluster {
@@ -79,14 +81,25 @@ async fn report_ability_to_serve(plane: &DataPlane, cluster: Option<&Cluster>) {
     }
 }
 
-/// Every request on every member waits for the leader, so a slow leader must do more than leave the load balancer.
-async fn hand_over_while_slow(plane: &DataPlane, cluster: Option<&Cluster>) {
+/// Every request on every member waits for the leader, so a slow leader delays them all. A leader that has left the
+/// load balancer makes each of them cross the network once more.
+fn should_hand_over(cluster: &Cluster, raft_id: u64) -> bool {
+    let lasting = cluster.faults().older_than(MIN_FAULT_AGE);
+    // Raft itself hands over for a fault of the registry.
+    let has_left = cluster
+        .disabling_faults()
+        .iter()
+        .any(|it| it.kind != FaultKind::Registry && lasting.contains(it));
+    has_left || cluster.is_member_slow(raft_id)
+}
+
+async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) {
     let Some(cluster) = cluster else { return };
     let registry = &plane.registry;
     loop {
         sleep(INTERVAL).await;
         let status = registry.status();
-        if !status.leads || !cluster.is_member_slow(registry.node()) {
+        if !status.leads || !should_hand_over(cluster, registry.node()) {
             continue;
         }
         let successor = status
@@ -96,7 +109,7 @@ async fn hand_over_while_slow(plane: &DataPlane, cluster: Option<&Cluster>) {
         if let Some(successor) = successor.map(|it| it.raft_id) {
             tracing::warn!(
                 peer.id = successor,
-                "this node is slow; handing over the leadership"
+                "this node is degraded; handing over the leadership"
             );
             registry
                 .hand_over(Some(successor), registry.election())

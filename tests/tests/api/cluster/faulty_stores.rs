@@ -192,3 +192,24 @@ async fn hung_share_blocks_neither_stop_nor_start_nor_other_store() {
     wait_for_readiness(&node, 200, "").await;
     archive().await.expect(204);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_that_leaves_the_load_balancer_hands_over() {
+    let nodes = start_each(3, setup).await;
+    let find_leader = async || {
+        for (index, node) in nodes.iter().enumerate() {
+            let status = node.admin().get("/status").await.json();
+            if status["registry"]["leader"] == status["raft_id"] {
+                return Some(index);
+            }
+        }
+        None
+    };
+    let sick = eventually("a member leads", find_leader).await;
+
+    fs::rename(nodes[sick].store_dir(), nodes[sick].folder().join("aside")).unwrap();
+    eventually("another member leads", async || {
+        find_leader().await.filter(|leader| *leader != sick)
+    })
+    .await;
+}
