@@ -91,6 +91,7 @@ impl DirectoryHealth {
     }
 
     /// Returns the directory's path.
+    #[doc(hidden)]
     pub fn path(&self) -> &Path {
         &self.path
     }
