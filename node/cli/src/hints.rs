@@ -1,6 +1,6 @@
 //! Completes the commands that a message suggests, so that they select the same node when they are pasted.
 
-/// The commands that a message means to be run for the node that this process was asked about.
+/// The suggested commands that must run with the same configuration as this process.
 const LOCAL_COMMANDS: &[&str] = &[
     "glimpse clock reset",
     "glimpse cluster drain",

@@ -70,7 +70,7 @@ fn find_marked_processes(program: &str) -> Vec<Pid> {
     })
 }
 
-/// Returns the processes whose directory in `/proc` is wanted.
+/// Returns the processes for which `is_wanted` accepts their directory in `/proc`.
 fn find_processes(is_wanted: impl Fn(&Path) -> bool) -> Vec<Pid> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes

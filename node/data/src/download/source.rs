@@ -42,7 +42,7 @@ use crate::{
     stores::read_limiter::{ReadLimiter, ReadPriority, Reader},
 };
 
-/// How often the fetch of a chunk returns to a location that has failed, while its other reads are stalled.
+/// The maximum number of retries of unavailable locations for one chunk. A retry starts only while another read stalls.
 const MAX_RETRIES: u32 = 4;
 
 /// The source from which the cache fills one chunk of an image.
