@@ -5,7 +5,7 @@
 //! are better, because a single one may be idle or new, and not be in the load balancer at all.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,7 +16,12 @@ use glimpse_host::faults::{Fault, FaultKind, Faults};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, Peer, copy_targets::Transfers, probes::Probe};
+use crate::{
+    Cluster, Peer,
+    copy_targets::Transfers,
+    link_quality::{self, LinkDelays},
+    probes::Probe,
+};
 
 /// What a member says about itself in the answer to a probe.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -29,8 +34,7 @@ pub(crate) struct Condition {
     pub(crate) has_left: bool,
     /// Whether the member cannot append to its log, so that it does not count for a quorum.
     pub(crate) is_log_blocked: bool,
-    /// The Raft ids of the peers to which the link loses or delays packets.
-    poor_links: BTreeSet<u64>,
+    link_delays: LinkDelays,
     /// The copies of uploads that the member is sending to each peer.
     pub(crate) copies: Transfers,
 }
@@ -81,18 +85,7 @@ fn slows_member(faults: &[Fault]) -> bool {
 pub(crate) struct OwnCondition {
     faults: Faults,
     can_serve: AtomicBool,
-    poor_links: Mutex<BTreeSet<u64>>,
-}
-
-impl OwnCondition {
-    pub(crate) fn set_poor_link(&self, raft_id: u64, is_poor: bool) {
-        let mut links = self.poor_links.lock();
-        if is_poor {
-            links.insert(raft_id);
-        } else {
-            links.remove(&raft_id);
-        }
-    }
+    pub(crate) link_delays: Mutex<LinkDelays>,
 }
 
 impl Cluster {
@@ -210,17 +203,22 @@ impl Cluster {
             .is_some_and(|it| it.is_faultless())
     }
 
-    /// Returns true if the links to all peers are poor, while two of the peers have a good link between them.
+    /// Returns true if the links to all peers are poor, while two of the peers have a much better link between them.
     #[doc(hidden)]
     pub fn has_poor_link(&self) -> bool {
         let own_id = self.members.own_id;
-        let mut links = BTreeMap::from([(own_id, self.own_condition.poor_links.lock().clone())]);
+        let mut links = BTreeMap::from([(own_id, self.own_condition.link_delays.lock().clone())]);
         for peer in self.others(None) {
             if let Some(condition) = self.condition_of(peer.raft_id) {
-                links.insert(peer.raft_id, condition.poor_links.clone());
+                links.insert(peer.raft_id, condition.link_delays.clone());
             }
         }
-        is_cause_of_poor_links(own_id, &links)
+        let was_poor = self
+            .faults()
+            .list()
+            .iter()
+            .any(|it| it.kind == FaultKind::Network);
+        link_quality::has_poor_link(own_id, &links, was_poor)
     }
 
     /// Returns what a peer last said about itself, unless it is unreachable or its version says nothing.
@@ -231,27 +229,16 @@ impl Cluster {
     /// Returns what this node tells its peers.
     pub(crate) fn condition(&self) -> Condition {
         let impairment = self.registry.get().and_then(|it| it.impairment());
-        let poor_links = self.own_condition.poor_links.lock().clone();
+        let link_delays = self.own_condition.link_delays.lock().clone();
         Condition {
             faults: self.faults().list(),
             can_serve: self.own_condition.can_serve.load(Ordering::Relaxed),
             has_left: !self.disabling_faults().is_empty(),
             is_log_blocked: impairment.is_some_and(|it| !it.can_commit()),
-            poor_links,
+            link_delays,
             copies: self.running_copies(),
         }
     }
-}
-
-/// Implements [`Cluster::has_poor_link`]. `links` has the poor links that each member has found.
-fn is_cause_of_poor_links(member: u64, links: &BTreeMap<u64, BTreeSet<u64>>) -> bool {
-    let has_found = |from: u64, to: u64| links.get(&from).is_some_and(|poor| poor.contains(&to));
-    let is_poor = |a: u64, b: u64| has_found(a, b) || has_found(b, a);
-    let peers = Vec::from_iter(links.keys().copied().filter(|id| *id != member));
-    peers.iter().all(|peer| is_poor(member, *peer))
-        && peers
-            .iter()
-            .any(|a| peers.iter().any(|b| a != b && !is_poor(*a, *b)))
 }
 
 #[cfg(test)]
@@ -298,26 +285,6 @@ mod tests {
                 "{all:x}"
             );
         }
-    }
-
-    #[test]
-    fn poor_links_are_blamed_only_on_their_common_member() {
-        let blamed = |found: &[&[u64]]| {
-            let found = found
-                .iter()
-                .map(|poor| BTreeSet::from_iter(poor.iter().copied()));
-            let links = BTreeMap::from_iter((0_u64..).zip(found));
-            Vec::from_iter(
-                links
-                    .keys()
-                    .copied()
-                    .filter(|id| is_cause_of_poor_links(*id, &links)),
-            )
-        };
-        assert_eq!(blamed(&[&[1], &[], &[0]]), [0]);
-        assert!(blamed(&[&[1], &[0], &[]]).is_empty());
-        assert!(blamed(&[&[1], &[2], &[0]]).is_empty());
-        assert!(blamed(&[&[1], &[0]]).is_empty());
     }
 
     #[test]

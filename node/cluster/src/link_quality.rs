@@ -1,10 +1,11 @@
-//! Finds out whether the link to a peer loses packets or is full.
+//! Measures how much the link to a peer delays requests, because it loses packets or is full.
 //!
 //! Each round sends several probes at once, on separate connections. A lost packet delays only its own probe, until TCP
 //! sends it again, whereas a busy CPU at either end delays all of them alike. A full link delays even the fastest probe
-//! of every round.
+//! of most rounds.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -22,12 +23,15 @@ const PROBES: usize = 8;
 const RESEND_DELAY: Duration = Duration::from_millis(170);
 /// A link is lossy once this many of the last 16 rounds have lost a packet, and until half as many have.
 const LOSSY_ROUNDS: u32 = 5;
-/// A round has waited in a queue if its fastest probe takes this much longer than twice the link's usual time.
-const QUEUE_DELAY: Duration = Duration::from_millis(12);
-/// A link is full after this many such rounds in a row.
-const QUEUED_ROUNDS: u32 = 10;
+/// The time spent in queues is the median of this many rounds. Even a full link's queue is empty now and then.
+const QUEUE_ROUNDS: usize = 7;
+/// A shorter delay is never a fault.
+const MIN_POOR_DELAY: Duration = Duration::from_millis(8);
 /// How much the usual time may rise in each round, so that a longer route is accepted in the end.
 const DRIFT: Duration = Duration::from_micros(2);
+
+/// The delay that one member has measured to each peer, by Raft id.
+pub(crate) type LinkDelays = BTreeMap<u64, Duration>;
 
 /// The recent rounds on one link.
 #[derive(Default)]
@@ -37,7 +41,8 @@ struct LinkQuality {
     is_lossy: bool,
     /// The shortest round-trip time.
     usual: Option<Duration>,
-    queued_rounds: u32,
+    /// By how much the fastest probe of each recent round exceeded twice the usual time.
+    queue_times: [Duration; QUEUE_ROUNDS],
 }
 
 impl LinkQuality {
@@ -56,21 +61,50 @@ impl LinkQuality {
             .usual
             .map_or(fastest, |usual| fastest.min(usual + DRIFT));
         self.usual = Some(usual);
-        let is_queued = fastest > usual * 2 + QUEUE_DELAY;
-        self.queued_rounds = if is_queued {
-            self.queued_rounds.saturating_add(1)
-        } else {
-            0
-        };
+        self.queue_times.rotate_right(1);
+        self.queue_times[0] = fastest.saturating_sub(usual * 2);
     }
 
-    fn is_poor(&self) -> bool {
-        self.is_lossy || self.queued_rounds >= QUEUED_ROUNDS
+    fn delay(&self) -> Duration {
+        if self.is_lossy {
+            return RESEND_DELAY;
+        }
+        let mut times = self.queue_times;
+        times.sort_unstable();
+        times[QUEUE_ROUNDS / 2]
     }
+}
+
+/// Returns true if even the best link of `member` is much slower than the best link between two of its peers.
+///
+/// The peers' links get busier when they take over its clients. If it `was_poor`, any difference is therefore enough.
+pub(crate) fn has_poor_link(
+    member: u64,
+    links: &BTreeMap<u64, LinkDelays>,
+    was_poor: bool,
+) -> bool {
+    let measured = |from: u64, to: u64| links.get(&from)?.get(&to).copied();
+    let peers = || links.keys().copied().filter(|id| *id != member);
+    let best_link_of = |from: u64| {
+        peers()
+            .filter(|to| *to != from)
+            .map(|to| {
+                measured(from, to)
+                    .max(measured(to, from))
+                    .unwrap_or_default()
+            })
+            .min()
+    };
+
+    let factor = if was_poor { 1 } else { 2 };
+    best_link_of(member)
+        .zip(peers().filter_map(best_link_of).min())
+        .is_some_and(|(own, others)| own >= MIN_POOR_DELAY && own / factor > others)
 }
 
 /// Measures the link to a peer for as long as it is a member.
 pub(crate) async fn measure_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
+    let delays = &cluster.own_condition.link_delays;
     let mut quality = LinkQuality::default();
     while let Some(peer) = cluster.members.get(raft_id) {
         if !peer.is_on_loopback() && cluster.condition_of(raft_id).is_some() {
@@ -79,13 +113,11 @@ pub(crate) async fn measure_periodically(raft_id: u64, cluster: &Arc<Cluster>) {
             let probes = Vec::from_iter(probes.map(|_| time_probe(raft_id, cluster)));
             let times = join_all(probes).await;
             quality.record(times.into_iter().flatten().collect());
-            cluster
-                .own_condition
-                .set_poor_link(raft_id, quality.is_poor());
+            delays.lock().insert(raft_id, quality.delay());
         }
         sleep(INTERVAL).await;
     }
-    cluster.own_condition.set_poor_link(raft_id, false);
+    delays.lock().remove(&raft_id);
 }
 
 /// Returns the round-trip time of one probe, up to [`INTERVAL`], or `None` if it fails.
@@ -108,7 +140,7 @@ mod tests {
         for round in rounds.iter().cycle().take(20) {
             quality.record(round.map(Duration::from_millis).to_vec());
         }
-        quality.is_poor()
+        quality.delay() >= MIN_POOR_DELAY
     }
 
     #[test]
@@ -117,7 +149,36 @@ mod tests {
         assert!(is_poor_after(quality, &[QUICK, [1, 205, 1, 2]]));
         assert!(!is_poor_after(quality, &[QUICK]));
         assert!(is_poor_after(quality, &[[30; 4]]));
+        assert!(is_poor_after(quality, &[[13; 4], [11; 4], [30; 4], QUICK]));
         assert!(!is_poor_after(quality, &[QUICK]));
+    }
+
+    /// Returns the members with a poor link, given the milliseconds that each has measured to each other.
+    fn blamed<const N: usize>(delays: [[u64; N]; N], was_poor: bool) -> Vec<u64> {
+        let delays =
+            delays.map(|row| LinkDelays::from_iter((0..).zip(row.map(Duration::from_millis))));
+        let links = BTreeMap::from_iter((0..).zip(delays));
+        Vec::from_iter((0..N as u64).filter(|id| has_poor_link(*id, &links, was_poor)))
+    }
+
+    #[test]
+    fn poor_links_are_blamed_only_on_their_common_member() {
+        for was_poor in [false, true] {
+            assert_eq!(blamed([[0, 30, 0], [0; 3], [30, 0, 0]], was_poor), [0]);
+            assert!(blamed([[0, 30, 0], [30, 0, 0], [0; 3]], was_poor).is_empty());
+            assert!(blamed([[0, 30, 0], [0, 0, 30], [30, 0, 0]], was_poor).is_empty());
+            assert!(blamed([[0, 30], [30, 0]], was_poor).is_empty());
+            assert!(blamed([[0, 5, 5], [0; 3], [0; 3]], was_poor).is_empty());
+        }
+    }
+
+    #[test]
+    fn busy_peers_neither_hide_nor_clear_a_full_link() {
+        let with_peers_at = |delay| [[0, 40, 40], [0, 0, delay], [0; 3]];
+        assert_eq!(blamed(with_peers_at(15), false), [0]);
+        assert!(blamed(with_peers_at(30), false).is_empty());
+        assert_eq!(blamed(with_peers_at(30), true), [0]);
+        assert!(blamed(with_peers_at(50), true).is_empty());
     }
 
     #[test]

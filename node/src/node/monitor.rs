@@ -16,8 +16,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A member of a cluster has a fault if it may use less of one CPU. Its load is not considered, because that falls as
 /// soon as it leaves the load balancer.
 const MIN_CPU_PERCENT: u64 = 20;
-/// The number of updates in a row that must find a poor link. When all links fill up, one is noticed first.
-const POOR_LINK_UPDATES: u32 = 10;
+/// The number of updates in a row after which a link counts as poor, or as good again. When all links fill up, one is
+/// noticed first.
+const LINK_UPDATES: u32 = 8;
 /// The pause after an attempt to hand over the leadership, during which writes have to wait.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
 /// How long a fault that only takes a leader out of the load balancer must last before the leader hands over.
@@ -40,7 +41,8 @@ pub(super) async fn watch_node(plane: Arc<DataPlane>, stopping: CancellationToke
 
 async fn record_faults(plane: &DataPlane) {
     let faults = plane.faults();
-    let mut poor_updates: u32 = 0;
+    let mut was_poor = false;
+    let mut equal_updates: u32 = 0;
     loop {
         let cause = plane.registry.impairment().map(|it| it.to_string());
         faults.set(FaultKind::Registry, "", cause);
@@ -53,14 +55,14 @@ async fn record_faults(plane: &DataPlane) {
 
             // A process that waits for its share of the CPU answers late on any link.
             let is_poor = limit.is_none() && cluster.has_poor_link();
-            poor_updates = if is_poor {
-                poor_updates.saturating_add(1)
-            } else {
-                0
-            };
-            let cause = (poor_updates >= POOR_LINK_UPDATES)
-                .then(|| "the network link loses or delays packets".to_owned());
-            faults.set(FaultKind::Network, "", cause);
+            if is_poor != was_poor {
+                (was_poor, equal_updates) = (is_poor, 0);
+            }
+            equal_updates = equal_updates.saturating_add(1);
+            if equal_updates >= LINK_UPDATES {
+                let cause = is_poor.then(|| "the network link loses or delays packets".to_owned());
+                faults.set(FaultKind::Network, "", cause);
+            }
         }
         sleep(INTERVAL).await;
     }
