@@ -32,9 +32,44 @@ const COUNT_PERIOD: Duration = Duration::from_secs(5);
 /// A number of transfers for each Raft id.
 pub(crate) type Transfers = BTreeMap<u64, usize>;
 
-/// The estimated transfers that each member receives, and when they were read from the reports.
+/// The estimate, and when it was read from the reports.
 #[derive(Default)]
-pub(crate) struct IncomingTransfers(Mutex<Option<(Instant, Transfers)>>);
+pub(crate) struct IncomingTransfers(Mutex<Option<(Instant, Estimate)>>);
+
+/// The transfers that each member receives.
+#[derive(Default)]
+struct Estimate {
+    /// The reported uploads and copies, and the copies that were assigned since.
+    transfers: Transfers,
+    /// The uploads that have begun since. They only break ties: in a burst, the member whose uploads arrive last would
+    /// otherwise seem idle, and get most of the copies as well.
+    new_uploads: Transfers,
+}
+
+impl Estimate {
+    /// Chooses and counts the target for a copy from the member `from`.
+    fn assign(&mut self, from: u64, candidates: &[u64]) -> Option<u64> {
+        let target = *candidates
+            .iter()
+            .min_by_key(|id| (self.transfers.get(id), self.new_uploads.get(id)))?;
+        add(&mut self.transfers, target, 1);
+        add(&mut self.new_uploads, from, 1);
+        Some(target)
+    }
+
+    /// Counts each reported copy for its receiver, and for its sender, which receives the upload.
+    fn add_report(&mut self, sender: u64, copies: &Transfers) {
+        for (&receiver, &count) in copies {
+            add(&mut self.transfers, sender, count);
+            add(&mut self.transfers, receiver, count);
+        }
+    }
+}
+
+fn add(transfers: &mut Transfers, member: u64, count: usize) {
+    let total = transfers.entry(member).or_default();
+    *total = total.saturating_add(count);
+}
 
 impl Cluster {
     /// Returns the Raft id of the candidate that should get a copy from this node. The first wins a tie.
@@ -79,32 +114,44 @@ impl Cluster {
         estimate.take_if(|(since, _)| since.elapsed() >= COUNT_PERIOD);
         let (_, incoming) =
             estimate.get_or_insert_with(|| (Instant::now(), self.reported_transfers()));
-        let target = *candidates
-            .iter()
-            .min_by_key(|id| incoming.get(*id).copied().unwrap_or(0))?;
-        add_copies(incoming, from, &[(target, 1)].into());
-        Some(target)
+        incoming.assign(from, candidates)
     }
 
     /// Returns the transfers that each member receives, according to the last probes.
-    fn reported_transfers(&self) -> Transfers {
-        let mut incoming = Transfers::new();
-        add_copies(&mut incoming, self.members.own_id, &self.running_copies());
+    fn reported_transfers(&self) -> Estimate {
+        let mut incoming = Estimate::default();
+        incoming.add_report(self.members.own_id, &self.running_copies());
         for peer in self.others(None) {
             if let Some(condition) = self.condition_of(peer.raft_id) {
-                add_copies(&mut incoming, peer.raft_id, &condition.copies);
+                incoming.add_report(peer.raft_id, &condition.copies);
             }
         }
         incoming
     }
 }
 
-/// Counts each copy for its receiver, and for its sender, which receives the upload.
-fn add_copies(incoming: &mut Transfers, sender: u64, copies: &Transfers) {
-    for (&receiver, &count) in copies {
-        for member in [sender, receiver] {
-            let total = incoming.entry(member).or_default();
-            *total = total.saturating_add(count);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_whose_uploads_arrive_last_gets_no_more_copies() {
+        let mut estimate = Estimate::default();
+        let mut copies = [0; 9];
+        for from in (0..48).map(|upload| upload % 8).chain([8; 6]) {
+            let others = Vec::from_iter((0..9).filter(|id| *id != from));
+            copies[estimate.assign(from, &others).unwrap() as usize] += 1;
         }
+        assert_eq!(copies, [6; 9]);
+    }
+
+    #[test]
+    fn members_with_running_transfers_are_avoided() {
+        let mut estimate = Estimate::default();
+        estimate.add_report(1, &[(2, 2)].into());
+        assert_eq!(
+            [0; 3].map(|from| estimate.assign(from, &[1, 2, 3]).unwrap()),
+            [3, 3, 1]
+        );
     }
 }
