@@ -39,6 +39,7 @@ mod raft_io;
 mod raft_sender;
 mod removal;
 mod rollback;
+mod send_retry;
 mod snapshots;
 mod spare_connections;
 mod token;

@@ -17,6 +17,8 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::send_retry::SendRetry;
+
 thread_local! {
     static IS_RAFT_THREAD: Cell<bool> = const { Cell::new(false) };
 }
@@ -45,6 +47,7 @@ pub(crate) fn spawn<T: Send + 'static>(
 pub(crate) struct MovableSocket {
     socket: TcpStream,
     has_moved: bool,
+    retry: SendRetry,
 }
 
 impl MovableSocket {
@@ -52,7 +55,12 @@ impl MovableSocket {
         Self {
             socket,
             has_moved: false,
+            retry: SendRetry::default(),
         }
+    }
+
+    fn poll_retry(&mut self, context: &mut Context<'_>) {
+        self.retry.poll(&self.socket, context);
     }
 }
 
@@ -67,17 +75,18 @@ impl AsyncRead for MovableSocket {
             self.socket = TcpStream::from_std(duplicate.into())?;
             self.has_moved = true;
         }
+        self.poll_retry(context);
         Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
 
 impl AsyncWrite for MovableSocket {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, data)
+        self.poll_write_vectored(context, &[IoSlice::new(data)])
     }
 
     fn poll_write_vectored(
@@ -85,7 +94,12 @@ impl AsyncWrite for MovableSocket {
         context: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, data)
+        let written = Pin::new(&mut self.socket).poll_write_vectored(context, data);
+        if let Poll::Ready(Ok(bytes)) = written {
+            self.retry.record_write(bytes);
+        }
+        self.poll_retry(context);
+        written
     }
 
     fn is_write_vectored(&self) -> bool {

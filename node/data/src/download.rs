@@ -52,6 +52,10 @@ use crate::{
 /// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
 const FIRST_WRITE_BYTES: usize = 64 << 10;
 
+/// The first read-ahead window for chunks that may come from peers. On a full link each takes about a second, during
+/// which this node's own link is idle, so doubling the window from one would take too long.
+const PEER_WINDOW: usize = 4;
+
 type ChunkFuture = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
 
 enum QueuedChunk {
@@ -191,22 +195,27 @@ impl ChunkBody {
             poll_prefetch(chunk, cx, &mut self.cache_full);
         }
 
+        // Do not prefetch from a store until the first chunk has arrived, so that it reaches the client sooner.
+        let mut may_prefetch = self.response_started;
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
-            self.sequential_stream()
-                .grow(self.reader.plane.config.cache.read_ahead);
+            let max_chunks = self.reader.plane.config.cache.read_ahead;
+            let stream = self.sequential_stream();
+            stream.grow(max_chunks);
+            if self.next < self.end && self.reader.follows_peers() {
+                may_prefetch = true;
+                while stream.window_size() < PEER_WINDOW.min(max_chunks) {
+                    stream.grow(max_chunks);
+                }
+            }
         }
 
         let ahead = self
             .sequential_stream
             .get()
             .map_or(0, |stream| stream.window_size());
-        // Do not prefetch until the first chunk has arrived, so that the first bytes reach the client sooner.
-        while self.response_started
-            && !self.cache_full
-            && self.next < self.end
-            && self.queue.len() <= ahead
+        while may_prefetch && !self.cache_full && self.next < self.end && self.queue.len() <= ahead
         {
             let mut chunk = self.request_chunk(self.next, Turn::Ahead);
             self.next += 1;
@@ -302,10 +311,7 @@ impl ChunkBody {
                 }
             };
             // Over busy links, some chunks take many times the average. Without a fetch time, the window never shrinks.
-            let cluster = reader.plane.cluster.as_ref();
-            if found.cause > Cause::Shared
-                && !cluster.is_some_and(|it| reader.locations.follows_peers(it))
-            {
+            if found.cause > Cause::Shared && !reader.follows_peers() {
                 stream.record_fetch_time(began.elapsed());
             }
             chunks.record_miss_cause(index, found.cause, from);
@@ -352,10 +358,7 @@ impl ChunkBody {
         };
         let DataPlane { cache, cluster, .. } = &*self.reader.plane;
         // Which chunks this node reads is then decided only when each is fetched.
-        if cluster
-            .as_ref()
-            .is_some_and(|it| self.reader.locations.follows_peers(it))
-        {
+        if self.reader.follows_peers() {
             return None;
         }
 

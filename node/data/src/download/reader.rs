@@ -105,6 +105,12 @@ impl<D> ImageReader<D> {
             state.prefetched_until = state.prefetched_until.max(index + 1);
         }
     }
+
+    /// Returns whether missing chunks may come from a peer's disk or from its earlier fetch.
+    pub(super) fn follows_peers(&self) -> bool {
+        let cluster = self.plane.cluster.as_ref();
+        cluster.is_some_and(|it| self.locations.follows_peers(it))
+    }
 }
 
 impl ImageReader {
