@@ -203,7 +203,7 @@ impl Cluster {
             .is_some_and(|it| it.is_faultless())
     }
 
-    /// Returns true if the links to all peers are poor, while two of the peers have a much better link between them.
+    /// Returns true if the links to all peers are poor, while half of the peers have much better links.
     #[doc(hidden)]
     pub fn has_poor_link(&self) -> bool {
         let own_id = self.members.own_id;

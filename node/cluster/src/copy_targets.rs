@@ -41,17 +41,30 @@ pub(crate) struct IncomingTransfers(Mutex<Option<(Instant, Estimate)>>);
 struct Estimate {
     /// The reported uploads and copies, and the copies that were assigned since.
     transfers: Transfers,
-    /// The uploads that have begun since. They only break ties: in a burst, the member whose uploads arrive last would
-    /// otherwise seem idle, and get most of the copies as well.
+    /// The uploads that have begun since.
     new_uploads: Transfers,
 }
 
 impl Estimate {
     /// Chooses and counts the target for a copy from the member `from`.
     fn assign(&mut self, from: u64, candidates: &[u64]) -> Option<u64> {
-        let target = *candidates
-            .iter()
-            .min_by_key(|id| (self.transfers.get(id), self.new_uploads.get(id)))?;
+        // Each member is expected to get at least its share of a burst. The one whose uploads arrive last would
+        // otherwise seem idle, and get most of the copies as well.
+        let share = self
+            .new_uploads
+            .values()
+            .sum::<usize>()
+            .div_ceil(candidates.len() + 1);
+        let target = *candidates.iter().min_by_key(|id| {
+            let [transfers, uploads] =
+                [&self.transfers, &self.new_uploads].map(|all| all.get(id).copied().unwrap_or(0));
+            (
+                transfers.saturating_add(uploads.max(share)),
+                transfers,
+                uploads,
+            )
+        })?;
+
         add(&mut self.transfers, target, 1);
         add(&mut self.new_uploads, from, 1);
         Some(target)
@@ -134,15 +147,26 @@ impl Cluster {
 mod tests {
     use super::*;
 
-    #[test]
-    fn member_whose_uploads_arrive_last_gets_no_more_copies() {
+    /// Returns the copies that each member gets, given the members at which uploads arrive.
+    fn copies_for<const N: usize>(uploads: impl Iterator<Item = u64>) -> [usize; N] {
         let mut estimate = Estimate::default();
-        let mut copies = [0; 9];
-        for from in (0..48).map(|upload| upload % 8).chain([8; 6]) {
-            let others = Vec::from_iter((0..9).filter(|id| *id != from));
+        let mut copies = [0; N];
+        for from in uploads {
+            let others = Vec::from_iter((0..N as u64).filter(|id| *id != from));
             copies[estimate.assign(from, &others).unwrap() as usize] += 1;
         }
-        assert_eq!(copies, [6; 9]);
+        copies
+    }
+
+    #[test]
+    fn member_whose_uploads_arrive_last_gets_no_more_copies() {
+        let uploads = (0..48).map(|upload| upload % 8).chain([8; 6]);
+        assert_eq!(copies_for(uploads), [6; 9]);
+    }
+
+    #[test]
+    fn member_with_most_uploads_gets_fewest_copies() {
+        assert_eq!(copies_for([0; 20].into_iter().chain([1; 10])), [5, 10, 15]);
     }
 
     #[test]

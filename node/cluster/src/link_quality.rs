@@ -66,16 +66,13 @@ impl LinkQuality {
     }
 
     fn delay(&self) -> Duration {
-        if self.is_lossy {
-            return RESEND_DELAY;
-        }
         let mut times = self.queue_times;
         times.sort_unstable();
-        times[QUEUE_ROUNDS / 2]
+        times[QUEUE_ROUNDS / 2] + RESEND_DELAY * u32::from(self.is_lossy)
     }
 }
 
-/// Returns true if even the best link of `member` is much slower than the best link between two of its peers.
+/// Returns true if even the best link of `member` is much slower than the best links of half of its peers.
 ///
 /// The peers' links get busier when they take over its clients. If it `was_poor`, any difference is therefore enough.
 pub(crate) fn has_poor_link(
@@ -96,10 +93,14 @@ pub(crate) fn has_poor_link(
             .min()
     };
 
+    let mut others = Vec::from_iter(peers().filter_map(best_link_of));
+    others.sort_unstable();
+    let median = others.get(others.len().saturating_sub(1) / 2).copied();
+
     let factor = if was_poor { 1 } else { 2 };
     best_link_of(member)
-        .zip(peers().filter_map(best_link_of).min())
-        .is_some_and(|(own, others)| own >= MIN_POOR_DELAY && own / factor > others)
+        .zip(median)
+        .is_some_and(|(own, median)| own >= MIN_POOR_DELAY && own / factor > median)
 }
 
 /// Measures the link to a peer for as long as it is a member.
@@ -179,6 +180,13 @@ mod tests {
         assert!(blamed(with_peers_at(30), false).is_empty());
         assert_eq!(blamed(with_peers_at(30), true), [0]);
         assert!(blamed(with_peers_at(50), true).is_empty());
+    }
+
+    #[test]
+    fn few_idle_members_do_not_make_the_busy_ones_faulty() {
+        let with_queues = |queues: [u64; 7]| queues.map(|from| queues.map(|to| from + to));
+        assert!(blamed(with_queues([20, 20, 20, 20, 20, 0, 0]), false).is_empty());
+        assert_eq!(blamed(with_queues([20, 20, 0, 0, 0, 0, 0]), false), [0, 1]);
     }
 
     #[test]

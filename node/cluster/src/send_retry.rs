@@ -15,7 +15,7 @@ use tokio::{
 
 /// The pause between attempts. A link with room has sent a response by then.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// The most attempts after the last write, so that a peer that has stopped reading costs nothing.
+/// The most attempts after the last write. A peer may have stopped reading.
 const MAX_ATTEMPTS: u32 = 1000;
 /// A smaller write finds room in a full queue.
 const MIN_WRITE_BYTES: usize = 8 << 10;
@@ -86,6 +86,21 @@ mod tests {
             Poll::Ready(retry.attempts_left > 0)
         })
         .await
+    }
+
+    #[tokio::test]
+    async fn attempt_sends_data_that_the_kernel_holds_back() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        // Corked data waits for the same timer as a refused packet.
+        SockRef::from(&socket).set_tcp_cork(true).unwrap();
+        let written = SockRef::from(&socket).send(&[0; MIN_WRITE_BYTES]).unwrap();
+
+        let mut retry = SendRetry::default();
+        retry.record_write(written);
+        assert!(!attempt(&mut retry, &socket).await);
     }
 
     #[tokio::test]
