@@ -18,6 +18,7 @@ from markdown import ROOT, Page, read_page
 
 # In these pages, code spans that begin with a top-level directory must also exist.
 PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
+UPGRADE_PAGES = ("docs/upgrade.md", "docs/reference/releases.md")
 
 # Words are counted as by `wc -w`. The guide is the pages directly in docs/.
 MAX_GUIDE_WORDS = 25_000
@@ -96,11 +97,11 @@ def exceeded_bounds(manual: dict[str, str]) -> Iterator[str]:
 
 
 def named_releases(manual: dict[str, str], paths: set[str]) -> Iterator[str]:
-    """Only the upgrade page and the line under the benchmark tables may name the commit of a release."""
+    """Only the upgrade pages and the line under the benchmark tables may name the commit of a release."""
     commits = [found[1] for path in paths if (found := re.fullmatch(r"tests/released/([0-9a-f]{7})[0-9a-f]*", path))]
     for path, text in manual.items():
         for number, line in enumerate(text.splitlines(), 1):
-            is_allowed = path == "docs/upgrade.md" or (path == "docs/performance.md" and line.startswith("Builds:"))
+            is_allowed = path in UPGRADE_PAGES or (path == "docs/performance.md" and line.startswith("Builds:"))
             if not is_allowed and any(commit in line for commit in commits):
                 yield f"{path}:{number}: what concerns an older release belongs in docs/upgrade.md"
 
