@@ -74,7 +74,8 @@ impl LinkQuality {
 
 /// Returns true if even the best link of `member` is much slower than the best links of half of its peers.
 ///
-/// The peers' links get busier when they take over its clients. If it `was_poor`, any difference is therefore enough.
+/// If the member already has the fault (`was_poor`), any difference is enough, because the peers' links get busier
+/// when they take over its clients.
 pub(crate) fn has_poor_link(
     member: u64,
     links: &BTreeMap<u64, LinkDelays>,
@@ -155,7 +156,7 @@ mod tests {
     }
 
     /// Returns the members with a poor link, given the milliseconds that each has measured to each other.
-    fn blamed<const N: usize>(delays: [[u64; N]; N], was_poor: bool) -> Vec<u64> {
+    fn members_with_poor_link<const N: usize>(delays: [[u64; N]; N], was_poor: bool) -> Vec<u64> {
         let delays =
             delays.map(|row| LinkDelays::from_iter((0..).zip(row.map(Duration::from_millis))));
         let links = BTreeMap::from_iter((0..).zip(delays));
@@ -165,28 +166,36 @@ mod tests {
     #[test]
     fn poor_links_are_blamed_only_on_their_common_member() {
         for was_poor in [false, true] {
-            assert_eq!(blamed([[0, 30, 0], [0; 3], [30, 0, 0]], was_poor), [0]);
-            assert!(blamed([[0, 30, 0], [30, 0, 0], [0; 3]], was_poor).is_empty());
-            assert!(blamed([[0, 30, 0], [0, 0, 30], [30, 0, 0]], was_poor).is_empty());
-            assert!(blamed([[0, 30], [30, 0]], was_poor).is_empty());
-            assert!(blamed([[0, 5, 5], [0; 3], [0; 3]], was_poor).is_empty());
+            assert_eq!(
+                members_with_poor_link([[0, 30, 0], [0; 3], [30, 0, 0]], was_poor),
+                [0]
+            );
+            assert!(members_with_poor_link([[0, 30, 0], [30, 0, 0], [0; 3]], was_poor).is_empty());
+            assert!(
+                members_with_poor_link([[0, 30, 0], [0, 0, 30], [30, 0, 0]], was_poor).is_empty()
+            );
+            assert!(members_with_poor_link([[0, 30], [30, 0]], was_poor).is_empty());
+            assert!(members_with_poor_link([[0, 5, 5], [0; 3], [0; 3]], was_poor).is_empty());
         }
     }
 
     #[test]
     fn busy_peers_neither_hide_nor_clear_a_full_link() {
         let with_peers_at = |delay| [[0, 40, 40], [0, 0, delay], [0; 3]];
-        assert_eq!(blamed(with_peers_at(15), false), [0]);
-        assert!(blamed(with_peers_at(30), false).is_empty());
-        assert_eq!(blamed(with_peers_at(30), true), [0]);
-        assert!(blamed(with_peers_at(50), true).is_empty());
+        assert_eq!(members_with_poor_link(with_peers_at(15), false), [0]);
+        assert!(members_with_poor_link(with_peers_at(30), false).is_empty());
+        assert_eq!(members_with_poor_link(with_peers_at(30), true), [0]);
+        assert!(members_with_poor_link(with_peers_at(50), true).is_empty());
     }
 
     #[test]
     fn few_idle_members_do_not_make_the_busy_ones_faulty() {
         let with_queues = |queues: [u64; 7]| queues.map(|from| queues.map(|to| from + to));
-        assert!(blamed(with_queues([20, 20, 20, 20, 20, 0, 0]), false).is_empty());
-        assert_eq!(blamed(with_queues([20, 20, 0, 0, 0, 0, 0]), false), [0, 1]);
+        assert!(members_with_poor_link(with_queues([20, 20, 20, 20, 20, 0, 0]), false).is_empty());
+        assert_eq!(
+            members_with_poor_link(with_queues([20, 20, 0, 0, 0, 0, 0]), false),
+            [0, 1]
+        );
     }
 
     #[test]

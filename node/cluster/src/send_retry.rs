@@ -15,7 +15,7 @@ use tokio::{
 
 /// The pause between attempts. A link with room has sent a response by then.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// The most attempts after the last write. A peer may have stopped reading.
+/// The maximum number of attempts after the last write. It ends them if the peer has stopped reading.
 const MAX_ATTEMPTS: u32 = 1000;
 /// A smaller write finds room in a full queue.
 const MIN_WRITE_BYTES: usize = 8 << 10;

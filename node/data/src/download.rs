@@ -195,7 +195,7 @@ impl ChunkBody {
             poll_prefetch(chunk, cx, &mut self.cache_full);
         }
 
-        // Except from peers, do not prefetch until the first chunk has arrived, so that it reaches the client sooner.
+        // Prefetching waits for the first chunk, so that it reaches the client sooner, unless the image is on peers.
         let mut may_prefetch = self.response_started;
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
