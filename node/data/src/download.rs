@@ -52,7 +52,7 @@ use crate::{
 /// Size of the first write after a cache miss. It is small so that every client waiting for the chunk gets data early.
 const FIRST_WRITE_BYTES: usize = 64 << 10;
 
-/// The first read-ahead window for an image on peers' disks. On a full link a chunk takes about a second, during
+/// The first read-ahead window for chunks that may come from peers. On a full link each takes about a second, during
 /// which this node's own link is idle, so doubling the window from one would take too long.
 const PEER_WINDOW: usize = 4;
 
@@ -195,7 +195,7 @@ impl ChunkBody {
             poll_prefetch(chunk, cx, &mut self.cache_full);
         }
 
-        // Prefetching waits for the first chunk, so that it reaches the client sooner, unless the image is on peers.
+        // Unless chunks may come from peers, prefetching waits for the first one, which then reaches the client sooner.
         let mut may_prefetch = self.response_started;
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
@@ -203,7 +203,7 @@ impl ChunkBody {
             let max_chunks = self.reader.plane.config.cache.read_ahead;
             let stream = self.sequential_stream();
             stream.grow(max_chunks);
-            if self.next < self.end && self.reader.locations.is_on_peers() {
+            if self.next < self.end && self.reader.follows_peers() {
                 may_prefetch = true;
                 while stream.window_size() < PEER_WINDOW.min(max_chunks) {
                     stream.grow(max_chunks);

@@ -217,12 +217,7 @@ impl Locations {
         let is_on_server = self.list.first().is_some_and(|first| {
             first.store.capabilities().one_server && first.health.check().is_ok()
         });
-        self.is_on_peers() || is_on_server && !cluster.others(None).is_empty()
-    }
-
-    /// Returns whether the best copies are on the disks of peers.
-    pub(super) fn is_on_peers(&self) -> bool {
-        self.peer_copies > 0
+        self.peer_copies > 0 || is_on_server && !cluster.others(None).is_empty()
     }
 
     /// Returns the least busy of the peers that hold the best copies.
