@@ -200,15 +200,11 @@ impl ChunkBody {
         let due = Some(chunk_index(self.range.start));
         if result.is_pending() && self.waited_for != due {
             self.waited_for = due;
+            let follows_peers = self.next < self.end && self.reader.follows_peers();
+            may_prefetch |= follows_peers;
+            let min_chunks = if follows_peers { PEER_WINDOW } else { 1 };
             let max_chunks = self.reader.plane.config.cache.read_ahead;
-            let stream = self.sequential_stream();
-            stream.grow(max_chunks);
-            if self.next < self.end && self.reader.follows_peers() {
-                may_prefetch = true;
-                while stream.window_size() < PEER_WINDOW.min(max_chunks) {
-                    stream.grow(max_chunks);
-                }
-            }
+            self.sequential_stream().grow_within(min_chunks, max_chunks);
         }
 
         let ahead = self

@@ -35,9 +35,9 @@ impl ReadAheadWindow {
         self.chunks
     }
 
-    /// Doubles the window, up to `max_chunks` chunks. Called when the client has to wait for a chunk.
-    pub(crate) fn grow(&mut self, max_chunks: usize) {
-        self.chunks = (2 * self.chunks).max(1).min(max_chunks);
+    /// Doubles the window within the limits, of which `max_chunks` wins. Called when the client has to wait for a chunk.
+    pub(crate) fn grow(&mut self, min_chunks: usize, max_chunks: usize) {
+        self.chunks = (2 * self.chunks).max(min_chunks).min(max_chunks);
     }
 
     /// Records how long a chunk took to fetch.
@@ -108,17 +108,28 @@ mod tests {
     }
 
     #[test]
+    fn window_starts_at_minimum_but_respects_maximum() {
+        for (max_chunks, expected) in [(8, [4, 8]), (2, [2, 2]), (0, [0, 0])] {
+            let mut window = ReadAheadWindow::default();
+            for chunks in expected {
+                window.grow(4, max_chunks);
+                assert_eq!(window.chunks(), chunks);
+            }
+        }
+    }
+
+    #[test]
     fn read_ahead_window_adapts_to_reader_speed() {
         let mut ahead = ReadAheadWindow::default();
         simulate_reader(&mut ahead, 100, 10, 10);
         assert_eq!(ahead.chunks(), 0, "nobody waited");
         for expected in [1, 2, 4, 8, 8] {
-            ahead.grow(MAX_WINDOW);
+            ahead.grow(1, MAX_WINDOW);
             assert_eq!(ahead.chunks(), expected);
         }
         // The store slows down while the reader keeps its speed, so the reader has to wait again.
         simulate_reader(&mut ahead, 100, 10, 100);
-        ahead.grow(MAX_WINDOW);
+        ahead.grow(1, MAX_WINDOW);
         simulate_reader(&mut ahead, 100, 10, 100);
         assert_eq!(ahead.chunks(), MAX_WINDOW);
         // The store speeds up.
@@ -127,9 +138,9 @@ mod tests {
         // The reader becomes slower than the store.
         simulate_reader(&mut ahead, 100, 100, 20);
         assert_eq!(ahead.chunks(), 1);
-        ahead.grow(MAX_WINDOW);
+        ahead.grow(1, MAX_WINDOW);
         assert_eq!(ahead.chunks(), 2);
-        ahead.grow(0);
+        ahead.grow(1, 0);
         assert_eq!(ahead.chunks(), 0, "it is switched off");
     }
 
@@ -137,8 +148,8 @@ mod tests {
     fn slow_small_ranges_shrink_read_ahead_window() {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
-        ahead.grow(MAX_WINDOW);
-        ahead.grow(MAX_WINDOW);
+        ahead.grow(1, MAX_WINDOW);
+        ahead.grow(1, MAX_WINDOW);
         ahead.record_fetch_time(Duration::from_millis(10));
         // The 16 ranges that make up a chunk take 160 ms.
         for _ in 0..16 * 10 {
@@ -155,7 +166,7 @@ mod tests {
         let mut ahead = ReadAheadWindow::default();
         let mut now = Instant::now();
         for _ in 0..4 {
-            ahead.grow(MAX_WINDOW);
+            ahead.grow(1, MAX_WINDOW);
         }
         simulate_reader(&mut ahead, 100, 10, 100);
         ahead.record_sent(CHUNK_SIZE as usize, now);

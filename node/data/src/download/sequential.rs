@@ -112,7 +112,12 @@ impl SequentialStream {
 
     /// Grows the read-ahead window, up to `max_chunks` chunks. Called when the client has to wait for a chunk.
     pub fn grow(&self, max_chunks: usize) {
-        self.0.lock().window.grow(max_chunks);
+        self.grow_within(1, max_chunks);
+    }
+
+    /// Like [`Self::grow`], but to at least `min_chunks`, unless that exceeds `max_chunks`.
+    pub(super) fn grow_within(&self, min_chunks: usize, max_chunks: usize) {
+        self.0.lock().window.grow(min_chunks, max_chunks);
     }
 
     /// Records how long a chunk took to fetch.
