@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use axum::{body::Body, response::Response};
+use futures_util::future::BoxFuture;
 use glimpse_api::ImageApi;
 use glimpse_cluster::{
     handler::PeerHandler,
@@ -25,30 +25,62 @@ pub(super) struct NodePeerHandler {
     pub(super) api: Arc<ImageApi>,
 }
 
-#[async_trait]
+impl NodePeerHandler {
+    fn answer(&self, from: u64, mut request: Request<Body>) -> BoxFuture<'_, Response> {
+        Box::pin(async move {
+            if request.uri().path().starts_with("/v2/") {
+                request.extensions_mut().insert(Relayed);
+                return self.api.answer_forwarded(request).await;
+            }
+            peer_server::handle_request(&self.app, from, request).await
+        })
+    }
+
+    fn find_sole_data<'a>(
+        &'a self,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<Option<SoleData>, String>> {
+        Box::pin(sole_data::find(&self.app, node))
+    }
+
+    fn count_copies_left<'a>(
+        &'a self,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<DrainBacklog, String>> {
+        Box::pin(draining::remaining_data(&self.app, node))
+    }
+}
+
+// Futures that hold the `App` are boxed outside these methods, to keep the build quick (CONTRIBUTING.md, "Build profiles").
 impl PeerHandler for NodePeerHandler {
     fn uses_database(&self) -> bool {
         self.app.config.registry.is_database()
     }
 
-    async fn handle(&self, from: u64, mut request: Request<Body>) -> Response {
-        if request.uri().path().starts_with("/v2/") {
-            request.extensions_mut().insert(Relayed);
-            return self.api.answer_forwarded(request).await;
-        }
-        peer_server::handle_request(&self.app, from, request).await
+    fn handle<'a: 'f, 'f>(&'a self, from: u64, request: Request<Body>) -> BoxFuture<'f, Response> {
+        self.answer(from, request)
     }
 
-    async fn sole_data(&self, node: &str) -> Result<Option<SoleData>, String> {
-        sole_data::find(&self.app, node).await
+    fn sole_data<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        node: &'b str,
+    ) -> BoxFuture<'f, Result<Option<SoleData>, String>> {
+        self.find_sole_data(node)
     }
 
-    async fn copies_left(&self, node: &str) -> Result<DrainBacklog, String> {
-        draining::remaining_data(&self.app, node).await
+    fn copies_left<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        node: &'b str,
+    ) -> BoxFuture<'f, Result<DrainBacklog, String>> {
+        self.count_copies_left(node)
     }
 
-    async fn set_draining(&self, raft_id: u64, draining: bool) -> glimpse_registry::Result<()> {
-        roster::set_draining(&self.app.registry, raft_id, draining).await
+    fn set_draining<'a: 'f, 'f>(
+        &'a self,
+        raft_id: u64,
+        draining: bool,
+    ) -> BoxFuture<'f, glimpse_registry::Result<()>> {
+        Box::pin(roster::set_draining(&self.app.registry, raft_id, draining))
     }
 
     fn draining_nodes(&self) -> Vec<String> {

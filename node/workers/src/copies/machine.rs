@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
@@ -55,7 +54,6 @@ pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
     builder.finish().chunk(0)
 }
 
-#[async_trait]
 impl Machine for Arc<Services> {
     fn unreachable_nodes(&self) -> Vec<String> {
         let cluster = self.cluster.as_ref();
@@ -85,64 +83,77 @@ impl Machine for Arc<Services> {
         Box::pin(async { hashing.await.map_err(StoreError::unavailable) })
     }
 
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError> {
-        let known = self.data.manifests.get_or_build(image, self).await;
-        Ok(known?.manifest.clone())
+    fn manifest<'a>(
+        &'a self,
+        image: &'a Arc<Image>,
+    ) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
+        Box::pin(async move {
+            let known = self.data.manifests.get_or_build(image, self).await;
+            Ok(known?.manifest.clone())
+        })
     }
 
-    async fn local_manifest(&self, image: &Image) -> Option<Manifest> {
-        let reference = image.manifest.as_ref()?;
-        let known = self.data.manifests.get(reference, &self.manifests);
-        Some(known.await.ok()?.manifest.clone())
+    fn local_manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
+        Box::pin(async move {
+            let reference = image.manifest.as_ref()?;
+            let known = self.data.manifests.get(reference, &self.manifests);
+            Some(known.await.ok()?.manifest.clone())
+        })
     }
 
-    async fn cached_chunk(
-        &self,
+    fn cached_chunk<'a>(
+        &'a self,
         name: ChunkName,
         length: u32,
-        nodes: &[u64],
-    ) -> Option<Vec<Bytes>> {
-        peers::chunks::find_in_caches(self, name, length, nodes).await
+        nodes: &'a [u64],
+    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
+        Box::pin(async move { peers::chunks::find_in_caches(self, name, length, nodes).await })
     }
 
-    async fn disks(&self, store: &str) -> BTreeSet<String> {
-        // Each call would leave one more thread stuck.
-        if self.stores.get(store).is_some_and(|it| it.health.is_hung()) {
-            return BTreeSet::new();
-        }
-        let configured = self.config.stores.iter().filter(|one| one.name == store);
-        let paths =
-            configured.flat_map(|one| one.weighted_directories().map(|(path, _)| path.to_owned()));
-        let paths = Vec::from_iter(paths);
-        let reading = spawn_blocking(move || {
-            let disks = paths.iter().map(|path| Owner::directory_id(path).ok());
-            disks.collect::<Option<_>>()
-        });
-        match timeout(self.config.cluster.timeout, reading).await {
-            Ok(Ok(Some(disks))) => disks,
-            _ => BTreeSet::new(),
-        }
-    }
-
-    async fn has_torn_write(&self) -> bool {
-        let services = Arc::clone(self);
-        !matches!(spawn_blocking(move || services.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
-    }
-
-    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
-        let config = file::Config {
-            file_mode: Some(0o600),
-            thin_provisioning: true,
-            keep_free: self.config.node.keep_free,
-            ..file::Config::new(self.config.node.data_dir.join(SPOOL_DIR))
-        };
-        let opening = spawn_blocking(move || {
-            if is_needed || config.path.exists() {
-                Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>))
-            } else {
-                Ok(None)
+    fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move {
+            // Each call would leave one more thread stuck.
+            if self.stores.get(store).is_some_and(|it| it.health.is_hung()) {
+                return BTreeSet::new();
             }
-        });
-        opening.await.map_err(StoreError::unavailable)?
+            let configured = self.config.stores.iter().filter(|one| one.name == store);
+            let paths = configured
+                .flat_map(|one| one.weighted_directories().map(|(path, _)| path.to_owned()));
+            let paths = Vec::from_iter(paths);
+            let reading = spawn_blocking(move || {
+                let disks = paths.iter().map(|path| Owner::directory_id(path).ok());
+                disks.collect::<Option<_>>()
+            });
+            match timeout(self.config.cluster.timeout, reading).await {
+                Ok(Ok(Some(disks))) => disks,
+                _ => BTreeSet::new(),
+            }
+        })
+    }
+
+    fn has_torn_write(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let services = Arc::clone(self);
+            !matches!(spawn_blocking(move || services.torn_writes()).await, Ok(Ok(files)) if files.is_empty())
+        })
+    }
+
+    fn spool(&self, is_needed: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
+        Box::pin(async move {
+            let config = file::Config {
+                file_mode: Some(0o600),
+                thin_provisioning: true,
+                keep_free: self.config.node.keep_free,
+                ..file::Config::new(self.config.node.data_dir.join(SPOOL_DIR))
+            };
+            let opening = spawn_blocking(move || {
+                if is_needed || config.path.exists() {
+                    Ok(Some(Arc::new(FileStore::open(config)?) as Arc<dyn Store>))
+                } else {
+                    Ok(None)
+                }
+            });
+            opening.await.map_err(StoreError::unavailable)?
+        })
     }
 }

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
@@ -68,23 +67,31 @@ pub struct StorageContext {
 }
 
 /// The workers' access to the node's threads, cache and disks. The simulation provides its own implementation.
-#[async_trait]
+///
+/// `async_trait` would slow down the build here (CONTRIBUTING.md, "Build profiles").
 pub(crate) trait Machine: Send + Sync {
     /// Computes a chunk's digest. The work starts when this is called, not when it is awaited.
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>>;
     /// Returns the image's manifest from any available source. If the image's record has no manifest yet, this adds it.
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError>;
+    fn manifest<'a>(
+        &'a self,
+        image: &'a Arc<Image>,
+    ) -> BoxFuture<'a, Result<Manifest, ManifestError>>;
     /// Returns the image's manifest if this node already has it.
-    async fn local_manifest(&self, image: &Image) -> Option<Manifest>;
+    fn local_manifest<'a>(&'a self, image: &'a Image) -> BoxFuture<'a, Option<Manifest>>;
     /// Fetches a chunk from the cache of this node or of one of `nodes`. The data is not verified.
-    async fn cached_chunk(&self, name: ChunkName, length: u32, nodes: &[u64])
-    -> Option<Vec<Bytes>>;
+    fn cached_chunk<'a>(
+        &'a self,
+        name: ChunkName,
+        length: u32,
+        nodes: &'a [u64],
+    ) -> BoxFuture<'a, Option<Vec<Bytes>>>;
     /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
     /// unavailable.
-    async fn disks(&self, store: &str) -> BTreeSet<String>;
+    fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>>;
     /// Returns true if this node has saved a partly written (torn) end of its Raft log, or cannot list the log's files.
-    async fn has_torn_write(&self) -> bool {
-        false
+    fn has_torn_write(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { false })
     }
     /// Returns the names of the nodes that this node cannot reach now. They are only reported: decisions about copies
     /// wait for `workers.node_down_timeout`.
@@ -97,7 +104,7 @@ pub(crate) trait Machine: Send + Sync {
     }
     /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
     /// not exist yet and `is_needed` is false.
-    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError>;
+    fn spool(&self, is_needed: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>>;
 }
 
 impl StorageContext {

@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use glimpse_cache::Manifest;
 use glimpse_client::{
     replicate::{DataStream, Source, record::Record},
@@ -28,9 +27,9 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// A source that reads one image's data from this node.
-pub(super) struct LocalSource<'a> {
-    services: &'a Arc<Services>,
-    image: &'a Arc<Image>,
+pub(super) struct LocalSource {
+    services: Arc<Services>,
+    image: Arc<Image>,
     /// The last base image that was ready, and its index. The reference is weak so that eviction frees the index.
     ready_base: Mutex<Option<(ImageId, Weak<BlockIndex>)>>,
 }
@@ -75,17 +74,17 @@ fn local_read_error(cause: impl std::fmt::Display) -> TransferError {
     ))
 }
 
-impl<'a> LocalSource<'a> {
-    pub(super) fn new(services: &'a Arc<Services>, image: &'a Arc<Image>) -> Self {
+impl LocalSource {
+    pub(super) fn new(services: &Arc<Services>, image: &Arc<Image>) -> Self {
         Self {
-            services,
-            image,
+            services: Arc::clone(services),
+            image: Arc::clone(image),
             ready_base: Mutex::default(),
         }
     }
 
     async fn open_reader(&self) -> Result<ImageReader, TransferError> {
-        let reader = ImageReader::open(self.services, self.image, Reader::BACKGROUND).await;
+        let reader = ImageReader::open(&self.services, &self.image, Reader::BACKGROUND).await;
         reader.map_err(local_read_error)
     }
 
@@ -105,7 +104,7 @@ impl<'a> LocalSource<'a> {
         let base = self.services.registry.image_local(id).ok().flatten();
         let plane = &self.services.plane;
         let status = match base.filter(|base| !base.is_deleted()) {
-            Some(base) => plane.base_status(self.image, &base, wait).await,
+            Some(base) => plane.base_status(&self.image, &base, wait).await,
             None => BaseStatus::Unused,
         };
         if let BaseStatus::Ready(blocks) = &status {
@@ -113,47 +112,85 @@ impl<'a> LocalSource<'a> {
         }
         status
     }
-}
 
-#[async_trait]
-impl Source for LocalSource<'_> {
-    async fn read(
+    fn read_range(
         &self,
-        _image: &Record,
         start: u64,
         end: Option<u64>,
-    ) -> Result<DataStream, TransferError> {
-        let reader = self.open_reader().await?;
-        let slot = self.take_download_slot()?;
-        let body = reader.body(start..end.unwrap_or(u64::MAX), Arc::default(), slot);
-        let body = body.await.map_err(local_read_error)?;
-        Ok(body.into_data_stream().map_err(local_read_error).boxed())
+    ) -> BoxFuture<'_, Result<DataStream, TransferError>> {
+        Box::pin(async move {
+            let reader = self.open_reader().await?;
+            let slot = self.take_download_slot()?;
+            let body = reader.body(start..end.unwrap_or(u64::MAX), Arc::default(), slot);
+            let body = body.await.map_err(local_read_error)?;
+            Ok(body.into_data_stream().map_err(local_read_error).boxed())
+        })
     }
 
-    async fn manifest(&self, _image: &Record) -> Result<Option<Manifest>, TransferError> {
-        Ok(Some(self.open_reader().await?.digests.manifest.clone()))
+    fn read_manifest(&self) -> BoxFuture<'_, Result<Option<Manifest>, TransferError>> {
+        Box::pin(async move { Ok(Some(self.open_reader().await?.digests.manifest.clone())) })
     }
 
-    async fn accepts_base(&self, _image: &Record, base: ImageId) -> bool {
-        !matches!(
-            self.delta_base_status(base, MAX_INDEX_WAIT).await,
-            BaseStatus::Unused
-        )
+    fn can_use_base(&self, base: ImageId) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            !matches!(
+                self.delta_base_status(base, MAX_INDEX_WAIT).await,
+                BaseStatus::Unused
+            )
+        })
     }
 
-    async fn frame(&self, _image: &Record, base: ImageId, index: u32) -> Option<Bytes> {
-        let reader = self.open_reader().await.ok()?;
-        let slot = self.take_download_slot().ok()?;
-        let chunk = reader.chunk(index, slot).await.ok()?;
-        let encoder = &self.services.data.bases.encoder;
-        let offer = Arc::new(BaseOffer::whole(base));
-        if let BaseStatus::Ready(blocks) = self.delta_base_status(base, Duration::ZERO).await
-            && let Some(frame) = encoder
-                .delta_frame(index, chunk.clone(), blocks, offer)
-                .await
-        {
-            return Some(frame.concat().into());
-        }
-        Some(encoder.frame(index, chunk).await.ok()?.concat().into())
+    fn encode_frame(&self, base: ImageId, index: u32) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(async move {
+            let reader = self.open_reader().await.ok()?;
+            let slot = self.take_download_slot().ok()?;
+            let chunk = reader.chunk(index, slot).await.ok()?;
+            let encoder = &self.services.data.bases.encoder;
+            let offer = Arc::new(BaseOffer::whole(base));
+            if let BaseStatus::Ready(blocks) = self.delta_base_status(base, Duration::ZERO).await
+                && let Some(frame) = encoder
+                    .delta_frame(index, chunk.clone(), blocks, offer)
+                    .await
+            {
+                return Some(frame.concat().into());
+            }
+            Some(encoder.frame(index, chunk).await.ok()?.concat().into())
+        })
+    }
+}
+
+// The futures are boxed outside these methods, to keep the build quick (CONTRIBUTING.md, "Build profiles").
+impl Source for LocalSource {
+    fn read<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        _image: &'b Record,
+        start: u64,
+        end: Option<u64>,
+    ) -> BoxFuture<'f, Result<DataStream, TransferError>> {
+        self.read_range(start, end)
+    }
+
+    fn manifest<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        _image: &'b Record,
+    ) -> BoxFuture<'f, Result<Option<Manifest>, TransferError>> {
+        self.read_manifest()
+    }
+
+    fn accepts_base<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        _image: &'b Record,
+        base: ImageId,
+    ) -> BoxFuture<'f, bool> {
+        self.can_use_base(base)
+    }
+
+    fn frame<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        _image: &'b Record,
+        base: ImageId,
+        index: u32,
+    ) -> BoxFuture<'f, Option<Bytes>> {
+        self.encode_frame(base, index)
     }
 }

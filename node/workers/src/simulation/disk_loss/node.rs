@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, future::ready, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
@@ -204,30 +203,36 @@ impl CopyNode {
 }
 
 /// The heartbeat, which is the only worker here, asks only for the disks.
-#[async_trait]
 impl Machine for CopyNode {
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
-    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, ManifestError> {
-        // The disk keeps only the names of manifests.
-        Err(ManifestError::Missing)
+    fn manifest<'a>(&'a self, _: &'a Arc<Image>) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
+        Box::pin(async move {
+            // The disk keeps only the names of manifests.
+            Err(ManifestError::Missing)
+        })
     }
 
-    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
-        None
+    fn local_manifest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
+        Box::pin(async move { None })
     }
 
-    async fn cached_chunk(&self, _: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
-        None
+    fn cached_chunk<'a>(
+        &'a self,
+        _: ChunkName,
+        _: u32,
+        _: &'a [u64],
+    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
+        Box::pin(async move { None })
     }
 
-    async fn disks(&self, _: &str) -> BTreeSet<String> {
-        [self.registry.node().to_string()].into()
+    fn disks<'a>(&'a self, _: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move { [self.registry.node().to_string()].into() })
     }
 
-    async fn spool(&self, _: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
-        Ok(None)
+    fn spool(&self, _: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
+        Box::pin(async move { Ok(None) })
     }
 }

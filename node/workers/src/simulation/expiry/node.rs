@@ -281,29 +281,33 @@ impl Peers for Links {
 }
 
 /// The machine has no manifests, cache or spool.
-#[async_trait]
 impl Machine for Links {
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
-    async fn manifest(&self, _: &Arc<Image>) -> Result<Manifest, ManifestError> {
-        Err(ManifestError::Missing)
+    fn manifest<'a>(&'a self, _: &'a Arc<Image>) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
+        Box::pin(async move { Err(ManifestError::Missing) })
     }
 
-    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
-        None
+    fn local_manifest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
+        Box::pin(async move { None })
     }
 
-    async fn cached_chunk(&self, _: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
-        None
+    fn cached_chunk<'a>(
+        &'a self,
+        _: ChunkName,
+        _: u32,
+        _: &'a [u64],
+    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
+        Box::pin(async move { None })
     }
 
-    async fn disks(&self, _: &str) -> BTreeSet<String> {
-        [self.registry.node().to_string()].into()
+    fn disks<'a>(&'a self, _: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move { [self.registry.node().to_string()].into() })
     }
 
-    async fn spool(&self, _: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
-        Ok(None)
+    fn spool(&self, _: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
+        Box::pin(async move { Ok(None) })
     }
 }

@@ -288,42 +288,55 @@ impl Peers for SimNode {
     }
 }
 
-#[async_trait]
 impl Machine for SimNode {
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }
 
-    async fn manifest(&self, image: &Arc<Image>) -> Result<Manifest, ManifestError> {
-        Ok(self.sim_storage.lock().ground_truth[&image.id]
-            .manifest
-            .clone())
+    fn manifest<'a>(
+        &'a self,
+        image: &'a Arc<Image>,
+    ) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
+        Box::pin(async move {
+            Ok(self.sim_storage.lock().ground_truth[&image.id]
+                .manifest
+                .clone())
+        })
     }
 
-    async fn local_manifest(&self, _: &Image) -> Option<Manifest> {
-        None
+    fn local_manifest<'a>(&'a self, _: &'a Image) -> BoxFuture<'a, Option<Manifest>> {
+        Box::pin(async move { None })
     }
 
-    async fn cached_chunk(&self, name: ChunkName, _: u32, _: &[u64]) -> Option<Vec<Bytes>> {
-        Some(vec![self.sim_storage.lock().cached.get(&name.0)?.clone()])
+    fn cached_chunk<'a>(
+        &'a self,
+        name: ChunkName,
+        _: u32,
+        _: &'a [u64],
+    ) -> BoxFuture<'a, Option<Vec<Bytes>>> {
+        Box::pin(async move { Some(vec![self.sim_storage.lock().cached.get(&name.0)?.clone()]) })
     }
 
-    async fn disks(&self, store: &str) -> BTreeSet<String> {
-        [format!(
-            "{:?}",
-            Disk::for_store(store, self.registry.node())
-        )]
-        .into()
+    fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
+        Box::pin(async move {
+            [format!(
+                "{:?}",
+                Disk::for_store(store, self.registry.node())
+            )]
+            .into()
+        })
     }
 
-    async fn spool(&self, is_needed: bool) -> Result<Option<Arc<dyn Store>>, StoreError> {
-        let disk = Disk::Spool(self.registry.node());
-        let is_used = self
-            .sim_storage
-            .lock()
-            .objects
-            .keys()
-            .any(|(_, at)| *at == disk);
-        Ok((is_needed || is_used).then(|| self.store_on(disk)))
+    fn spool(&self, is_needed: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>> {
+        Box::pin(async move {
+            let disk = Disk::Spool(self.registry.node());
+            let is_used = self
+                .sim_storage
+                .lock()
+                .objects
+                .keys()
+                .any(|(_, at)| *at == disk);
+            Ok((is_needed || is_used).then(|| self.store_on(disk)))
+        })
     }
 }
