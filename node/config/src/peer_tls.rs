@@ -23,8 +23,8 @@ use rustls::{
 
 use crate::ClusterTls;
 
-/// The node warns about its cluster certificate when it expires within this time.
-const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The node warns about a certificate when it expires within this time.
+pub(crate) const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The TLS configurations for incoming and outgoing connections.
 #[derive(Clone)]

@@ -1,6 +1,7 @@
 //! Warns about valid settings that are insecure, have no effect or are probably mistakes.
 
 mod admin_auth;
+mod api_certificate;
 pub(crate) mod pinned_sets;
 mod tenant_rules;
 mod unusable;
@@ -78,6 +79,11 @@ impl Config {
         if !is_loopback(&self.api.listen) && self.api.tls.files().is_none() && !has_proxy {
             let message = "other hosts connect over plain HTTP; set api.tls or use a TLS proxy";
             found.add("api.listen", message);
+        }
+        if let Some((cert, key)) = self.api.tls.files()
+            && let Some(message) = api_certificate::expiry_warning(cert, key)
+        {
+            found.add("api.tls.cert", message);
         }
         if !self.admin.listen.is_empty() && !is_private(&self.admin.listen) {
             let message = "other hosts can read metrics and status without a password; listen on one private address";

@@ -181,7 +181,7 @@ pub(super) fn extract_certificate_public_key(certificate: &[u8]) -> Option<Vec<u
 }
 
 /// Returns when a certificate expires, in seconds since the Unix epoch.
-pub(super) fn parse_certificate_expiry(certificate: &[u8]) -> Option<u64> {
+pub(crate) fn parse_certificate_expiry(certificate: &[u8]) -> Option<u64> {
     let certificate = Certificate::from_der(certificate).ok()?;
     let not_after = certificate.tbs_certificate().validity().not_after;
     Some(not_after.to_unix_duration().as_secs())

@@ -1,6 +1,10 @@
 //! Tests for TLS on the API listener, including certificate renewal.
 
-use std::{net::TcpStream, sync::Arc, time::Duration};
+use std::{
+    net::TcpStream,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use glimpse_tests::{
     Client, Node, RawConnection, Setup, TestCertificate, TlsVersion, eventually, glimpse,
@@ -45,6 +49,41 @@ async fn both_tls_versions_serve_https_links() {
     let created = client(&node, &certificate).create(json!({})).await;
     let location = created.header("location").unwrap();
     assert!(location.starts_with(&base), "{location}");
+}
+
+#[tokio::test]
+async fn status_warns_about_expiring_certificate() {
+    let setup = with_tls(Setup::new(), &TestCertificate::generate());
+    let folder = setup.folder().to_owned();
+    let node = setup.start().await;
+
+    let now = UNIX_EPOCH.elapsed().unwrap();
+    let day = Duration::from_hours(24);
+    for (expiry, expected) in [
+        (
+            now + 29 * day,
+            Some("the certificate expires within 30 days; renew it"),
+        ),
+        (
+            now - day,
+            Some("the certificate has expired, so clients reject it; renew it"),
+        ),
+        (now + 31 * day, None),
+    ] {
+        let mut params = rcgen::CertificateParams::default();
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1) + expiry;
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = TestCertificate {
+            cert: params.self_signed(&key).unwrap().pem(),
+            key: key.serialize_pem(),
+        };
+        certificate.write(&folder);
+
+        let status = node.admin().get("/status").await.expect(200).json();
+        let mut warnings = status["warnings"].as_array().unwrap().iter();
+        let warning = warnings.find(|it| it["key"] == "api.tls.cert");
+        assert_eq!(warning.and_then(|it| it["message"].as_str()), expected);
+    }
 }
 
 #[tokio::test]
