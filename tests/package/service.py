@@ -133,6 +133,7 @@ def report_problems(debian: Debian) -> None:
     warnings = debian.run("journalctl --unit=glimpse --priority=warning --output=cat")
     expect("without a password" in warnings and '"INFO"' not in warnings, "the journal knows each line's priority")
     expect(debian.run(f"glimpse check --config {CONFIG}").count("in use") == 0, "check knows the running node")
+    expect("already in use" not in debian.run("journalctl --unit=glimpse --output=cat"), "a reload knows it too")
 
 
 def convert(debian: Debian) -> None:

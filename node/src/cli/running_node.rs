@@ -5,7 +5,9 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 /// The process of a node or an edge on this machine.
 pub(super) struct RunningNode {
     pid: u32,
-    /// The content of `/proc/PID/status`.
+    /// The user who owns the lock file.
+    lock_owner: u32,
+    /// The content of `/proc/PID/status`. It is empty if the process is hidden, as it is from the unit's `ExecReload`.
     status: String,
 }
 
@@ -13,7 +15,7 @@ impl RunningNode {
     /// Returns the process that holds the lock of `data_dir`.
     pub(super) fn find(data_dir: &Path) -> Option<Self> {
         let lock = data_dir.join("LOCK");
-        let inode = lock.metadata().ok().filter(fs::Metadata::is_file)?.ino();
+        let metadata = lock.metadata().ok().filter(fs::Metadata::is_file)?;
         let pid: u32 = glimpse_text::read_at_most(&lock, 32)
             .ok()?
             .trim()
@@ -22,7 +24,7 @@ impl RunningNode {
 
         // A line looks like `1: FLOCK  ADVISORY  WRITE PID MAJOR:MINOR:INODE 0 EOF`.
         let holder = format!("WRITE {pid} ");
-        let file = format!(":{inode} ");
+        let file = format!(":{} ", metadata.ino());
         let locks = fs::read_to_string("/proc/locks").ok()?;
         if !locks
             .lines()
@@ -30,8 +32,12 @@ impl RunningNode {
         {
             return None;
         }
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        Some(Self { pid, status })
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        Some(Self {
+            pid,
+            lock_owner: metadata.uid(),
+            status,
+        })
     }
 
     /// Returns the numbers in a line of the process's status, such as `Uid:`.
@@ -73,9 +79,8 @@ impl RunningNode {
         }
         // The sandbox of the systemd unit hides the open files, even from the same user.
         if targets.is_empty() {
-            return uid
-                .parse::<u32>()
-                .is_ok_and(|uid| self.ids("Uid:").contains(&uid));
+            let user = self.ids("Uid:").first().copied();
+            return uid.parse() == Ok(user.unwrap_or(self.lock_owner));
         }
         targets.contains(&std::path::PathBuf::from(format!("socket:[{inode}]")))
     }

@@ -90,8 +90,8 @@ impl ServiceUser {
             return None;
         }
         let data_dir = &config.node.data_dir;
-        let user = match RunningNode::find(data_dir) {
-            Some(node) => Self::from_process(&node),
+        let user = match RunningNode::find(data_dir).and_then(|node| Self::from_process(&node)) {
+            Some(user) => Some(user),
             None => Self::from_owner(data_dir)
                 .filter(|user| !user.uid.is_root())
                 .or_else(|| Self::from_package(config)),
