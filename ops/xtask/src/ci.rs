@@ -34,6 +34,9 @@ struct Candidate {
     stage: &'static Stage,
     priority: Priority,
     record: Record,
+    /// Whether the stage is the first after the required ones. It may then run past the planned time, because a slow
+    /// machine would otherwise never have room for a long stage.
+    is_first: bool,
 }
 
 /// Runs the stages of one CI run, and returns true if none failed. The run should take the `planned` time, and the
@@ -114,12 +117,20 @@ fn order_stages(
                 stage,
                 priority,
                 record,
+                is_first: false,
             }
         })
         .collect();
+
     let offset = seed % candidates.len();
     candidates.rotate_left(offset);
     candidates.sort_by_key(|it| (it.priority, it.record.passed_at));
+    if let Some(first) = candidates
+        .iter_mut()
+        .find(|it| it.priority != Priority::Required)
+    {
+        first.is_first = true;
+    }
     candidates
 }
 
@@ -162,14 +173,17 @@ impl Candidate {
         until_limit: Duration,
     ) -> Option<String> {
         let expected = self.expected_time(slowdown);
-        let (available, note) = match self.priority {
+        let (may_overrun, note) = match self.priority {
             Priority::Required | Priority::FailedLastTime => return None,
-            Priority::OwnFilesChanged => {
-                let extended = until_limit.saturating_sub(MIN_MARGIN.max(expected / 2));
-                (left.max(extended), "; its own files have changed")
-            }
-            Priority::CodeChanged => (left, "; code that it covers has changed"),
-            Priority::Rotation => (left, ""),
+            Priority::OwnFilesChanged => (true, "; its own files have changed"),
+            Priority::CodeChanged => (self.is_first, "; code that it covers has changed"),
+            Priority::Rotation => (self.is_first, ""),
+        };
+        let extended = until_limit.saturating_sub(MIN_MARGIN.max(expected / 2));
+        let available = if may_overrun {
+            left.max(extended)
+        } else {
+            left
         };
         (expected > available).then(|| {
             let expected = expected.as_secs();
@@ -275,6 +289,7 @@ mod tests {
             stage,
             priority,
             record,
+            is_first: false,
         };
         let reason =
             candidate.deferral_reason(2.0, left("planned_minutes="), left("limit_minutes="));
@@ -306,6 +321,20 @@ mod tests {
         for priority in [Priority::Required, Priority::FailedLastTime] {
             assert!(starts(stage, priority, passed_at(1), 85 * 60));
         }
+    }
+
+    #[test]
+    fn stage_that_waited_longest_runs_when_planned_time_is_over() {
+        let record = |name: &str| passed_at(if name == "cloud-life" { 1 } else { 2 });
+        let mut order = order_stages(record, |_| Vec::new(), 0);
+        order.retain(|it| {
+            it.deferral_reason(2.0, Duration::ZERO, 2 * MIN_MARGIN)
+                .is_none()
+        });
+        assert_eq!(
+            names_with_priority(&order, Priority::Rotation),
+            ["cloud-life"]
+        );
     }
 
     #[test]
