@@ -17,7 +17,8 @@ jobs:
     timeout-minutes: ${{ github.ref_type == 'tag' && 720 || 90 }}
     # The stages need root on Debian 12, namespaces and FUSE.
     container:
-      image: rust:1-bookworm
+      # A newer clippy may have new warnings, which fail the lint stage.
+      image: rust:1.95-bookworm
       options: --init --privileged
     env:
       CARGO_INCREMENTAL: "0"

@@ -155,6 +155,12 @@ pub(crate) fn venv_from(
     if !command::succeeds(Command::new(python).args(["-c", "import ensurepip, venv"])) {
         apt_install(&["python3-venv"])?;
     }
+    // pip compiles some packages, such as uWSGI.
+    let find_header = "import sysconfig; open(sysconfig.get_path('include') + '/Python.h')";
+    if !command::succeeds(Command::new(python).args(["-c", find_header])) {
+        apt_install(&["python3-dev"])?;
+    }
+
     command::run(Command::new(python).args(["-m", "venv"]).arg(&folder))?;
     command::run(
         Command::new(folder.join("bin").join("pip"))
