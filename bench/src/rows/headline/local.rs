@@ -162,7 +162,7 @@ fn compare_first_downloads(
     Ok(vec![
         Figure::new(what, "MB/s", rates)
             .with_peer("nginx from disk")
-            .with_goal(Goal::AtLeast(0.9)),
+            .with_goal(Goal::AtLeast(if limit.is_some() { 1.0 } else { 0.9 })),
         Figure::new("Written by the node, with its log", "MiB", written)
             .with_goal(Goal::AtMost(MAX_WRITTEN_MIB)),
     ])
