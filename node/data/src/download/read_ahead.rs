@@ -35,7 +35,8 @@ impl ReadAheadWindow {
         self.chunks
     }
 
-    /// Doubles the window within the limits, of which `max_chunks` wins. Called when the client has to wait for a chunk.
+    /// Doubles the window, raises it to `min_chunks`, and then caps it at `max_chunks`. Called when the client has to wait
+    /// for a chunk.
     pub(crate) fn grow(&mut self, min_chunks: usize, max_chunks: usize) {
         self.chunks = (2 * self.chunks).max(min_chunks).min(max_chunks);
     }
