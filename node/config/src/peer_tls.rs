@@ -9,7 +9,7 @@ pub mod renewal;
 pub mod revocations;
 pub mod site;
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use glimpse_host::tls::{TlsError, read_pair};
 use parking_lot::Mutex;
@@ -108,9 +108,14 @@ impl PeerTls {
 
     /// Returns when the certificate in the files expires, in seconds since the Unix epoch.
     pub fn expires(&self) -> Option<u64> {
-        let (chain, _) = read_pair(&self.files.cert, &self.files.key).ok()?;
-        authority::parse_certificate_expiry(chain.first()?)
+        read_certificate_expiry(&self.files.cert, &self.files.key)
     }
+}
+
+/// Returns when a certificate expires, in Unix seconds, or `None` if its files are unusable. Blocks.
+pub(crate) fn read_certificate_expiry(cert: &Path, key: &Path) -> Option<u64> {
+    let (chain, _) = read_pair(cert, key).ok()?;
+    authority::parse_certificate_expiry(chain.first()?)
 }
 
 /// Builds the TLS configurations from the current contents of the files.

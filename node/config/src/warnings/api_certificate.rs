@@ -2,15 +2,13 @@
 
 use std::path::Path;
 
-use glimpse_host::tls::read_pair;
 use rustls::pki_types::UnixTime;
 
-use crate::peer_tls::{EXPIRY_WARNING_PERIOD, authority::parse_certificate_expiry};
+use crate::peer_tls::{EXPIRY_WARNING_PERIOD, read_certificate_expiry};
 
 /// Returns a warning if the certificate has expired or soon will. Validation reports files that are unusable.
 pub(super) fn expiry_warning(cert: &Path, key: &Path) -> Option<&'static str> {
-    let (chain, _) = read_pair(cert, key).ok()?;
-    let expiry = parse_certificate_expiry(chain.first()?)?;
+    let expiry = read_certificate_expiry(cert, key)?;
     match expiry.checked_sub(UnixTime::now().as_secs()) {
         None => Some("the certificate has expired, so clients reject it; renew it"),
         Some(left) if left < EXPIRY_WARNING_PERIOD.as_secs() => {
