@@ -56,7 +56,7 @@ pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
         return Ok(());
     };
     for note in &report.notes {
-        tracing::info!(option = note.key, "{}", note.message);
+        tracing::info!("{}: {}", note.key, note.message);
     }
     report.check()?;
     wait_for_database(&database(config)?)?;

@@ -184,6 +184,14 @@ impl ManifestPass {
         let id = self.image.id;
         let bytes = self.progress.length();
         match self.reference {
+            // Nodes that share only a database cannot fetch each other's manifests, so nothing is wrong.
+            Some(_) if self.plane.config.registry.is_database() && self.plane.cluster.is_none() => {
+                tracing::info!(
+                    image.id = %id,
+                    bytes,
+                    "this node has no manifest of the image yet; computing it from the data"
+                );
+            }
             Some(_) => tracing::warn!(
                 image.id = %id,
                 bytes,

@@ -168,6 +168,23 @@ async fn node_serves_and_reloads_glance_files() {
 }
 
 #[tokio::test]
+async fn first_read_of_another_nodes_upload_logs_no_warning() {
+    let host = Host::new();
+    let id = host.add_glance_image().await;
+    let _node = host.start().await;
+    assert_eq!(host.client.download(&id).await.expect(200).text(), "data");
+
+    let line = eventually("the log mentions the manifest", || async {
+        let log = host.log();
+        let line = log.lines().find(|line| line.contains("computing it"));
+        line.map(str::to_owned)
+    })
+    .await;
+    assert!(line.contains(" INFO "), "{line}");
+    assert!(line.contains("this node has no manifest"), "{line}");
+}
+
+#[tokio::test]
 async fn unsafe_conversion_prevents_the_start() {
     let host = Host::new();
     host.sync().await;
