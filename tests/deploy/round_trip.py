@@ -98,3 +98,12 @@ class RoundTrip:
         assert services.sql("show triggers from glance; show tables from glance like 'glimpse%'") == ""
         kolla.hosts[0].run("podman exec glance_api glance-manage db_sync")
         tenant.check_and_change()
+
+    def test_the_guide_removes_the_data_directories(self, kolla, tenant):
+        command = read_page("docs/deploy.md").block("After going back", 1).text
+        find = "podman exec glance_api find /var/lib/glance -name FORMAT"
+        assert kolla.hosts[0].run(find) != ""
+        for host in kolla.hosts:
+            host.run(command.replace("docker", "podman"))
+            assert host.run(find) == ""
+        tenant.check_and_change()

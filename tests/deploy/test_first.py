@@ -33,7 +33,7 @@ def test_deploy_needs_no_glance(kolla, tenant):
 
 
 def test_the_guides_commands_reach_the_node(kolla):
-    kolla.hosts[0].run(GUIDE.block("Settings and commands").text.replace("docker", "podman"))
+    kolla.hosts[0].run(GUIDE.block("Kolla-Ansible", 1).text.replace("docker", "podman"))
 
 
 def test_fluentd_can_read_who_deleted_an_image(kolla, tenant):
