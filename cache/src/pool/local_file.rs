@@ -38,11 +38,9 @@ const READ_BYTES: usize = 128 << 10;
 const MAX_KERNEL_READ_AHEAD: u32 = 64;
 
 /// After this many copies from a chunk, it is offered to the disk tier, which is sent without copying. One pass over an
-/// image in ranges of 64 KiB stays below it.
+/// image in ranges of 64 KiB stays below it. Short copies count fully, because their two system calls slow down 4 KiB
+/// ranges by over a quarter.
 const OFTEN_COPIED: u64 = 24;
-
-/// Shorter copies are not counted. It takes thousands of them to cost as much CPU time as storing the chunk.
-const MIN_COUNTED_COPY_BYTES: usize = 16 << 10;
 
 /// An open image file, and when each of its chunks was verified.
 #[doc(hidden)]
@@ -165,11 +163,8 @@ impl LocalFile {
         (offset < self.length).then_some(offset)
     }
 
-    /// Counts a copy of `len` bytes from `offset`. Returns the chunk's digest if it is time to offer it to the disk tier.
-    pub(crate) fn count_copy(&self, offset: u64, len: usize) -> Option<ChunkName> {
-        if len < MIN_COUNTED_COPY_BYTES {
-            return None;
-        }
+    /// Counts a copy from `offset`. Returns the chunk's digest if it is time to offer it to the disk tier.
+    pub(crate) fn count_copy(&self, offset: u64) -> Option<ChunkName> {
         let chunk = self.chunks.get(chunk_index(offset) as usize)?;
         let copies = chunk.copies.fetch_add(1, Ordering::Relaxed) + 1;
         chunk

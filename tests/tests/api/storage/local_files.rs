@@ -110,18 +110,6 @@ async fn often_copied_chunk_is_sent_from_the_cache() {
 }
 
 #[tokio::test]
-async fn short_ranges_do_not_fill_the_cache() {
-    let node = setup().start().await;
-    let client = node.client();
-    let (id, data) = upload(&node, SIZE).await;
-    for _ in 0..200 {
-        let response = client.range(&id, "bytes=0-4095").await.expect(206);
-        assert!(response.body == data.slice(..4096));
-    }
-    assert_cache_is_empty(&node).await;
-}
-
-#[tokio::test]
 async fn store_on_another_file_system_uses_the_cache() {
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let path = dir.path().join("images");
