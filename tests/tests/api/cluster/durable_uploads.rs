@@ -181,10 +181,11 @@ async fn active_image_has_two_durable_copies() {
             _ => drop(client.upload(&id, data.clone()).await.expect(204)),
         }
         let found = nodes_with_copy(&nodes, &id, &data);
-        assert!(
-            found.len() == 2 && found.contains(&receiver),
-            "{method}: {found:?}"
-        );
+        assert_eq!(found.len(), 2, "{method}: {found:?}");
+        // Any node may claim a web download, because its data does not come with the request.
+        if method != "web-download" {
+            assert!(found.contains(&receiver), "{method}: {found:?}");
+        }
         let [one, other] = [found[0], found[1]].map(|holder| &manifests(&nodes[holder]) - &before);
         assert!(
             one.len() == 1 && one == other,
