@@ -109,7 +109,7 @@ pub enum ClusterCommand {
     },
     /// Acquires the lease on a singleton task that has no holder, or renews it.
     TakeDuty {
-        /// The requested lease.
+        /// The requested lease. Its expiry time must differ from the earlier ones of this task.
         duty: Duty,
         /// To take over another process's lease: its expiry time, which the proposer saw stay unchanged for a full
         /// lease period. The takeover succeeds if the lease still has this expiry time. No clock is consulted, because

@@ -6,6 +6,7 @@
 
 mod event_shares;
 mod events;
+mod lease_starts;
 pub(crate) mod membership;
 mod open;
 mod reads;
@@ -77,6 +78,7 @@ struct Proposer {
     raft_id: u64,
     incarnation: u128,
     sequence: AtomicU64,
+    lease_starts: Mutex<lease_starts::LeaseStarts>,
 }
 
 impl Registry {

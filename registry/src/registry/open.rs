@@ -16,6 +16,7 @@ use glimpse_replication::{
     disk::RealDisk,
     transport::{NoPeers, Transport},
 };
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::{Proposer, Registry};
@@ -138,6 +139,7 @@ impl Registry {
             raft_id: config.replication.raft_id,
             incarnation: config.incarnation,
             sequence: AtomicU64::new(0),
+            lease_starts: Mutex::default(),
         };
         Self {
             backend,

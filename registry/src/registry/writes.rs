@@ -336,11 +336,14 @@ impl Registry {
         lease: Duration,
         stood_still: Option<Timestamp>,
     ) -> Result<()> {
+        let now = self.proposer.now().max(self.reader.time());
+        let replaced = stood_still.map(|expiry| expiry.minus(lease));
+        let start = self.proposer.lease_starts.lock().next(now, replaced);
         let duty = Duty {
             name: name.to_owned(),
             node: self.proposer.raft_id,
             incarnation: self.proposer.incarnation,
-            lease_until: self.leasing(lease).new_lease_expiry(),
+            lease_until: start.plus(lease),
         };
         self.propose_cluster(ClusterCommand::TakeDuty { duty, stood_still })
             .await

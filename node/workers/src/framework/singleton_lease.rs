@@ -140,7 +140,8 @@ impl SingletonLease {
         if let Some(other) = known.duties.into_iter().find(is_held_by_other) {
             let since = match &self.observed_lease {
                 Some((seen, since)) if *seen == other => *since,
-                Some(_) | None => begun,
+                // The lease may have been renewed between `begun` and the read.
+                Some(_) | None => Instant::now(),
             };
             stood_still = Some(other.lease_until);
             let is_inherited = self.inherits && other.node == registry.node();

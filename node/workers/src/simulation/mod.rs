@@ -130,6 +130,13 @@ fn cluster_recovers_although_its_clocks_are_far_apart() {
     assert!(simulate(375).responses > 0);
 }
 
+/// With this seed, several nodes try to take over the reaper's lease at once. The first one's clock is behind, and
+/// nothing has been written since the last renewal.
+#[test]
+fn only_one_node_takes_over_a_lease_despite_a_slow_clock() {
+    assert!(simulate(2_610_244_581).responses > 0);
+}
+
 #[test]
 fn same_seed_gives_same_run() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
