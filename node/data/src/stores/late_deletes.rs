@@ -62,9 +62,12 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
     let notes = registry
         .read_local()
         .notes_under(PREFIX, MAX_NOTES_PER_STEP)?;
-    for (rest, note) in notes {
-        if parse_unexpired_deadline(registry, &note).is_none() {
-            save_pending_delete_deadline(registry, &format!("{PREFIX}{rest}"), None).await?;
+    for (rest, _) in notes {
+        // Read the record again, because a new delete may have replaced it during the previous removals.
+        let key = format!("{PREFIX}{rest}");
+        let note = registry.read_local().note(&key)?;
+        if note.is_some_and(|note| parse_unexpired_deadline(registry, &note).is_none()) {
+            save_pending_delete_deadline(registry, &key, None).await?;
         }
     }
     Ok(())
