@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 
 use crate::{
-    command, git, nova, rust_tests,
+    command, git, nova,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -24,6 +24,9 @@ const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
 /// Number of seeds for the simulation of wrong clocks and read errors: by default, and with `--full`.
 const EXPIRY_SEEDS: (u64, u64) = (200, 2_000);
+
+/// The crates in which a simulation spends most of its time. Unoptimized, they make it almost three times as slow.
+const OPTIMIZED_CRATES: [&str; 3] = ["glimpse-registry", "glimpse-replication", "redb"];
 
 const EXPIRY_TEST: &str = "nothing_expires_early_or_late";
 const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";
@@ -59,7 +62,7 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         "same_seed_gives_same_run",
         "acknowledging_after_one_copy_loses_an_image",
     ];
-    let mut others = rust_tests::crate_test_command(workspace);
+    let mut others = simulation_command(workspace);
     others.arg("--").args(names);
     others.args(["--include-ignored", "--nocapture"]);
     // Each detected bug causes a panic, so turn backtraces off.
@@ -115,6 +118,19 @@ fn run_with_replay(tests: &mut Command, at_least: usize) -> Result<()> {
     command::run_tests(tests, at_least, &[]).context(replay)
 }
 
+/// Returns the `cargo test` command for the crate that has the simulations.
+fn simulation_command(workspace: &Workspace) -> Command {
+    let mut cargo = workspace.cargo();
+    cargo.args(["test", "--package", "glimpse-workers", "--lib"]);
+    for name in OPTIMIZED_CRATES {
+        cargo.arg(format!("--config=profile.dev.package.{name}.opt-level=1"));
+        cargo.arg(format!(
+            "--config=profile.dev.package.{name}.codegen-units=1"
+        ));
+    }
+    cargo
+}
+
 fn schedules_command(workspace: &Workspace, budget: Budget) -> Command {
     let mut schedules = workspace.cargo();
     schedules
@@ -151,7 +167,7 @@ fn from_seeds(
     seeds: u64,
     divergences: Option<u64>,
 ) -> Result<()> {
-    let mut tests = rust_tests::crate_test_command(workspace);
+    let mut tests = simulation_command(workspace);
     tests
         .args(["--", name, "--nocapture"])
         .env("GLIMPSE_SEED", first.to_string())

@@ -133,8 +133,8 @@ pub(crate) const STAGES: &[Stage] = &[
         name: "simulation",
         description: "simulated clusters with faults, from seeds; thread schedules of the cache",
         kind: Kind::Tools,
-        seconds: 360,
-        setup_seconds: 60,
+        seconds: 450,
+        setup_seconds: 150,
         run: simulation::run,
     },
     Stage {
@@ -142,7 +142,7 @@ pub(crate) const STAGES: &[Stage] = &[
         description: "the simulations with seeds derived from the commit",
         kind: Kind::OutsideCi,
         seconds: 360,
-        setup_seconds: 60,
+        setup_seconds: 150,
         run: simulation::run_new_seeds,
     },
     Stage {
