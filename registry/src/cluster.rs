@@ -92,7 +92,7 @@ impl Cluster {
     }
 }
 
-/// A change to the cluster description. New variants must be appended at the end.
+/// A change to the cluster description. It is released, and gains no variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
     /// Registers a node or updates its details.

@@ -49,8 +49,7 @@ pub struct Envelope {
 /// Limits on an owner's usage, checked after any command that increases it. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bounds {
-    // Add no fields here: this struct is encoded in the middle of an envelope. Append a new limit to the envelope
-    // instead.
+    // Add no fields here: this struct is released, and is encoded in the middle of an envelope.
     /// Maximum number of images.
     pub images: Option<u64>,
     /// Maximum number of images that are receiving data.
@@ -59,7 +58,9 @@ pub struct Bounds {
     pub staged: Option<u64>,
 }
 
-/// A change to the registry. New variants must be appended at the end, because their order determines the encoding.
+/// A change to the registry. The order of the variants determines the encoding.
+///
+/// This enum is released, and gains no variant. `EXTENDING.md` says how to add a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Creates an image in status `queued`.
@@ -246,7 +247,7 @@ pub enum Command {
     Events(EventCommand),
 }
 
-/// A worker's change to the records of stored copies. New variants must be appended at the end.
+/// A worker's change to the records of stored copies. It is released, and gains no variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyCommand {
     /// Replaces an image's locations. The image must have data, still be at version `expected`, and not be locked by a

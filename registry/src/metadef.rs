@@ -125,8 +125,7 @@ pub struct MetadefBounds {
     pub bytes: u64,
 }
 
-/// A change to metadata definitions. New variants must be appended at the end, because their order determines the
-/// encoding.
+/// A change to metadata definitions. It is released, and gains no variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetadefCommand {
     /// Creates a namespace together with its definitions.
