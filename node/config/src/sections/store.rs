@@ -72,7 +72,7 @@ glimpse_text::section! {
         pub parallel_parts: usize = Settings::default().parallel_parts => min(1);
         /// s3, swift: shared memory for parts, beyond one per upload. When it is full, uploads send parts singly.
         pub upload_memory: u64 = Settings::default().upload_memory, with "values::size";
-        /// s3, swift: have the server verify each part's SHA-256 or MD5.
+        /// s3, swift: verify the SHA-256 or MD5 of each uploaded part.
         pub checksums: bool = Settings::default().checksums;
         /// A Ceph RBD store.
         pub rbd: rbd::Config => table;

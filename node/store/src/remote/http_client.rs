@@ -1,10 +1,10 @@
 //! The HTTP client for object stores. Requests can be resent, a server that stops responding causes a timeout, and
 //! errors contain neither URLs nor text from the server.
 
-use std::{convert::Infallible, error::Error, pin::pin, sync::Arc, time::Duration};
+use std::{error::Error, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use glimpse_tls::Trust;
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::Settings;
+use super::{Settings, body::RequestBody};
 use crate::{Result, StoreError, errors::STATUS_PREFIX, key::percent_encode_name};
 
 /// Maximum size in bytes of a response body that is not image data. A page of 10,000 names fits several times over.
@@ -36,7 +36,7 @@ pub(crate) struct Request {
     /// Path and query, relative to the driver's base URL.
     target: String,
     headers: Vec<(&'static str, String)>,
-    body: Vec<Bytes>,
+    body: Option<RequestBody>,
     /// How long to wait for the response, as a multiple of the timeout.
     timeout_factor: u32,
 }
@@ -51,7 +51,7 @@ impl Request {
             method,
             target: names.collect(),
             headers: Vec::new(),
-            body: Vec::new(),
+            body: None,
             timeout_factor: 1,
         }
     }
@@ -79,7 +79,12 @@ impl Request {
         self
     }
 
-    pub(crate) fn body(self, body: Vec<Bytes>) -> Self {
+    pub(crate) fn body(self, blocks: Vec<Bytes>) -> Self {
+        self.with_body(RequestBody::complete(blocks))
+    }
+
+    pub(super) fn with_body(self, body: RequestBody) -> Self {
+        let body = (body.length() > 0).then_some(body);
         Self { body, ..self }
     }
 
@@ -101,7 +106,7 @@ impl Request {
             head = head.header(*name, value);
         }
         if matches!(self.method, Method::PUT | Method::POST) {
-            let length: usize = self.body.iter().map(Bytes::len).sum();
+            let length = self.body.as_ref().map_or(0, RequestBody::length);
             head = head.header("content-length", length);
         }
         let head = head.uri(format!("{base}{}", self.target)).body(());
@@ -158,10 +163,10 @@ impl HttpClient {
         }
         let progress = Arc::new(Notify::new());
         let mut sending = self.client.request(head.method, head.uri.to_string());
-        if !request.body.is_empty() {
+        if let Some(body) = &request.body {
             let progress = Arc::clone(&progress);
-            let pieces = stream::iter(request.body.clone()).inspect(move |_| progress.notify_one());
-            sending = sending.body(Body::wrap_stream(pieces.map(Ok::<_, Infallible>)));
+            let pieces = body.stream().inspect(move |_| progress.notify_one());
+            sending = sending.body(Body::wrap_stream(pieces));
         }
         let mut sending = pin!(sending.headers(head.headers).send());
         let limit = self.timeout.saturating_mul(request.timeout_factor);

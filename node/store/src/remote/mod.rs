@@ -1,10 +1,12 @@
 //! Code shared by the drivers for remote servers (`rbd`, `s3`, `swift`).
 
+mod body;
 pub(crate) mod http_client;
 pub(crate) mod mark;
 pub(crate) mod pages;
 pub(crate) mod parts;
 pub(crate) mod range;
+pub(crate) mod streaming;
 pub(crate) mod ttl_cache;
 
 use std::{path::PathBuf, time::Duration};
@@ -29,7 +31,7 @@ pub struct Settings {
     /// `s3`, `swift`: bytes of memory that all uploads share for buffering parts. Each upload may hold one part beyond
     /// that.
     pub upload_memory: u64,
-    /// `s3`, `swift`: whether the server verifies each part against its checksum.
+    /// `s3`, `swift`: whether the checksum of each part is verified.
     pub checksums: bool,
     /// `s3`, `swift`: whether to accept any TLS certificate.
     pub insecure: bool,

@@ -2,20 +2,26 @@
 //! server joins.
 //!
 //! Each part stays in memory until the server has it, so after a failed request only that part is resent, not the whole
-//! image.
+//! image. The request for a part that arrives slowly starts before the part is complete (`streaming`).
 
 use std::{mem, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use glimpse_concurrency::spawn_blocking;
+use glimpse_concurrency::{spawn, spawn_blocking};
 use reqwest::Response;
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::{
+    sync::{Semaphore, watch},
+    task::JoinSet,
+    time::Instant,
+};
 
 use super::{
     Settings,
+    body::RequestBody,
     http_client::{self, Request},
     log_cleanup_failure, mark, spawn_upload_cleanup,
+    streaming::{LastWrongEtag, StreamedPart, Streaming},
 };
 use crate::{
     Attempt, Result, Stat, Store, StoreError, Stored, Write, buffer::BLOCK,
@@ -93,14 +99,14 @@ impl ObjectHead {
 
 /// A part that is ready to be sent.
 pub(crate) struct Part {
-    blocks: Vec<Bytes>,
+    body: RequestBody,
     checksum: Option<String>,
 }
 
 impl Part {
     /// Sets this part as the body of `request`, with its checksum, if any, in `header`.
     pub(crate) fn set_as_request_body(&self, request: Request, header: &'static str) -> Request {
-        let request = request.body(self.blocks.clone());
+        let request = request.with_body(self.body.clone());
         match &self.checksum {
             Some(checksum) => request.header(header, checksum),
             None => request,
@@ -120,13 +126,18 @@ pub(crate) struct Uploads {
     pub(crate) settings: Settings,
     /// The memory that all uploads share for buffering parts, as one permit per `BLOCK` bytes.
     memory: Arc<Semaphore>,
+    last_wrong_etag: LastWrongEtag,
 }
 
 impl Uploads {
     pub(crate) fn new(settings: Settings) -> Arc<Self> {
         let blocks = u32::try_from(settings.upload_memory / BLOCK as u64).unwrap_or(u32::MAX);
         let memory = Arc::new(Semaphore::new(blocks as usize));
-        Arc::new(Self { settings, memory })
+        Arc::new(Self {
+            settings,
+            memory,
+            last_wrong_etag: LastWrongEtag::default(),
+        })
     }
 
     /// Implements [`Store::put`] for an object that will have the location `url`.
@@ -146,12 +157,16 @@ impl Uploads {
             mark: mark::new_ownership_mark(&self.settings.owner, key),
             key: key.to_owned(),
             url,
+            streaming: Streaming::new(Arc::clone(&self.last_wrong_etag)),
         };
         Ok(Box::new(PartWrite {
             target: Arc::new(target),
             count: SizeCheck::new(size),
-            filling: Vec::new(),
+            blocks: watch::Sender::default(),
+            open_block: BytesMut::new(),
             filled: 0,
+            part_began: Instant::now(),
+            streamed: None,
             earlier_bytes: 0,
             attempt: None,
             parts: 0,
@@ -184,17 +199,38 @@ struct Target<S> {
     key: String,
     mark: String,
     url: String,
+    streaming: Streaming,
 }
 
 impl<S: UploadProtocol> Target<S> {
-    async fn build_part_with_checksum(&self, blocks: Vec<BytesMut>) -> Result<Part> {
+    async fn build_part_with_checksum(&self, blocks: Vec<Bytes>) -> Result<Part> {
         let checksums = self.uploads.settings.checksums;
         let part = spawn_blocking(move || {
-            let blocks: Vec<_> = blocks.into_iter().map(BytesMut::freeze).collect();
             let checksum = checksums.then(|| S::checksum(&blocks));
-            Part { blocks, checksum }
+            let body = RequestBody::complete(blocks);
+            Part { body, checksum }
         });
         part.await.map_err(StoreError::unavailable)
+    }
+
+    /// Sends a complete part, unless its `streamed` request delivers it intact. Returns its ETag.
+    async fn store_part(
+        &self,
+        attempt: &Attempt,
+        number: u32,
+        blocks: Vec<Bytes>,
+        streamed: Option<StreamedPart>,
+    ) -> Result<String> {
+        if let Some(request) = streamed {
+            let checked = self.uploads.settings.checksums.then(|| blocks.clone());
+            if let Some(etag) = self.streaming.confirm(request, checked).await {
+                return Ok(etag);
+            }
+        }
+
+        let part = self.build_part_with_checksum(blocks).await?;
+        let put = || self.server.put_part(attempt, number, &part);
+        http_client::required_etag(&self.send_with_retry(put).await?)
     }
 
     /// Sends a request with retries. After `NotFound`, creates the bucket or container if it is missing and sends the
@@ -271,9 +307,17 @@ impl<S: UploadProtocol> Target<S> {
 struct PartWrite<S: UploadProtocol> {
     target: Arc<Target<S>>,
     count: SizeCheck,
-    /// The blocks of the next part, their total size, and the total size of all earlier parts.
-    filling: Vec<BytesMut>,
+    /// The full blocks of the current part.
+    blocks: watch::Sender<Vec<Bytes>>,
+    /// The bytes after those blocks.
+    open_block: BytesMut,
+    /// How many bytes of the current part have arrived.
     filled: u64,
+    /// When the upload became ready for the current part.
+    part_began: Instant,
+    /// The request for the current part, if that is being streamed.
+    streamed: Option<StreamedPart>,
+    /// The total size of all earlier parts.
     earlier_bytes: u64,
     /// The multipart upload on the server. Set from the first part until the upload completes or its cleanup starts.
     attempt: Option<Attempt>,
@@ -283,18 +327,82 @@ struct PartWrite<S: UploadProtocol> {
 }
 
 impl<S: UploadProtocol> PartWrite<S> {
+    /// Returns the size at which the current part is full.
+    fn full_part_size(&self) -> u64 {
+        let min_size = self.target.uploads.settings.part_size;
+        next_upload_part_size(
+            min_size,
+            S::PART_LIMIT,
+            self.count.declared,
+            self.earlier_bytes,
+        )
+    }
+
+    fn close_block(&mut self) {
+        let block = mem::take(&mut self.open_block).freeze();
+        if !block.is_empty() {
+            self.blocks.send_modify(|blocks| blocks.push(block));
+        }
+    }
+
+    fn take_blocks(&mut self) -> Vec<Bytes> {
+        self.close_block();
+        mem::take(&mut self.blocks).borrow().clone()
+    }
+
+    /// Returns the multipart upload, and starts it if necessary.
+    async fn multipart_upload(&mut self) -> Result<Attempt> {
+        Ok(match &self.attempt {
+            Some(attempt) => attempt.clone(),
+            None => self
+                .attempt
+                .insert(self.target.start_multipart().await?)
+                .clone(),
+        })
+    }
+
+    /// Starts the request for the current part if that arrives slowly. The request needs the part's final size, which
+    /// only an upload with a declared size knows.
+    async fn stream_part_if_slow(&mut self) -> Result<()> {
+        let declared = self.count.declared.unwrap_or(0);
+        let size = self
+            .full_part_size()
+            .min(declared.saturating_sub(self.earlier_bytes));
+        // An object of one part becomes visible with its last byte, so it must wait for `finish`.
+        let is_whole_object = size == declared;
+        if is_whole_object
+            || self.filled >= size
+            || self.streamed.is_some()
+            || !self.target.streaming.should_start(self.part_began)
+        {
+            return Ok(());
+        }
+
+        let attempt = self.multipart_upload().await?;
+        let target = Arc::clone(&self.target);
+        let number = self.parts + 1;
+        let part = Part {
+            body: RequestBody::growing(size, &self.blocks),
+            checksum: None,
+        };
+        let request = spawn(glimpse_trace::propagate(async move {
+            http_client::required_etag(&target.server.put_part(&attempt, number, &part).await?)
+        }));
+        self.streamed = Some(StreamedPart::new(request));
+        Ok(())
+    }
+
     /// Starts sending the buffered part, then waits until another part may be buffered.
     async fn send_part(&mut self) -> Result<()> {
         let target = Arc::clone(&self.target);
-        let attempt = match &self.attempt {
-            Some(attempt) => attempt.clone(),
-            None => self.attempt.insert(target.start_multipart().await?).clone(),
-        };
-        let blocks = mem::take(&mut self.filling);
+        let attempt = self.multipart_upload().await?;
+        let blocks = self.take_blocks();
+        let streamed = self.streamed.take();
         let size = mem::take(&mut self.filled);
         self.earlier_bytes += size;
         self.parts += 1;
         let number = self.parts;
+
         let needed = u32::try_from(blocks.len()).unwrap_or(u32::MAX);
         let memory = Arc::clone(&target.uploads.memory).try_acquire_many_owned(needed);
         // If other uploads hold all the shared memory, do not wait for it. Send one part at a time instead.
@@ -304,13 +412,15 @@ impl<S: UploadProtocol> PartWrite<S> {
         };
         self.sending.spawn(glimpse_trace::propagate(async move {
             let _memory = memory;
-            let part = target.build_part_with_checksum(blocks).await?;
-            let put = || target.server.put_part(&attempt, number, &part);
-            let response = target.send_with_retry(put).await?;
-            let etag = http_client::required_etag(&response)?;
+            let etag = target
+                .store_part(&attempt, number, blocks, streamed)
+                .await?;
             Ok(UploadedPart { number, size, etag })
         }));
-        self.wait_for_parts(max_in_flight).await
+
+        self.wait_for_parts(max_in_flight).await?;
+        self.part_began = Instant::now();
+        Ok(())
     }
 
     /// Waits until at most `limit` parts are in flight.
@@ -335,9 +445,7 @@ impl<S: UploadProtocol> PartWrite<S> {
             target.create_and_verify_object(size, complete).await?;
             self.attempt = None;
         } else {
-            let part = target
-                .build_part_with_checksum(mem::take(&mut self.filling))
-                .await?;
+            let part = target.build_part_with_checksum(self.take_blocks()).await?;
             let put = || server.put_whole(key, mark, &part);
             target.create_and_verify_object(size, put).await?;
         }
@@ -348,11 +456,17 @@ impl<S: UploadProtocol> PartWrite<S> {
     fn discard_parts(&mut self) -> impl Future<Output = Result<()>> + use<S> {
         let attempt = self.attempt.take();
         let mut sending = mem::take(&mut self.sending);
+        // Without its blocks, the request for an incomplete part fails at once.
+        self.blocks = watch::Sender::default();
+        let streamed = self.streamed.take();
         let target = Arc::clone(&self.target);
         async move {
             // Wait for pending parts instead of aborting them: an aborted request could still arrive after the
             // cleanup.
             while sending.join_next().await.is_some() {}
+            if let Some(request) = streamed {
+                drop(request.await);
+            }
             let Some(attempt) = attempt else {
                 return Ok(());
             };
@@ -366,24 +480,22 @@ impl<S: UploadProtocol> PartWrite<S> {
 impl<S: UploadProtocol> Write for PartWrite<S> {
     async fn write(&mut self, mut data: Bytes) -> Result<()> {
         self.count.add(data.len())?;
-        let min_size = self.target.uploads.settings.part_size;
-        let declared = self.count.declared;
         while !data.is_empty() {
             // Send a full part only once more data has arrived, so that the last part is never empty.
-            if self.filled
-                == next_upload_part_size(min_size, S::PART_LIMIT, declared, self.earlier_bytes)
-            {
+            if self.filled == self.full_part_size() {
                 self.send_part().await?;
             }
             // Copy the data, because the caller has few buffers and cannot wait until the server has the whole part.
-            let partial = self.filling.pop_if(|block| block.len() < BLOCK);
-            let mut block = partial.unwrap_or_else(|| BytesMut::with_capacity(BLOCK));
-            let taken = data.split_to(data.len().min(BLOCK - block.len()));
-            block.extend_from_slice(&taken);
+            let room = BLOCK - self.open_block.len();
+            let taken = data.split_to(data.len().min(room));
+            self.open_block.reserve(room);
+            self.open_block.extend_from_slice(&taken);
             self.filled += taken.len() as u64;
-            self.filling.push(block);
+            if taken.len() == room {
+                self.close_block();
+            }
         }
-        Ok(())
+        self.stream_part_if_slow().await
     }
 
     async fn finish(mut self: Box<Self>) -> Result<Stored> {

@@ -7,7 +7,6 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::Method;
-use md5::{Digest as _, Md5};
 use reqwest::Response;
 use serde_json::{Value, json};
 
@@ -20,6 +19,7 @@ use crate::{
         http_client::{self, Request},
         mark,
         parts::{ObjectHead, Part, UploadProtocol, UploadedPart},
+        streaming::md5_hex,
     },
 };
 
@@ -166,7 +166,7 @@ impl UploadProtocol for SwiftStore {
     const PART_LIMIT: u64 = 9_900;
 
     fn checksum(blocks: &[Bytes]) -> String {
-        hex::encode(blocks.iter().fold(Md5::new(), Md5::chain_update).finalize())
+        md5_hex(blocks)
     }
 
     async fn head(&self, key: &str) -> Result<ObjectHead> {

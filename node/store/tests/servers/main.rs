@@ -27,6 +27,7 @@ mod rbd;
 mod rbd_faults;
 mod s3;
 mod s3_mock;
+mod slow_uploads;
 mod swift;
 mod test_container;
 
@@ -34,12 +35,12 @@ use std::{process::Stdio, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_store::{
-    Result, Store,
+    Result, Store, Write,
     layers::{self, Deadline, Limit, Retry},
     remote::Settings,
     testing::{collect, put, sample},
 };
-use tokio::{process::Command, sync::RwLock};
+use tokio::{process::Command, sync::RwLock, time};
 
 const MIB: usize = 1 << 20;
 
@@ -94,6 +95,33 @@ fn with_node_layers(driver: impl Store, settings: &Settings) -> Arc<dyn Store> {
 /// Uploads data without declaring its size, and returns its location.
 async fn upload(store: &dyn Store, key: &str, data: &Bytes) -> Result<String> {
     Ok(put(store, key, None, data, MIB).await?.url)
+}
+
+/// Lets `duration` pass on the test's clock without waiting, and runs the timers that expire meanwhile.
+async fn advance_clock(duration: Duration) {
+    time::pause();
+    time::sleep(duration).await;
+    time::resume();
+}
+
+/// Writes `data` in small pieces, and lets a second pass on the test's clock during each MiB.
+async fn write_slowly(write: &mut dyn Write, data: &[u8]) -> Result<()> {
+    for block in data.chunks(MIB) {
+        let (first, rest) = block.split_at(block.len() / 3);
+        write.write(Bytes::copy_from_slice(first)).await?;
+        advance_clock(Duration::from_secs(1)).await;
+        for piece in rest.chunks(first.len()) {
+            write.write(Bytes::copy_from_slice(piece)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Uploads data with a declared size, so slowly that its parts are streamed. Returns its location.
+async fn upload_slowly(store: &dyn Store, key: &str, data: &[u8]) -> Result<String> {
+    let mut write = store.put(key, Some(data.len() as u64)).await?;
+    write_slowly(&mut *write, data).await?;
+    Ok(write.finish().await?.url)
 }
 
 /// Asserts that the object at `url` contains exactly `data`.

@@ -1,6 +1,6 @@
 //! Tests that use a mock for responses that AWS gives but the test servers do not. They need no servers.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use glimpse_store::{
     Result, Secret, Store,
@@ -9,21 +9,24 @@ use glimpse_store::{
     swift::{self, SwiftStore},
     testing::sample,
 };
+use glimpse_tests::md5_hex;
 use parking_lot::Mutex;
 
 use crate::{
-    MIB,
+    MIB, advance_clock,
     http_server::{self, Reply, Request, Response},
-    settings, upload, with_node_layers,
+    settings, upload, upload_slowly, with_node_layers, write_slowly,
 };
 
 /// Size of the object that [`Mock::upload`] sends in two parts.
-const SIZE: usize = MIB + 1;
+const SIZE: usize = MIB + 300;
 
 #[derive(Default)]
 struct State {
     /// Method and target of each request.
     requests: Vec<String>,
+    /// Whether each request for a part had a checksum.
+    part_checksums: Vec<bool>,
     mark: Option<String>,
     is_complete: bool,
 }
@@ -49,6 +52,9 @@ impl Mock {
                 response.body_mut().clear();
             }
             let line = format!("{} {}", request.method(), request.uri());
+            if line.contains("partNumber") {
+                state.part_checksums.push(has_checksum(&request));
+            }
             state.requests.push(line);
             Reply::Close(Some(response))
         };
@@ -57,21 +63,58 @@ impl Mock {
     }
 
     async fn upload(&self, endpoint: &str, settings: Settings) -> Result<String> {
-        let config = s3::Config {
-            endpoint: endpoint.to_owned(),
-            bucket: "images".to_owned(),
-            create_bucket: true,
-            access_key: Secret::new("key"),
-            secret_key: Secret::new("secret"),
-            ..s3::Config::default()
+        upload(
+            &*open_store(endpoint, &settings)?,
+            "image",
+            &sample(SIZE, 0),
+        )
+        .await
+    }
+
+    /// Opens a store that sends one part after the other.
+    fn open_serial_store(&self, checksums: bool) -> Arc<dyn Store> {
+        let settings = Settings {
+            parallel_parts: 1,
+            checksums,
+            ..settings(MIB)
         };
-        let store = with_node_layers(S3Store::open(config, settings.clone())?, &settings);
-        upload(&*store, "image", &sample(SIZE, 0)).await
+        open_store(&self.origin, &settings).unwrap()
+    }
+
+    /// Empties the bucket and uploads slowly. Returns whether each request for a part had a checksum.
+    async fn upload_slowly(&self, store: &dyn Store) -> Vec<bool> {
+        *self.state.lock() = State::default();
+        upload_slowly(store, "image", &sample(SIZE, 0))
+            .await
+            .unwrap();
+        self.state.lock().part_checksums.clone()
     }
 
     fn requests(&self) -> Vec<String> {
         self.state.lock().requests.clone()
     }
+}
+
+fn open_store(endpoint: &str, settings: &Settings) -> Result<Arc<dyn Store>> {
+    let config = s3::Config {
+        endpoint: endpoint.to_owned(),
+        bucket: "images".to_owned(),
+        create_bucket: true,
+        access_key: Secret::new("key"),
+        secret_key: Secret::new("secret"),
+        ..s3::Config::default()
+    };
+    let driver = S3Store::open(config, settings.clone())?;
+    Ok(with_node_layers(driver, settings))
+}
+
+fn has_checksum(request: &Request) -> bool {
+    header(request, "x-amz-content-sha256") != "UNSIGNED-PAYLOAD"
+}
+
+fn respond_with_md5(request: &Request, _: &[String]) -> Option<Response> {
+    let stored = http_server::response(200, "");
+    (request.method() == "PUT").then(|| with_header(stored, "etag", &md5_hex(request.body())))
 }
 
 fn respond_to(request: &Request, state: &mut State) -> Response {
@@ -212,6 +255,58 @@ async fn aborted_upload_does_not_create_bucket() {
         );
         assert!(!mock.requests().contains(&"PUT /images".to_owned()));
     }
+}
+
+#[tokio::test]
+async fn slow_parts_are_streamed_once() {
+    let mock = Mock::start(respond_with_md5).await;
+    let store = mock.open_serial_store(true);
+    assert_eq!(mock.upload_slowly(&*store).await, [false, false]);
+}
+
+#[tokio::test]
+async fn etag_that_is_no_md5_pauses_streaming() {
+    let mock = Mock::start(|_, _| None).await;
+    let store = mock.open_serial_store(true);
+    assert_eq!(mock.upload_slowly(&*store).await, [false, true, true]);
+    assert_eq!(mock.upload_slowly(&*store).await, [true, true]);
+
+    advance_clock(Duration::from_hours(1)).await;
+    assert_eq!(mock.upload_slowly(&*store).await, [false, true, true]);
+}
+
+#[tokio::test]
+async fn etag_is_not_compared_without_checksums() {
+    let mock = Mock::start(|_, _| None).await;
+    let store = mock.open_serial_store(false);
+    assert_eq!(mock.upload_slowly(&*store).await, [false, false]);
+}
+
+#[tokio::test]
+async fn refused_streamed_part_is_sent_with_its_checksum() {
+    let mock = Mock::start(|request, _| {
+        let is_refused = request.method() == "PUT" && !has_checksum(request);
+        is_refused.then(|| error_response(400, "InvalidRequest"))
+    });
+    let mock = mock.await;
+    let store = mock.open_serial_store(true);
+    assert_eq!(mock.upload_slowly(&*store).await, [false, true, true]);
+}
+
+#[tokio::test]
+async fn stalled_client_ends_streaming_only_for_its_own_upload() {
+    let mock = Mock::start(respond_with_md5).await;
+    let store = mock.open_serial_store(true);
+    let data = sample(SIZE, 0);
+
+    let mut write = store.put("image", Some(SIZE as u64)).await.unwrap();
+    write_slowly(&mut *write, &data[..MIB / 2]).await.unwrap();
+    advance_clock(2 * settings(MIB).timeout).await;
+    write_slowly(&mut *write, &data[MIB / 2..]).await.unwrap();
+    write.finish().await.unwrap();
+    assert_eq!(mock.state.lock().part_checksums, [true, true]);
+
+    assert_eq!(mock.upload_slowly(&*store).await, [false, false]);
 }
 
 #[tokio::test]
