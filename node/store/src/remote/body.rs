@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use md5::{Digest as _, Md5};
 use tokio::sync::watch::{self, error::RecvError};
 
 /// A body of known length, whose blocks may still be added.
@@ -40,6 +41,11 @@ impl RequestBody {
             Ok(Some((block, (blocks, index + 1, left))))
         })
     }
+}
+
+/// Computes the MD5 of consecutive blocks. This blocks the thread.
+pub(crate) fn md5_hex(blocks: &[Bytes]) -> String {
+    hex::encode(blocks.iter().fold(Md5::new(), Md5::chain_update).finalize())
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! Code shared by the drivers for remote servers (`rbd`, `s3`, `swift`).
 
-mod body;
+pub(crate) mod body;
 pub(crate) mod http_client;
 pub(crate) mod mark;
 pub(crate) mod pages;
 pub(crate) mod parts;
 pub(crate) mod range;
-pub(crate) mod streaming;
+mod streaming;
 pub(crate) mod ttl_cache;
 
 use std::{path::PathBuf, time::Duration};

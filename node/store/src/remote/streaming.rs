@@ -14,11 +14,11 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_concurrency::spawn_blocking;
-use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::body::md5_hex;
 use crate::{Result, StoreError};
 
 /// A part is streamed once it has been arriving for this long. A faster one would gain little, and with S3 its MD5 can
@@ -90,9 +90,4 @@ impl Streaming {
         }
         Some(etag)
     }
-}
-
-/// Computes the MD5 of consecutive blocks. Blocks.
-pub(crate) fn md5_hex(blocks: &[Bytes]) -> String {
-    hex::encode(blocks.iter().fold(Md5::new(), Md5::chain_update).finalize())
 }

@@ -16,10 +16,10 @@ use crate::{
     errors::NotFoundExt as _,
     key::percent_encode_name,
     remote::{
+        body::md5_hex,
         http_client::{self, Request},
         mark,
         parts::{ObjectHead, Part, UploadProtocol, UploadedPart},
-        streaming::md5_hex,
     },
 };
 
