@@ -29,8 +29,10 @@ pub const PIECE_BYTES: usize = BLOCK;
 /// Minimum number of buffers per upload: one being filled, one being hashed, one being stored and one queued.
 const MIN_PIECES: usize = 4;
 
-/// Number of buffers after which an upload uses its largest ones. Small uploads thus take no huge pages.
+/// An upload switches to its largest buffers once it fills this many within [`FAST_FILL_TIME`]. Small uploads thus take
+/// no huge pages. Nor do slow clients, whose data would wait twice as long before the store or a peer gets it.
 const SMALL_PIECES: u64 = 4;
+const FAST_FILL_TIME: Duration = Duration::from_millis(250);
 
 /// The limits and checks that apply to one upload.
 #[derive(Debug, Clone, Copy)]
@@ -232,6 +234,7 @@ where
             filling: None,
             largest_piece: max_upload_buffer_bytes(limits.window),
             sent_pieces: 0,
+            timed_since: Instant::now(),
             hashers,
             pieces,
         };
@@ -341,7 +344,7 @@ where
     }
 }
 
-/// Returns the size of a long upload's buffers: a huge page if enough of them fit in `window`.
+/// Returns the size of a fast upload's buffers: a huge page if enough of them fit in `window`.
 pub(super) fn max_upload_buffer_bytes(window: usize) -> usize {
     let share = window / MIN_PIECES;
     if share >= HUGE_PAGE_BYTES {
@@ -369,9 +372,11 @@ fn create_upload_buffers(limits: &UploadLimits<'_>) -> Buffers {
 struct PipelineSink {
     buffers: Buffers,
     filling: Option<Buffer>,
-    /// The size of the buffers after the first [`SMALL_PIECES`].
+    /// The size of the buffers of a fast upload.
     largest_piece: usize,
     sent_pieces: u64,
+    /// When the current group of [`SMALL_PIECES`] began.
+    timed_since: Instant,
     hashers: Hashers,
     pieces: mpsc::Sender<Bytes>,
 }
@@ -408,9 +413,13 @@ impl PipelineSink {
 
     async fn send(&mut self, piece: Bytes) -> Result<(), TransferError> {
         self.sent_pieces += 1;
-        if self.sent_pieces == SMALL_PIECES {
-            self.buffers.set_buffer_size(self.largest_piece);
+        if self.sent_pieces.is_multiple_of(SMALL_PIECES) {
+            if self.timed_since.elapsed() < FAST_FILL_TIME {
+                self.buffers.set_buffer_size(self.largest_piece);
+            }
+            self.timed_since = Instant::now();
         }
+
         let hashed = self.hashers.update(&piece).await;
         hashed.map_err(|error| TransferError::Fault(error.to_string()))?;
         let stored = self.pieces.send(piece).await;

@@ -35,6 +35,8 @@ const SMALL_WINDOW: usize = 4 * PIECE_BYTES;
 /// A body that yields the given frames and then behaves as `end` specifies.
 struct Frames {
     frames: VecDeque<Bytes>,
+    /// The wait before each frame.
+    gap: Duration,
     end: End,
     next: Option<Pin<Box<tokio::time::Sleep>>>,
     given: Arc<AtomicU64>,
@@ -49,6 +51,15 @@ enum End {
     Drip,
 }
 
+impl Frames {
+    fn poll_sleep(&mut self, time: Duration, cx: &mut Context<'_>) -> Poll<()> {
+        let start = || Box::pin(tokio::time::sleep(time));
+        std::task::ready!(self.next.get_or_insert_with(start).as_mut().poll(cx));
+        self.next = None;
+        Poll::Ready(())
+    }
+}
+
 impl Body for Frames {
     type Data = Bytes;
     type Error = &'static str;
@@ -57,6 +68,10 @@ impl Body for Frames {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, &'static str>>> {
+        if !self.gap.is_zero() && !self.frames.is_empty() {
+            let gap = self.gap;
+            std::task::ready!(self.poll_sleep(gap, cx));
+        }
         match self.frames.pop_front() {
             Some(data) => {
                 self.given.fetch_add(data.len() as u64, Ordering::SeqCst);
@@ -67,9 +82,7 @@ impl Body for Frames {
                 End::Cut => Poll::Ready(Some(Err("connection reset"))),
                 End::Silence => Poll::Pending,
                 End::Drip => {
-                    let soon = || Box::pin(tokio::time::sleep(Duration::from_millis(10)));
-                    std::task::ready!(self.next.get_or_insert_with(soon).as_mut().poll(cx));
-                    self.next = None;
+                    std::task::ready!(self.poll_sleep(Duration::from_millis(10), cx));
                     self.given.fetch_add(1, Ordering::SeqCst);
                     Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"x")))))
                 }
@@ -139,6 +152,7 @@ impl QuotaReservation for FixedQuota {
 
 struct PipelineRun {
     frames: Vec<Bytes>,
+    gap: Duration,
     end: End,
     declared: Option<u64>,
     cap: u64,
@@ -156,6 +170,7 @@ impl PipelineRun {
     fn from_frames(frames: Vec<Bytes>) -> Self {
         Self {
             frames,
+            gap: Duration::ZERO,
             end: End::Clean,
             declared: None,
             cap: u64::MAX,
@@ -173,6 +188,7 @@ impl PipelineRun {
     async fn run(self) -> Result<Received, TransferError> {
         let mut body = Frames {
             frames: self.frames.into(),
+            gap: self.gap,
             end: self.end,
             next: None,
             given: self.given,
@@ -542,8 +558,8 @@ async fn slow_store_applies_backpressure_within_window() {
     assert_eq!(task.await.unwrap().unwrap().size, 40 * FRAME as u64);
 }
 
-#[tokio::test]
-async fn long_upload_uses_largest_pieces_that_fit_window() {
+#[tokio::test(start_paused = true)]
+async fn fast_upload_uses_largest_pieces_that_fit_window() {
     let mut data = vec![0u8; (21 << 20) + 5];
     StdRng::seed_from_u64(1).fill(data.as_mut_slice());
     let data = Bytes::from(data);
@@ -564,7 +580,20 @@ async fn long_upload_uses_largest_pieces_that_fit_window() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+async fn slow_upload_keeps_small_pieces() {
+    for (gap, largest) in [(10, 2 * PIECE_BYTES), (100, PIECE_BYTES)] {
+        let mut run = PipelineRun::from_frames(ten_frames(PIECE_BYTES));
+        run.window = DEFAULT_UPLOAD_WINDOW;
+        run.gap = Duration::from_millis(gap);
+        let store = run.store.clone();
+        run.run().await.unwrap();
+        let longest = store.written.lock().iter().map(Bytes::len).max();
+        assert_eq!(longest, Some(largest), "a frame every {gap} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stalled_store_lets_upload_buffer_exactly_one_window() {
     let mut run = PipelineRun::from_frames(vec![Bytes::from(vec![1; PIECE_BYTES]); 40]);
     run.window = DEFAULT_UPLOAD_WINDOW;
