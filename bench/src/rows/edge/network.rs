@@ -60,6 +60,12 @@ impl Host {
         })
     }
 
+    /// Makes this host's new connections use CUBIC congestion control instead of the machine's default.
+    pub(crate) fn use_cubic(&self) -> Result<()> {
+        self.run("ip route replace 10.9.0.0/16 dev eth0 congctl cubic")
+            .map(drop)
+    }
+
     /// Runs shell commands on this host and returns their output.
     fn run(&self, commands: &str) -> Result<String> {
         self.enter(|| process::output(Command::new("sh").args(["-ec", commands])))

@@ -41,7 +41,15 @@ const GROUPS: [Group; 10] = [
         stores::measure_cold_downloads,
     ),
     (
-        &["scale-1", "scale-3", "scale-5", "scale-9", "scale-s3"],
+        &[
+            "scale-1",
+            "scale-3",
+            "scale-5",
+            "scale-9",
+            "scale-cubic",
+            "scale-s3",
+            "scale-s3-cubic",
+        ],
         scale_out::measure,
     ),
     (&["warm", "ranges-4k", "ranges", "tls"], warm::measure),
