@@ -86,6 +86,12 @@ impl History {
     }
 
     pub(crate) fn save(&self, stage: &str, record: Record) -> Result<()> {
+        // Another `cargo xtask` may save the result of its stage at the same moment.
+        let lock_path = self.path.with_extension("lock");
+        let _lock = fs::File::create(&lock_path)
+            .and_then(|file| file.lock().map(|()| file))
+            .with_context(|| lock_path.display().to_string())?;
+
         let mut records = self.load();
         records.insert(stage.to_owned(), record);
         let temporary = self.path.with_extension("new");
@@ -99,6 +105,24 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn simultaneous_saves_keep_every_record() {
+        let folder = tempfile::tempdir().unwrap();
+        let history = History::new(folder.path());
+        std::thread::scope(|scope| {
+            for command in ["first", "second"] {
+                let history = &history;
+                scope.spawn(move || {
+                    for number in 0..50 {
+                        let stage = format!("{command}-{number}");
+                        history.save(&stage, Record::default()).unwrap();
+                    }
+                });
+            }
+        });
+        assert_eq!(history.load().len(), 100);
+    }
 
     #[test]
     fn ci_history_reloads_unless_corrupt() {

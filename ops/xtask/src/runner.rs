@@ -1,7 +1,7 @@
 //! Runs stages one at a time, records their results and prints the final table.
 //!
-//! Nothing is compiled or installed in the background, because most stages have tests with deadlines. Stages share only
-//! builds and installed tools: each starts its own servers, with no data, and stops them when it ends.
+//! A command compiles and installs nothing in the background, because most stages have tests with deadlines. Stages share
+//! only builds and installed tools: each starts its own servers, with no data, and stops them when it ends.
 
 use std::time::{Duration, Instant};
 
@@ -59,9 +59,17 @@ impl<'a> Runner<'a> {
 
     /// Runs the stage, unless it has passed on exactly the checked-out files.
     pub(crate) fn run_unless_passed(&mut self, stage: &'static Stage) {
-        let commit = git::clean_head(&self.workspace.root);
-        let record = self.history.get(stage.name);
-        match commit.and_then(|commit| record.reusable_pass(&commit, self.budget)) {
+        let earlier_pass = || {
+            let commit = git::clean_head(&self.workspace.root)?;
+            (self.history.get(stage.name)).reusable_pass(&commit, self.budget)
+        };
+        // Another command may be running this stage, so look again when it has released the lock.
+        let pass = earlier_pass().or_else(|| {
+            let _lock = self.workspace.lock(stage.lock_name());
+            earlier_pass()
+        });
+
+        match pass {
             Some(pass) => self.rows.push(Row {
                 name: stage.name,
                 time: format_time(pass.time),
@@ -75,8 +83,7 @@ impl<'a> Runner<'a> {
     /// Runs the stage to completion, checks for leaked processes and records the result.
     pub(crate) fn run(&mut self, stage: &'static Stage) {
         println!("\n=== {}: {}", stage.name, stage.description);
-        // The servers' ports and directories are fixed, so a stage of another `cargo xtask` must not run meanwhile.
-        let lock = self.workspace.lock("stage");
+        let lock = self.workspace.lock(stage.lock_name());
         let root = &self.workspace.root;
         let commit = git::head(root);
         let clean_commit = git::clean_head(root);

@@ -90,4 +90,15 @@ impl Stage {
     pub(crate) fn is_named(&self, name: &str) -> bool {
         (self.name.strip_prefix(name)).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
     }
+
+    /// The name of the lock that the stage holds while it runs. Most stages use fixed ports and directories, and so
+    /// share one lock. The `cloud` and `deploy` stages start all their servers in their own namespaces. They share a
+    /// second lock, because the stages of each group install into one directory.
+    pub(crate) fn lock_name(&self) -> &'static str {
+        if self.is_named("cloud") || self.is_named("deploy") {
+            "isolated-stage"
+        } else {
+            "stage"
+        }
+    }
 }

@@ -299,7 +299,7 @@ fn apt_get(arguments: &[&str]) -> Command {
     let mut command = Command::new("apt-get");
     command
         .env("DEBIAN_FRONTEND", "noninteractive")
-        .args(["-qq", "-y"])
+        .args(["-qq", "-y", "-o", "DPkg::Lock::Timeout=600"])
         .args(arguments);
     command
 }
