@@ -42,6 +42,7 @@ mod workspace;
 
 use std::{
     ffi::OsString,
+    fs::File,
     os::unix::process::CommandExt as _,
     path::PathBuf,
     process::{Command, ExitCode},
@@ -192,14 +193,17 @@ fn main() -> ExitCode {
             extra_seconds,
             allow_gap,
             dry_run,
-        } => Workspace::find().map(|workspace| {
-            ci::run(
+        } => Workspace::find().and_then(|workspace| {
+            let _reservation = (!dry_run)
+                .then(|| reserve_target_or_restart(&workspace))
+                .transpose()?;
+            Ok(ci::run(
                 &workspace,
                 Duration::from_secs(seconds),
                 Duration::from_secs(seconds.saturating_add(extra_seconds)),
                 &allow_gap,
                 dry_run,
-            )
+            ))
         }),
         Task::Simulate {
             seeds,
@@ -257,6 +261,7 @@ fn print_stages() {
 fn run_stages(options: &Test) -> Result<bool> {
     let stages = selected_stages(options)?;
     let workspace = Workspace::find()?;
+    let _reservation = reserve_target_or_restart(&workspace)?;
     let budget = if options.full {
         Budget::Full
     } else {
@@ -271,6 +276,17 @@ fn run_stages(options: &Test) -> Result<bool> {
         }
     }
     Ok(runner.finish())
+}
+
+/// Calls [`Workspace::reserve_target`]. If the checkout has changed, the whole command starts again, because this program
+/// may itself be a build of the other checkout.
+fn reserve_target_or_restart(workspace: &Workspace) -> Result<File> {
+    if let Some(reservation) = workspace.reserve_target()? {
+        return Ok(reservation);
+    }
+    let mut again = workspace.cargo();
+    again.arg("xtask").args(std::env::args_os().skip(1));
+    Err(again.exec()).context("cannot start cargo")
 }
 
 fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>> {

@@ -66,6 +66,36 @@ impl Workspace {
         cargo
     }
 
+    /// Reserves the target directory for the stages of this checkout, until the returned file is closed.
+    ///
+    /// Cargo tells the builds of two checkouts apart only by file times, so a stage could pass with the other's code. If
+    /// another checkout was the last to run stages here, this waits for its commands and removes the debug builds of the
+    /// workspace's crates. It returns `None` whenever it has recorded a new checkout; the caller must then ask again.
+    pub(crate) fn reserve_target(&self) -> Result<Option<File>> {
+        let path = self.folder("locks")?.join("checkout");
+        let describe = || path.display().to_string();
+        let root = self.root.as_os_str().as_encoded_bytes();
+        let file =
+            (File::options().append(true).create(true).open(&path)).with_context(describe)?;
+        file.lock_shared().with_context(describe)?;
+        let last_root = std::fs::read(&path).with_context(describe)?;
+        if last_root == root {
+            return Ok(Some(file));
+        }
+
+        if !last_root.is_empty() {
+            println!(
+                "Another checkout has used this target directory. Its builds are removed once its stages end."
+            );
+            file.lock().with_context(describe)?;
+            let mut clean = self.cargo();
+            clean.args(["clean", "--quiet", "--workspace", "--target-dir"]);
+            command::run(clean.arg(&self.target))?;
+        }
+        std::fs::write(&path, root).with_context(describe)?;
+        Ok(None)
+    }
+
     /// Path of the node binary that stages test. It is a debug build: unlike a shipped binary it checks overflows and
     /// debug assertions, and it compiles much faster.
     pub(crate) fn binary(&self) -> PathBuf {
@@ -185,6 +215,49 @@ fn cargo() -> Command {
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, path::Path};
+
+    use super::Workspace;
+    use crate::command;
+
+    /// Writes a package whose program prints `name`.
+    fn new_checkout(folder: &Path, name: &str) -> Workspace {
+        let root = folder.join(name);
+        fs::create_dir_all(root.join("src")).unwrap();
+        let package = "name = \"example\"\nversion = \"0.1.0\"\n";
+        let manifest = format!("[workspace]\n[package]\n{package}edition = \"2024\"\n");
+        fs::write(root.join("Cargo.toml"), manifest).unwrap();
+        let lock = format!("version = 4\n\n[[package]]\n{package}");
+        fs::write(root.join("Cargo.lock"), lock).unwrap();
+        let program = format!("fn main() {{ print!({name:?}) }}");
+        fs::write(root.join("src/main.rs"), program).unwrap();
+        Workspace {
+            root,
+            target: folder.join("target"),
+            tests: Vec::new(),
+            product_crates: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn checkouts_that_share_a_target_directory_run_their_own_code() {
+        let folder = tempfile::tempdir().unwrap();
+        // Both exist before the first build, so their file times give cargo no reason to build again.
+        let first = new_checkout(folder.path(), "first");
+        let second = new_checkout(folder.path(), "second");
+        let run = |workspace: &Workspace| {
+            let was_reserved_at_once = workspace.reserve_target().unwrap().is_some();
+            let mut cargo = workspace.cargo();
+            cargo.args(["run", "--quiet", "--target-dir"]);
+            let printed = command::output(cargo.arg(&workspace.target)).unwrap();
+            (was_reserved_at_once, printed)
+        };
+
+        assert_eq!(run(&first), (false, "first".to_owned()));
+        assert_eq!(run(&second), (false, "second".to_owned()));
+        assert_eq!(run(&second), (true, "second".to_owned()));
+    }
+
     /// Returns the keys of a table in the workspace's manifest.
     fn manifest_keys(header: &str) -> Vec<&'static str> {
         include_str!("../../../Cargo.toml")
@@ -202,7 +275,7 @@ mod tests {
         let tree = |selection: &[&str]| {
             let mut cargo = super::cargo();
             cargo.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"]);
-            crate::command::output(cargo.args(selection)).unwrap()
+            command::output(cargo.args(selection)).unwrap()
         };
         let workspace = tree(&["--workspace"]);
         for line in tree(&["--package=glimpse-xtask", "--edges=no-dev"]).lines() {
