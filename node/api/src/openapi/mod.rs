@@ -208,6 +208,22 @@ mod tests {
     }
 
     #[test]
+    fn image_list_allows_unknown_times_of_use() {
+        let schemas = Schemas::new(&ImageFormatConfig::default());
+        let document = build_openapi_document(&Config::default(), &schemas);
+        let document: Value = serde_json::from_slice(&document).unwrap();
+        let list = &document["components"]["schemas"]["images"]["properties"];
+        let image = &list["images"]["items"]["properties"];
+        for time in [
+            &image["os_glance_last_used_at"],
+            &image["os_glance_unused_since"],
+            &list["last_use"]["properties"]["tracked_since"],
+        ] {
+            assert_eq!(time["type"], json!(["string", "null"]));
+        }
+    }
+
+    #[test]
     fn openapi_references_resolve() {
         for op in operations::all_openapi_operations().filter(|op| !op.rule.is_empty()) {
             let mut rules = glimpse_auth::policy::defaults::RULES.iter();

@@ -21,6 +21,9 @@ pub(super) fn openapi_component_schemas(schemas: &Schemas) -> Value {
         if let Some(members) = schema.as_object_mut() {
             members.insert("type".into(), "object".into());
         }
+        if name == "images" {
+            add_last_use_fields(&mut schema);
+        }
         all.insert(name, schema);
     }
     for more in [
@@ -33,6 +36,24 @@ pub(super) fn openapi_component_schemas(schemas: &Schemas) -> Value {
         }
     }
     all.into()
+}
+
+/// Adds the fields that an image list has only if an admin asks about last uses. `/v2/schemas/images` omits them, because
+/// it must equal Glance's document.
+fn add_last_use_fields(images: &mut Value) {
+    let time = json!({"type": ["string", "null"], "readOnly": true});
+    let list_fields = &mut images["properties"];
+    list_fields["last_use"] = object_schema(
+        &["tracked_since", "missing_nodes"],
+        json!({
+            "tracked_since": time,
+            "missing_nodes": array_schema(json!({"type": "string"})),
+        }),
+    );
+
+    let image_fields = &mut list_fields["images"]["items"]["properties"];
+    image_fields["os_glance_last_used_at"] = time.clone();
+    image_fields["os_glance_unused_since"] = time;
 }
 
 /// Builds the schema of an object that has at least the `required` properties.
