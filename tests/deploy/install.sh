@@ -82,10 +82,12 @@ install_images() {
                 ln -s "$venv" "$root/opt/ansible"
             fi
         )
+        # Glance forwards an import to the host that staged it. Python's own CA bundle lacks the CA of backend TLS.
         "${podman[@]}" commit --quiet --change "USER ${name#*:}" --change "LABEL name=${name%:*}" \
             --change 'ENTRYPOINT ["dumb-init", "--single-child", "--"]' \
             --change "ENV PATH=$venv/bin:/usr/local/bin:/usr/sbin:/usr/bin" --change 'ENV LANG=C.UTF-8' \
             --change "ENV UWSGI_VIRTUALENV=$venv" --change 'ENV UWSGI_PLUGINS=http' \
+            --change 'ENV REQUESTS_CA_BUNDLE=/etc/ssl/certs/ca-certificates.crt' \
             "$container" "localhost/kolla/${name%:*}:test"
         "${podman[@]}" rm --force "$container"
     done

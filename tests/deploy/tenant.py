@@ -13,7 +13,7 @@ class Tenant:
         self.ca = ca
         self.token = services.log_in().get_token()
         self.images = {}
-        self.staged = None
+        self.staged = {}
 
     def call(self, method, path, headers=None, **body):
         headers = {"X-Auth-Token": self.token} | (headers or {})
@@ -60,11 +60,17 @@ class Tenant:
         self.check()
 
     def import_and_stage(self):
-        """Imports the image that the previous step staged, and stages another."""
-        if self.staged:
-            image, data = self.staged
+        """Imports the images that the previous step staged, and stages one on each of the two hosts.
+
+        HAProxy alternates between the hosts. One host gets both imports, so one import is always for the other's data.
+        """
+        for image in self.staged:
+            assert self.show(image)["status"] == "uploading"
             self.call("POST", f"images/{image}/import", json={"method": {"name": "glance-direct"}})
-            wait_until(lambda: self.show(image)["status"] == "active", "the staged image is active")
+        for image, data in self.staged.items():
+            wait_until(lambda image=image: self.show(image)["status"] == "active", "the staged image is active")
             assert self.download(image) == data
-        image, data = self.staged = self.create(name="staged"), bytes(512) + os.urandom(70_000)
-        self.call("PUT", f"images/{image}/stage", {"Content-Type": "application/octet-stream"}, data=data)
+
+        self.staged = {self.create(name="staged"): bytes(512) + os.urandom(70_000) for _ in range(2)}
+        for image, data in self.staged.items():
+            self.call("PUT", f"images/{image}/stage", {"Content-Type": "application/octet-stream"}, data=data)
