@@ -62,7 +62,8 @@ class Tenant:
     def import_and_stage(self):
         """Imports the images that the previous step staged, and stages one on each of the two hosts.
 
-        HAProxy alternates between the hosts. One host gets both imports, so one import is always for the other's data.
+        HAProxy alternates between the hosts. Because `show` comes between the two imports, one host gets both, and so
+        one import is always for the other host's data.
         """
         for image in self.staged:
             assert self.show(image)["status"] == "uploading"
