@@ -202,7 +202,12 @@ class Host(Machine):
         return next((found["state"] for found in self.status()["nova"]["images"] if found["id"] == image), None)
 
     def wait_for_state(self, image, *states):
-        eventually(f"{image} is {' or '.join(states)} on {self.name}", lambda: self.image_state(image) in states, 90)
+        what = f"{image} is {' or '.join(states)} on {self.name}"
+        try:
+            eventually(what, lambda: self.image_state(image) in states, 90)
+        except AssertionError as error:
+            error.add_note(f"The edge reports: {self.status()['nova']}")
+            raise
 
     def cache_entry(self, image):
         return self.instances / "_base" / hashlib.sha1(image.encode()).hexdigest()
