@@ -12,7 +12,7 @@ from releases import HERE
 
 DEFAULTS, EXIT_CODES, LABELS = FILES = ("defaults.json", "exit-codes.json", "labels.json")
 # These commands get `--endpoint`, so that they never choose a cloud of the machine's clouds.yaml.
-API_COMMANDS = ("image", "task", "metadefs", "cache", "catalog sync", "catalog rollback")
+API_COMMANDS = ("image", "task", "metadefs", "cache", "catalog sync", "catalog rollback", "catalog forget")
 # The output of these commands depends on background work, and they are safe to repeat.
 POLLED_COMMANDS = ("status", "doctor", "usage", "worker", "cache explain", "edge status", "cluster status")
 # A build outside a repository shows no commit.

@@ -2,6 +2,7 @@
 
 import json
 import re
+import socket
 
 from nodes import Node
 from releases import HERE
@@ -34,6 +35,19 @@ CONFIGURATIONS = {
     "NBD": (EDGE + '[[edge.nbd]]\nsocket = "nbd.socket"\n', "edge.nbd["),
     "Nova": (EDGE + '[edge.nova]\nnova_config = "ROOT/nova.conf"\n[[edge.nova.images]]\n', "edge.nova"),
 }
+GLANCE_API_CONF = """\
+[DEFAULT]
+bind_host = 127.0.0.1
+enabled_backends = a:file
+[database]
+connection = sqlite:///ROOT/glance.db
+[glance_store]
+default_backend = a
+[a]
+filesystem_store_datadir = ROOT/images
+[os_glance_staging_store]
+filesystem_store_datadir = ROOT/staging
+"""
 
 
 def flatten(value, path=""):
@@ -74,6 +88,18 @@ def observe_configuration(sandbox, behavior):
         (node.folder / "tried.toml").write_text(text)
         keys = effective_configuration(node, "tried.toml", placeholders)
         behavior.add_defaults(name, {key: value for key, value in keys.items() if key.startswith(start)})
+
+
+def observe_glance_defaults(sandbox, behavior):
+    """Holds the keys that a node on Glance's files derives from them, or that differ from the built-in ones."""
+    node = node_without_overrides(sandbox, "node")
+    (node.folder / "glance-api.conf").write_text(GLANCE_API_CONF.replace("ROOT", str(sandbox.root)))
+    host = socket.gethostname()
+    placeholders = {"ROOT": str(sandbox.root), "/glimpse-HOST": f"/glimpse-{host}"}
+    keys = effective_configuration(node, "glance-api.conf", placeholders)
+    keys["node.name"] = keys["node.name"].replace(host, "HOST")
+    held = ("node.name", "node.data_dir", "cache.size", "import.staging_dir", "stores[0].thin_provisioning")
+    behavior.add_defaults("Glance's files", {key: keys[key] for key in held})
 
 
 def observe_policy(sandbox, behavior):

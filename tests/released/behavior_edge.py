@@ -67,6 +67,8 @@ def observe_edge(sandbox, behavior):
     edge.start().wait_for("an image is seeded", lambda: edge.metric('edge_nova_images{state="seeded"}'))
     dataset.simulate_boot(edge, "admin")
     behavior.run("edge", edge, *EDGE_COMMANDS)
+    behavior.run("edge", edge, "clock reset --yes", "edge leave", "edge leave --undo")
+    edge.wait_for("the image is seeded again", lambda: edge.metric('edge_nova_images{state="seeded"}'))
     observe_export(sandbox, behavior, edge)
     observe_signal(behavior, "edge: glimpse serve", edge.process, signal.SIGTERM)
 

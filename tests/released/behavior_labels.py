@@ -10,6 +10,7 @@ AFTER_COUNT = r"(?:^|[,:] )\d[\d.]* (?:\w*B )?([a-z][a-z ]*)(?=,|$)"
 PATTERNS = {
     "--help": [r"^(Usage|Commands|Options):"],
     "--version": [r"^(\w+) \d", r"(?:\(|, )([a-z ]+) \w+(?=[,)])"],
+    "catalog forget": [r"  ([a-z]+)  "],
     "catalog rollback": [r"  ([a-z]+)  "],
     "catalog sync": [r"  ([a-z]+)  "],
     "cluster init": [r"^ +(glimpse [a-z -]+) "],

@@ -75,6 +75,9 @@ SERVER_COMMANDS = (
     "store list",
     "edge status",
     "edge bootset show",
+    "edge leave",
+    "clock reset --yes",
+    "restore --confirm",
 )
 UNREACHABLE_API_COMMANDS = (
     "image list",
@@ -192,6 +195,8 @@ OPERATOR_COMMANDS = (
     "worker pause cleaner",
     "doctor workers",
     "worker resume cleaner",
+    "clock reset",
+    "clock reset --yes",
 )
 CATALOG = """
 [images.Test]
@@ -298,3 +303,11 @@ def observe_catalog(sandbox, behavior):
     behavior.add_defaults(
         "catalog", {key: image[key] for key in ("min_ram", "min_disk", "uuid_validity", "visibility")}
     )
+    behavior.run("second build", node, "catalog sync catalog.toml --adopt", "doctor catalog")
+    behavior.run("second build", node, "catalog forget Test", "catalog forget missing")
+
+    digest = hashlib.sha256(data).hexdigest()
+    command = "image import {image} --uri http://127.0.0.1:{port}/disk.raw --checksum {digest}"
+    for situation, checksum in (("matching checksum", digest), ("other checksum", digest[::-1]), ("no digest", "x")):
+        queued = node.call("POST", "/v2/images", dataset.RAW)["id"]
+        behavior.run(situation, node, command, image=queued, port=port, digest=checksum)

@@ -1,6 +1,8 @@
-"""Runs the commands for a cluster, for snapshots and for a registry in a database."""
+"""Runs the commands for a cluster, for snapshots, for a registry in a database and for Glance's files."""
 
 import dataset
+from fixture_glance_files import glance_node, write_glance_files
+from fixture_restores import restore_in_place
 from nodes import Node
 from surface_cluster import member, scheduled_snapshots, wait_until_caught_up
 
@@ -31,6 +33,8 @@ SNAPSHOT_COMMANDS = (
     "registry backup second.snapshot",
     "backup third.snapshot",
 )
+RESTORE_IMAGE = "restore saved --image {shared} --data disk.raw"
+GLANCE_MANAGE_COMMANDS = ("sync", "upgrade", "expand", "migrate", "contract", "check", "load_metadefs", "purge")
 
 
 def observe_cluster(sandbox, behavior):
@@ -67,6 +71,43 @@ def observe_snapshots(sandbox, behavior):
     behavior.run("stopped node", node, "cluster snapshot save salvaged --salvage")
     for number, command in enumerate(("cluster snapshot restore", "registry restore", "restore")):
         behavior.run("new node", Node(sandbox, f"restored-{number}"), command + " ../node/saved")
+
+
+def observe_restores(sandbox, behavior):
+    node = Node(sandbox, "node", WORKERS__REAPER__KEEP_DELETED="0s").start()
+    dataset.add_image(node, "shared")
+    node.run_json("backup", "saved")
+    (node.folder / "disk.raw").write_bytes(dataset.DATA["shared"])
+    behavior.run("existing image", node, RESTORE_IMAGE, "restore saved --image {shared}", "restore --confirm")
+    node.call("DELETE", dataset.IMAGE["shared"])
+    behavior.run("deleted image", node, "restore saved --image {shared} --data saved", RESTORE_IMAGE)
+    node.stop()
+
+    behavior.run("new node", Node(sandbox, "confirmed"), "restore ../node/saved --confirm")
+    restore_in_place(node, "saved")
+    behavior.run("restored node", node.start(), "restore --confirm")
+
+
+def observe_glance_files(sandbox, behavior):
+    node = write_glance_files(glance_node(sandbox))
+    behavior.run("no database", node, "glance-manage db check")
+    for separator in (" ", "_"):
+        behavior.run("Glance's files", node, *(f"glance-manage db{separator}{name}" for name in GLANCE_MANAGE_COMMANDS))
+    behavior.run(
+        "Glance's files",
+        node,
+        "glance-manage --config-file glance-api.conf --config-dir glance.conf.d db sync",
+        "glance-manage db load_metadefs missing",
+        "glance-manage db load_metadefs --path missing",
+        "check",
+    )
+    behavior.run("node on Glance's files", node.start(), "status", "reload")
+    node.stop()
+
+    drop_in = node.folder / "glance.conf.d/other.conf"
+    for situation, text in (("unknown key", "cache.no_such_key = 1"), ("refused option", "accept_lost =")):
+        drop_in.write_text(f"[glimpse]\n{text}\n")
+        behavior.run(f"{situation} in Glance's files", node, "check", "serve")
 
 
 def observe_database(sandbox, behavior):

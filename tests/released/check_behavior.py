@@ -34,7 +34,10 @@ SCENARIOS = (
     behavior_node.observe_without_server,
     behavior_registry.observe_snapshots,
     behavior_node.observe_catalog,
+    behavior_registry.observe_glance_files,
+    behavior_registry.observe_restores,
     behavior_defaults.observe_configuration,
+    behavior_defaults.observe_glance_defaults,
     behavior_defaults.observe_policy,
     behavior_defaults.observe_chart,
 )

@@ -16,14 +16,20 @@ from expectations import (
     require_later_clock,
 )
 from fixture_backups import check_restored, check_scheduled
-from fixture_catalog import check_catalog
+from fixture_catalog import check_catalog, check_catalog_history
 from fixture_checksums import check_checksums
+from fixture_clock import check_clock, check_clock_reset
+from fixture_glance_files import check_glance_files
 from fixture_joined import check_joined
 from fixture_notifications import check_notifications
 from fixture_nova import check_nova, check_nova_rebooted
+from fixture_offers import check_left, check_offers
 from fixture_qcow2 import check_qcow2
+from fixture_restores import check_image_restore, check_unconfirmed
 from fixture_retained import check_held, check_project_holds, check_quarantine
 from fixture_rights import check_rights
+from fixture_rolled_back import check_rolled_back
+from fixture_sparse import check_sparse
 from fixture_swift import check_swift
 from fixture_temp_urls import check_temp_urls
 from fixture_usage import check_usage
@@ -51,12 +57,10 @@ def expect_pending_work(results, node):
     upload = IMAGE["resumable"] + "/uploads/current"
     offset = {"Upload-Offset": str(UPLOAD_OFFSET)}
     results.expect("the open upload", {"status": 204, "headers": offset}, observe(node, f"alice HEAD {upload}"))
-    headers = offset | {"Content-Type": "application/partial-upload", "Upload-Complete": "?1"}
-    node.call("PATCH", upload, DATA["resumable"][UPLOAD_OFFSET:], "alice", headers)
+    dataset.finish_upload(node, "resumable", DATA["resumable"], UPLOAD_OFFSET)
     expect_data(results, node, IMAGE["resumable"], DATA["resumable"])
 
-    node.call("POST", IMAGE["staged"] + "/import", dataset.GLANCE_DIRECT, "alice")
-    wait_until("the staged image is active", lambda: node.call("GET", IMAGE["staged"])["status"] == "active")
+    dataset.import_staged(node, "staged")
     expect_data(results, node, IMAGE["staged"], DATA["staged"])
 
 
@@ -174,7 +178,7 @@ SECOND_CHECKS = FIRST_CHECKS | {
     "nova": check_nova,
     "nova-rebooted": check_nova_rebooted,
 }
-CHECKS = SECOND_CHECKS | {
+THIRD_CHECKS = SECOND_CHECKS | {
     "usage": check_usage,
     "project-holds": check_project_holds,
     "catalog": check_catalog,
@@ -185,8 +189,21 @@ CHECKS = SECOND_CHECKS | {
     "qcow2-rebooted": check_qcow2,
     "swift": check_swift,
 }
+CHECKS = THIRD_CHECKS | {
+    "clock": check_clock,
+    "clock-reset": check_clock_reset,
+    "unconfirmed": check_unconfirmed,
+    "image-restore": check_image_restore,
+    "rolled-back": check_rolled_back,
+    "rolled-back-shared": check_rolled_back,
+    "catalog-history": check_catalog_history,
+    "sparse": check_sparse,
+    "glance-files": check_glance_files,
+    "offers": check_offers,
+    "left": check_left,
+}
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
-OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS, "a56125f0": SECOND_CHECKS}
+OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS, "a56125f0": SECOND_CHECKS, "8cb8618e": THIRD_CHECKS}
 
 
 def main():

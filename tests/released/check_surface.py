@@ -41,6 +41,8 @@ SHARED_COLLECTORS = {
         surface_edge.collect_nova,
         surface_daily.collect_daily_commands,
         surface_daily.collect_catalog,
+        surface_daily.collect_restores,
+        surface_registry.collect_glance_files,
     ],
     "hidden-flags.json": [surface_cli.collect_hidden_flags],
     "config-values.json": [surface_config.collect_values, surface_renamed.collect_renamed_keys],

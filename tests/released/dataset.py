@@ -91,13 +91,28 @@ def stage_image(node, name):
     node.call("PUT", IMAGE[name] + "/stage", DATA[name], "alice", OCTET_STREAM)
 
 
+def import_staged(node, name):
+    node.call("POST", IMAGE[name] + "/import", GLANCE_DIRECT, "alice")
+    wait_until("the staged image is active", lambda: node.call("GET", IMAGE[name])["status"] == "active")
+
+
+def begin_upload(node, name, data, offset):
+    """Creates an image, and sends the data before `offset` as the first part of a resumable upload."""
+    add_image(node, name, upload=False)
+    headers = OCTET_STREAM | {"Upload-Complete": "?0", "Upload-Length": str(len(data))}
+    node.call("PUT", IMAGE[name] + "/file", data[:offset], "alice", headers)
+
+
+def finish_upload(node, name, data, offset):
+    headers = {"Upload-Offset": str(offset), "Content-Type": "application/partial-upload", "Upload-Complete": "?1"}
+    node.call("PATCH", IMAGE[name] + "/uploads/current", data[offset:], "alice", headers)
+
+
 def add_transfers(node):
     stage_image(node, "staged")
     stage_image(node, "imported")
     node.call("POST", IMAGE["imported"] + "/import", GLANCE_DIRECT, "alice")
-    add_image(node, "resumable", upload=False)
-    headers = OCTET_STREAM | {"Upload-Complete": "?0", "Upload-Length": str(len(DATA["resumable"]))}
-    node.call("PUT", IMAGE["resumable"] + "/file", DATA["resumable"][:UPLOAD_OFFSET], "alice", headers)
+    begin_upload(node, "resumable", DATA["resumable"], UPLOAD_OFFSET)
     add_image(node, "copied")
     node.call("POST", IMAGE["copied"] + "/import", {"method": {"name": "copy-image"}, "stores": ["second"]})
     add_image(node, "pinned", headers={"X-Image-Meta-Store": "second"})

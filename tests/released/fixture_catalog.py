@@ -1,7 +1,12 @@
-"""Records and checks `catalog`: catalog files, and a node with three versions of an image, the last one rolled back."""
+"""Records and checks the fixtures of `glimpse catalog`.
+
+`catalog` has catalog files, and a node with three versions of an image, the last one rolled back. `catalog-history` has
+a node on which only the history knows of a deleted build, of a failed sync, and of a property that the file once set.
+"""
 
 import re
 import subprocess
+import time
 import tomllib
 
 import dataset
@@ -9,6 +14,7 @@ from expectations import expect_data, expect_responses
 from mock_http import MIRROR_SETTINGS, MIRROR_URL, mirror
 from nodes import Node
 from queries import observe_all, sha256
+from results import StepError
 
 NAME = "Test 1"
 # The release imports builds 2 to 4. The signature of each build is a day later than that of the one before.
@@ -122,3 +128,47 @@ def check_catalog(results, sandbox, fixture):
     node.run_json("catalog", "rollback", NAME)
     restored = [{"id": current["id"], "name": NAME}]
     results.expect("a rollback publishes the recorded version", restored, node.call("GET", "/v2/images")["images"])
+
+
+def sync_unsigned(node, files):
+    with mirror(files):
+        return node.run_json("catalog", "sync", "catalog.toml", check=False)
+
+
+def record_catalog_history(sandbox):
+    node = catalog_node(sandbox).start()
+    file = node.folder / "catalog.toml"
+    file.write_text(UNSIGNED_CATALOG.replace('"daily"', '"daily", hw_rng_model = "virtio"'))
+    kept, deleted = (sync_unsigned(node, build_files(number))[0]["id"] for number in (1, 2))
+    node.call("DELETE", f"/v2/images/{deleted}")
+    sync_unsigned(node, build_files(2))
+    synced_at = int(time.time())
+    sync_unsigned(node, {})
+    if [image["id"] for image in node.call("GET", "/v2/images")["images"]] != [kept]:
+        raise StepError("the sync did not restore the previous version")
+    node.stop()
+
+    # The operator removes the property from the file, and upgrades before the next sync.
+    file.write_text(UNSIGNED_CATALOG)
+    sandbox.release.save("expected/catalog-history.json", {"current": kept, "synced_at": synced_at})
+    sandbox.release.pack("catalog-history", "catalog")
+
+
+def check_catalog_history(results, sandbox, fixture):
+    sandbox.release.unpack(fixture)
+    recorded = sandbox.release.load(f"expected/{fixture}.json")
+    node = catalog_node(sandbox).start()
+    report = node.run("doctor", "catalog", "--config", node.config, check=False).stdout
+    results.expect(f"the doctor reports the failed sync ({report.strip()})", True, NAME in report and "404" in report)
+    error = time.time() - node.metric("catalog_sync_age_seconds") - recorded["synced_at"]
+    results.expect(f"the time of the last successful sync is known ({error:.0f} s off)", True, abs(error) < 60)
+
+    sync_unsigned(node, build_files(2))
+    images = node.call("GET", "/v2/images")["images"]
+    results.expect("the deleted build is not imported again", [{"id": recorded["current"]}], images)
+    results.expect("the property that the file no longer sets is removed", False, "hw_rng_model" in images[0])
+
+    node.run_json("catalog", "forget", NAME)
+    imported = sync_unsigned(node, build_files(2))[0]
+    results.expect("without the history, that build is imported", "import", imported["action"])
+    expect_data(results, node, f"/v2/images/{imported['id']}", BUILDS[2])

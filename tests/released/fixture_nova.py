@@ -9,9 +9,10 @@ import dataset
 import ports
 from dataset import MIB
 from nodes import Node, poll
-from nova_host import NovaHost, current_boot_id
+from nova_host import NovaHost
 from queries import sha256
 from results import StepError
+from state_files import OTHER_BOOT_ID, current_boot_id
 
 # No guest has opened `offered`. `deleted` is half-filled like `half`, but only a hold keeps it on the upstream.
 NAMES = ("seeded", "completed", "half", "deleted", "offered")
@@ -20,7 +21,6 @@ ID = {name: f"a56125f0-0000-4000-8000-{number:012}" for number, name in enumerat
 DATA = {name: dataset.content(name, MIB) + bytes(MIB) + dataset.content(f"{name} tail", 3 * MIB + 9) for name in NAMES}
 FINISHED, HALF_FILLED = ("seeded", "completed"), ("half", "deleted")
 PRESENT_CHUNKS = [0, 1, 3]
-OTHER_BOOT_ID = "00000000-0000-4000-8000-000000000000"
 
 
 def upstream_node(sandbox):
@@ -38,11 +38,15 @@ def wait_for_states(host, **states):
     host.edge.wait_for(f"the images have the states {states}", lambda: expected.items() <= host.states().items())
 
 
-def record_nova(sandbox):
-    upstream = upstream_node(sandbox).start()
-    for name in NAMES:
+def add_images(upstream, *names):
+    for name in names:
         upstream.call("POST", "/v2/images", {"id": ID[name], "name": name, "visibility": "public", **dataset.RAW})
         upstream.call("PUT", f"/v2/images/{ID[name]}/file", DATA[name], headers=dataset.OCTET_STREAM)
+
+
+def record_nova(sandbox):
+    upstream = upstream_node(sandbox).start()
+    add_images(upstream, *NAMES)
     eager, host = nova_host(sandbox, EDGE__NOVA__COMPLETION_DELAY="0s"), nova_host(sandbox)
     host.instances.mkdir(mode=0o755)
     with host.mounted():
@@ -57,10 +61,8 @@ def record_nova(sandbox):
 
         host.edge.start()
         for name in HALF_FILLED:
-            host.add_disk(ID[name])
-            host.read_chunks(ID[name], [0, 3])
-        state_file = host.chunk_map(ID["deleted"]).with_suffix(".state")
-        host.edge.wait_for("the edge has saved its hold", lambda: b'"token"' in state_file.read_bytes())
+            host.begin_boot(ID[name])
+        host.wait_for_hold(ID["deleted"])
         upstream.call("DELETE", f"/v2/images/{ID['deleted']}")
         wait_for_states(host, half="filling", deleted="withdrawn")
         host.edge.stop()

@@ -7,11 +7,11 @@ import subprocess
 import dataset
 import ports
 from dataset import MIB
-from fixture_nova import OTHER_BOOT_ID, PRESENT_CHUNKS, expect_present_chunks, nova_host, upstream_node
+from fixture_nova import PRESENT_CHUNKS, expect_present_chunks, nova_host, upstream_node
 from nodes import poll
-from nova_host import current_boot_id
 from queries import sha256
 from results import StepError
+from state_files import OTHER_BOOT_ID, current_boot_id
 
 UNCOMPRESSED, COMPRESSED = (f"8cb8618e-0000-4000-8000-{number:012}" for number in (1, 2))
 # QEMU's deflate does not find these repetitions, but xz does. The compressed image therefore spans several chunks, so
@@ -43,8 +43,7 @@ def record_qcow2(sandbox):
     with host.mounted():
         host.edge.start().wait_for("the images are offered", lambda: host.states() == dict.fromkeys(DISKS, "lazy"))
         for image_id in DISKS:
-            host.add_disk(image_id)
-            host.read_chunks(image_id, [0, 3])
+            host.begin_boot(image_id)
         host.edge.stop()
     upstream.stop()
 

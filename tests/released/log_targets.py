@@ -6,6 +6,8 @@ import log_triggers_peers as peers
 
 # The crates whose lines the target glimpse_node selects.
 NODE_CRATES = {f"glimpse_{name}" for name in "api auth cluster config data edge host http node workers".split()}
+# The target glimpse_node of ea5db749 does not select this module, so no release promises that it does.
+OUTSIDE_NODE_TARGET = {"glimpse_host::faults"}
 # None means that no cheap activity makes the target log.
 TRIGGERS = {
     "glimpse::access": basic.send_anonymous_request,
@@ -55,6 +57,7 @@ TRIGGERS = {
     "glimpse_edge::nbd": basic.send_invalid_nbd,
     "glimpse_edge::nova": peers.log_in_for_nova,
     "glimpse_edge::persistence": peers.block_edge_state,
+    "glimpse_edge::reporter": None,
     "glimpse_edge::run": basic.start_offline_edge,
     "glimpse_edge::service": peers.ask_offline_edge,
     "glimpse_edge::upstream": basic.start_offline_edge,
@@ -63,12 +66,14 @@ TRIGGERS = {
     "glimpse_host::cache_audit": None,
     "glimpse_host::clock": None,
     "glimpse_host::data_dir": basic.start_node,
+    "glimpse_host::faults": features.start_without_marker_file,
     "glimpse_host::overload": basic.exceed_max_lateness,
     "glimpse_host::qemu_img": features.fail_conversion,
     "glimpse_host::telemetry": None,
     "glimpse_host::tls": basic.change_certificate,
     "glimpse_http": basic.send_invalid_http,
     "glimpse_http::admin": features.block_admin_token,
+    "glimpse_http::cors": features.send_refused_preflight,
     "glimpse_http::error": None,
     "glimpse_http::outbound": basic.import_without_ca_certificates,
     "glimpse_http::serve": basic.send_invalid_http,
@@ -80,12 +85,14 @@ TRIGGERS = {
     "glimpse_node": basic.start_node,
     "glimpse_node::admin": basic.run_worker,
     "glimpse_node::api": basic.send_anonymous_request,
+    "glimpse_node::backup": features.confirm_restore,
     "glimpse_node::cli": None,
     "glimpse_node::clock": None,
     "glimpse_node::cluster": basic.start_without_peers,
     "glimpse_node::config": None,
     "glimpse_node::data": basic.evict_image,
     "glimpse_node::data_dir": basic.start_node,
+    "glimpse_node::dropped_stores": features.start_without_needed_store,
     "glimpse_node::edge": basic.start_offline_edge,
     "glimpse_node::jobs": basic.import_image,
     "glimpse_node::keystone": basic.use_unreachable_keystone,

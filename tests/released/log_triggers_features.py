@@ -5,7 +5,7 @@ import shutil
 import dataset
 from dataset import ID, IMAGE
 from log_triggers import start_node
-from nodes import Node, s3_store
+from nodes import Node, s3_store, send
 from surface_cluster import scheduled_snapshots
 from surface_http import unreachable_webhook
 
@@ -70,6 +70,32 @@ def start_with_damaged_usage(sandbox, **settings):
     sandbox.release.unpack("stopped")
     (sandbox.root / "stopped/data/USAGE").write_text("damaged")
     return Node(sandbox, "stopped", **settings).start()
+
+
+def start_without_marker_file(sandbox, **settings):
+    sandbox.release.unpack("stopped")
+    (sandbox.root / "stopped/second/.glimpse-store").unlink()
+    return Node(sandbox, "stopped", **settings).spawn()
+
+
+def start_without_needed_store(sandbox, **settings):
+    sandbox.release.unpack("stopped")
+    return Node(sandbox, "stopped", STORES='[{name = "local"}]', **settings).spawn()
+
+
+def confirm_restore(sandbox, **settings):
+    sandbox.release.unpack("snapshot")
+    node = Node(sandbox, "stopped", **settings)
+    node.run_json("restore", sandbox.root / "images.snapshot")
+    node.start().run_json("restore", "--confirm")
+    return node
+
+
+def send_refused_preflight(sandbox, **settings):
+    node = start_node(sandbox, API__CORS__ALLOWED_ORIGIN='["https://allowed.example"]', **settings)
+    headers = {"Origin": "https://other.example", "Access-Control-Request-Method": "GET"}
+    send(node.port, "OPTIONS", "/v2/images", headers=headers)
+    return node
 
 
 def use_missing_notify_socket(sandbox, **settings):

@@ -5,7 +5,6 @@ import hashlib
 import socket
 import struct
 import subprocess
-from pathlib import Path
 
 from dataset import MIB
 from nodes import TIMEOUT_SECONDS, wait_until
@@ -20,10 +19,6 @@ OPENED, READY = 1, 3
 BOOT_ID_OFFSET, MAP_HEADER_LENGTH = 16, 64
 
 
-def current_boot_id():
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-
-
 class NovaHost:
     """An edge and the instances directory that it fills."""
 
@@ -31,6 +26,10 @@ class NovaHost:
         self.edge = edge
         self.instances = instances
         self.own = self.instances / ".glimpse"
+
+    def start(self):
+        self.edge.start()
+        return self
 
     def states(self):
         return {image["id"]: image["state"] for image in self.edge.admin("/status").body["edge"]["nova"]["images"]}
@@ -70,6 +69,16 @@ class NovaHost:
         disk.parent.mkdir()
         disk.write_bytes(header.ljust(name_offset, b"\0") + name)
 
+    def begin_boot(self, image_id):
+        """Looks a lazy image up, makes a disk from it and reads two chunks. This needs the mount."""
+        self.edge.wait_for(f"Nova finds image {image_id}", self.entry(image_id).exists)
+        self.add_disk(image_id)
+        self.read_chunks(image_id, [0, 3])
+
+    def wait_for_hold(self, image_id):
+        state_file = self.chunk_map(image_id).with_suffix(".state")
+        self.edge.wait_for("the edge has saved its hold", lambda: b'"token"' in state_file.read_bytes())
+
     def read_chunks(self, image_id, indexes):
         """Opens a lazy image as the mount does, and returns the given chunks once the edge has supplied them."""
         backing_file, chunks = self.backing_file(image_id), []
@@ -96,16 +105,18 @@ class NovaHost:
         return chunks
 
     @contextlib.contextmanager
-    def mounted(self):
+    def mounted(self, view=None):
         """Runs the real mount, without which an edge offers no new lazy image. It needs FUSE."""
         edge, arguments = self.edge, ["mount", "--nova", "--config", self.edge.config]
+        if view:
+            arguments += ["--view", view]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "encoding": "utf-8"}
         mount = edge.sandbox.spawn(arguments, cwd=edge.folder, env=edge.env, **pipes)
 
         def is_mounted():
             if mount.poll() is not None:
                 raise StepError(f"`glimpse mount --nova` exited: {mount.stdout.read().strip()}")
-            return (self.own / "view").is_mount()
+            return (view or self.own / "view").is_mount()
 
         try:
             wait_until("the view is mounted", is_mounted)

@@ -3,14 +3,20 @@
 import dataset
 from dataset import DATA, ID
 from fixture_backups import record_restored, record_scheduled
-from fixture_catalog import record_catalog
+from fixture_catalog import record_catalog, record_catalog_history
 from fixture_checksums import record_checksums
+from fixture_clock import record_clock, record_clock_reset
+from fixture_glance_files import record_glance_files
 from fixture_joined import record_joined
 from fixture_notifications import record_notifications
 from fixture_nova import record_nova
+from fixture_offers import record_left, record_offers
 from fixture_qcow2 import record_qcow2
+from fixture_restores import record_image_restore, record_unconfirmed
 from fixture_retained import record_held, record_project_holds, record_quarantine
 from fixture_rights import record_rights
+from fixture_rolled_back import record_rolled_back
+from fixture_sparse import record_sparse
 from fixture_swift import record_swift
 from fixture_temp_urls import record_temp_urls
 from fixture_usage import record_usage
@@ -100,6 +106,8 @@ def record_cluster(sandbox):
 RECORDERS = (
     record_nova,
     record_qcow2,
+    record_offers,
+    record_left,
     record_swift,
     record_catalog,
     record_killed,
@@ -117,6 +125,14 @@ RECORDERS = (
     record_checksums,
     record_temp_urls,
     record_rights,
+    record_clock,
+    record_clock_reset,
+    record_unconfirmed,
+    record_image_restore,
+    record_rolled_back,
+    record_catalog_history,
+    record_sparse,
+    record_glance_files,
 )
 
 

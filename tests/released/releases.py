@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 from results import StepError
+from state_files import OTHER_BOOT_ID, set_boot
 
 HERE = Path(__file__).resolve().parent
 # Folders with these prefixes hold caches, not releases.
@@ -50,9 +51,15 @@ class Release:
         """Archives `members` of the work directory; the default is the folder named like the fixture."""
         archive = self.folder / "fixtures" / f"{fixture}.tar.xz"
         archive.parent.mkdir(exist_ok=True)
+        members = members or [fixture]
+        # A fixture must not name a boot of this machine, or its node would keep another time here than elsewhere.
+        for member in members:
+            for clock_file in (self.work_dir / member).rglob("CLOCK"):
+                set_boot(clock_file, OTHER_BOOT_ID, 1)
+
         layout = ["--sparse", "--format=posix", "--pax-option=delete=atime,delete=ctime", "--sort=name"]
         owner = ["--owner=0", "--group=0", "--numeric-owner"]
-        run_tar(*layout, *owner, "-cJf", archive, "-C", self.work_dir, *(members or [fixture]))
+        run_tar(*layout, *owner, "-cJf", archive, "-C", self.work_dir, *members)
 
     def unpack(self, fixture):
         run_tar("--no-same-owner", "-xJf", self.folder / "fixtures" / f"{fixture}.tar.xz", "-C", self.work_dir)

@@ -58,4 +58,17 @@ def collect_catalog(sandbox, inventory):
     for number in (1, 2):
         with mirror(build_files(number)):
             add_output(inventory, node, "catalog sync catalog.toml --config {config}")
-    add_output(inventory, node, "catalog rollback {name} --config {config}", name=NAME)
+    for command in ("catalog rollback {name}", "doctor catalog", "catalog forget {name}"):
+        add_output(inventory, node, command + " --config {config}", name=NAME)
+
+
+def collect_restores(sandbox, inventory):
+    node = Node(sandbox, "node", WORKERS__REAPER__KEEP_DELETED="0s").start()
+    dataset.add_image(node, "shared")
+    node.run_json("backup", "saved")
+    node.call("DELETE", IMAGE["shared"])
+    (node.folder / "disk.raw").write_bytes(dataset.DATA["shared"])
+    add_output(inventory, node, "restore saved --image {shared} --data disk.raw --config {config}")
+    add_output(inventory, node, "restore --confirm --config {config}")
+    node.stop()
+    add_output(inventory, Node(sandbox, "restored"), "restore ../node/saved --confirm --config {config}")

@@ -15,6 +15,7 @@ EDGE_UP = (
     "edge up --no-start --upstream {upstream} --listen {listen} --admin-listen {admin} --cache-size 32MiB"
     " --site-listen {site} --peer {site} --site-ca ca --config {config}"
 )
+NOVA_METRICS = ("edge_nova_images", "edge_nova_longest_read_wait_seconds", "edge_nova_affected_instances")
 
 
 def start_upstream(sandbox):
@@ -81,6 +82,8 @@ def start_nova_edge(sandbox):
 def collect_nova(sandbox, inventory):
     start_upstream(sandbox)
     edge = start_nova_edge(sandbox)
-    add_labelled_metrics(inventory, "an edge", edge, ["edge_nova_images", "edge_nova_longest_read_wait_seconds"])
+    add_labelled_metrics(inventory, "an edge", edge, NOVA_METRICS)
     for command in ("edge status", "doctor"):
         add_output(inventory, edge, command + " --config {config}", "with Nova ")
+    for command in ("edge leave", "edge leave --undo"):
+        add_output(inventory, edge, command + " --config {config}")

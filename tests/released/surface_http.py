@@ -38,6 +38,7 @@ NODE_ADMIN_REQUESTS = (
     "POST /workers/reaper/set?dry_run=false",
     # The reaper has nothing to confirm, so the status is 409. An unknown action gets 404.
     "POST /workers/reaper/confirm",
+    "POST /clock/reset",
 )
 EDGE_ADMIN_REQUESTS = (
     "GET /live",
@@ -153,8 +154,14 @@ def start_stopped_fixture(sandbox):
     return node
 
 
+def has_scanned_stores(node):
+    return node.admin("/workers/store-scanner").body[0]["report"]["details"].get("last_pass")
+
+
 def collect_admin_routes(sandbox, inventory):
     node = start_stopped_fixture(sandbox)
+    # A running pass has other fields, which a later run might never see.
+    node.wait_for("the first scan of the stores has ended", lambda: has_scanned_stores(node))
     doctor_requests = [f"POST /doctor/{check}" for check in node.admin("/doctor").body]
     for request in (*doctor_requests, *NODE_ADMIN_REQUESTS):
         if request == "POST /workers/cleaner/pause":

@@ -65,6 +65,7 @@ OPERATOR_COMMANDS = (
     "worker set store-auditor rate=64MiB",
     "registry stats",
     "registry check",
+    "clock reset --yes",
 )
 EDGE_COMMANDS = (
     "edge bootset learn --config {config}",

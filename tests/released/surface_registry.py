@@ -1,5 +1,6 @@
-"""Lists the JSON fields of the commands that back up a registry, or move it to and from a database."""
+"""Lists the JSON fields of the commands that back up a registry, move it to and from a database, or use Glance's."""
 
+from fixture_glance_files import glance_node, write_glance_files
 from nodes import Node
 from surface_output import add_output
 
@@ -25,3 +26,11 @@ def collect_migration(sandbox, inventory):
     add(target, "export --to {url} --dry-run", "export --to {url}", "export --to {url} --cut-over", "reopen --yes")
     add(source, "unmigrate --yes")
     add(Node(sandbox, "restored"), "restore {file}")
+
+
+def collect_glance_files(sandbox, inventory):
+    node = write_glance_files(glance_node(sandbox))
+    (node.folder / "metadefs").mkdir()
+    (node.folder / "metadefs/test.json").write_text('{"namespace": "Test"}')
+    for command in ("glance-manage db sync", "glance-manage db check", "glance-manage db load_metadefs", "check"):
+        add_output(inventory, node, command + " --config {config}", "with Glance's files ")
