@@ -4,12 +4,13 @@ Recording needs FUSE. Checking does not, because it asks the edge for chunks on 
 """
 
 import shutil
+import time
 
 import dataset
 import ports
 from dataset import MIB
 from nodes import Node, poll
-from nova_host import NovaHost
+from nova_host import OLD_AGE_SECONDS, NovaHost, make_old
 from queries import sha256
 from results import StepError
 from state_files import OTHER_BOOT_ID, current_boot_id
@@ -101,6 +102,24 @@ def expect_offline_reads(results, host):
         expect_present_chunks(results, host, ID[name], DATA[name])
 
 
+def expect_original_files(results, host, originals):
+    for name, original in originals.items():
+        expect_entry(results, host, name)
+        is_entry = host.has_file(ID[name]) and original.samefile(host.entry(ID[name]))
+        results.expect(f"image {name} keeps its file", True, is_entry)
+
+
+def expect_removal_when_unused(results, host, image_id, old_files):
+    """Deletes the instance of a completed lazy image, and lets a month pass for `old_files` while the edge is down."""
+    host.edge.stop()
+    host.remove_disk(image_id)
+    for file in old_files:
+        make_old(file)
+    host.start()
+    is_removed = poll(lambda: not host.has_data(image_id))
+    results.expect(f"the old, unused image {image_id} gives its space back", True, is_removed)
+
+
 def check_host(results, sandbox, boot_id):
     sandbox.release.unpack("nova")
     host = nova_host(sandbox, EDGE__NOVA__COMPLETION_DELAY="0s")
@@ -110,8 +129,9 @@ def check_host(results, sandbox, boot_id):
     originals = {name: sandbox.root / f"{name}.original" for name in NAMES}
     for name, original in originals.items():
         original.hardlink_to(host.entry(ID[name]) if name in FINISHED else host.backing_file(ID[name]))
-        # Nova touches the images in use. With the fixture's date, they would count as unused and age out.
-        original.touch()
+        make_old(original)
+    # The half-filled images have their disks in the fixture. No disk uses `seeded` or `offered`.
+    host.add_disk(ID["completed"])
     with ports.bind(ports.UPSTREAM_PORT):
         host.edge.start()
         expect_offline_reads(results, host)
@@ -119,11 +139,15 @@ def check_host(results, sandbox, boot_id):
     upstream_node(sandbox).start()
     host.read_chunks(ID["offered"], [4])
     poll(lambda: all(host.has_file(ID[name]) for name in NAMES))
-    for name, original in originals.items():
-        expect_entry(results, host, name)
-        results.expect(
-            f"image {name} keeps its file", True, host.has_file(ID[name]) and original.samefile(host.entry(ID[name]))
-        )
+    expect_original_files(results, host, originals)
+
+    # `offered` is unused too, but was completed only now.
+    old_files = [original for name, original in originals.items() if name != "offered"]
+    expect_removal_when_unused(results, host, ID["completed"], old_files)
+    del originals["completed"]
+    expect_original_files(results, host, originals)
+    is_fresh = poll(lambda: time.time() - originals["seeded"].stat().st_mtime < OLD_AGE_SECONDS / 2)
+    results.expect("the seeded file gets a new date, so that Nova keeps it", True, is_fresh)
 
 
 def check_nova(results, sandbox, _):

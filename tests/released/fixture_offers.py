@@ -2,6 +2,7 @@
 
 from fixture_nova import ID, add_images, expect_entry, nova_host, upstream_node, wait_for_states
 from nodes import poll
+from nova_host import make_old
 from results import StepError
 from state_files import OTHER_BOOT_ID, current_boot_id
 
@@ -33,6 +34,7 @@ def check_offers(results, sandbox, fixture):
     """The fixture has no data directory for the edge, so only the state file has the digests of the deleted image."""
     sandbox.release.unpack(fixture)
     host = nova_host(sandbox, EDGE__NOVA__COMPLETION_DELAY="0s")
+    make_old(host.backing_file(ID["deleted"]))
     upstream_node(sandbox).start()
     host.start().read_chunks(ID["deleted"], [4])
     poll(lambda: host.has_file(ID["deleted"]))
@@ -70,6 +72,7 @@ def check_left(results, sandbox, fixture):
     sandbox.release.unpack(fixture)
     host = nova_host(sandbox)
     host.set_boot_id(current_boot_id())
+    make_old(host.backing_file(ID["half"]))
     upstream_node(sandbox).start()
 
     # An edge that had not left would wait an hour before it completes the image, and would seed the other.

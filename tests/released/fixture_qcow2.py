@@ -7,8 +7,9 @@ import subprocess
 import dataset
 import ports
 from dataset import MIB
-from fixture_nova import PRESENT_CHUNKS, expect_present_chunks, nova_host, upstream_node
+from fixture_nova import PRESENT_CHUNKS, expect_present_chunks, expect_removal_when_unused, nova_host, upstream_node
 from nodes import poll
+from nova_host import make_old
 from queries import sha256
 from results import StepError
 from state_files import OTHER_BOOT_ID, current_boot_id
@@ -63,7 +64,7 @@ def check_qcow2(results, sandbox, fixture):
     # These links stand for the files that running guests have open.
     for image_id in DISKS:
         (sandbox.root / image_id).hardlink_to(host.backing_file(image_id))
-        (sandbox.root / image_id).touch()
+        make_old(sandbox.root / image_id)
     with ports.bind(ports.UPSTREAM_PORT):
         host.edge.start().wait_for("the edge has looked at its files", host.states)
         for image_id, disk in DISKS.items():
@@ -76,3 +77,6 @@ def check_qcow2(results, sandbox, fixture):
         results.expect(f"the raw disk of image {image_id}", sha256(disk), sha256(original.read_bytes()))
         is_entry = host.has_file(image_id) and original.samefile(host.entry(image_id))
         results.expect(f"that disk is the file of image {image_id} in Nova's cache", True, is_entry)
+
+    expect_removal_when_unused(results, host, UNCOMPRESSED, [sandbox.root / image_id for image_id in DISKS])
+    results.expect("the old image that a disk still uses stays", True, host.has_file(COMPRESSED))

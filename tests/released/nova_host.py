@@ -2,9 +2,12 @@
 
 import contextlib
 import hashlib
+import os
+import shutil
 import socket
 import struct
 import subprocess
+import time
 
 from dataset import MIB
 from nodes import TIMEOUT_SECONDS, wait_until
@@ -17,6 +20,14 @@ NEED = 1
 OPENED, READY = 1, 3
 # The layout of a chunk map, from node/mount/src/chunk_map.rs.
 BOOT_ID_OFFSET, MAP_HEADER_LENGTH = 16, 64
+# Nova's default is to remove an image that has been unused for a day.
+OLD_AGE_SECONDS = 30 * 86_400
+
+
+def make_old(file):
+    """Gives a file a fixed age, so that a check does not depend on how long ago its fixture was recorded."""
+    modified = time.time() - OLD_AGE_SECONDS
+    os.utime(file, (modified, modified))
 
 
 class NovaHost:
@@ -68,6 +79,13 @@ class NovaHost:
         disk = self.instances / f"instance-of-{image_id}" / "disk"
         disk.parent.mkdir()
         disk.write_bytes(header.ljust(name_offset, b"\0") + name)
+
+    def remove_disk(self, image_id):
+        shutil.rmtree(self.instances / f"instance-of-{image_id}")
+
+    def has_data(self, image_id):
+        """Returns whether Nova's cache or the edge's own directory has a file of a lazy image."""
+        return self.has_file(image_id) or any((self.own / "images").glob(f"{image_id}.*"))
 
     def begin_boot(self, image_id):
         """Looks a lazy image up, makes a disk from it and reads two chunks. This needs the mount."""
