@@ -3,6 +3,8 @@
 import argparse
 import shutil
 import sys
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import dataset
 import ports
@@ -37,7 +39,7 @@ from nodes import Node, poll, send, start_cluster, wait_until
 from queries import EDGE_QUERIES, observe
 from releases import Release, all_releases
 from results import Results
-from sandbox import open_sandbox
+from sandbox import die_with_parent, open_sandbox
 
 
 def expect_registry_state(results, node):
@@ -204,6 +206,20 @@ CHECKS = THIRD_CHECKS | {
 }
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
 OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS, "a56125f0": SECOND_CHECKS, "8cb8618e": THIRD_CHECKS}
+# The checks mostly wait, and each release has its own work directory.
+CONCURRENT_RELEASES = 4
+
+
+def check_release(binary, fixtures, release):
+    results = Results()
+    available = OLDER_RELEASES.get(release.name, CHECKS)
+    for fixture in fixtures or available:
+        if fixture not in available:
+            print(f"{release.name} {fixture}: not checked, because the release is older than this fixture", flush=True)
+            continue
+        with results.section(f"{release.name} {fixture}"), open_sandbox(binary, release) as sandbox:
+            CHECKS[fixture](results, sandbox, fixture)
+    return results
 
 
 def main():
@@ -214,15 +230,13 @@ def main():
     arguments = parser.parse_args()
     if unknown := [fixture for fixture in arguments.fixtures if fixture not in CHECKS]:
         parser.error(f"unknown fixture {unknown[0]}; choose from {', '.join(CHECKS)}")
+
     results = Results()
-    for release in [Release(arguments.release)] if arguments.release else all_releases():
-        available = OLDER_RELEASES.get(release.name, CHECKS)
-        for fixture in arguments.fixtures or available:
-            if fixture not in available:
-                print(f"{release.name} {fixture}: not checked, because the release is older than this fixture")
-                continue
-            with results.section(f"{release.name} {fixture}"), open_sandbox(arguments.binary, release) as sandbox:
-                CHECKS[fixture](results, sandbox, fixture)
+    releases = [Release(arguments.release)] if arguments.release else all_releases()
+    with ProcessPoolExecutor(CONCURRENT_RELEASES, initializer=die_with_parent) as pool:
+        for counts in pool.map(partial(check_release, arguments.binary, arguments.fixtures), releases):
+            results.passed += counts.passed
+            results.failed += counts.failed
     return results.finish()
 
 

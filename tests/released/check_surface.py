@@ -1,7 +1,6 @@
 """Checks that a build still has the commands, flags, keys, routes, metrics, fields and log targets of every release."""
 
 import argparse
-import contextlib
 import sys
 from functools import partial
 
@@ -18,7 +17,7 @@ import surface_renamed
 from inventory import Inventory
 from releases import Release, all_releases
 from results import Results
-from sandbox import Sandbox, open_sandbox
+from sandbox import open_sandbox
 
 MAX_LISTED_FACTS = 8
 FIRST_RELEASE = Release("8c8fe7e")
@@ -63,9 +62,7 @@ RELEASE_COLLECTORS = {"surface.json": [surface_config.collect_keys, surface_conf
 
 def in_first_release(collect, sandbox, inventory):
     """Runs a shared collector for a caller that has opened the sandbox of another release."""
-    with contextlib.ExitStack() as stack:
-        first = Sandbox(sandbox.binary, FIRST_RELEASE, stack)
-        first.reset()
+    with open_sandbox(sandbox.binary, FIRST_RELEASE) as first:
         collect(first, inventory)
 
 

@@ -42,7 +42,7 @@ class Server(http.server.ThreadingHTTPServer):
 @contextlib.contextmanager
 def serve(respond, port=0):
     """Yields the URL of a server. `respond` maps a request to a status, headers, and either bytes or a JSON value."""
-    with Server(("127.0.0.1", port), Handler) as server:
+    with Server(("127.0.0.1", ports.claim(port)), Handler) as server:
         server.respond = respond
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:

@@ -13,8 +13,8 @@ import ports
 from results import StepError
 
 PR_SET_PDEATHSIG = 1
-# All releases share one lock, because their fixtures contain the same ports. Older checkouts lock this file too.
-LOCK_FILE = "/tmp/glimpse-released-8c8fe7e.lock"
+# Older checkouts have no lock for each folder and port, and take this one exclusively instead.
+OLD_LOCK_FILE = "/tmp/glimpse-released-8c8fe7e.lock"
 LIBC = ctypes.CDLL(None)
 
 
@@ -32,13 +32,16 @@ def kill(process):
 
 @contextlib.contextmanager
 def open_sandbox(binary, release):
-    """Yields a Sandbox with an empty work directory. Concurrent runs wait for each other."""
+    """Yields a Sandbox with an empty work directory. Concurrent scenarios of one release wait for each other."""
     if not (os.path.isfile(binary) and os.access(binary, os.X_OK)):
         raise StepError(f"{binary} is not an executable file")
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with contextlib.ExitStack() as stack:
-        fcntl.flock(stack.enter_context(open(LOCK_FILE, "a")), fcntl.LOCK_EX)
+        fcntl.flock(stack.enter_context(open(OLD_LOCK_FILE, "a")), fcntl.LOCK_SH)
+        fcntl.flock(stack.enter_context(open(f"{release.work_dir}-folder.lock", "a")), fcntl.LOCK_EX)
+        # The stack unwinds in reverse, so the children are dead before another scenario gets their ports.
+        stack.callback(ports.release_claims)
         sandbox = Sandbox(os.path.abspath(binary), release, stack.enter_context(contextlib.ExitStack()))
         sandbox.reset()
         yield sandbox
