@@ -15,6 +15,7 @@ caller: an alias does not provide the constructor of a tuple or unit struct. A t
 supertrait. Each enum gets an exhaustive `match`, and each struct with only public fields a full pattern, so neither can
 grow unless it was released as `#[non_exhaustive]`.
 
-Only the checks cover `#[doc(hidden)]` items. Only the lists cover the members of a type that has no public path, which
-they write as `CRATE::_::TYPE`. Neither covers items of the feature `testing`, or the values of constants.
+Only the lists cover the members of a type that has no public path, which they write as `CRATE::_::TYPE`. Neither the
+lists nor the checks cover `#[doc(hidden)]` items, items of the feature `testing`, or the values of constants. An item
+that one release offered and a later one hid stays in the checks of the first.
 """

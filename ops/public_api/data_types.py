@@ -56,7 +56,8 @@ class DataType:
         elif self.kind == "enum":
             variants = [items[variant] for variant in self.inner["variants"]]
             yield from (self._variant_check(variant) for variant in variants)
-            if _is_exhaustive(self.item):
+            # A caller who names no hidden variant needs a wildcard arm, so such an enum can grow.
+            if _is_exhaustive(self.item) and not self.inner["has_stripped_variants"]:
                 patterns = [self._pattern(f"{self.path}::{it['name']}", it) for it in variants]
                 for name in TESTING_VARIANTS.get(self.item["name"], []):
                     patterns.append(f'#[cfg(feature = "testing")] {self.path}::{name} {{ .. }}')
@@ -75,8 +76,8 @@ class DataType:
 
     def _pattern(self, path: str, item: Json) -> str:
         """Returns a pattern that names every field of a struct or variant. The fields of a tuple are numbers."""
-        fields, _ = self._fields(untag(item["inner"])[1]["kind"])
-        parts = [f"{field['name']}: _" for field in fields] + ([] if _is_exhaustive(item) else [".."])
+        fields, is_complete = self._fields(untag(item["inner"])[1]["kind"])
+        parts = [f"{field['name']}: _" for field in fields] + ([] if is_complete and _is_exhaustive(item) else [".."])
         return f"{path} {{ {', '.join(parts)} }}" if parts else f"{path} {{}}"
 
     def _match_check(self, patterns: list[str]) -> Check:

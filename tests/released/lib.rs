@@ -6,15 +6,8 @@ mod release_8c8fe7e;
 mod release_8cb8618e;
 #[path = "a56125f0/public_api/mod.rs"]
 mod release_a56125f0;
-
-/// Release 8cb8618e gave this struct private fields, so its checks lack the pattern that a56125f0 allows.
-const _: fn(glimpse_api::state::ApiState) = |state| {
-    let glimpse_api::state::ApiState {
-        services: _,
-        creates: _,
-        memory: _,
-    } = state;
-};
+#[path = "ea5db749/public_api/mod.rs"]
+mod release_ea5db749;
 
 /// Stands for a value of any type.
 const fn any<T>() -> T {

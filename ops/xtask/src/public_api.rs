@@ -38,16 +38,11 @@ pub(crate) fn check(workspace: &Workspace) -> Result<()> {
 /// Writes rustdoc's JSON, and returns the command that runs `action` of the Python package on it.
 fn prepare_generator(workspace: &Workspace, action: &str) -> Result<Command> {
     tools::ensure_program("python3", "python3")?;
-    // Cargo ignores a change of RUSTDOC, so other flags must keep it from taking the HTML pages as up to date.
-    let mut flags = "--cap-lints allow".to_owned();
-    if action == "record" {
-        // A caller's literal or `match` must name the hidden fields and variants too.
-        flags.push_str(" --document-hidden-items");
-    }
     let mut doc = cargo(workspace, "doc");
+    // Cargo ignores a change of RUSTDOC, so other flags must keep it from taking the HTML pages as up to date.
     doc.args(["--no-deps", "--quiet"])
         .env("RUSTDOC", workspace.path("ops/public_api/rustdoc.sh"))
-        .env("RUSTDOCFLAGS", flags);
+        .env("RUSTDOCFLAGS", "--cap-lints allow");
     command::run(&mut doc)?;
     let json = |package: &String| format!("doc/{}.json", package.replace('-', "_"));
     let files = workspace.product_crates.iter().map(json);

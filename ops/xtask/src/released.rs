@@ -32,7 +32,12 @@ mod tests {
     use std::{collections::BTreeMap, fs, path::Path};
 
     /// The number of library checks that each release was recorded with.
-    const CHECKS: [(&str, usize); 3] = [("8c8fe7e", 4215), ("a56125f0", 7024), ("8cb8618e", 8014)];
+    const CHECKS: [(&str, usize); 4] = [
+        ("8c8fe7e", 4215),
+        ("a56125f0", 7024),
+        ("8cb8618e", 8014),
+        ("ea5db749", 7574),
+    ];
 
     /// Counts the checks in the modules that the root file of a release declares.
     fn count_checks(root_file: &Path) -> usize {
