@@ -2,6 +2,6 @@
 # the last --values.
 images:
   tags:
-    glance_api: &glimpse registry.example.org/glimpse:0.1.2
+    glance_api: &glimpse registry.example.org/glimpse:0.2.0
     glance_db_sync: *glimpse
     glance_metadefs_load: *glimpse
