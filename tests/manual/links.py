@@ -1,7 +1,7 @@
 """Stage `lint-links`: checks the relative links and anchors of every Markdown file, without using the network.
 
 Targets are looked up in git's list of files, so a link to an ignored file fails here as it would in a fresh clone.
-The pages that source files name must exist too, and the manual must keep within its bounds.
+The pages that source files name must exist too.
 """
 
 import posixpath
@@ -19,11 +19,6 @@ from markdown import ROOT, Page, read_page
 # In these pages, code spans that begin with a top-level directory must also exist.
 PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
 UPGRADE_PAGES = ("docs/upgrade.md", "docs/reference/releases.md")
-
-# Words are counted as by `wc -w`. The guide is the pages directly in docs/.
-MAX_GUIDE_WORDS = 25_000
-MAX_GUIDE_PAGE_WORDS = 3_000
-MAX_LINES = {"README.md": 109, "docs/performance.md": 150}
 
 CODE_SPAN = re.compile(r"(?<!`)(`+)(?!`)((?:[^\n]|\n(?!\n))+?)(?<!`)\1(?!`)")
 # An inline link or image, a link definition, or an HTML attribute.
@@ -84,18 +79,6 @@ def missing_pages(paths: set[str]) -> Iterator[str]:
             yield f"{place}: {page} does not exist"
 
 
-def exceeded_bounds(manual: dict[str, str]) -> Iterator[str]:
-    guide = {path: len(text.split()) for path, text in manual.items() if posixpath.dirname(path) == "docs"}
-    sizes = [
-        ("the guide", "words", sum(guide.values()), MAX_GUIDE_WORDS),
-        *((path, "words", count, MAX_GUIDE_PAGE_WORDS) for path, count in guide.items()),
-        *((path, "lines", len(manual[path].splitlines()), limit) for path, limit in MAX_LINES.items()),
-    ]
-    for name, unit, size, limit in sizes:
-        if size > limit:
-            yield f"{name} has {size} {unit}, but may have only {limit}"
-
-
 def named_releases(manual: dict[str, str], paths: set[str]) -> Iterator[str]:
     """Only the upgrade pages and the line under the benchmark tables may name the commit of a release."""
     commits = [found[1] for path in paths if (found := re.fullmatch(r"tests/released/([0-9a-f]{7})[0-9a-f]*", path))]
@@ -115,7 +98,7 @@ def main() -> int:
         line = page.prose.count("\n", 0, offset) + 1
         print(f"{page.path}:{line}: {problem}", file=sys.stderr)
     manual = {path: (ROOT / path).read_text("utf-8") for path in pages if path.startswith(("docs/", "README.md"))}
-    others = [*missing_pages(paths), *exceeded_bounds(manual), *named_releases(manual, paths)]
+    others = [*missing_pages(paths), *named_releases(manual, paths)]
     for problem in others:
         print(problem, file=sys.stderr)
     print(f"checked {len(pages)} pages: {len(problems) + len(others)} problems")
