@@ -4,8 +4,7 @@
 //! Each project has a token bucket, represented by the time at which it will be full again.
 
 use std::{
-    fmt,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -16,29 +15,16 @@ use http::StatusCode;
 use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
-use crate::{
-    ApiResult,
-    state::{ApiState, ApiStateExtension},
-};
+use crate::{ApiResult, state::ApiState};
 
 /// Maximum number of projects whose token bucket is tracked. Beyond this, the least recently used bucket is dropped,
 /// and its project starts again with a full one.
 const MAX_BUCKETS: u64 = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.
+#[derive(Debug)]
 pub struct CreateRateLimiter {
     buckets: Cache<String, Arc<Mutex<Instant>>>,
-    /// Stored here for [`ApiState::extension`], because this field of `ApiState` has a type that can grow.
-    pub(crate) api_state_extension: OnceLock<ApiStateExtension>,
-}
-
-impl fmt::Debug for CreateRateLimiter {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_tuple("CreateRateLimiter")
-            .field(&self.buckets)
-            .finish()
-    }
 }
 
 impl Default for CreateRateLimiter {
@@ -46,7 +32,6 @@ impl Default for CreateRateLimiter {
         let buckets = Cache::builder().max_capacity(MAX_BUCKETS);
         Self {
             buckets: buckets.eviction_policy(EvictionPolicy::lru()).build(),
-            api_state_extension: OnceLock::new(),
         }
     }
 }

@@ -89,8 +89,7 @@ pub(crate) async fn route_request(
     let result = match write {
         Some(write) => {
             Box::pin(
-                app.extension()
-                    .shares
+                api.shares
                     .run_write_within_project_limits(app, write, handler),
             )
             .await

@@ -114,12 +114,12 @@ routes! {
     |api, app, caller, request, query, headers, grant|
 
     images: Token {
-        GET: Allowed => images::list_images(app, Arc::clone(caller), query, headers),
+        GET: Allowed => images::list_images(api, Arc::clone(caller), query, headers),
         POST: Allowed [Change] => images::handle_create_image(app, caller, request),
     }
     images/{id}: Token {
         GET: Refused => images::show_image(app, caller, id, headers, grant),
-        PATCH: Allowed [Update] => images::update_image(app, caller, id, request),
+        PATCH: Allowed [Update] => images::update_image(api, caller, id, request),
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
@@ -157,11 +157,11 @@ routes! {
     images/{id}/stage: Token {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
     }
-    images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(app, caller, id, request) }
+    images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(api, caller, id, request) }
     images/{id}/tasks: Token { GET: Refused => tasks::list_image_tasks(app, caller, id) }
     images/{id}/locations: Token {
         GET: Allowed => locations::list_locations(app, caller, id),
-        POST: Allowed [Transfer] => locations::start_add_location_task(app, caller, id, request),
+        POST: Allowed [Transfer] => locations::start_add_location_task(api, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
         POST: Refused => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
@@ -195,7 +195,7 @@ routes! {
 
     tasks: Token {
         GET: Allowed => tasks::list_tasks(app, caller, query),
-        POST: Allowed [Transfer] => tasks::create_task(app, caller, request),
+        POST: Allowed [Transfer] => tasks::create_task(api, caller, request),
     }
     tasks/{id}: Token [TaskId] {
         GET: Allowed => tasks::show_task(app, caller, id),

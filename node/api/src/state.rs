@@ -4,17 +4,15 @@ use std::{ops::Deref, sync::Arc};
 
 use glimpse_data::services::Services;
 use http::HeaderMap;
-use tokio::sync::Semaphore;
 
 use crate::{
-    concurrency::RetryLocks,
     create_rate::CreateRateLimiter,
     memory::MemoryBudget,
     request::forwarded::{Forwarded, header_text},
-    shares::Shares,
 };
 
 /// The state of the request handlers: the node's `Services`, to which it dereferences, and the API's own limits.
+// This struct is released and cannot gain fields. New state goes into `service::Api`, which holds it.
 pub struct ApiState {
     /// The components that the API shares with the workers.
     pub services: Arc<Services>,
@@ -22,15 +20,6 @@ pub struct ApiState {
     pub creates: CreateRateLimiter,
     /// Limits the memory held by JSON bodies that are still being received or sent (`limits.json_memory`).
     pub memory: Arc<MemoryBudget>,
-}
-
-/// The state that was added after [`ApiState`] was released, which cannot gain fields.
-pub(crate) struct ApiStateExtension {
-    /// Serializes the retries of conflicting image updates.
-    pub(crate) retry_locks: RetryLocks,
-    /// Limits how many pages of expensive image list queries are built at once.
-    pub(crate) page_limiter: Arc<Semaphore>,
-    pub(crate) shares: Shares,
 }
 
 impl ApiState {
@@ -47,18 +36,6 @@ impl ApiState {
             memory: MemoryBudget::with_project_limit(memory, per_project),
             services,
         }
-    }
-
-    /// Returns the rest of the state. It is built on first use, because a caller may write `ApiState` as a literal.
-    pub(crate) fn extension(&self) -> &ApiStateExtension {
-        self.creates.api_state_extension.get_or_init(|| {
-            let pages = self.config.limits.concurrent_pages;
-            ApiStateExtension {
-                retry_locks: RetryLocks::new(),
-                page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
-                shares: Shares::new(&self.config),
-            }
-        })
     }
 
     /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and

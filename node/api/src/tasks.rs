@@ -21,6 +21,7 @@ use crate::{
     },
     request::body,
     responses::{self, pagination_link},
+    service::Api,
     state::ApiState,
 };
 
@@ -115,11 +116,8 @@ fn parse_task_query(query: &str) -> ApiResult<TaskQuery> {
 
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data.
-pub(crate) async fn create_task(
-    app: &ApiState,
-    context: &Context,
-    request: Request<Body>,
-) -> ApiResult {
+pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<Body>) -> ApiResult {
+    let app = &api.app;
     let base = app.base_url(request.headers());
     check_tasks_access(app, context)?;
     let headers = request.headers().clone();
@@ -160,7 +158,7 @@ pub(crate) async fn create_task(
             "You are not permitted to import into an image that you do not own.",
         ));
     }
-    import::check_web_download_uri(app, context, uri).await?;
+    import::check_web_download_uri(api, context, uri).await?;
 
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
@@ -183,7 +181,7 @@ pub(crate) async fn create_task(
         must_succeed: true,
     };
 
-    let begun = import::create_import_task(app, context, &image, spec, &headers).await;
+    let begun = import::create_import_task(api, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {

@@ -166,14 +166,7 @@ async fn queue_timeout_gives_503() {
         config.limits.turn_timeout = Duration::from_millis(10);
     });
     let id = node.create_image(10).await;
-    let page = node
-        .api
-        .app
-        .extension()
-        .page_limiter
-        .acquire()
-        .await
-        .unwrap();
+    let page = node.api.page_limiter.acquire().await.unwrap();
     assert_rejected(&node.get("/v2/images?sort_key=name").await);
     assert_eq!(node.get("/v2/images").await.status(), 200);
     drop(page);
@@ -181,12 +174,12 @@ async fn queue_timeout_gives_503() {
 
     let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
-        node.api.app.extension().retry_locks.lock_for(id).lock(),
+        node.api.retry_locks.lock_for(id).lock(),
     );
     let first = turn.await.unwrap();
     let turn = super::concurrency::acquire_with_timeout(
         &node.api.app,
-        node.api.app.extension().retry_locks.lock_for(id).lock(),
+        node.api.retry_locks.lock_for(id).lock(),
     );
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
@@ -201,7 +194,7 @@ async fn expensive_requests_are_limited_per_project() {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
         config.limits.turn_timeout = Duration::from_millis(10);
     });
-    let shares = &node.api.app.extension().shares;
+    let shares = &node.api.shares;
     let _all = [&shares.pages, &shares.lookups].map(take_all_permits);
     let import = r#"{"method": {"name": "web-download", "uri": "http://127.0.0.1/"}}"#;
     let formats = r#"{"disk_format": "raw", "container_format": "bare"}"#;
@@ -237,7 +230,7 @@ fn take_all_permits(semaphores: &ProjectSemaphores) -> OwnedSemaphorePermit {
 async fn large_writes_are_limited_per_project() {
     let node =
         Node::with_config(|config| config.auth.mode = glimpse_config::AuthMode::TrustedHeaders);
-    let all = take_all_permits(&node.api.app.extension().shares.large_writes);
+    let all = take_all_permits(&node.api.shares.large_writes);
     let large = json!({"text": "x".repeat(20_000)}).to_string();
     let mut waiting = Box::pin(node.send(Method::POST, "/v2/images", &large));
     for (project, roles, body) in [
