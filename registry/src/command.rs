@@ -59,8 +59,7 @@ pub struct Bounds {
 }
 
 /// A change to the registry. The order of the variants determines the encoding.
-///
-/// This enum is released, and gains no variant. `EXTENDING.md` says how to add a command.
+// This enum is released, and gains no variant. A new command is a variant of `entry::Operation`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Creates an image in status `queued`.

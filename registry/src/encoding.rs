@@ -11,17 +11,8 @@ use std::fmt::Display;
 use glimpse_replication::Fault;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{
-    command::{COMMAND_FORMAT, Envelope},
-    rewind,
-};
-
 /// The encoding version of the values in the tables. It is the only version that this build writes or reads.
 pub const RECORD_FORMAT: u8 = 1;
-
-/// The version byte of a command that rewinds the time. Its encoding is that of [`COMMAND_FORMAT`], but a release that
-/// cannot rewind must stop at it. Otherwise that node would keep the old time, and decide later commands differently.
-const REWIND_FORMAT: u8 = 0x81;
 
 /// Zero bytes that are appended to a value written before its type gained new fields at the end. The missing fields
 /// then decode as zero, `None` or empty.
@@ -67,25 +58,8 @@ pub(crate) fn verify_checksum<'a>(what: &'static str, bytes: &'a [u8]) -> Result
     }
 }
 
-/// Encodes a command as a log entry.
-pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, Fault> {
-    let format = match rewind::requested_time(&envelope.command) {
-        Some(_) => REWIND_FORMAT,
-        None => COMMAND_FORMAT,
-    };
-    encode_versioned(format, envelope, Vec::new())
-}
-
-/// Decodes a command from the log.
-pub(crate) fn decode_envelope(bytes: &[u8]) -> Result<Envelope, Fault> {
-    let format = match bytes.first() {
-        Some(&REWIND_FORMAT) => REWIND_FORMAT,
-        _ => COMMAND_FORMAT,
-    };
-    decode_versioned(format, "decoding a command from the log", bytes)
-}
-
-fn encode_versioned<T: Serialize>(
+/// Appends the version byte and the value to `buffer`.
+pub(crate) fn encode_versioned<T: Serialize>(
     version: u8,
     value: &T,
     mut buffer: Vec<u8>,
@@ -94,7 +68,8 @@ fn encode_versioned<T: Serialize>(
     postcard::to_extend(value, buffer).map_err(fault("encoding"))
 }
 
-fn decode_versioned<T: DeserializeOwned>(
+/// Decodes a value, which must have the version `known`.
+pub(crate) fn decode_versioned<T: DeserializeOwned>(
     known: u8,
     what: &'static str,
     bytes: &[u8],

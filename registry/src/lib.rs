@@ -33,6 +33,7 @@ mod deferred_writes;
 mod deleted_markers;
 mod disk_budget;
 mod encoding;
+mod entry;
 pub mod events;
 mod expr;
 pub mod home;
@@ -81,9 +82,12 @@ mod writer;
 
 use glimpse_replication::{Fault, Unavailable};
 
+#[doc(hidden)]
+pub use crate::entry::Entry;
 use crate::outcome::Rejection;
 pub use crate::{
-    encoding::{RECORD_FORMAT, encode_command},
+    encoding::RECORD_FORMAT,
+    entry::encode_command,
     registry::{Confirmed, Registry},
     tables::TABLE_FORMAT,
     view::View,

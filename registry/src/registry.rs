@@ -1,4 +1,4 @@
-//! The handle to a running registry. It wraps commands in envelopes, passes them to the metadata backend, and reports
+//! The handle to a running registry. It wraps commands in log entries, passes them to the metadata backend, and reports
 //! the backend's status.
 //!
 //! The constructors are in `open`, the typed write methods in `writes`, and the read methods in `reads`. The methods of
@@ -32,7 +32,8 @@ use tokio::time::Instant;
 use crate::{
     Result,
     clock::TrustedClock,
-    command::{Bounds, Command, CommandId, Envelope},
+    command::{Bounds, Command, CommandId},
+    entry::{Entry, Operation},
     home::Home,
     image::{ImageId, Timestamp, Version},
     outcome::{Outcome, Rejection},
@@ -68,7 +69,7 @@ pub struct Confirmed {
     index: LogIndex,
 }
 
-/// The identity, clock and sequence counter that this process puts in command envelopes.
+/// The identity, clock and sequence counter that this process puts in log entries.
 struct Proposer {
     clock: Arc<dyn Clock>,
     /// The same clock, if this is the registry of a node.
@@ -137,32 +138,41 @@ impl Registry {
             // Box the future, since otherwise it would enlarge the future of every write.
             Box::pin(self.flush_pending_events_before_command(&command)).await?;
         }
-        self.submit(command, self.limits, self.expected_version)
+        self.submit(command.into(), self.limits, self.expected_version)
             .await
     }
 
-    /// Passes a command to the backend in a new envelope with these preconditions.
+    /// Like [`Self::propose`], for an operation that is not a [`Command`]. Fails with `NodeTooOld` while any node does
+    /// not support it.
+    async fn propose_operation(&self, operation: Operation) -> Result<Outcome> {
+        self.require_feature_level(operation.feature_level())
+            .await?;
+        self.submit(operation, self.limits, self.expected_version)
+            .await
+    }
+
+    /// Passes an operation to the backend in a new entry with these preconditions.
     async fn submit(
         &self,
-        command: Command,
+        operation: Operation,
         bounds: Bounds,
         only_at: Option<(ImageId, Version)>,
     ) -> Result<Outcome> {
-        let time = self.command_time(&command).await?;
+        let time = self.command_time(&operation).await?;
         let proposer = &self.proposer;
-        let envelope = Envelope {
+        let entry = Entry {
             id: CommandId {
                 client: proposer.incarnation,
                 sequence: proposer.sequence.fetch_add(1, Ordering::Relaxed),
             },
             proposer: proposer.raft_id,
             time,
-            command,
+            operation,
             bounds,
             only_at,
         };
-        let mut span = start_write_trace_span(&envelope.command);
-        let applied = self.backend.apply(envelope).await;
+        let mut span = start_write_trace_span(&entry.operation);
+        let applied = self.backend.apply_entry(entry).await;
         let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(if rejection == Rejection::Closed {
@@ -265,10 +275,11 @@ fn registry_closed_error(reason: Option<Arc<str>>) -> Unavailable {
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.
-fn start_write_trace_span(command: &Command) -> Span {
+fn start_write_trace_span(operation: &Operation) -> Span {
     let mut span = Span::child("registry write");
     if span.is_sampled() {
-        let text = format!("{command:?}");
+        let text = format!("{operation:?}");
+        let text = text.strip_prefix("Command(").unwrap_or(&text);
         let name = text.split([' ', '(']).next();
         span.set_text("registry.command", name.unwrap_or_default());
     }

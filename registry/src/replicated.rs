@@ -11,7 +11,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use crate::{
     Result,
     command::{Command, Envelope},
-    encoding::encode_command,
+    entry::{Entry, Operation},
     home::Home,
     outcome::Outcome,
     shares,
@@ -40,12 +40,14 @@ pub(crate) struct RaftBackend {
 
 impl RaftBackend {
     /// Returns the size of the record that a client's command writes again in full, however little it changes.
-    fn rewritten_image_record_size(&self, command: &Command) -> usize {
-        let (Command::AddTag { id, .. }
-        | Command::RemoveTag { id, .. }
-        | Command::SetStatus { id, .. }
-        | Command::RestoreImage { id, .. }
-        | Command::BeginUpload { id, .. }) = command
+    fn rewritten_image_record_size(&self, operation: &Operation) -> usize {
+        let Operation::Command(
+            Command::AddTag { id, .. }
+            | Command::RemoveTag { id, .. }
+            | Command::SetStatus { id, .. }
+            | Command::RestoreImage { id, .. }
+            | Command::BeginUpload { id, .. },
+        ) = operation
         else {
             return 0;
         };
@@ -54,7 +56,10 @@ impl RaftBackend {
     }
 
     /// Returns true if the command only takes access to an image away, which a nearly full disk must not prevent.
-    fn only_revokes_access(&self, command: &Command) -> bool {
+    fn only_revokes_access(&self, operation: &Operation) -> bool {
+        let Operation::Command(command) = operation else {
+            return false;
+        };
         if let Command::UpdateImage { id, attributes, .. } = command {
             let image = self.reader.image(*id).ok().flatten();
             return image
@@ -119,12 +124,16 @@ impl RaftBackend {
 #[async_trait]
 impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
-        let encoded = encode_command(&envelope)?;
-        let rewritten = self.rewritten_image_record_size(&envelope.command);
-        let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
+        self.apply_entry(envelope.into()).await
+    }
+
+    async fn apply_entry(&self, entry: Entry) -> Result<Outcome> {
+        let encoded = entry.encode()?;
+        let rewritten = self.rewritten_image_record_size(&entry.operation);
+        let grows = entry.operation.grows() || rewritten >= LARGE_WRITE_BYTES;
         let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
             let acquire = async {
-                let share = if self.only_revokes_access(&envelope.command) {
+                let share = if self.only_revokes_access(&entry.operation) {
                     None
                 } else {
                     shares::acquire_project_large_write_permit().await
@@ -136,7 +145,7 @@ impl Home for RaftBackend {
         } else {
             None
         };
-        if grows && self.group.status().tight && !self.only_revokes_access(&envelope.command) {
+        if grows && self.group.status().tight && !self.only_revokes_access(&entry.operation) {
             return Err(Unavailable::Full.into());
         }
         Ok(self.propose_with_retries(encoded.into()).await?)

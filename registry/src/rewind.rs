@@ -10,14 +10,14 @@ use glimpse_replication::LogIndex;
 use crate::{
     Result, View,
     cluster::ClusterCommand,
-    command::{Command, Envelope},
+    command::Command,
     image::{Image, Timestamp},
     machine::{Change, UploadState},
     tables,
 };
 
-/// Writing the internal record with this key is the command. The value is the new time in microseconds.
-pub(crate) const REWIND_NOTE: &str = "time-rewound-to";
+/// The key of the internal record that a rewind writes. The value is the new time in microseconds.
+const REWIND_NOTE: &str = "time-rewound-to";
 
 /// The number of images, and of tasks, that one command redates. It is part of the state machine.
 const BATCH: usize = 256;
@@ -25,12 +25,20 @@ const BATCH: usize = 256;
 /// A registry that is no further ahead is left alone, so a second rewind does nothing. Part of the state machine.
 const MIN_AHEAD: Duration = Duration::from_secs(10);
 
-/// Returns the time to which `envelope` rewinds a registry whose time is `now`, if it does.
-pub(crate) fn target(envelope: &Envelope, now: Timestamp) -> Option<Timestamp> {
-    requested_time(&envelope.command).filter(|_| now.since(envelope.time) > MIN_AHEAD)
+/// Returns true if a rewind that was proposed at `proposed_at` changes a registry whose time is `now`.
+pub(crate) fn is_needed(proposed_at: Timestamp, now: Timestamp) -> bool {
+    now.since(proposed_at) > MIN_AHEAD
 }
 
-/// Returns the new time if `command` asks for a rewind.
+/// Returns the command that writes the record of a rewind. In an envelope, it stands for the rewind itself.
+pub(crate) fn note_command(to: Timestamp) -> ClusterCommand {
+    ClusterCommand::PutNote {
+        key: REWIND_NOTE.to_owned(),
+        note: Some(to.0.to_string()),
+    }
+}
+
+/// Returns the new time if `command` is the result of [`note_command`].
 pub(crate) fn requested_time(command: &Command) -> Option<Timestamp> {
     let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return None;

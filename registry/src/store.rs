@@ -31,14 +31,15 @@ use crate::{
     dedup::DedupIndex,
     deferred_writes::DeferringBackend,
     disk_budget::DiskBudget,
-    encoding::{decode_envelope, encode_table_value, fault},
+    encoding::{encode_table_value, fault},
+    entry::Entry,
     events::{
         signals::EventSignals,
         stored::{Outbox, QUEUE_KEY, SPAN_KEYS},
     },
     image::{Image, ImageId, Timestamp},
     layers::Value,
-    machine::{Change, decide},
+    machine::{Change, decide_entry},
     member_counts::MemberCounts,
     outcome::Outcome,
     read_cache::ReadCache,
@@ -463,24 +464,24 @@ impl StateMachine for Store {
             }
             last = entry.index;
             let is_command = !entry.command.is_empty();
-            let envelope = is_command.then(|| decode_envelope(&entry.command));
-            commands.push((last, envelope.transpose()?));
+            let decoded = is_command.then(|| Entry::decode(&entry.command));
+            commands.push((last, decoded.transpose()?));
         }
 
         let mut outcomes = Vec::with_capacity(entries.len());
         // Readers are blocked only while a command's changes are applied, not between commands or during a command's
         // disk reads.
         let mut current = self.shared.current.upgradable_read();
-        for (index, envelope) in commands {
+        for (index, entry) in commands {
             let mut changes = Vec::new();
             let mut outcome = Outcome::Done;
-            if let Some(envelope) = envelope {
+            if let Some(entry) = entry {
                 let state = MachineState {
                     state: &current,
                     dedup: Some(&self.dedup),
                     member_counts: &self.member_counts,
                 };
-                (changes, outcome) = decide(&state, index, &envelope)?;
+                (changes, outcome) = decide_entry(&state, index, &entry)?;
                 current.remember_deleted_pagination_markers(&changes);
             }
 

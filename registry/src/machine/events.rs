@@ -7,7 +7,8 @@ use glimpse_replication::Fault;
 
 use super::{Change, CommandContext, StateView, metadef_events};
 use crate::{
-    command::{Command, Envelope},
+    command::Command,
+    entry::{Entry, Operation},
     events::{batch::EventBatch, payloads, stored::CHANGES},
     image::Image,
     status::Status,
@@ -16,7 +17,7 @@ use crate::{
 
 impl<V: StateView> CommandContext<'_, V> {
     /// Appends the events of the command's changes to the queue, if recording is on.
-    pub(super) fn record_events(&mut self, envelope: &Envelope) -> Result<(), Fault> {
+    pub(super) fn record_events(&mut self, entry: &Entry) -> Result<(), Fault> {
         let view = self.view;
         let Some(outbox) = view.outbox() else {
             return Ok(());
@@ -26,11 +27,11 @@ impl<V: StateView> CommandContext<'_, V> {
         };
         let mut events = EventBatch {
             settings: &queue.settings,
-            command: (envelope.id.client, envelope.id.sequence),
+            command: (entry.id.client, entry.id.sequence),
             now: self.now,
             encoded: Vec::new(),
         };
-        add_command_events(&mut events, view, &envelope.command, &self.changes)?;
+        add_command_events(&mut events, view, &entry.operation, &self.changes)?;
         if !events.encoded.is_empty() {
             let events = events.encoded.into_iter().map(|text| (CHANGES, text));
             self.append_events(queue, outbox, events)?;
@@ -43,14 +44,14 @@ impl<V: StateView> CommandContext<'_, V> {
 fn add_command_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
-    command: &Command,
+    operation: &Operation,
     changes: &[Change],
 ) -> Result<(), Fault> {
-    if let Command::Metadef(command) = command {
+    if let Operation::Command(Command::Metadef(command)) = operation {
         return metadef_events::add_metadef_events(events, view.metadefs(), command, changes);
     }
     // Glance announces the addition of a tag even if the image has it already.
-    if let Command::AddTag { id, .. } = command
+    if let Operation::Command(Command::AddTag { id, .. }) = operation
         && changes.is_empty()
         && let Some(image) = view.image(*id)?
     {
@@ -60,7 +61,7 @@ fn add_command_events(
     // A new task is announced before the image that it locks, and the end of a task after the image.
     for change in changes {
         if let Change::PutTask { before, after } = change
-            && let Command::Task { command, .. } = command
+            && let Operation::Command(Command::Task { command, .. }) = operation
             && !matches!(command, TaskCommand::End { .. })
         {
             add_task_status_events(events, before.as_deref(), after)?;
@@ -70,7 +71,7 @@ fn add_command_events(
     for change in changes {
         if let Change::PutImage { before, after } = change {
             match before {
-                Some(before) => add_image_change_events(events, view, command, before, after)?,
+                Some(before) => add_image_change_events(events, view, operation, before, after)?,
                 None => events.add_image_event("image.create", after)?,
             }
         } else if let Change::RemoveImage { image, at, .. } = change {
@@ -96,7 +97,7 @@ fn add_command_events(
         } else if let Change::RemoveTask(task) = change {
             add_task_event(events, "task.delete", task)?;
         } else if let Change::PutTask { before, after } = change
-            && let Command::Task { command, .. } = command
+            && let Operation::Command(Command::Task { command, .. }) = operation
             && matches!(command, TaskCommand::End { .. })
         {
             add_task_status_events(events, before.as_deref(), after)?;
@@ -108,7 +109,7 @@ fn add_command_events(
 fn add_image_change_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
-    command: &Command,
+    operation: &Operation,
     before: &Image,
     after: &Image,
 ) -> Result<(), Fault> {
@@ -120,7 +121,7 @@ fn add_image_change_events(
             && before.attributes == after.attributes
             && before.locations == after.locations
     };
-    if matches!(command, Command::Copies(_)) || only_adds_manifest() {
+    if matches!(operation, Operation::Command(Command::Copies(_))) || only_adds_manifest() {
         return Ok(());
     }
 
@@ -131,17 +132,19 @@ fn add_image_change_events(
             events.add_image_event("image.delete", after)
         };
     }
-    if let Command::Task { id, command } = command
+    if let Operation::Command(Command::Task { id, command }) = operation
         && let Some(task) = view.task(*id)?
     {
         return add_import_progress_events(events, &task, command, before, after);
     }
 
-    if matches!(command, Command::FinishUpload { .. }) && after.status == Status::Active {
+    if matches!(operation, Operation::Command(Command::FinishUpload { .. }))
+        && after.status == Status::Active
+    {
         events.add_upload_finished_events(after, true)?;
     }
     events.add_image_event("image.update", after)?;
-    if let Command::BeginUpload { store, .. } = command
+    if let Operation::Command(Command::BeginUpload { store, .. }) = operation
         && store != STAGING
     {
         events.add_upload_prepare_event(after, store)?;

@@ -103,7 +103,7 @@ impl Registry {
                 bounds: Bounds::default(),
                 only_at: None,
             };
-            self.backend.apply(envelope).await?;
+            self.backend.apply_entry(envelope.into()).await?;
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::{
     Result,
     clock::{MAX_SKEW, TrustedClock},
     command::Command,
+    entry::Operation,
     image::Timestamp,
-    rewind::REWIND_NOTE,
 };
 
 /// How often a write checks whether the node has compared its clock with its peers'.
@@ -54,18 +54,18 @@ impl Registry {
     #[doc(hidden)]
     pub async fn rewind_time(&self) -> Result<()> {
         self.confirm().await?;
-        let to = self.clock().0.to_string();
+        let to = self.clock();
         while self.time_ahead().is_some() {
-            self.put_note(REWIND_NOTE, Some(to.clone())).await?;
+            self.propose_operation(Operation::Rewind { to }).await?;
         }
         Ok(())
     }
 
-    /// Returns the time for a command's envelope. After a start, this waits until the node has a trusted time.
-    pub(super) async fn command_time(&self, command: &Command) -> Result<Timestamp> {
+    /// Returns the time for a log entry. After a start, this waits until the node has a trusted time.
+    pub(super) async fn command_time(&self, operation: &Operation) -> Result<Timestamp> {
         if let Some(clock) = self.trusted_clock().filter(|clock| !clock.is_set()) {
             // A node must register before it can ask its peers. Such a command leaves the time as it is.
-            if matches!(command, Command::Cluster(_)) {
+            if matches!(operation, Operation::Command(Command::Cluster(_))) {
                 return Ok(Timestamp(0));
             }
             let began = Instant::now();

@@ -21,7 +21,8 @@ pub(super) use crate::testing::{
 use crate::{
     audit::{Audit, Flaw, Terms},
     command::{Bounds, Command, CommandId, Envelope},
-    encoding::encode_command,
+    encode_command,
+    entry::Entry,
     image::{Attributes, Image, Member, MemberStatus, Timestamp},
     outcome::{Outcome, Rejection},
     query::{Direction, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
@@ -165,7 +166,10 @@ impl Node {
         change: impl FnOnce(&mut Envelope),
     ) -> Outcome {
         let mut entry = self.entry(self.index + 1, command);
-        let mut envelope = crate::encoding::decode_envelope(&entry.command).unwrap();
+        let mut envelope = Entry::decode(&entry.command)
+            .unwrap()
+            .to_envelope()
+            .unwrap();
         change(&mut envelope);
         entry.command = Bytes::from(encode_command(&envelope).unwrap());
         self.store.apply(&[entry]).unwrap().remove(0)

@@ -1,28 +1,15 @@
 //! Tests of setting the registry's time back.
 
 use crate::{
-    cluster::ClusterCommand,
     command::Command,
-    encoding::{decode_envelope, encode_command},
     image::Timestamp,
-    rewind::REWIND_NOTE,
+    rewind::note_command,
     testing::{attributes, begin},
     tests::fixture::{Node, SECOND},
 };
 
 fn rewind(to: u64) -> Command {
-    Command::Cluster(ClusterCommand::PutNote {
-        key: REWIND_NOTE.to_owned(),
-        note: Some(to.to_string()),
-    })
-}
-
-#[test]
-fn rewind_keeps_its_own_command_format() {
-    let bytes = b"\x81\x01\x02\x03\x04\x14\x04\x0ftime-rewound-to\x01\x015\0\0\0\0";
-    let envelope = decode_envelope(bytes).unwrap();
-    assert_eq!(envelope.command, rewind(5));
-    assert_eq!(encode_command(&envelope).unwrap(), bytes);
+    Command::Cluster(note_command(Timestamp(to)))
 }
 
 #[test]
