@@ -97,7 +97,7 @@ impl App {
 
     /// Returns warnings about the configuration and the policy.
     pub fn advice(&self) -> Vec<Problem> {
-        let mut found = self.config.warnings();
+        let mut found = self.config.settings().warnings();
         found.extend(self.policy.warnings());
         found
     }

@@ -24,7 +24,7 @@ use std::{
 
 use glimpse_api::ImageApi;
 use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
-use glimpse_config::{Config, Override};
+use glimpse_config::{Config, Override, Settings};
 use glimpse_host::{
     build,
     clock::{self, SystemClock},
@@ -39,6 +39,7 @@ use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+pub(crate) use self::signals::serve_with_settings;
 use self::{backend::MetadataBackend, components::build_app};
 pub use self::{
     error::{RunError, StartError},
@@ -65,13 +66,13 @@ impl Node {
     /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
     /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_unless_stopped(config, std::future::pending()).await
+        Self::start_unless_stopped(config.into(), std::future::pending()).await
     }
 
     /// Builds the components and starts serving. Fails with [`StartError::Stopped`] if `stop` resolves while the node
     /// waits for a quorum.
     async fn start_unless_stopped(
-        config: Config,
+        config: Settings,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
         let started = Instant::now();

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use glimpse_config::{Config, ConfigError};
+use glimpse_config::{Config, ConfigError, Settings};
 
 use crate::output::{CommandError, Output};
 
@@ -30,6 +30,12 @@ impl ConfigFile {
     /// Loads the configuration from the file, if one is given, and from the environment.
     pub fn load(&self) -> Result<Config, ConfigError> {
         Config::load(self.path().as_deref(), std::env::vars_os())
+    }
+
+    /// Like [`Self::load`], with all keys.
+    #[doc(hidden)]
+    pub fn load_settings(&self) -> Result<Settings, ConfigError> {
+        Settings::load(self.path().as_deref(), std::env::vars_os())
     }
 
     /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.

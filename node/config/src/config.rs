@@ -14,7 +14,8 @@ use crate::{
 };
 
 glimpse_text::section! {
-    /// The whole configuration.
+    /// The configuration, with the keys of release 0.1.2. Later keys are checked when a file is loaded, but are not kept
+    /// here, so a node or edge that is started from a `Config` uses their defaults.
     pub struct Config {
         /// The node's identity and data directory. See docs/install.md.
         pub node: NodeConfig => table;

@@ -76,12 +76,10 @@ pub(crate) fn apply_dotted_key(
         let mut stores = stores.into_iter().flatten().filter_map(Value::as_table_mut);
         let store = stores.find(|store| store.get("name").and_then(Value::as_str) == Some(name));
         let store = store.with_context(|| format!("there is no store {name:?}"))?;
-        return apply_dotted_key(
-            &Table::try_from(crate::StoreConfig::default())?,
-            store,
-            key,
-            text,
-        );
+        let default_store = known
+            .get("stores")
+            .and_then(|stores| stores.get(0)?.as_table());
+        return apply_dotted_key(default_store.unwrap_or(&Table::new()), store, key, text);
     }
 
     // Ansible writes booleans as Python does.

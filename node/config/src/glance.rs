@@ -9,7 +9,7 @@ use std::{
 
 use toml::Table;
 
-use crate::{Config, ConfigError, Problem, load::read_toml_file, schema};
+use crate::{ConfigError, Problem, Settings, load::read_toml_file, schema};
 
 /// The name by which Glance's configuration is recognized.
 pub const FILE_NAME: &str = "glance-api.conf";
@@ -111,22 +111,9 @@ pub(crate) fn convert(
         .map_err(|cause| ConfigError::Invalid(vec![Problem::new("--config", format!("{cause:#}"))]))
 }
 
-impl Config {
-    /// Returns the report of the conversion, if this configuration was made from Glance's files.
-    #[doc(hidden)]
-    pub fn glance(&self) -> Option<&Report> {
-        self.import.inject.glance.as_deref()
-    }
-
-    /// Replaces the report of the conversion.
-    #[doc(hidden)]
-    pub fn set_glance(&mut self, report: Report) {
-        self.import.inject.glance = Some(Box::new(report));
-    }
-
+impl Settings {
     /// Loads only `[registry]` from Glance's files. The jobs in which deployment tools prepare the database lack the
     /// certificates and other files that the remaining options name.
-    #[doc(hidden)]
     pub fn load_glance_database(file: &Path) -> Result<Self, ConfigError> {
         let mut environment = Vec::from_iter(std::env::vars_os());
         let Some(mut converted) = convert(file, &environment)? else {
@@ -167,14 +154,14 @@ impl Config {
             return Err(ConfigError::Invalid(problems));
         }
 
-        let mut config = Self::load_table(Some(file), converted.table, environment, is_ignored)?;
-        if !config.registry.is_database() {
+        let mut settings = Self::load_table(Some(file), converted.table, environment, is_ignored)?;
+        if !settings.registry.is_database() {
             let why = "a node that starts from Glance's files needs Glance's database";
             problems = converted.report.refusals;
             problems.push(Problem::new("[database] connection", why));
             return Err(ConfigError::Invalid(problems));
         }
-        config.set_glance(converted.report);
-        Ok(config)
+        settings.glance = Some(converted.report);
+        Ok(settings)
     }
 }

@@ -3,6 +3,8 @@
 //! Each key is declared once, in a `glimpse_text::section!`. The declarations determine which keys exist (any other is
 //! rejected by name), how environment variables are parsed, and what the example file and the reference say.
 //!
+//! [`Config`] has the keys of release 0.1.2, and cannot grow. Glimpse's own code uses `Settings`, which has all keys.
+//!
 //! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
 //! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.
 //!
@@ -26,6 +28,7 @@ mod renamed;
 mod schedule;
 mod schema;
 pub mod sections;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod transport_url;
@@ -33,8 +36,6 @@ mod validate;
 mod warnings;
 
 use self::problems::Problems;
-#[doc(hidden)]
-pub use self::sections::temp_urls::TempUrlsConfig;
 pub use self::{
     config::{Config, Override, cache_config},
     live::{LiveConfig, is_live},
@@ -78,3 +79,5 @@ pub use self::{
     },
     transport_url::Broker,
 };
+#[doc(hidden)]
+pub use self::{sections::temp_urls::TempUrlsConfig, settings::Settings};

@@ -13,7 +13,7 @@ use std::{
 
 use glimpse_text::section::{Key, Section as _};
 
-use crate::{AuthMode, Config, renamed, schema::KEYS};
+use crate::{AuthMode, Config, Settings, renamed, schema::KEYS};
 
 /// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
 const MAX_VERSIONS: usize = 1024;
@@ -31,8 +31,8 @@ pub fn is_live(key: &str) -> bool {
 
 /// A configuration that can be replaced while other threads read it.
 pub struct LiveConfig {
-    first: Config,
-    later: Box<[OnceLock<Box<Config>>]>,
+    first: Settings,
+    later: Box<[OnceLock<Box<Settings>>]>,
     /// The number of filled slots in `later`.
     count: AtomicUsize,
 }
@@ -40,11 +40,25 @@ pub struct LiveConfig {
 impl LiveConfig {
     /// Wraps the configuration that was read at startup.
     pub fn new(config: Config) -> Self {
+        Self::from_settings(config.into())
+    }
+
+    /// Like [`Self::new`], with all keys.
+    #[doc(hidden)]
+    pub fn from_settings(settings: Settings) -> Self {
         Self {
-            first: config,
+            first: settings,
             later: (1..MAX_VERSIONS).map(|_| OnceLock::new()).collect(),
             count: AtomicUsize::new(0),
         }
+    }
+
+    /// Returns the current configuration with all keys.
+    #[doc(hidden)]
+    pub fn settings(&self) -> &Settings {
+        let last = self.count.load(Ordering::Acquire).checked_sub(1);
+        last.and_then(|last| self.later.get(last)?.get())
+            .map_or(&self.first, |settings| &**settings)
     }
 
     /// Returns a number that changes whenever the configuration is replaced.
@@ -74,18 +88,34 @@ impl LiveConfig {
 
     /// Returns a copy of the current configuration with the reloadable keys taken from `new`.
     pub fn with_live_keys_of(&self, new: &Config) -> Config {
-        let mut next = Config::clone(self);
+        self.with_live_settings_of(&new.clone().into()).config
+    }
+
+    /// Like [`Self::with_live_keys_of`], with all keys.
+    #[doc(hidden)]
+    pub fn with_live_settings_of(&self, new: &Settings) -> Settings {
+        let mut next = self.settings().clone();
         for path in self.reloadable_keys() {
             next.copy_key(new, &Vec::from_iter(path.split('.')));
         }
-        next.api.temp_urls.keys.clone_from(&new.api.temp_urls.keys);
-        next.overrides.clone_from(&new.overrides);
+        next.config
+            .api
+            .temp_urls
+            .keys
+            .clone_from(&new.api.temp_urls.keys);
+        next.config.overrides.clone_from(&new.overrides);
         next
     }
 
     /// Makes `next` the current configuration. Returns false if the limit on versions is reached. Must not be called
     /// concurrently.
     pub fn replace(&self, next: Config) -> bool {
+        self.replace_settings(next.into())
+    }
+
+    /// Like [`Self::replace`], with all keys.
+    #[doc(hidden)]
+    pub fn replace_settings(&self, next: Settings) -> bool {
         let count = self.count.load(Ordering::Acquire);
         let is_stored = self
             .later
@@ -102,9 +132,7 @@ impl Deref for LiveConfig {
     type Target = Config;
 
     fn deref(&self) -> &Config {
-        let last = self.count.load(Ordering::Acquire).checked_sub(1);
-        last.and_then(|last| self.later.get(last)?.get())
-            .map_or(&self.first, |config| &**config)
+        self.settings()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Builds a [`Config`] from its file, the environment and the files that it names, and then validates it.
+//! Builds the settings from their file, the environment and the files that they name, and then validates them.
 
 use std::{
     ffi::OsString,
@@ -7,14 +7,14 @@ use std::{
 
 use glimpse_host::values::Secret;
 use glimpse_protocol::properties::Properties;
-use glimpse_text::messages::simplify_library_error_message;
 
 use crate::{
-    Config, Override, Problem, Problems,
+    Config, Override, Problem, Problems, Settings,
     database::read_optional_secret_file,
     environment::apply_environment_overrides,
     renamed::{self, Spelling},
     schema,
+    settings::parse_with_extension,
 };
 
 /// Why the configuration could not be loaded.
@@ -53,7 +53,7 @@ impl Config {
     where
         E: IntoIterator<Item = (OsString, OsString)>,
     {
-        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
+        Ok(Settings::load(file, environment)?.config)
     }
 
     /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
@@ -66,7 +66,23 @@ impl Config {
         E: IntoIterator<Item = (OsString, OsString)>,
     {
         let environment = Vec::from_iter(environment);
-        Self::load_with_problem_filter(file, environment, Problem::is_missing_cluster_ca)
+        let is_ignored = Problem::is_missing_cluster_ca;
+        Ok(Settings::load_with_problem_filter(file, environment, is_ignored)?.config)
+    }
+
+    /// Builds a configuration from a TOML table, with the same validation as for a file.
+    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
+        Ok(Settings::from_table_with_problem_filter(table, |_| false)?.config)
+    }
+}
+
+impl Settings {
+    /// Loads the settings as [`Config::load`] does, and keeps all keys.
+    pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
+    where
+        E: IntoIterator<Item = (OsString, OsString)>,
+    {
+        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
     }
 
     fn load_with_problem_filter(
@@ -101,22 +117,15 @@ impl Config {
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let config =
+        let mut settings =
             Self::from_table_with_problem_filter(table, is_ignored).map_err(|problems| {
                 let annotate =
                     |problem| append_key_source_to_problem(problem, &overrides, &in_file);
                 ConfigError::Invalid(problems.into_iter().map(annotate).collect())
             })?;
-        Ok(Self {
-            overrides,
-            file: file.map(Path::to_owned),
-            ..config
-        })
-    }
-
-    /// Builds a configuration from a TOML table, with the same validation as for a file.
-    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        Self::from_table_with_problem_filter(table, |_| false)
+        settings.config.overrides = overrides;
+        settings.config.file = file.map(Path::to_owned);
+        Ok(settings)
     }
 
     fn from_table_with_problem_filter(
@@ -130,15 +139,10 @@ impl Config {
         if !misnamed.is_empty() {
             return Err(misnamed);
         }
+
         let nova_keys = table.get("edge").and_then(|edge| edge.get("nova")).cloned();
-        let mut config: Self = serde_path_to_error::deserialize(toml::Value::Table(table))
-            .map_err(|error| {
-                let key = error.path().to_string();
-                vec![Problem::new(
-                    key,
-                    simplify_library_error_message(error.into_inner().message()),
-                )]
-            })?;
+        let (mut config, extension) =
+            parse_with_extension::<Config>(table).map_err(|problem| vec![problem])?;
         let Problems(mut problems) = config.read_keystone_secret_files();
         problems.extend(config.read_notification_secrets().0);
         problems.extend(config.api.temp_urls.read_keys().0);
@@ -150,15 +154,23 @@ impl Config {
                 .nova
                 .fill_defaults_from_nova_conf(|key| keys.get(key).is_some());
         }
-        problems.extend(config.problems());
+
+        let settings = Self {
+            config,
+            extension,
+            glance: None,
+        };
+        problems.extend(settings.problems());
         problems.retain(|problem| !is_ignored(problem));
         if problems.is_empty() {
-            Ok(config)
+            Ok(settings)
         } else {
             Err(problems)
         }
     }
+}
 
+impl Config {
     /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
     fn read_keystone_secret_files(&mut self) -> Problems {
         let mut found = Problems::default();

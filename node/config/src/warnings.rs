@@ -12,7 +12,7 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Problem, Problems, StoreCache, load_site_cloud,
+    AuthMode, Config, KeystoneConfig, Problem, Problems, Settings, StoreCache, load_site_cloud,
     peer_tls::certificate_warning,
 };
 
@@ -47,13 +47,18 @@ const LOG_TARGETS: &[&str] = &[
 /// An image size limit or storage quota below this was probably written without its unit by mistake.
 const SUSPICIOUSLY_SMALL_BYTES: u64 = 1 << 20;
 
+impl Settings {
+    /// Returns the ways in which the node differs from the Glance that it replaces, and [`Config::warnings`].
+    pub fn warnings(&self) -> Vec<Problem> {
+        let differences = self.glance.iter().flat_map(|report| &report.warnings);
+        differences.cloned().chain(self.config.warnings()).collect()
+    }
+}
+
 impl Config {
     /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
     pub fn warnings(&self) -> Vec<Problem> {
         let mut found = Problems::default();
-        if let Some(report) = self.glance() {
-            found.0.extend_from_slice(&report.warnings);
-        }
         match self.auth.mode {
             _ if self.edge.is_on() => self.warn_edge(&mut found),
             AuthMode::None => found.add(

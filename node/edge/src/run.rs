@@ -69,6 +69,12 @@ pub struct RunningEdge {
 impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
     pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::start_with_settings(config.into()).await
+    }
+
+    /// Like [`Self::start`], with all keys.
+    #[doc(hidden)]
+    pub async fn start_with_settings(config: glimpse_config::Settings) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_database_backed() {
             let dir = data_dir.root().display();
@@ -149,7 +155,7 @@ impl RunningEdge {
             commit = build::commit(),
             "serving"
         );
-        for warning in config.warnings() {
+        for warning in config.settings().warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         tasks.spawn(log_failing_logins(Arc::clone(&edge)));
@@ -252,7 +258,7 @@ async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
 
 /// Builds the edge's components. Blocks on disk I/O.
 fn build_edge(
-    config: Config,
+    config: glimpse_config::Settings,
     metrics: Arc<Metrics>,
     site: Option<Site>,
     data_dir: &DataDir,
@@ -286,7 +292,7 @@ fn build_edge(
         encoder: Encoder::default(),
         site,
         metrics,
-        config: LiveConfig::new(config),
+        config: LiveConfig::from_settings(config),
     });
 
     let audit_settings = plane.config.cache.audit_settings();

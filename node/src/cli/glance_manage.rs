@@ -13,7 +13,7 @@ use glimpse_cli::{
     metadefs,
     output::{CommandError, CommandResult, Output, print_message, show},
 };
-use glimpse_config::Config;
+use glimpse_config::{Config, Settings};
 use glimpse_registry::{Error::Rejected, outcome::Rejection};
 use glimpse_sql::{Config as Database, Error, Migrated};
 use serde_json::{Value, json};
@@ -103,7 +103,7 @@ impl Arguments {
             )));
         }
 
-        let mut config = Config::load_glance_database(&file)?;
+        let mut config = Settings::load_glance_database(&file)?.config;
         config.registry.timeout = config.registry.timeout.max(TIMEOUT);
         Ok(config)
     }

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::{Config, Problem};
+use glimpse_config::{Config, Problem, Settings};
 use glimpse_data::stores;
 use glimpse_host::{data_dir::DataDir, disk_space::DiskSpace, values::format_size};
 use rustix::fs::{Access, access};
@@ -19,7 +19,7 @@ use super::running_node::RunningNode;
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
 /// size. The addresses of `running`, which a restart would replace, count as free.
 pub(super) fn check_config_against_machine(
-    config: &Config,
+    config: &Settings,
     running: Option<&RunningNode>,
 ) -> Vec<Problem> {
     let mut found = Vec::new();
@@ -29,7 +29,8 @@ pub(super) fn check_config_against_machine(
 
     let data_dir = &config.node.data_dir;
     let makes_parents = config
-        .glance()
+        .glance
+        .as_ref()
         .is_some_and(|it| it.default_data_dir == *data_dir);
     let data = DataDir::inspect(data_dir);
     let invalid = data.as_ref().err().map(ToString::to_string);
@@ -57,7 +58,7 @@ pub(super) fn check_config_against_machine(
                 let cluster = data.map(|(identity, _)| identity.cluster_id.as_str());
                 let known = data.is_some_and(|(_, roots)| roots.contains_key(&store.name));
                 // A node that starts from Glance's files marks new directories itself.
-                if !known && config.glance().is_some() {
+                if !known && config.glance.is_some() {
                     return None;
                 }
                 stores::directory_problem(config, store, path, known, cluster)
@@ -257,23 +258,24 @@ mod tests {
         config
     }
 
+    fn check(config: &Config) -> Vec<Problem> {
+        check_config_against_machine(&config.clone().into(), None)
+    }
+
     fn warning_keys(config: &Config) -> Vec<String> {
-        check_config_against_machine(config, None)
-            .into_iter()
-            .map(|found| found.key)
-            .collect()
+        check(config).into_iter().map(|found| found.key).collect()
     }
 
     #[test]
     fn valid_host_setup_gives_no_warnings() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
         assert_eq!(dir.path().read_dir().unwrap().count(), 0);
         std::fs::create_dir(&config.node.data_dir).unwrap();
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
         config.admin.listen.clear();
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
         assert_eq!(config.node.data_dir.read_dir().unwrap().count(), 0);
     }
 
@@ -300,7 +302,7 @@ mod tests {
         std::fs::create_dir(&images).unwrap();
         std::fs::write(images.join("old"), "").unwrap();
         let refused = |text: &str| {
-            let found = check_config_against_machine(&config, None);
+            let found = check(&config);
             assert_eq!(found.len(), 1, "{found:?}");
             assert_eq!(found[0].key, "stores[0].path");
             assert!(found[0].message.contains(text), "{found:?}");
@@ -308,7 +310,7 @@ mod tests {
         refused("is not empty");
         assert_eq!(images.read_dir().unwrap().count(), 1);
         std::fs::write(images.join(MARKER), "").unwrap();
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
         let others = "version = 1\ncluster = c\nstore = local\n";
         std::fs::write(images.join(MARKER), others).unwrap();
         refused("belongs to store");
@@ -323,7 +325,7 @@ mod tests {
             ours.replace("local", &config.stores[0].name),
         )
         .unwrap();
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
         drop(data);
         std::fs::write(config.node.data_dir.join("FORMAT"), "").unwrap();
         assert_eq!(warning_keys(&config), ["node.data_dir"]);
@@ -349,7 +351,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         config.cache.size = 1 << 60;
-        let found = check_config_against_machine(&config, None);
+        let found = check(&config);
         assert_eq!(warning_keys(&config), ["cache.size"]);
         assert!(
             found[0].message.starts_with("1048576TiB is more"),
@@ -364,11 +366,11 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         config.api.listen = taken.local_addr().unwrap().to_string();
         config.admin.listen = "192.0.2.1:1".to_owned();
-        let found = check_config_against_machine(&config, None);
+        let found = check(&config);
         assert_eq!(warning_keys(&config), ["api.listen", "admin.listen"]);
         assert!(found[0].message.contains("in use"), "{found:?}");
         drop(taken);
         config.admin.listen.clear();
-        assert_eq!(check_config_against_machine(&config, None), []);
+        assert_eq!(check(&config), []);
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use glimpse_cli::{client::block_on, output::CommandError};
-use glimpse_config::{Config, Problem, glance::Report};
+use glimpse_config::{Config, Problem, Settings, glance::Report};
 use glimpse_data::stores::hung::find_hung_directories;
 use glimpse_host::{
     clock::SystemClock,
@@ -50,9 +50,10 @@ struct Directory {
     has_image: bool,
 }
 
-/// Prepares the host, unless the start must be refused. Does nothing unless `config` is from Glance's files. Blocks.
-pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
-    let Some(mut report) = config.glance().cloned() else {
+/// Prepares the host, unless the start must be refused. Does nothing unless `settings` are from Glance's files. Blocks.
+pub(super) fn prepare(settings: &mut Settings) -> Result<(), CommandError> {
+    let config = &settings.config;
+    let Some(report) = &mut settings.glance else {
         return Ok(());
     };
     for note in &report.notes {
@@ -60,7 +61,7 @@ pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
     }
     report.check()?;
     wait_for_database(&database(config)?)?;
-    let plan = inspect(config, &mut report)?;
+    let plan = inspect(config, report)?;
     report.check()?;
 
     let data_dir = &config.node.data_dir;
@@ -78,7 +79,6 @@ pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
             tracing::warn!(path = %directory.path.display(), %cause, "cannot mark a store's directory");
         }
     }
-    config.set_glance(report);
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use glimpse_auth::{
     tokens::TokenValidator,
 };
 use glimpse_cluster::Cluster;
-use glimpse_config::{Config, LiveConfig, cache_config};
+use glimpse_config::{LiveConfig, Settings, cache_config};
 use glimpse_data::{
     plane::DataPlane, services::Services, stores::late_deletes::RegistrySlot,
     upload::staging::Staging,
@@ -35,7 +35,7 @@ const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
 pub(super) fn build_app(
-    config: Config,
+    config: Settings,
     metrics: Arc<Metrics>,
     clock: SystemClock,
     certificate: Option<Arc<Certificate>>,
@@ -93,7 +93,7 @@ pub(super) fn build_app(
         outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
-        config: LiveConfig::new(config),
+        config: LiveConfig::from_settings(config),
         cluster: cluster.cloned(),
         quotas,
         registry,
@@ -118,7 +118,7 @@ pub(super) fn build_app(
     }))
 }
 
-fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
+fn open_staging_directory(config: &Settings, data_dir: &DataDir) -> Result<Staging, StartError> {
     let dir = &config.import.staging_dir;
     let keep_free = if glimpse_data::stores::same_file_system(dir, data_dir.root()) {
         config.node.keep_free
@@ -127,7 +127,10 @@ fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging
     };
     Staging::open_beside_glance(
         dir,
-        config.glance().and_then(|it| it.staging_dir.clone()),
+        config
+            .glance
+            .as_ref()
+            .and_then(|report| report.staging_dir.clone()),
         &data_dir.identity().cluster_id,
         config.import.staging_size,
         keep_free,

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_config::Config;
+use glimpse_config::{Config, Settings};
 use glimpse_host::telemetry;
 use glimpse_http::serve::open_files;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -17,13 +17,21 @@ use crate::{migration, reload, systemd};
 /// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
 /// exits immediately. SIGHUP reloads the configuration.
 pub async fn serve(
-    mut config: Config,
+    config: Config,
+    log: Arc<telemetry::FlushGuard>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    serve_with_settings(config.into(), log).await
+}
+
+/// Like [`serve`], with all keys.
+pub(crate) async fn serve_with_settings(
+    mut settings: Settings,
     log: Arc<telemetry::FlushGuard>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let hangup = signal(SignalKind::hangup())?;
-    open_files::fit_connection_limits(&mut config);
+    open_files::fit_connection_limits(&mut settings.config);
     systemd::notify_systemd_status("Starting").await;
 
     let stop = CancellationToken::new();
@@ -44,8 +52,8 @@ pub async fn serve(
         }
     });
 
-    if config.edge.is_on() {
-        let edge = glimpse_edge::RunningEdge::start(config)
+    if settings.edge.is_on() {
+        let edge = glimpse_edge::RunningEdge::start_with_settings(settings)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
@@ -59,10 +67,10 @@ pub async fn serve(
 
     tokio::select! {
         biased;
-        () = migration::import::wait_for_registry_import(&config) => {}
+        () = migration::import::wait_for_registry_import(&settings) => {}
         () = stop.cancelled() => return Ok(()),
     }
-    let node = match Node::start_unless_stopped(config, stop.cancelled()).await {
+    let node = match Node::start_unless_stopped(settings, stop.cancelled()).await {
         Err(StartError::Stopped) => return Ok(()),
         started => {
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?

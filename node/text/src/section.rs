@@ -14,10 +14,67 @@ use std::any::Any;
 ///
 /// Without a default, the type's own applies. Without `key`, the key is named like the field. The options are the
 /// methods of `Entry`; `table` or `list` must come first. Fields that are not keys follow in a `skipped` block.
+///
+/// A released struct cannot gain fields. Its later entries therefore follow in an `extension` block, and become the
+/// fields of its [`Extensible::Extension`]. A table that is itself declared in such a block needs none.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! section {
     (
+        $(#[$attribute:meta])*
+        pub struct $name:ident { $($entries:tt)+ }
+        $(skipped { $($skipped:tt)+ })?
+        $(extension { $($later_entries:tt)+ })?
+    ) => {
+        $crate::section!(
+            @struct $(#[$attribute])* pub struct $name { $($entries)+ } $(skipped { $($skipped)+ })?
+        );
+        $crate::section!(@extension $name { $($($later_entries)+)? } $($entries)+);
+    };
+
+    // Goes through the released entries. The extension gets a field for each table and list among them, which leads to
+    // the extensions below it.
+    (
+        @extension $name:ident { $($found:tt)* }
+        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty => table; $($rest:tt)*
+    ) => {
+        $crate::section!(@extension $name {
+            $($found)*
+            /// The later keys of this table.
+            pub $field: <$type as $crate::section::Extensible>::Extension => table, declared_elsewhere;
+        } $($rest)*);
+    };
+    (
+        @extension $name:ident { $($found:tt)* }
+        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty $(= $default:expr)? => list; $($rest:tt)*
+    ) => {
+        $crate::section!(@extension $name {
+            $($found)*
+            /// The later keys of each entry of this list.
+            pub $field: <$type as $crate::section::Extensible>::Extension
+                = vec![Default::default(); $name::default().$field.len()] => list, declared_elsewhere;
+        } $($rest)*);
+    };
+    (
+        @extension $name:ident { $($found:tt)* }
+        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty $(= $default:expr)? $(, $setting:ident $text:literal)*
+        $(=> $($option:ident $(($($argument:tt)+))?),+)?; $($rest:tt)*
+    ) => {
+        $crate::section!(@extension $name { $($found)* } $($rest)*);
+    };
+    (@extension $name:ident { $($found:tt)* }) => {
+        const _: () = {
+            $crate::section!(@struct #[doc(hidden)] #[non_exhaustive] pub struct Extension { $($found)* });
+
+            #[doc(hidden)]
+            impl $crate::section::Extensible for $name {
+                type Extension = Extension;
+            }
+        };
+    };
+
+    (
+        @struct
         $(#[$attribute:meta])*
         pub struct $name:ident {$(
             $(#[doc = $doc:literal])+
@@ -25,7 +82,7 @@ macro_rules! section {
             pub $field:ident: $type:ty $(= $default:expr)?
             $(, key $key:literal)? $(, was $old:literal)? $(, with $with:literal)?
             $(=> $($option:ident $(($($argument:expr),+))?),+)?;
-        )+}
+        )*}
         $(skipped {$($(#[$skipped_attribute:meta])* pub $skipped:ident: $skipped_type:ty;)+})?
     ) => {
         #[derive(Debug, Clone, ::serde::Serialize, ::serde::Deserialize)]
@@ -37,14 +94,14 @@ macro_rules! section {
                 $(#[doc($hidden)])?
                 $(#[serde(rename = $key)])? $(#[serde(alias = $old)])? $(#[serde(with = $with)])?
                 pub $field: $type,
-            )+
+            )*
             $($($(#[$skipped_attribute])* #[serde(skip)] pub $skipped: $skipped_type,)+)?
         }
 
         impl Default for $name {
             fn default() -> Self {
                 Self {
-                    $($field: $crate::section!(@first $($default,)? Default::default()),)+
+                    $($field: $crate::section!(@first $($default,)? Default::default()),)*
                     $($($skipped: Default::default(),)+)?
                 }
             }
@@ -58,13 +115,13 @@ macro_rules! section {
                 $crate::section::Entry::new(section, name, old_name, concat!($($doc),+), &self.$field)
                     $($(.$option($($($argument),+)?))+)?
                     .visit(visitor);
-            )+}
+            )*}
 
             fn copy_key(&mut self, from: &Self, path: &[&str]) {$(
                 if path.first() == Some(&$crate::section!(@first $($key,)? stringify!($field))) {
                     $crate::section!(@copy self.$field, from.$field, path, $($($option)+)?);
                 }
-            )+}
+            )*}
         }
     };
     (@first $first:expr $(, $fallback:expr)?) => { $first };
@@ -88,6 +145,16 @@ pub trait Section: Default {
 
     /// Takes the value of one key from another table. `path` has the parts of the key's dotted name.
     fn copy_key(&mut self, from: &Self, path: &[&str]);
+}
+
+/// A table, or a list of tables, whose later keys are stored outside it. See `section!`.
+pub trait Extensible {
+    /// The later keys of this table and of the tables below it.
+    type Extension;
+}
+
+impl<T: Extensible> Extensible for Vec<T> {
+    type Extension = Vec<T::Extension>;
 }
 
 /// The declaration of a key. The methods of [`Entry`] explain the fields.
@@ -144,6 +211,7 @@ pub enum Bound {
 pub struct Entry<'a, T> {
     key: Key,
     value: &'a T,
+    is_declared_elsewhere: bool,
     visit_nested: fn(&T, &str, &mut Visitor<'_>),
 }
 
@@ -166,6 +234,7 @@ impl<'a, T: Any> Entry<'a, T> {
         Self {
             key,
             value,
+            is_declared_elsewhere: false,
             visit_nested: |_, _, _| {},
         }
     }
@@ -195,6 +264,12 @@ impl<'a, T: Any> Entry<'a, T> {
         self
     }
 
+    /// Visits only the keys below this table or list. An extension uses this for the tables of its released struct.
+    pub fn declared_elsewhere(mut self) -> Self {
+        self.is_declared_elsewhere = true;
+        self
+    }
+
     /// Rejects a value with `message` unless it is valid.
     pub fn require(self, is_valid: fn(&T) -> bool, message: &'static str) -> Self {
         self.record_bound_violation(Bound::Other(message), is_valid)
@@ -210,7 +285,9 @@ impl<'a, T: Any> Entry<'a, T> {
     /// Visits the key, and then the keys below it.
     pub fn visit(self, visitor: &mut Visitor<'_>) {
         let path = self.key.path();
-        visitor(self.key, self.value);
+        if !self.is_declared_elsewhere {
+            visitor(self.key, self.value);
+        }
         (self.visit_nested)(self.value, &path, visitor);
     }
 }

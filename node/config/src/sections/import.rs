@@ -82,11 +82,6 @@ glimpse_text::section! {
         /// Roles whose imports get no properties.
         pub ignore_user_roles: Vec<String> = strings(&["admin"]);
     }
-    skipped {
-        /// The value of `Config::glance`. It is stored here because `Config` cannot grow.
-        #[doc(hidden)]
-        pub glance: Option<Box<crate::glance::Report>>;
-    }
 }
 
 impl InjectConfig {

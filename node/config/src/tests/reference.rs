@@ -3,7 +3,7 @@
 use glimpse_text::section::{Key, Shape};
 use toml::{Table, Value};
 
-use crate::{Config, renamed::renamed_keys, schema::KEYS};
+use crate::{Config, Settings, renamed::renamed_keys, schema::KEYS};
 
 const UPDATE: &str = "UPDATE_REFERENCE=1 cargo test -p glimpse-config reference";
 
@@ -54,7 +54,7 @@ pub(super) fn defaults_of(path: &str) -> Table {
     let headers = Vec::from_iter(lists.map(|key| format!("[[{}]]", key.path())));
     let mut config: Config = toml::from_str(&headers.join("\n")).unwrap();
     config.stores = Config::default().stores;
-    let mut value = Value::Table(Table::try_from(config).unwrap());
+    let mut value = Value::Table(Settings::from(config).to_table().unwrap());
     for name in path.split('.') {
         let below = &value[name];
         value = below.as_array().map_or(below, |list| &list[0]).clone();

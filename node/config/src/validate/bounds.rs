@@ -1,7 +1,7 @@
 //! Reports the values outside their declared bounds, and validates the bounds that depend on other keys.
 
 use glimpse_host::values::format_size;
-use glimpse_text::section::{Bound, Section as _};
+use glimpse_text::section::{Bound, Section};
 
 use crate::{Config, Problems};
 
@@ -20,13 +20,17 @@ fn bound_violation_message(bound: Bound) -> String {
     }
 }
 
+pub(super) fn check_declared_bounds(table: &impl Section, found: &mut Problems) {
+    table.visit_keys("", &mut |key, _| {
+        if let Some(bound) = key.violated_bound {
+            found.add(key.path(), bound_violation_message(bound));
+        }
+    });
+}
+
 impl Config {
     pub(super) fn check_bounds(&self, found: &mut Problems) {
-        self.visit_keys("", &mut |key, _| {
-            if let Some(bound) = key.violated_bound {
-                found.add(key.path(), bound_violation_message(bound));
-            }
-        });
+        check_declared_bounds(self, found);
 
         let limits = &self.limits;
         let registry = &self.registry;
