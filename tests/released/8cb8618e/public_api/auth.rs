@@ -49,7 +49,6 @@ fn glimpse_http__error__ApiError__impl_From_Error(a: glimpse_http::error::ApiErr
 fn glimpse_http__error__ApiError__impl_From_Error_2(a: glimpse_http::error::ApiError) -> impl From<glimpse_auth::signatures::Error> { a }
 fn key_manager() { use glimpse_auth::key_manager as _; }
 fn key_manager__Error(_: glimpse_auth::key_manager::Error) {}
-fn key_manager__Error__InUse() -> glimpse_auth::key_manager::Error { glimpse_auth::key_manager::Error::InUse }
 fn key_manager__Error__NotFound() -> glimpse_auth::key_manager::Error { glimpse_auth::key_manager::Error::NotFound }
 fn key_manager__Error__Nowhere() -> glimpse_auth::key_manager::Error { glimpse_auth::key_manager::Error::Nowhere }
 fn key_manager__Error__Refused() -> glimpse_auth::key_manager::Error { glimpse_auth::key_manager::Error::Refused }
@@ -57,7 +56,6 @@ fn key_manager__Error__Unavailable() -> glimpse_auth::key_manager::Error { glimp
 fn key_manager__Error__impl_From_Error(a: glimpse_auth::key_manager::Error) -> impl From<glimpse_auth::keystone::Error> { a }
 fn key_manager__Error__impl_From_TransportError(a: glimpse_auth::key_manager::Error) -> impl From<glimpse_auth::keystone::transport::TransportError> { a }
 fn key_manager__Error__impls(a: glimpse_auth::key_manager::Error) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
-fn key_manager__Error__must_not_grow(a: glimpse_auth::key_manager::Error) { match a { glimpse_auth::key_manager::Error::Nowhere {} => (), glimpse_auth::key_manager::Error::NotFound {} => (), glimpse_auth::key_manager::Error::Refused {} => (), glimpse_auth::key_manager::Error::Unavailable { 0: _ } => (), glimpse_auth::key_manager::Error::InUse {} => () } }
 fn key_manager__KeyManager(_: glimpse_auth::key_manager::KeyManager) {}
 async fn key_manager__KeyManager__creator(a0: &glimpse_auth::key_manager::KeyManager, a1: uuid::Uuid, a2: &http::header::HeaderValue) -> Result<Option<String>, glimpse_auth::key_manager::Error> { crate::send(a0.creator(a1, a2)).await }
 async fn key_manager__KeyManager__delete(a0: &glimpse_auth::key_manager::KeyManager, a1: uuid::Uuid, a2: Option<&http::header::HeaderValue>) -> Result<(), glimpse_auth::key_manager::Error> { crate::send(a0.delete(a1, a2)).await }
@@ -197,13 +195,11 @@ fn policy__Rules__allows(a0: &glimpse_auth::policy::Rules, a1: &str, a2: &glimps
 fn policy__Rules__digest(a0: &glimpse_auth::policy::Rules) -> blake3::Hash { a0.digest() }
 fn policy__Rules__explain(a0: &glimpse_auth::policy::Rules, a1: &str, a2: &glimpse_auth::Context, a3: &glimpse_auth::policy::Target<'_>) -> Option<glimpse_auth::policy::explain::Explanation> { a0.explain(a1, a2, a3) }
 fn policy__Rules__has_remote_checks(a0: &glimpse_auth::policy::Rules) -> bool { a0.has_remote_checks() }
-fn policy__Rules__hides_properties(a0: &glimpse_auth::policy::Rules) -> bool { a0.hides_properties() }
 fn policy__Rules__impls(a: glimpse_auth::policy::Rules) -> impl Send + Sync + Unpin + std::fmt::Debug { a }
 fn policy__Rules__iter<'this>(a0: &'this glimpse_auth::policy::Rules) -> impl Iterator<Item = &'this glimpse_auth::policy::Rule> { crate::send(a0.iter()) }
 fn policy__Rules__load(a0: &glimpse_auth::policy::Sources) -> Result<glimpse_auth::policy::Rules, glimpse_auth::policy::PolicyError> { glimpse_auth::policy::Rules::load(a0) }
 fn policy__Rules__may(a0: &glimpse_auth::policy::Rules, a1: glimpse_auth::policy::protection::Action, a2: &str, a3: &glimpse_auth::Context, a4: Option<&glimpse_auth::policy::RemoteChecker>) -> bool { a0.may(a1, a2, a3, a4) }
 fn policy__Rules__named<'this>(a0: &'this glimpse_auth::policy::Rules, a1: &str) -> Option<&'this glimpse_auth::policy::Rule> { a0.named(a1) }
-fn policy__Rules__open_rules_warning<'this>(a0: &'this glimpse_auth::policy::Rules) -> Option<(&'this str, String)> { a0.open_rules_warning() }
 fn policy__Rules__protects(a0: &glimpse_auth::policy::Rules) -> bool { a0.protects() }
 fn policy__Rules__warnings<'this>(a0: &'this glimpse_auth::policy::Rules) -> &'this [String] { a0.warnings() }
 fn policy__Sources(_: glimpse_auth::policy::Sources) {}
@@ -353,14 +349,6 @@ fn signatures__Signature__new(a0: &glimpse_registry::task::Signed) -> Result<gli
 async fn signatures__from_image(a0: &glimpse_registry::image::Image, a1: &glimpse_auth::key_manager::KeyManager, a2: Option<&http::header::HeaderValue>) -> Result<Option<(glimpse_registry::task::Signed, std::sync::Arc<glimpse_auth::signatures::Signature>)>, glimpse_auth::signatures::Error> { crate::send(glimpse_auth::signatures::from_image(a0, a1, a2)).await }
 fn signatures__is_signed(a0: &glimpse_registry::image::Image) -> bool { glimpse_auth::signatures::is_signed(a0) }
 fn signatures__secret_id(a0: &str) -> Option<uuid::Uuid> { glimpse_auth::signatures::secret_id(a0) }
-fn temp_urls() { use glimpse_auth::temp_urls as _; }
-const fn temp_urls__ROUTE() -> &'static str { glimpse_auth::temp_urls::ROUTE }
-fn temp_urls__adapt_temp_url_response<B>(a0: http::response::Response<B>) -> Result<http::response::Response<B>, glimpse_http::error::ApiError> { glimpse_auth::temp_urls::adapt_temp_url_response::<B>(a0) }
-fn temp_urls__context(a0: &glimpse_config::TempUrlsConfig, a1: &glimpse_auth::policy::Policy) -> glimpse_auth::Context { glimpse_auth::temp_urls::context(a0, a1) }
-fn temp_urls__requested_temp_url_image(a0: &glimpse_config::TempUrlsConfig, a1: &http::method::Method, a2: &http::uri::Uri) -> Option<glimpse_registry::image::ImageId> { glimpse_auth::temp_urls::requested_temp_url_image(a0, a1, a2) }
-fn temp_urls__sign_temp_url(a0: &glimpse_store::Secret, a1: &str, a2: u64) -> String { glimpse_auth::temp_urls::sign_temp_url(a0, a1, a2) }
-fn temp_urls__temp_url_image_id(a0: &http::uri::Uri) -> Option<glimpse_registry::image::ImageId> { glimpse_auth::temp_urls::temp_url_image_id(a0) }
-fn temp_urls__verify_and_rewrite_temp_url(a0: &glimpse_config::TempUrlsConfig, a1: glimpse_registry::image::ImageId, a2: &mut http::request::Parts) -> Result<(), glimpse_http::error::ApiError> { glimpse_auth::temp_urls::verify_and_rewrite_temp_url(a0, a1, a2) }
 fn token(a0: &http::header::HeaderMap) -> Option<&http::header::HeaderValue> { glimpse_auth::token(a0) }
 fn tokens() { use glimpse_auth::tokens as _; }
 fn tokens__CachedToken(_: glimpse_auth::tokens::CachedToken) {}

@@ -12,28 +12,20 @@ async fn Cache__chunk__send<S: glimpse_cache::Source>(a0: &std::sync::Arc<glimps
 fn Cache__clear(a0: &glimpse_cache::Cache) -> u64 { a0.clear() }
 fn Cache__count_held(a0: &glimpse_cache::Cache, a1: &[glimpse_cache::ChunkName]) -> usize { a0.count_held(a1) }
 fn Cache__forget(a0: &glimpse_cache::Cache, a1: impl IntoIterator<Item = glimpse_cache::ChunkName>) -> u64 { a0.forget(a1) }
-fn Cache__free_disk_space_best_effort(a0: &glimpse_cache::Cache, a1: u64) { a0.free_disk_space_best_effort(a1) }
 fn Cache__get(a0: &std::sync::Arc<glimpse_cache::Cache>, a1: glimpse_cache::ChunkName) -> Option<bytes::Bytes> { a0.get(a1) }
 fn Cache__get_from(a0: &std::sync::Arc<glimpse_cache::Cache>, a1: glimpse_cache::ChunkName) -> Option<(bytes::Bytes, glimpse_cache::Whereabouts)> { a0.get_from(a1) }
-fn Cache__get_local_file_chunk(a0: &glimpse_cache::Cache, a1: &std::sync::Arc<glimpse_cache::LocalFile>, a2: u32) -> Option<bytes::Bytes> { a0.get_local_file_chunk(a1, a2) }
 fn Cache__has_or_gets(a0: &glimpse_cache::Cache, a1: glimpse_cache::ChunkName) -> bool { a0.has_or_gets(a1) }
 fn Cache__impls(a: glimpse_cache::Cache) -> impl Send + Sync + Unpin { a }
 fn Cache__is_cached_or_filling(a0: &glimpse_cache::Cache, a1: glimpse_cache::ChunkName) -> bool { a0.is_cached_or_filling(a1) }
 fn Cache__is_waited_for(a0: &glimpse_cache::Cache) -> bool { a0.is_waited_for() }
 fn Cache__keep(a0: &std::sync::Arc<glimpse_cache::Cache>, a1: Vec<bytes::Bytes>, a2: glimpse_cache::Keep) -> impl Future<Output = Result<glimpse_cache::ChunkRef, glimpse_cache::Error>> + Send + use<> { crate::send(a0.keep(a1, a2)) }
-fn Cache__make_room(a0: &glimpse_cache::Cache, a1: u64) { a0.make_room(a1) }
 fn Cache__mappings<'this>(a0: &'this glimpse_cache::Cache) -> &'this glimpse_cache::Mappings { a0.mappings() }
 fn Cache__names(a0: &glimpse_cache::Cache) -> Vec<glimpse_cache::ChunkName> { a0.names() }
 fn Cache__no_pool<'this>(a0: &'this glimpse_cache::Cache) -> Option<&'this glimpse_cache::Error> { a0.no_pool() }
 fn Cache__open(a0: glimpse_cache::Config) -> Result<std::sync::Arc<glimpse_cache::Cache>, glimpse_cache::Error> { glimpse_cache::Cache::open(a0) }
-fn Cache__open_local_image_file(a0: &glimpse_cache::Cache, a1: &std::path::Path, a2: u64) -> std::io::Result<glimpse_cache::LocalFile> { a0.open_local_image_file(a1, a2) }
 fn Cache__pin(a0: &glimpse_cache::Cache, a1: impl IntoIterator<Item = glimpse_cache::ChunkName>) { a0.pin(a1) }
 fn Cache__places(a0: &glimpse_cache::Cache) -> u32 { a0.places() }
-async fn Cache__read_chunk_with_typed_error<S: glimpse_cache::Source>(a0: &std::sync::Arc<glimpse_cache::Cache>, a1: glimpse_cache::ChunkName, a2: u32, a3: std::sync::Arc<S>, a4: glimpse_cache::Turn) -> Result<glimpse_cache::Found, glimpse_cache::FillError> { crate::send(a0.read_chunk_with_typed_error::<S>(a1, a2, a3, a4)).await }
-async fn Cache__read_chunk_with_typed_error__send<S: glimpse_cache::Source>(a0: &std::sync::Arc<glimpse_cache::Cache>, a1: glimpse_cache::ChunkName, a2: u32, a3: std::sync::Arc<S>, a4: glimpse_cache::Turn) -> Result<glimpse_cache::Found, glimpse_cache::FillError> where S: Send + Sync { crate::send(a0.read_chunk_with_typed_error::<S>(a1, a2, a3, a4)).await }
-fn Cache__releasable_bytes(a0: &glimpse_cache::Cache) -> u64 { a0.releasable_bytes() }
 fn Cache__stats(a0: &glimpse_cache::Cache) -> glimpse_cache::Stats { a0.stats() }
-async fn Cache__verify_local_file_chunk(a0: &glimpse_cache::Cache, a1: &std::sync::Arc<glimpse_cache::LocalFile>, a2: u32, a3: glimpse_cache::ChunkName, a4: &impl glimpse_cache::Source) -> Option<glimpse_cache::Found> { crate::send(a0.verify_local_file_chunk(a1, a2, a3, a4)).await }
 fn Cache__whereabouts(a0: &glimpse_cache::Cache, a1: glimpse_cache::ChunkName) -> glimpse_cache::Whereabouts { a0.whereabouts(a1) }
 fn Cache__zeros(a0: usize) -> bytes::Bytes { glimpse_cache::Cache::zeros(a0) }
 fn Cause(_: glimpse_cache::Cause) {}
@@ -102,12 +94,6 @@ fn Error__ReadOnly() -> glimpse_cache::Error { glimpse_cache::Error::ReadOnly(cr
 fn Error__Source() -> glimpse_cache::Error { glimpse_cache::Error::Source(crate::any::<String>()) }
 fn Error__impls(a: glimpse_cache::Error) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
 fn Error__must_not_grow(a: glimpse_cache::Error) { match a { glimpse_cache::Error::Source { 0: _ } => (), glimpse_cache::Error::Damaged {} => (), glimpse_cache::Error::Disk { 0: _ } => (), glimpse_cache::Error::Full { 0: _ } => (), glimpse_cache::Error::Denied { 0: _ } => (), glimpse_cache::Error::ReadOnly { 0: _ } => (), glimpse_cache::Error::InUse {} => (), glimpse_cache::Error::NoRoom {} => (), glimpse_cache::Error::BadManifest {} => (), glimpse_cache::Error::Format { found: _, known: _ } => () } }
-fn FillError(_: glimpse_cache::FillError) {}
-fn FillError__Cache() -> glimpse_cache::FillError { glimpse_cache::FillError::Cache(crate::any::<glimpse_cache::Error>()) }
-fn FillError__Source() -> glimpse_cache::FillError { glimpse_cache::FillError::Source(crate::any::<std::sync::Arc<dyn std::error::Error + Send + Sync>>()) }
-fn FillError__impl_From_Error(a: glimpse_cache::FillError) -> impl From<glimpse_cache::Error> { a }
-fn FillError__impls(a: glimpse_cache::FillError) -> impl Clone + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
-fn FillError__must_not_grow(a: glimpse_cache::FillError) { match a { glimpse_cache::FillError::Source { 0: _ } => (), glimpse_cache::FillError::Cache { 0: _ } => () } }
 fn Found(_: glimpse_cache::Found) {}
 fn Found__bytes(a: glimpse_cache::Found) { let _: *const bytes::Bytes = &raw const a.bytes; }
 fn Found__cause(a: glimpse_cache::Found) { let _: *const glimpse_cache::Cause = &raw const a.cause; }
@@ -120,12 +106,6 @@ fn Keep__Both() -> glimpse_cache::Keep { glimpse_cache::Keep::Both }
 fn Keep__Memory() -> glimpse_cache::Keep { glimpse_cache::Keep::Memory }
 fn Keep__impls(a: glimpse_cache::Keep) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
 fn Keep__must_not_grow(a: glimpse_cache::Keep) { match a { glimpse_cache::Keep::Both {} => (), glimpse_cache::Keep::Again {} => (), glimpse_cache::Keep::Memory {} => () } }
-fn LocalFile(_: glimpse_cache::LocalFile) {}
-fn LocalFile__chunk_passed_last_verification(a0: &glimpse_cache::LocalFile, a1: u32) -> bool { a0.chunk_passed_last_verification(a1) }
-fn LocalFile__is_stale(a0: &glimpse_cache::LocalFile) -> bool { a0.is_stale() }
-fn LocalFile__length(a0: &glimpse_cache::LocalFile) -> u64 { a0.length() }
-fn LocalFile__was_modified_since_open(a0: &glimpse_cache::LocalFile) -> bool { a0.was_modified_since_open() }
-fn LocalFile__was_recently_unchanged(a0: &glimpse_cache::LocalFile) -> bool { a0.was_recently_unchanged() }
 const fn MANIFEST_FORMAT() -> u8 { glimpse_cache::MANIFEST_FORMAT }
 fn Manifest(_: glimpse_cache::Manifest) {}
 fn Manifest__append(a0: &mut glimpse_cache::Manifest, a1: glimpse_cache::ChunkRef, a2: u32) -> Option<()> { a0.append(a1, a2) }
@@ -188,8 +168,6 @@ fn Source__permit<This: glimpse_cache::Source>(a0: &This, a1: glimpse_cache::Wor
 fn Source__permit__send<This: glimpse_cache::Source>(a0: &This, a1: glimpse_cache::Work) -> impl Future<Output = Option<glimpse_cache::Permit>> + Send where This: Send + Sync { crate::send(a0.permit(a1)) }
 fn Source__read<This: glimpse_cache::Source>(a0: &This, a1: u32) -> impl Future<Output = Result<Vec<bytes::Bytes>, String>> + Send { crate::send(a0.read(a1)) }
 fn Source__read__send<This: glimpse_cache::Source>(a0: &This, a1: u32) -> impl Future<Output = Result<Vec<bytes::Bytes>, String>> + Send where This: Send + Sync { crate::send(a0.read(a1)) }
-fn Source__read_typed<This: glimpse_cache::Source>(a0: &This, a1: u32) -> impl Future<Output = Result<Vec<bytes::Bytes>, glimpse_cache::FillError>> + Send { crate::send(a0.read_typed(a1)) }
-fn Source__read_typed__send<This: glimpse_cache::Source>(a0: &This, a1: u32) -> impl Future<Output = Result<Vec<bytes::Bytes>, glimpse_cache::FillError>> + Send where This: Send + Sync { crate::send(a0.read_typed(a1)) }
 fn Stats(_: glimpse_cache::Stats) {}
 fn Stats__aside_slots(a: glimpse_cache::Stats) { let _: *const u64 = &raw const a.aside_slots; }
 fn Stats__audits(a: glimpse_cache::Stats) { let _: *const u64 = &raw const a.audits; }

@@ -26,9 +26,6 @@ fn arguments__ConfigFile__load(a0: &glimpse_cli::arguments::ConfigFile) -> Resul
 fn arguments__ConfigFile__load_edge(a0: &glimpse_cli::arguments::ConfigFile) -> Result<glimpse_config::Config, glimpse_config::ConfigError> { a0.load_edge() }
 fn arguments__ConfigFile__load_node(a0: &glimpse_cli::arguments::ConfigFile) -> Result<glimpse_config::Config, glimpse_cli::output::CommandError> { a0.load_node() }
 fn arguments__ConfigFile__must_not_grow(a: glimpse_cli::arguments::ConfigFile) { match a { glimpse_cli::arguments::ConfigFile { config: _ } => () } }
-fn arguments__ConfigFile__or_packaged_config(a0: &glimpse_cli::arguments::ConfigFile) -> glimpse_cli::arguments::ConfigFile { a0.or_packaged_config() }
-fn arguments__ConfigFile__path(a0: &glimpse_cli::arguments::ConfigFile) -> Option<std::path::PathBuf> { a0.path() }
-fn arguments__ConfigFile__print_packaged_config_hint(a0: &glimpse_cli::arguments::ConfigFile) { a0.print_packaged_config_hint() }
 const fn arguments__EXIT_USAGE() -> u8 { glimpse_cli::arguments::EXIT_USAGE }
 fn arguments__OutputFormat(_: glimpse_cli::arguments::OutputFormat) {}
 fn arguments__OutputFormat__impls(a: glimpse_cli::arguments::OutputFormat) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
@@ -38,10 +35,6 @@ fn cache() { use glimpse_cli::cache as _; }
 fn cache__CacheCommand(_: glimpse_cli::cache::CacheCommand) {}
 fn cache__CacheCommand__impls(a: glimpse_cli::cache::CacheCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
 fn cache__run(a0: &glimpse_cli::cache::CacheCommand) -> glimpse_cli::output::CommandResult { glimpse_cli::cache::run(a0) }
-fn catalog() { use glimpse_cli::catalog as _; }
-fn catalog__CatalogCommand(_: glimpse_cli::catalog::CatalogCommand) {}
-fn catalog__CatalogCommand__impls(a: glimpse_cli::catalog::CatalogCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
-fn catalog__run(a0: &glimpse_cli::catalog::CatalogCommand) -> glimpse_cli::output::CommandResult { glimpse_cli::catalog::run(a0) }
 fn client() { use glimpse_cli::client as _; }
 fn client__ServerOptions(_: glimpse_cli::client::ServerOptions) {}
 async fn client__ServerOptions__client_at(a0: &glimpse_cli::client::ServerOptions, a1: Option<&str>) -> Result<glimpse_client::Client, glimpse_cli::output::CommandError> { crate::send(a0.client_at(a1)).await }
@@ -78,10 +71,6 @@ fn from_glance() { use glimpse_cli::from_glance as _; }
 fn from_glance__Arguments(_: glimpse_cli::from_glance::Arguments) {}
 fn from_glance__Arguments__impls(a: glimpse_cli::from_glance::Arguments) -> impl Default + Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
 fn from_glance__run(a0: &glimpse_cli::from_glance::Arguments) -> glimpse_cli::output::CommandResult { glimpse_cli::from_glance::run(a0) }
-fn hold() { use glimpse_cli::hold as _; }
-fn hold__HoldCommand(_: glimpse_cli::hold::HoldCommand) {}
-fn hold__HoldCommand__impls(a: glimpse_cli::hold::HoldCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
-fn hold__run(a0: &glimpse_cli::hold::HoldCommand) -> glimpse_cli::output::CommandResult { glimpse_cli::hold::run(a0) }
 fn image() { use glimpse_cli::image as _; }
 fn image__ImageCommand(_: glimpse_cli::image::ImageCommand) {}
 fn image__ImageCommand__impls(a: glimpse_cli::image::ImageCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
@@ -108,11 +97,9 @@ fn output__CommandError(_: glimpse_cli::output::CommandError) {}
 fn output__CommandError__Failed() -> glimpse_cli::output::CommandError { glimpse_cli::output::CommandError::Failed(crate::any::<String>()) }
 fn output__CommandError__Usage() -> glimpse_cli::output::CommandError { glimpse_cli::output::CommandError::Usage(crate::any::<String>()) }
 fn output__CommandError__code(a0: &glimpse_cli::output::CommandError) -> u8 { a0.code() }
-fn output__CommandError__impl_From_str<'any>(a: glimpse_cli::output::CommandError) -> impl From<&'any str> { a }
 fn output__CommandError__impl_From_ClientSetupError(a: glimpse_cli::output::CommandError) -> impl From<glimpse_client::ClientSetupError> { a }
 fn output__CommandError__impl_From_ConfigError(a: glimpse_cli::output::CommandError) -> impl From<glimpse_config::ConfigError> { a }
 fn output__CommandError__impl_From_String(a: glimpse_cli::output::CommandError) -> impl From<String> { a }
-fn output__CommandError__impl_From_TransferError(a: glimpse_cli::output::CommandError) -> impl From<glimpse_client::transfer::TransferError> { a }
 fn output__CommandError__impls(a: glimpse_cli::output::CommandError) -> impl Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
 fn output__CommandError__must_not_grow(a: glimpse_cli::output::CommandError) { match a { glimpse_cli::output::CommandError::Usage { 0: _ } => (), glimpse_cli::output::CommandError::Failed { 0: _ } => () } }
 fn output__CommandResult(a: *mut glimpse_cli::output::CommandResult) -> *mut Result<std::process::ExitCode, glimpse_cli::output::CommandError> { a }
@@ -130,11 +117,6 @@ fn output__print_json(a0: &impl serde::ser::Serialize, a1: u8) -> std::process::
 fn output__print_message(a0: &str) { glimpse_cli::output::print_message(a0) }
 fn output__show(a0: &serde_json::value::Value, a1: glimpse_cli::output::Output) -> std::process::ExitCode { glimpse_cli::output::show(a0, a1) }
 fn output__table(a0: &serde_json::value::Value) -> String { glimpse_cli::output::table(a0) }
-fn packaged() { use glimpse_cli::packaged as _; }
-const fn packaged__EDGE_FILE() -> &'static str { glimpse_cli::packaged::EDGE_FILE }
-const fn packaged__NODE_FILE() -> &'static str { glimpse_cli::packaged::NODE_FILE }
-fn packaged__admin_is_listening(a0: &glimpse_config::Config) -> bool { glimpse_cli::packaged::admin_is_listening(a0) }
-fn packaged__find_usable_config(a0: glimpse_config::Config, a1: &[&str], a2: fn(&glimpse_config::Config) -> bool) -> glimpse_config::Config { glimpse_cli::packaged::find_usable_config(a0, a1, a2) }
 fn policy() { use glimpse_cli::policy as _; }
 fn policy__ExplainArgs(_: glimpse_cli::policy::ExplainArgs) {}
 fn policy__ExplainArgs__impls(a: glimpse_cli::policy::ExplainArgs) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
@@ -179,8 +161,6 @@ fn task() { use glimpse_cli::task as _; }
 fn task__TaskCommand(_: glimpse_cli::task::TaskCommand) {}
 fn task__TaskCommand__impls(a: glimpse_cli::task::TaskCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }
 fn task__run(a0: &glimpse_cli::task::TaskCommand) -> glimpse_cli::output::CommandResult { glimpse_cli::task::run(a0) }
-fn usage() { use glimpse_cli::usage as _; }
-fn usage__run(a0: &glimpse_cli::admin::AdminOptions) -> glimpse_cli::output::CommandResult { glimpse_cli::usage::run(a0) }
 fn worker() { use glimpse_cli::worker as _; }
 fn worker__WorkerCommand(_: glimpse_cli::worker::WorkerCommand) {}
 fn worker__WorkerCommand__impls(a: glimpse_cli::worker::WorkerCommand) -> impl Send + Sync + Unpin + clap::Args + clap::FromArgMatches + std::fmt::Debug { a }

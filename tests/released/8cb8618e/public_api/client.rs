@@ -12,7 +12,6 @@ async fn Client__get(a0: &glimpse_client::Client, a1: &str) -> Result<serde_json
 fn Client__impls(a: glimpse_client::Client) -> impl Send + Sync + Unpin { a }
 async fn Client__list(a0: &glimpse_client::Client, a1: &str, a2: &str, a3: usize) -> Result<Vec<serde_json::value::Value>, String> { crate::send(a0.list(a1, a2, a3)).await }
 async fn Client__new(a0: &glimpse_config::cloud::Cloud, a1: glimpse_client::Login, a2: Option<String>, a3: glimpse_client::StallPolicy) -> Result<glimpse_client::Client, glimpse_client::ClientSetupError> { crate::send(glimpse_client::Client::new(a0, a1, a2, a3)).await }
-fn Client__on_slow_response(a0: glimpse_client::Client, a1: fn()) -> glimpse_client::Client { a0.on_slow_response(a1) }
 async fn Client__open(a0: &glimpse_client::Client, a1: http::method::Method, a2: &str, a3: impl Fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder) -> Result<reqwest::Response, String> { a0.open(a1, a2, a3).await }
 fn Client__request(a0: &glimpse_client::Client, a1: http::method::Method, a2: &str) -> reqwest::RequestBuilder { a0.request(a1, a2) }
 fn ClientSetupError(_: glimpse_client::ClientSetupError) {}
@@ -27,7 +26,6 @@ fn Login__endpoint<'c>(a0: &glimpse_client::Login, a1: &'c glimpse_config::cloud
 fn Login__from_cloud(a0: &glimpse_config::cloud::Cloud) -> Result<glimpse_client::Login, String> { glimpse_client::Login::from_cloud(a0) }
 fn Login__impls(a: glimpse_client::Login) -> impl Send + Sync + Unpin { a }
 fn Login__must_not_grow(a: glimpse_client::Login) { match a { glimpse_client::Login::Ready { 0: _ } => (), glimpse_client::Login::Keystone { 0: _ } => () } }
-async fn Login__nova_clients_by_region(a0: &glimpse_client::Login, a1: &glimpse_config::cloud::Cloud) -> Result<Vec<(String, glimpse_client::Client)>, glimpse_client::ClientSetupError> { crate::send(a0.nova_clients_by_region(a1)).await }
 async fn Login__token(a0: glimpse_client::Login) -> Result<Option<http::header::HeaderValue>, String> { crate::send(a0.token()).await }
 const fn NO_IMAGE_API() -> &'static str { glimpse_client::NO_IMAGE_API }
 fn RangeResponse(_: glimpse_client::RangeResponse) {}
@@ -171,17 +169,6 @@ fn replicate__retry__RunOptions__is_dry_run(a: glimpse_client::replicate::retry:
 fn replicate__retry__RunOptions__must_not_grow(a: glimpse_client::replicate::retry::RunOptions) { match a { glimpse_client::replicate::retry::RunOptions { is_dry_run: _, retry_for: _, on_retry: _ } => () } }
 fn replicate__retry__RunOptions__on_retry(a: glimpse_client::replicate::retry::RunOptions) { let _: *const fn(&str) = &raw const a.on_retry; }
 fn replicate__retry__RunOptions__retry_for(a: glimpse_client::replicate::retry::RunOptions) { let _: *const std::time::Duration = &raw const a.retry_for; }
-fn resumable() { use glimpse_client::resumable as _; }
-fn resumable__ResumableUpload<'a>(_: glimpse_client::resumable::ResumableUpload<'a>) {}
-fn resumable__ResumableUpload__append_request<'a>(a0: &glimpse_client::resumable::ResumableUpload<'a>, a1: u64, a2: bool, a3: &str) -> reqwest::RequestBuilder { a0.append_request(a1, a2, a3) }
-async fn resumable__ResumableUpload__begin<'a>(a0: &glimpse_client::resumable::ResumableUpload<'a>, a1: impl Fn(reqwest::RequestBuilder) -> reqwest::RequestBuilder) { let _: Result<_, glimpse_client::transfer::TransferError> = a0.begin(a1).await; } // partial signature
-async fn resumable__ResumableUpload__fetch_append_limit<'a>(a0: &glimpse_client::resumable::ResumableUpload<'a>) -> Result<Option<u64>, glimpse_client::transfer::TransferError> { crate::send(a0.fetch_append_limit()).await }
-async fn resumable__ResumableUpload__fetch_status<'a>(a0: &glimpse_client::resumable::ResumableUpload<'a>, a1: u64) -> Result<Option<glimpse_client::resumable::UploadStatus>, glimpse_client::transfer::TransferError> { crate::send(a0.fetch_status(a1)).await }
-fn resumable__ResumableUpload__impls<'a>(a: glimpse_client::resumable::ResumableUpload<'a>) -> impl Send + Sync + Unpin { a }
-fn resumable__ResumableUpload__new<'a>(a0: &'a glimpse_client::Client, a1: &str) -> glimpse_client::resumable::ResumableUpload<'a> { <glimpse_client::resumable::ResumableUpload<'a>>::new(a0, a1) }
-fn resumable__UploadStatus(_: glimpse_client::resumable::UploadStatus) {}
-fn resumable__UploadStatus__impls(a: glimpse_client::resumable::UploadStatus) -> impl Send + Sync + Unpin { a }
-fn resumable__UploadStatus__offset(a: glimpse_client::resumable::UploadStatus) { let _: *const u64 = &raw const a.offset; }
 fn transfer() { use glimpse_client::transfer as _; }
 fn transfer__Attempts(_: glimpse_client::transfer::Attempts) {}
 fn transfer__Attempts__impls(a: glimpse_client::transfer::Attempts) -> impl Send + Sync + Unpin { a }
@@ -190,7 +177,6 @@ fn transfer__Attempts__record_offset(a0: &mut glimpse_client::transfer::Attempts
 fn transfer__Attempts__record_progress(a0: &mut glimpse_client::transfer::Attempts) { a0.record_progress() }
 async fn transfer__Attempts__wait_for_retry(a0: &mut glimpse_client::transfer::Attempts, a1: glimpse_client::transfer::TransferError) -> Result<(), glimpse_client::transfer::TransferError> { crate::send(a0.wait_for_retry(a1)).await }
 fn transfer__Hashes(_: glimpse_client::transfer::Hashes) {}
-async fn transfer__Hashes__from_file(a0: &serde_json::value::Value, a1: &mut tokio::fs::File, a2: &std::path::Path) -> Result<glimpse_client::transfer::Hashes, glimpse_client::transfer::TransferError> { crate::send(glimpse_client::transfer::Hashes::from_file(a0, a1, a2)).await }
 fn transfer__Hashes__impls(a: glimpse_client::transfer::Hashes) -> impl Send + Sync + Unpin { a }
 fn transfer__Hashes__offset(a: glimpse_client::transfer::Hashes) { let _: *const u64 = &raw const a.offset; }
 fn transfer__Hashes__start(a0: &serde_json::value::Value) -> Result<glimpse_client::transfer::Hashes, String> { glimpse_client::transfer::Hashes::start(a0) }
@@ -206,6 +192,4 @@ fn transfer__TransferError__from_status(a0: http::status::StatusCode, a1: &[u8])
 fn transfer__TransferError__impls(a: glimpse_client::transfer::TransferError) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
 fn transfer__TransferError__interrupted(a0: reqwest::Error) -> glimpse_client::transfer::TransferError { glimpse_client::transfer::TransferError::interrupted(a0) }
 fn transfer__TransferError__must_not_grow(a: glimpse_client::transfer::TransferError) { match a { glimpse_client::transfer::TransferError::Cut { 0: _ } => (), glimpse_client::transfer::TransferError::Refused { 0: _ } => () } }
-async fn transfer__open_download(a0: &glimpse_client::Client, a1: &str, a2: Option<&str>) -> Result<reqwest::Response, glimpse_client::transfer::TransferError> { crate::send(glimpse_client::transfer::open_download(a0, a1, a2)).await }
 async fn transfer__read_piece(a0: &mut tokio::fs::File) -> std::io::Result<bytes::Bytes> { crate::send(glimpse_client::transfer::read_piece(a0)).await }
-fn transfer__stream_response_body(a0: reqwest::Response, a1: u64) -> futures_util::stream::BoxStream<'static, Result<bytes::Bytes, glimpse_client::transfer::TransferError>> { glimpse_client::transfer::stream_response_body(a0, a1) }

@@ -19,7 +19,6 @@ fn AdminRequest__impls(a: glimpse_cluster::AdminRequest) -> impl Clone + Eq + Pa
 fn AdminRequest__must_not_grow(a: glimpse_cluster::AdminRequest) { match a { glimpse_cluster::AdminRequest::Status {} => (), glimpse_cluster::AdminRequest::Remove { 0: _ } => (), glimpse_cluster::AdminRequest::Abandon { 0: _ } => (), glimpse_cluster::AdminRequest::Promote { 0: _ } => (), glimpse_cluster::AdminRequest::Transfer { 0: _ } => (), glimpse_cluster::AdminRequest::Pace {} => (), glimpse_cluster::AdminRequest::Knows { 0: _ } => (), glimpse_cluster::AdminRequest::SoleData { 0: _ } => (), glimpse_cluster::AdminRequest::Drain { 0: _, 1: _ } => (), glimpse_cluster::AdminRequest::Left { 0: _ } => () } }
 fn Cluster(_: glimpse_cluster::Cluster) {}
 fn Cluster__agreed_id(a0: &glimpse_cluster::Cluster, a1: &glimpse_registry::cluster::Cluster) -> Option<String> { a0.agreed_id(a1) }
-async fn Cluster__answers_probe(a0: &std::sync::Arc<glimpse_cluster::Cluster>, a1: &glimpse_cluster::Peer) -> bool { crate::send(a0.answers_probe(a1)).await }
 async fn Cluster__call(a0: &std::sync::Arc<glimpse_cluster::Cluster>, a1: u64, a2: glimpse_cluster::RequestPurpose, a3: http::request::Request<axum::body::Body>) -> std::io::Result<axum::response::Response> { crate::send(a0.call(a1, a2, a3)).await }
 fn Cluster__certificate_expiry(a0: &glimpse_cluster::Cluster) -> Option<u64> { a0.certificate_expiry() }
 fn Cluster__has_failed_probe(a0: &glimpse_cluster::Cluster, a1: &glimpse_cluster::Peer) -> bool { a0.has_failed_probe(a1) }
@@ -99,10 +98,8 @@ fn RequestPurpose__Reading() -> glimpse_cluster::RequestPurpose { glimpse_cluste
 fn RequestPurpose__Snapshot() -> glimpse_cluster::RequestPurpose { glimpse_cluster::RequestPurpose::Snapshot }
 fn RequestPurpose__impls(a: glimpse_cluster::RequestPurpose) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug + std::hash::Hash { a }
 fn RequestPurpose__must_not_grow(a: glimpse_cluster::RequestPurpose) { match a { glimpse_cluster::RequestPurpose::Data {} => (), glimpse_cluster::RequestPurpose::Client {} => (), glimpse_cluster::RequestPurpose::Snapshot {} => (), glimpse_cluster::RequestPurpose::Chunk {} => (), glimpse_cluster::RequestPurpose::Reading {} => (), glimpse_cluster::RequestPurpose::Copy {} => (), glimpse_cluster::RequestPurpose::Probe {} => () } }
-const fn TOKEN_PREFIX() -> &'static str { glimpse_cluster::TOKEN_PREFIX }
 fn create_ca(a0: &glimpse_config::Config, a1: bool) -> anyhow::Result<(), String> { glimpse_cluster::create_ca(a0, a1) }
 fn create_tokens(a0: &glimpse_config::Config, a1: usize) -> anyhow::Result<glimpse_cluster::JoinTokens, String> { glimpse_cluster::create_tokens(a0, a1) }
-async fn detect_incoming_member_connections(a0: &glimpse_config::Config) -> bool { crate::send(glimpse_cluster::detect_incoming_member_connections(a0)).await }
 fn founder(a0: &glimpse_config::ClusterConfig, a1: &glimpse_config::NodeConfig) -> anyhow::Result<Option<glimpse_host::data_dir::InitialIdentity>, glimpse_cluster::MembersError> { glimpse_cluster::founder(a0, a1) }
 fn handler() { use glimpse_cluster::handler as _; }
 fn handler__HandlerSlot(a: *mut glimpse_cluster::handler::HandlerSlot) -> *mut std::sync::Arc<tokio::sync::SetOnce<std::sync::Arc<dyn glimpse_cluster::handler::PeerHandler>>> { a }
@@ -130,12 +127,10 @@ fn health__ClusterProblem__must_not_grow(a: glimpse_cluster::health::ClusterProb
 fn health__ClusterProblem__remedy(a: glimpse_cluster::health::ClusterProblem) { let _: *const &'static str = &raw const a.remedy; }
 fn health__ClusterProblem__subject(a: glimpse_cluster::health::ClusterProblem) { let _: *const String = &raw const a.subject; }
 fn health__CopyCounts(_: glimpse_cluster::health::CopyCounts) {}
-fn health__CopyCounts__current(a: glimpse_cluster::health::CopyCounts) { let _: *const Option<bool> = &raw const a.current; }
 fn health__CopyCounts__from_metrics(a0: &glimpse_host::metrics::Metrics) -> glimpse_cluster::health::CopyCounts { glimpse_cluster::health::CopyCounts::from_metrics(a0) }
 fn health__CopyCounts__impl_Deserialize<'de>(a: glimpse_cluster::health::CopyCounts) -> impl serde::de::Deserialize<'de> { a }
 fn health__CopyCounts__impls(a: glimpse_cluster::health::CopyCounts) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn health__CopyCounts__lost(a: glimpse_cluster::health::CopyCounts) { let _: *const i64 = &raw const a.lost; }
-fn health__CopyCounts__must_not_grow(a: glimpse_cluster::health::CopyCounts) { match a { glimpse_cluster::health::CopyCounts { lost: _, short_of_copies: _, short_of_reachable_copies: _, with_one_copy: _, current: _ } => () } }
 fn health__CopyCounts__short_of_copies(a: glimpse_cluster::health::CopyCounts) { let _: *const i64 = &raw const a.short_of_copies; }
 fn health__CopyCounts__short_of_reachable_copies(a: glimpse_cluster::health::CopyCounts) { let _: *const i64 = &raw const a.short_of_reachable_copies; }
 fn health__CopyCounts__with_one_copy(a: glimpse_cluster::health::CopyCounts) { let _: *const i64 = &raw const a.with_one_copy; }
@@ -165,7 +160,6 @@ async fn membership_controller__reconcile(a0: &glimpse_registry::Registry, a1: &
 fn messages() { use glimpse_cluster::messages as _; }
 fn messages__MessageReader(a: *mut glimpse_cluster::messages::MessageReader) -> *mut glimpse_cluster::MessageReader { a }
 fn messages__body(a0: impl futures_util::stream::Stream<Item = bytes::Bytes> + Send + 'static) -> axum::body::Body { glimpse_cluster::messages::body(a0) }
-async fn query_images_only_on_node(a0: &glimpse_config::Config, a1: &str) -> anyhow::Result<Option<glimpse_cluster::wire::SoleData>> { crate::send(glimpse_cluster::query_images_only_on_node(a0, a1)).await }
 async fn request_drain_backlog(a0: &glimpse_config::Config, a1: &str) -> anyhow::Result<glimpse_cluster::wire::DrainBacklog, String> { crate::send(glimpse_cluster::request_drain_backlog(a0, a1)).await }
 async fn request_local_status(a0: &glimpse_config::Config, a1: glimpse_cluster::AdminRequest) -> anyhow::Result<Option<glimpse_cluster::ClusterStatus>, String> { crate::send(glimpse_cluster::request_local_status(a0, a1)).await }
 fn wire() { use glimpse_cluster::wire as _; }

@@ -3,24 +3,6 @@
 
 //! The public API of `glimpse_concurrency` in release 8cb8618e.
 
-async fn blocking<T: Send + 'static>(a0: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> std::io::Result<T> { crate::send(glimpse_concurrency::blocking::<T>(a0)).await }
-async fn blocking__send<T: Send + 'static>(a0: impl FnOnce() -> std::io::Result<T> + Send + 'static) -> std::io::Result<T> where T: Send + Sync { crate::send(glimpse_concurrency::blocking::<T>(a0)).await }
-fn fair_share() { use glimpse_concurrency::fair_share as _; }
-fn fair_share__ProjectSemaphores(_: glimpse_concurrency::fair_share::ProjectSemaphores) {}
-fn fair_share__ProjectSemaphores__for_project(a0: &glimpse_concurrency::fair_share::ProjectSemaphores, a1: Option<&str>) -> std::sync::Arc<tokio::sync::Semaphore> { a0.for_project(a1) }
-fn fair_share__ProjectSemaphores__impls(a: glimpse_concurrency::fair_share::ProjectSemaphores) -> impl Send + Sync + Unpin { a }
-fn fair_share__ProjectSemaphores__new(a0: usize) -> glimpse_concurrency::fair_share::ProjectSemaphores { glimpse_concurrency::fair_share::ProjectSemaphores::new(a0) }
-fn fair_share__RoundRobin<K, V>(_: glimpse_concurrency::fair_share::RoundRobin<K, V>) {}
-fn fair_share__RoundRobin__impls<K, V>(a: glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Default { a }
-fn fair_share__RoundRobin__impls_2<K, V>(a: glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Send where K: Send, V: Send { a }
-fn fair_share__RoundRobin__impls_3<K, V>(a: glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Sync where K: Sync, V: Sync { a }
-fn fair_share__RoundRobin__impls_4<K, V>(a: glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Unpin where K: Unpin, V: Unpin { a }
-fn fair_share__RoundRobin__impls_5<K: std::fmt::Debug, V: std::fmt::Debug>(a: glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl std::fmt::Debug { a }
-fn fair_share__RoundRobin__is_empty<K: PartialEq, V: Default>(a0: &glimpse_concurrency::fair_share::RoundRobin<K, V>) -> bool { a0.is_empty() }
-fn fair_share__RoundRobin__queue_for<'this, K: PartialEq, V: Default>(a0: &'this mut glimpse_concurrency::fair_share::RoundRobin<K, V>, a1: K) -> &'this mut V { a0.queue_for(a1) }
-fn fair_share__RoundRobin__queues<'this, K: PartialEq, V: Default>(a0: &'this glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Iterator<Item = &'this V> { a0.queues() }
-fn fair_share__RoundRobin__queues__send<'this, K: PartialEq, V: Default>(a0: &'this glimpse_concurrency::fair_share::RoundRobin<K, V>) -> impl Iterator<Item = &'this V> where K: Send + Sync, V: Send + Sync { crate::send(a0.queues()) }
-fn fair_share__RoundRobin__serve_next<K: PartialEq, V: Default, T>(a0: &mut glimpse_concurrency::fair_share::RoundRobin<K, V>, a1: impl FnOnce(&mut V) -> (Option<T>, bool)) -> Option<T> { a0.serve_next::<T>(a1) }
 fn keyed_locks() { use glimpse_concurrency::keyed_locks as _; }
 fn keyed_locks__KeyedLocks<K>(_: glimpse_concurrency::keyed_locks::KeyedLocks<K>) {}
 fn keyed_locks__KeyedLocks__impls<K>(a: glimpse_concurrency::keyed_locks::KeyedLocks<K>) -> impl Default + Unpin { a }
@@ -58,35 +40,6 @@ fn priority_semaphore__PrioritySemaphore__impls_3<P>(a: glimpse_concurrency::pri
 fn priority_semaphore__PrioritySemaphore__new<P: glimpse_concurrency::priority_semaphore::PermitPolicy>(a0: P) -> std::sync::Arc<glimpse_concurrency::priority_semaphore::PrioritySemaphore<P>> { <glimpse_concurrency::priority_semaphore::PrioritySemaphore<P>>::new(a0) }
 fn priority_semaphore__PrioritySemaphore__with_policy<P: glimpse_concurrency::priority_semaphore::PermitPolicy, T>(a0: &glimpse_concurrency::priority_semaphore::PrioritySemaphore<P>, a1: impl FnOnce(&mut P, usize) -> T) -> T { a0.with_policy::<T>(a1) }
 fn priority_semaphore__Waiter() { use glimpse_concurrency::priority_semaphore::Waiter as _; } // name only
-fn rate_limit() { use glimpse_concurrency::rate_limit as _; }
-fn rate_limit__RateLimiter(_: glimpse_concurrency::rate_limit::RateLimiter) {}
-fn rate_limit__RateLimiter__impls(a: glimpse_concurrency::rate_limit::RateLimiter) -> impl Send + Sync + Unpin { a }
-fn rate_limit__RateLimiter__new(a0: std::time::Duration) -> glimpse_concurrency::rate_limit::RateLimiter { glimpse_concurrency::rate_limit::RateLimiter::new(a0) }
-fn rate_limit__RateLimiter__reserve(a0: &glimpse_concurrency::rate_limit::RateLimiter, a1: usize, a2: u64) -> Option<tokio::time::Instant> { a0.reserve(a1, a2) }
-fn rate_limit__RateLimiter__reset(a0: &glimpse_concurrency::rate_limit::RateLimiter) { a0.reset() }
-fn rate_limit__next_rate_limited_instant(a0: tokio::time::Instant, a1: tokio::time::Instant, a2: std::time::Duration, a3: std::time::Duration) -> tokio::time::Instant { glimpse_concurrency::rate_limit::next_rate_limited_instant(a0, a1, a2, a3) }
-fn retries() { use glimpse_concurrency::retries as _; }
-fn retries__Failure<E>(_: glimpse_concurrency::retries::Failure<E>) {}
-fn retries__Failure__cause<E>(a: glimpse_concurrency::retries::Failure<E>) { let _: *const E = &raw const a.cause; }
-fn retries__Failure__count<E>(a: glimpse_concurrency::retries::Failure<E>) { let _: *const u32 = &raw const a.count; }
-fn retries__Failure__due<E>(a: glimpse_concurrency::retries::Failure<E>) { let _: *const tokio::time::Instant = &raw const a.due; }
-fn retries__Failure__impls<E>(a: glimpse_concurrency::retries::Failure<E>) -> impl Send where E: Send { a }
-fn retries__Failure__impls_2<E>(a: glimpse_concurrency::retries::Failure<E>) -> impl Sync where E: Sync { a }
-fn retries__Failure__impls_3<E>(a: glimpse_concurrency::retries::Failure<E>) -> impl Unpin where E: Unpin { a }
-fn retries__Failure__must_not_grow<E>(a: glimpse_concurrency::retries::Failure<E>) { match a { glimpse_concurrency::retries::Failure { cause: _, count: _, due: _ } => () } }
-fn retries__Retries<K, E>(_: glimpse_concurrency::retries::Retries<K, E>) {}
-fn retries__Retries__failure_count<K: Ord, E>(a0: &glimpse_concurrency::retries::Retries<K, E>, a1: &K) -> u32 { a0.failure_count(a1) }
-fn retries__Retries__failures<K, E>(a: glimpse_concurrency::retries::Retries<K, E>) { let _: *const std::collections::BTreeMap<K, glimpse_concurrency::retries::Failure<E>> = &raw const a.failures; }
-fn retries__Retries__impls<K, E>(a: glimpse_concurrency::retries::Retries<K, E>) -> impl Send where K: Send, E: Send { a }
-fn retries__Retries__impls_2<K, E>(a: glimpse_concurrency::retries::Retries<K, E>) -> impl Sync where K: Sync, E: Sync { a }
-fn retries__Retries__impls_3<K, E>(a: glimpse_concurrency::retries::Retries<K, E>) -> impl Unpin { a }
-fn retries__Retries__is_due<K: Ord, E>(a0: &glimpse_concurrency::retries::Retries<K, E>, a1: &K) -> bool { a0.is_due(a1) }
-fn retries__Retries__last_failure_cause<'this, K: Ord, E>(a0: &'this glimpse_concurrency::retries::Retries<K, E>, a1: &K) -> Option<&'this E> { a0.last_failure_cause(a1) }
-fn retries__Retries__new<K: Ord, E>(a0: std::time::Duration, a1: std::time::Duration) -> glimpse_concurrency::retries::Retries<K, E> { <glimpse_concurrency::retries::Retries<K, E>>::new(a0, a1) }
-fn retries__Retries__record<K: Ord, E>(a0: &mut glimpse_concurrency::retries::Retries<K, E>, a1: K, a2: Result<(), E>) { a0.record(a1, a2) }
-fn retries__Retries__record_failure<K: Ord, E>(a0: &mut glimpse_concurrency::retries::Retries<K, E>, a1: K, a2: E, a3: impl FnOnce(&K, u32, std::time::Duration) -> std::time::Duration) { a0.record_failure(a1, a2, a3) }
-fn retries__Retries__retain<K: Ord, E>(a0: &mut glimpse_concurrency::retries::Retries<K, E>, a1: impl FnMut(&K) -> bool) { a0.retain(a1) }
-fn retries__backoff(a0: u32, a1: std::time::Duration, a2: std::time::Duration) -> std::time::Duration { glimpse_concurrency::retries::backoff(a0, a1, a2) }
 fn single_flight() { use glimpse_concurrency::single_flight as _; }
 fn single_flight__FlightError(_: glimpse_concurrency::single_flight::FlightError) {}
 fn single_flight__FlightError__Aborted() -> glimpse_concurrency::single_flight::FlightError { glimpse_concurrency::single_flight::FlightError::Aborted(crate::any::<String>()) }

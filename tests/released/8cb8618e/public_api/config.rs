@@ -14,7 +14,7 @@ fn AdminConfig(_: glimpse_config::AdminConfig) {}
 fn AdminConfig__auth(a: glimpse_config::AdminConfig) { let _: *const glimpse_config::AdminAuth = &raw const a.auth; }
 fn AdminConfig__connections(a: glimpse_config::AdminConfig) { let _: *const usize = &raw const a.connections; }
 fn AdminConfig__impl_Deserialize<'de>(a: glimpse_config::AdminConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::AdminConfig: Default { a }
-fn AdminConfig__impls(a: glimpse_config::AdminConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn AdminConfig__impls(a: glimpse_config::AdminConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn AdminConfig__listen(a: glimpse_config::AdminConfig) { let _: *const String = &raw const a.listen; }
 fn AdminConfig__must_not_grow(a: glimpse_config::AdminConfig) { match a { glimpse_config::AdminConfig { listen: _, connections: _, auth: _ } => () } }
 fn AdminConfig__requires_token(a0: &glimpse_config::AdminConfig, a1: &glimpse_host::data_dir::Identity) -> bool { a0.requires_token(a1) }
@@ -30,7 +30,7 @@ fn AmqpConfig__exchange(a: glimpse_config::AmqpConfig) { let _: *const String = 
 fn AmqpConfig__ha_queues(a: glimpse_config::AmqpConfig) { let _: *const bool = &raw const a.ha_queues; }
 fn AmqpConfig__heartbeat_timeout(a: glimpse_config::AmqpConfig) { let _: *const std::time::Duration = &raw const a.heartbeat_timeout; }
 fn AmqpConfig__impl_Deserialize<'de>(a: glimpse_config::AmqpConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::AmqpConfig: Default { a }
-fn AmqpConfig__impls(a: glimpse_config::AmqpConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn AmqpConfig__impls(a: glimpse_config::AmqpConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn AmqpConfig__insecure(a: glimpse_config::AmqpConfig) { let _: *const bool = &raw const a.insecure; }
 fn AmqpConfig__is_on(a0: &glimpse_config::AmqpConfig) -> bool { a0.is_on() }
 fn AmqpConfig__key_file(a: glimpse_config::AmqpConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.key_file; }
@@ -64,32 +64,29 @@ fn ApiConfig__healthcheck_enable_files(a: glimpse_config::ApiConfig) { let _: *c
 fn ApiConfig__healthcheck_ignore_proxied(a: glimpse_config::ApiConfig) { let _: *const bool = &raw const a.healthcheck_ignore_proxied; }
 fn ApiConfig__hold_ttl(a: glimpse_config::ApiConfig) { let _: *const std::time::Duration = &raw const a.hold_ttl; }
 fn ApiConfig__impl_Deserialize<'de>(a: glimpse_config::ApiConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ApiConfig: Default { a }
-fn ApiConfig__impls(a: glimpse_config::ApiConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ApiConfig__impls(a: glimpse_config::ApiConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ApiConfig__listen(a: glimpse_config::ApiConfig) { let _: *const String = &raw const a.listen; }
-fn ApiConfig__must_not_grow(a: glimpse_config::ApiConfig) { match a { glimpse_config::ApiConfig { listen: _, public_endpoint: _, enable_proxy_headers_parsing: _, proxy_protocol_sources: _, healthcheck_disable_file: _, healthcheck_enable_files: _, healthcheck_allowed_sources: _, healthcheck_ignore_proxied: _, cors: _, tls: _, show_image_direct_url: _, show_multiple_locations: _, gzip: _, name_match: _, hashing_algorithm: _, chunks: _, continuation_ttl: _, hold_ttl: _, events: _, temp_urls: _ } => () } }
 fn ApiConfig__name_match(a: glimpse_config::ApiConfig) { let _: *const glimpse_config::NameMatch = &raw const a.name_match; }
 fn ApiConfig__proxy_protocol_sources(a: glimpse_config::ApiConfig) { let _: *const Vec<String> = &raw const a.proxy_protocol_sources; }
 fn ApiConfig__public_endpoint(a: glimpse_config::ApiConfig) { let _: *const String = &raw const a.public_endpoint; }
 fn ApiConfig__show_image_direct_url(a: glimpse_config::ApiConfig) { let _: *const bool = &raw const a.show_image_direct_url; }
 fn ApiConfig__show_multiple_locations(a: glimpse_config::ApiConfig) { let _: *const bool = &raw const a.show_multiple_locations; }
-fn ApiConfig__temp_urls(a: glimpse_config::ApiConfig) { let _: *const glimpse_config::TempUrlsConfig = &raw const a.temp_urls; }
 fn ApiConfig__tls(a: glimpse_config::ApiConfig) { let _: *const glimpse_config::ApiTls = &raw const a.tls; }
 fn ApiTls(_: glimpse_config::ApiTls) {}
 fn ApiTls__cert(a: glimpse_config::ApiTls) { let _: *const Option<std::path::PathBuf> = &raw const a.cert; }
 fn ApiTls__files<'this>(a0: &'this glimpse_config::ApiTls) -> Option<(&'this std::path::Path, &'this std::path::Path)> { a0.files() }
 fn ApiTls__handshake_timeout(a: glimpse_config::ApiTls) { let _: *const std::time::Duration = &raw const a.handshake_timeout; }
 fn ApiTls__impl_Deserialize<'de>(a: glimpse_config::ApiTls) -> impl serde::de::Deserialize<'de> where glimpse_config::ApiTls: Default { a }
-fn ApiTls__impls(a: glimpse_config::ApiTls) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ApiTls__impls(a: glimpse_config::ApiTls) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ApiTls__key(a: glimpse_config::ApiTls) { let _: *const Option<std::path::PathBuf> = &raw const a.key; }
 fn ApiTls__must_not_grow(a: glimpse_config::ApiTls) { match a { glimpse_config::ApiTls { cert: _, key: _, handshake_timeout: _, reload_interval: _ } => () } }
 fn ApiTls__reload_interval(a: glimpse_config::ApiTls) { let _: *const std::time::Duration = &raw const a.reload_interval; }
 fn AuthConfig(_: glimpse_config::AuthConfig) {}
 fn AuthConfig__allow_anonymous(a: glimpse_config::AuthConfig) { let _: *const bool = &raw const a.allow_anonymous; }
 fn AuthConfig__allow_insecure(a: glimpse_config::AuthConfig) { let _: *const bool = &raw const a.allow_insecure; }
-fn AuthConfig__enables_per_project_resource_limits(a0: &glimpse_config::AuthConfig) -> bool { a0.enables_per_project_resource_limits() }
 fn AuthConfig__enforce_new_defaults(a: glimpse_config::AuthConfig) { let _: *const bool = &raw const a.enforce_new_defaults; }
 fn AuthConfig__impl_Deserialize<'de>(a: glimpse_config::AuthConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::AuthConfig: Default { a }
-fn AuthConfig__impls(a: glimpse_config::AuthConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn AuthConfig__impls(a: glimpse_config::AuthConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn AuthConfig__keystone(a: glimpse_config::AuthConfig) { let _: *const glimpse_config::KeystoneConfig = &raw const a.keystone; }
 fn AuthConfig__mode(a: glimpse_config::AuthConfig) { let _: *const glimpse_config::AuthMode = &raw const a.mode; }
 fn AuthConfig__must_not_grow(a: glimpse_config::AuthConfig) { match a { glimpse_config::AuthConfig { mode: _, policy_file: _, policy_dirs: _, enforce_new_defaults: _, property_protection_file: _, property_protection_rule_format: _, remote: _, reread_interval: _, allow_insecure: _, allow_anonymous: _, keystone: _ } => () } }
@@ -109,7 +106,7 @@ fn AuthMode__impls(a: glimpse_config::AuthMode) -> impl Clone + Copy + Default +
 fn AuthMode__must_not_grow(a: glimpse_config::AuthMode) { match a { glimpse_config::AuthMode::None {} => (), glimpse_config::AuthMode::Keystone {} => (), glimpse_config::AuthMode::TrustedHeaders {} => () } }
 fn BootSetsConfig(_: glimpse_config::BootSetsConfig) {}
 fn BootSetsConfig__impl_Deserialize<'de>(a: glimpse_config::BootSetsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::BootSetsConfig: Default { a }
-fn BootSetsConfig__impls(a: glimpse_config::BootSetsConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn BootSetsConfig__impls(a: glimpse_config::BootSetsConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn BootSetsConfig__max_boots(a: glimpse_config::BootSetsConfig) { let _: *const usize = &raw const a.max_boots; }
 fn BootSetsConfig__must_not_grow(a: glimpse_config::BootSetsConfig) { match a { glimpse_config::BootSetsConfig { window: _, max_boots: _ } => () } }
 fn BootSetsConfig__window(a: glimpse_config::BootSetsConfig) { let _: *const std::time::Duration = &raw const a.window; }
@@ -137,7 +134,7 @@ fn CacheConfig__explained_downloads(a: glimpse_config::CacheConfig) { let _: *co
 fn CacheConfig__fill_timeout(a: glimpse_config::CacheConfig) { let _: *const std::time::Duration = &raw const a.fill_timeout; }
 fn CacheConfig__holdings_interval(a: glimpse_config::CacheConfig) { let _: *const std::time::Duration = &raw const a.holdings_interval; }
 fn CacheConfig__impl_Deserialize<'de>(a: glimpse_config::CacheConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::CacheConfig: Default { a }
-fn CacheConfig__impls(a: glimpse_config::CacheConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn CacheConfig__impls(a: glimpse_config::CacheConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn CacheConfig__keep_free(a: glimpse_config::CacheConfig) { let _: *const u64 = &raw const a.keep_free; }
 fn CacheConfig__large_image_size(a: glimpse_config::CacheConfig) { let _: *const u64 = &raw const a.large_image_size; }
 fn CacheConfig__legacy_api(a: glimpse_config::CacheConfig) { let _: *const bool = &raw const a.legacy_api; }
@@ -165,7 +162,7 @@ fn CacheConfig__unpooled_wait(a: glimpse_config::CacheConfig) { let _: *const st
 fn CacheConfig__warm_uploads(a: glimpse_config::CacheConfig) { let _: *const bool = &raw const a.warm_uploads; }
 fn CleanerConfig(_: glimpse_config::CleanerConfig) {}
 fn CleanerConfig__impl_Deserialize<'de>(a: glimpse_config::CleanerConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::CleanerConfig: Default { a }
-fn CleanerConfig__impls(a: glimpse_config::CleanerConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn CleanerConfig__impls(a: glimpse_config::CleanerConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn CleanerConfig__max_unread(a: glimpse_config::CleanerConfig) { let _: *const std::time::Duration = &raw const a.max_unread; }
 fn CleanerConfig__must_not_grow(a: glimpse_config::CleanerConfig) { match a { glimpse_config::CleanerConfig { schedule: _, max_unread: _ } => () } }
 fn CleanerConfig__schedule(a: glimpse_config::CleanerConfig) { let _: *const glimpse_config::Schedule = &raw const a.schedule; }
@@ -176,7 +173,7 @@ fn ClusterConfig__bootstrap(a: glimpse_config::ClusterConfig) { let _: *const Ve
 fn ClusterConfig__certificate_lifetime(a: glimpse_config::ClusterConfig) { let _: *const std::time::Duration = &raw const a.certificate_lifetime; }
 fn ClusterConfig__copies(a: glimpse_config::ClusterConfig) { let _: *const usize = &raw const a.copies; }
 fn ClusterConfig__impl_Deserialize<'de>(a: glimpse_config::ClusterConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ClusterConfig: Default { a }
-fn ClusterConfig__impls(a: glimpse_config::ClusterConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ClusterConfig__impls(a: glimpse_config::ClusterConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ClusterConfig__listen(a: glimpse_config::ClusterConfig) { let _: *const String = &raw const a.listen; }
 fn ClusterConfig__max_message(a: glimpse_config::ClusterConfig) { let _: *const usize = &raw const a.max_message; }
 fn ClusterConfig__min_copies(a: glimpse_config::ClusterConfig) { let _: *const usize = &raw const a.min_copies; }
@@ -191,7 +188,7 @@ fn ClusterTls(_: glimpse_config::ClusterTls) {}
 fn ClusterTls__ca(a: glimpse_config::ClusterTls) { let _: *const std::path::PathBuf = &raw const a.ca; }
 fn ClusterTls__cert(a: glimpse_config::ClusterTls) { let _: *const std::path::PathBuf = &raw const a.cert; }
 fn ClusterTls__impl_Deserialize<'de>(a: glimpse_config::ClusterTls) -> impl serde::de::Deserialize<'de> where glimpse_config::ClusterTls: Default { a }
-fn ClusterTls__impls(a: glimpse_config::ClusterTls) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ClusterTls__impls(a: glimpse_config::ClusterTls) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ClusterTls__is_empty(a0: &glimpse_config::ClusterTls) -> bool { a0.is_empty() }
 fn ClusterTls__key(a: glimpse_config::ClusterTls) { let _: *const std::path::PathBuf = &raw const a.key; }
 fn ClusterTls__must_not_grow(a: glimpse_config::ClusterTls) { match a { glimpse_config::ClusterTls { cert: _, key: _, ca: _ } => () } }
@@ -206,7 +203,7 @@ fn Config__file(a: glimpse_config::Config) { let _: *const Option<std::path::Pat
 fn Config__from_table(a0: toml::Table) -> Result<glimpse_config::Config, Vec<glimpse_config::Problem>> { glimpse_config::Config::from_table(a0) }
 fn Config__image_format(a: glimpse_config::Config) { let _: *const glimpse_protocol::image_format::ImageFormatConfig = &raw const a.image_format; }
 fn Config__impl_Deserialize<'de>(a: glimpse_config::Config) -> impl serde::de::Deserialize<'de> where glimpse_config::Config: Default { a }
-fn Config__impls(a: glimpse_config::Config) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn Config__impls(a: glimpse_config::Config) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn Config__import(a: glimpse_config::Config) { let _: *const glimpse_config::ImportConfig = &raw const a.import; }
 fn Config__is_alone(a0: &glimpse_config::Config) -> bool { a0.is_alone() }
 fn Config__key_manager(a: glimpse_config::Config) { let _: *const glimpse_config::KeyManagerConfig = &raw const a.key_manager; }
@@ -230,7 +227,6 @@ fn Config__snapshot_directory(a0: &glimpse_config::Config) -> Option<std::path::
 fn Config__snapshot_store<'this>(a0: &'this glimpse_config::Config) -> Option<&'this glimpse_config::StoreConfig> { a0.snapshot_store() }
 fn Config__stores(a: glimpse_config::Config) { let _: *const Vec<glimpse_config::StoreConfig> = &raw const a.stores; }
 fn Config__tracing(a: glimpse_config::Config) { let _: *const glimpse_config::TracingConfig = &raw const a.tracing; }
-fn Config__unusable_value_warnings(a0: &glimpse_config::Config) -> Vec<glimpse_config::Problem> { a0.unusable_value_warnings() }
 fn Config__warnings(a0: &glimpse_config::Config) -> Vec<glimpse_config::Problem> { a0.warnings() }
 fn Config__workers(a: glimpse_config::Config) { let _: *const glimpse_config::WorkersConfig = &raw const a.workers; }
 fn ConfigError(_: glimpse_config::ConfigError) {}
@@ -242,7 +238,7 @@ fn ConfigError__must_not_grow(a: glimpse_config::ConfigError) { match a { glimps
 fn ConversionConfig(_: glimpse_config::ConversionConfig) {}
 fn ConversionConfig__cpu_time(a: glimpse_config::ConversionConfig) { let _: *const std::time::Duration = &raw const a.cpu_time; }
 fn ConversionConfig__impl_Deserialize<'de>(a: glimpse_config::ConversionConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ConversionConfig: Default { a }
-fn ConversionConfig__impls(a: glimpse_config::ConversionConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ConversionConfig__impls(a: glimpse_config::ConversionConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ConversionConfig__memory(a: glimpse_config::ConversionConfig) { let _: *const u64 = &raw const a.memory; }
 fn ConversionConfig__must_not_grow(a: glimpse_config::ConversionConfig) { match a { glimpse_config::ConversionConfig { output_format: _, program: _, cpu_time: _, memory: _, timeout: _ } => () } }
 fn ConversionConfig__output_format(a: glimpse_config::ConversionConfig) { let _: *const String = &raw const a.output_format; }
@@ -256,7 +252,7 @@ fn CorsConfig__allow_methods(a: glimpse_config::CorsConfig) { let _: *const Vec<
 fn CorsConfig__allowed_origin(a: glimpse_config::CorsConfig) { let _: *const Vec<String> = &raw const a.allowed_origin; }
 fn CorsConfig__expose_headers(a: glimpse_config::CorsConfig) { let _: *const Vec<String> = &raw const a.expose_headers; }
 fn CorsConfig__impl_Deserialize<'de>(a: glimpse_config::CorsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::CorsConfig: Default { a }
-fn CorsConfig__impls(a: glimpse_config::CorsConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn CorsConfig__impls(a: glimpse_config::CorsConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn CorsConfig__max_age(a: glimpse_config::CorsConfig) { let _: *const std::time::Duration = &raw const a.max_age; }
 fn CorsConfig__must_not_grow(a: glimpse_config::CorsConfig) { match a { glimpse_config::CorsConfig { allowed_origin: _, allow_credentials: _, expose_headers: _, max_age: _, allow_methods: _, allow_headers: _ } => () } }
 const fn DEFAULT_UPLOAD_WINDOW() -> usize { glimpse_config::DEFAULT_UPLOAD_WINDOW }
@@ -270,7 +266,7 @@ fn EdgeConfig__health_interval(a: glimpse_config::EdgeConfig) { let _: *const st
 fn EdgeConfig__health_timeout(a: glimpse_config::EdgeConfig) { let _: *const std::time::Duration = &raw const a.health_timeout; }
 fn EdgeConfig__http2_only(a: glimpse_config::EdgeConfig) { let _: *const bool = &raw const a.http2_only; }
 fn EdgeConfig__impl_Deserialize<'de>(a: glimpse_config::EdgeConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::EdgeConfig: Default { a }
-fn EdgeConfig__impls(a: glimpse_config::EdgeConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn EdgeConfig__impls(a: glimpse_config::EdgeConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn EdgeConfig__is_on(a0: &glimpse_config::EdgeConfig) -> bool { a0.is_on() }
 fn EdgeConfig__link(a: glimpse_config::EdgeConfig) { let _: *const glimpse_config::LinkConfig = &raw const a.link; }
 fn EdgeConfig__max_images(a: glimpse_config::EdgeConfig) { let _: *const usize = &raw const a.max_images; }
@@ -290,7 +286,7 @@ fn EdgeConfig__upstream(a: glimpse_config::EdgeConfig) { let _: *const String = 
 fn EdgeSiteConfig(_: glimpse_config::EdgeSiteConfig) {}
 fn EdgeSiteConfig__certificate_lifetime(a: glimpse_config::EdgeSiteConfig) { let _: *const std::time::Duration = &raw const a.certificate_lifetime; }
 fn EdgeSiteConfig__impl_Deserialize<'de>(a: glimpse_config::EdgeSiteConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::EdgeSiteConfig: Default { a }
-fn EdgeSiteConfig__impls(a: glimpse_config::EdgeSiteConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn EdgeSiteConfig__impls(a: glimpse_config::EdgeSiteConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn EdgeSiteConfig__listen(a: glimpse_config::EdgeSiteConfig) { let _: *const String = &raw const a.listen; }
 fn EdgeSiteConfig__must_not_grow(a: glimpse_config::EdgeSiteConfig) { match a { glimpse_config::EdgeSiteConfig { listen: _, peers: _, name: _, certificate_lifetime: _, tls: _ } => () } }
 fn EdgeSiteConfig__name(a: glimpse_config::EdgeSiteConfig) { let _: *const String = &raw const a.name; }
@@ -298,7 +294,7 @@ fn EdgeSiteConfig__peers(a: glimpse_config::EdgeSiteConfig) { let _: *const Vec<
 fn EdgeSiteConfig__tls(a: glimpse_config::EdgeSiteConfig) { let _: *const glimpse_config::ClusterTls = &raw const a.tls; }
 fn EventsConfig(_: glimpse_config::EventsConfig) {}
 fn EventsConfig__impl_Deserialize<'de>(a: glimpse_config::EventsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::EventsConfig: Default { a }
-fn EventsConfig__impls(a: glimpse_config::EventsConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn EventsConfig__impls(a: glimpse_config::EventsConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn EventsConfig__interval(a: glimpse_config::EventsConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn EventsConfig__max_streams(a: glimpse_config::EventsConfig) { let _: *const usize = &raw const a.max_streams; }
 fn EventsConfig__must_not_grow(a: glimpse_config::EventsConfig) { match a { glimpse_config::EventsConfig { max_streams: _, interval: _, patience: _ } => () } }
@@ -309,7 +305,7 @@ fn ImportConfig__conversion(a: glimpse_config::ImportConfig) { let _: *const gli
 fn ImportConfig__decompression(a: glimpse_config::ImportConfig) { let _ = &raw const a.decompression; } // name only
 fn ImportConfig__glance_download(a: glimpse_config::ImportConfig) { let _ = &raw const a.glance_download; } // name only
 fn ImportConfig__impl_Deserialize<'de>(a: glimpse_config::ImportConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ImportConfig: Default { a }
-fn ImportConfig__impls(a: glimpse_config::ImportConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ImportConfig__impls(a: glimpse_config::ImportConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ImportConfig__inject(a: glimpse_config::ImportConfig) { let _ = &raw const a.inject; } // name only
 fn ImportConfig__lock_timeout(a: glimpse_config::ImportConfig) { let _: *const std::time::Duration = &raw const a.lock_timeout; }
 fn ImportConfig__max_jobs(a: glimpse_config::ImportConfig) { let _: *const usize = &raw const a.max_jobs; }
@@ -332,7 +328,7 @@ fn KeyManagerConfig__endpoint(a: glimpse_config::KeyManagerConfig) { let _: *con
 fn KeyManagerConfig__http_connect_timeout(a: glimpse_config::KeyManagerConfig) { let _: *const std::time::Duration = &raw const a.http_connect_timeout; }
 fn KeyManagerConfig__http_request_max_retries(a: glimpse_config::KeyManagerConfig) { let _: *const u32 = &raw const a.http_request_max_retries; }
 fn KeyManagerConfig__impl_Deserialize<'de>(a: glimpse_config::KeyManagerConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::KeyManagerConfig: Default { a }
-fn KeyManagerConfig__impls(a: glimpse_config::KeyManagerConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn KeyManagerConfig__impls(a: glimpse_config::KeyManagerConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn KeyManagerConfig__insecure(a: glimpse_config::KeyManagerConfig) { let _: *const bool = &raw const a.insecure; }
 fn KeyManagerConfig__interface(a: glimpse_config::KeyManagerConfig) { let _: *const String = &raw const a.interface; }
 fn KeyManagerConfig__must_not_grow(a: glimpse_config::KeyManagerConfig) { match a { glimpse_config::KeyManagerConfig { endpoint: _, interface: _, region_name: _, cafile: _, insecure: _, http_connect_timeout: _, timeout: _, http_request_max_retries: _, concurrent_calls: _, answer_size: _, use_service_account: _ } => () } }
@@ -355,7 +351,7 @@ fn KeystoneConfig__has_application_credential(a0: &glimpse_config::KeystoneConfi
 fn KeystoneConfig__http_connect_timeout(a: glimpse_config::KeystoneConfig) { let _: *const std::time::Duration = &raw const a.http_connect_timeout; }
 fn KeystoneConfig__http_request_max_retries(a: glimpse_config::KeystoneConfig) { let _: *const u32 = &raw const a.http_request_max_retries; }
 fn KeystoneConfig__impl_Deserialize<'de>(a: glimpse_config::KeystoneConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::KeystoneConfig: Default { a }
-fn KeystoneConfig__impls(a: glimpse_config::KeystoneConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn KeystoneConfig__impls(a: glimpse_config::KeystoneConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn KeystoneConfig__insecure(a: glimpse_config::KeystoneConfig) { let _: *const bool = &raw const a.insecure; }
 fn KeystoneConfig__invalid_token_cache_time(a: glimpse_config::KeystoneConfig) { let _: *const std::time::Duration = &raw const a.invalid_token_cache_time; }
 fn KeystoneConfig__keyfile(a: glimpse_config::KeystoneConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.keyfile; }
@@ -402,7 +398,7 @@ fn Limits__image_property_quota(a: glimpse_config::Limits) { let _: *const Optio
 fn Limits__image_size_cap(a: glimpse_config::Limits) { let _: *const u64 = &raw const a.image_size_cap; }
 fn Limits__image_tag_quota(a: glimpse_config::Limits) { let _: *const Option<u64> = &raw const a.image_tag_quota; }
 fn Limits__impl_Deserialize<'de>(a: glimpse_config::Limits) -> impl serde::de::Deserialize<'de> where glimpse_config::Limits: Default { a }
-fn Limits__impls(a: glimpse_config::Limits) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn Limits__impls(a: glimpse_config::Limits) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn Limits__json_body_bytes(a: glimpse_config::Limits) { let _: *const usize = &raw const a.json_body_bytes; }
 fn Limits__json_memory(a: glimpse_config::Limits) { let _: *const usize = &raw const a.json_memory; }
 fn Limits__json_timeout(a: glimpse_config::Limits) { let _: *const std::time::Duration = &raw const a.json_timeout; }
@@ -443,7 +439,7 @@ fn LimitsKeystoneConfig__cafile(a: glimpse_config::LimitsKeystoneConfig) { let _
 fn LimitsKeystoneConfig__certfile(a: glimpse_config::LimitsKeystoneConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.certfile; }
 fn LimitsKeystoneConfig__endpoint_id(a: glimpse_config::LimitsKeystoneConfig) { let _: *const String = &raw const a.endpoint_id; }
 fn LimitsKeystoneConfig__impl_Deserialize<'de>(a: glimpse_config::LimitsKeystoneConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::LimitsKeystoneConfig: Default { a }
-fn LimitsKeystoneConfig__impls(a: glimpse_config::LimitsKeystoneConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn LimitsKeystoneConfig__impls(a: glimpse_config::LimitsKeystoneConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn LimitsKeystoneConfig__insecure(a: glimpse_config::LimitsKeystoneConfig) { let _: *const bool = &raw const a.insecure; }
 fn LimitsKeystoneConfig__keyfile(a: glimpse_config::LimitsKeystoneConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.keyfile; }
 fn LimitsKeystoneConfig__must_not_grow(a: glimpse_config::LimitsKeystoneConfig) { match a { glimpse_config::LimitsKeystoneConfig { auth_url: _, username: _, user_id: _, password: _, password_file: _, project_name: _, project_id: _, user_domain_name: _, user_domain_id: _, project_domain_name: _, project_domain_id: _, application_credential_id: _, application_credential_name: _, application_credential_secret: _, application_credential_secret_file: _, cafile: _, certfile: _, keyfile: _, insecure: _, endpoint_id: _, region_name: _ } => () } }
@@ -461,7 +457,7 @@ fn LimitsKeystoneConfig__username(a: glimpse_config::LimitsKeystoneConfig) { let
 fn LinkConfig(_: glimpse_config::LinkConfig) {}
 fn LinkConfig__delta(a: glimpse_config::LinkConfig) { let _: *const bool = &raw const a.delta; }
 fn LinkConfig__impl_Deserialize<'de>(a: glimpse_config::LinkConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::LinkConfig: Default { a }
-fn LinkConfig__impls(a: glimpse_config::LinkConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn LinkConfig__impls(a: glimpse_config::LinkConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn LinkConfig__max_parallel(a: glimpse_config::LinkConfig) { let _: *const usize = &raw const a.max_parallel; }
 fn LinkConfig__must_not_grow(a: glimpse_config::LinkConfig) { match a { glimpse_config::LinkConfig { rate: _, rate_window: _, prefetch_window: _, max_parallel: _, delta: _, target_delay: _, patience: _ } => () } }
 fn LinkConfig__patience(a: glimpse_config::LinkConfig) { let _: *const std::time::Duration = &raw const a.patience; }
@@ -482,7 +478,7 @@ fn LocationsConfig__concurrency(a: glimpse_config::LocationsConfig) { let _: *co
 fn LocationsConfig__do_secure_hash(a: glimpse_config::LocationsConfig) { let _: *const bool = &raw const a.do_secure_hash; }
 fn LocationsConfig__http_retries(a: glimpse_config::LocationsConfig) { let _: *const u32 = &raw const a.http_retries; }
 fn LocationsConfig__impl_Deserialize<'de>(a: glimpse_config::LocationsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::LocationsConfig: Default { a }
-fn LocationsConfig__impls(a: glimpse_config::LocationsConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn LocationsConfig__impls(a: glimpse_config::LocationsConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn LocationsConfig__must_not_grow(a: glimpse_config::LocationsConfig) { match a { glimpse_config::LocationsConfig { do_secure_hash: _, http_retries: _, concurrency: _ } => () } }
 fn NameMatch(_: glimpse_config::NameMatch) {}
 fn NameMatch__Exact() -> glimpse_config::NameMatch { glimpse_config::NameMatch::Exact }
@@ -497,7 +493,7 @@ fn NbdConfig__cloud_2(a: glimpse_config::NbdConfig) { let _: *const String = &ra
 fn NbdConfig__credentials(a: glimpse_config::NbdConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.credentials; }
 fn NbdConfig__image(a: glimpse_config::NbdConfig) { let _: *const String = &raw const a.image; }
 fn NbdConfig__impl_Deserialize<'de>(a: glimpse_config::NbdConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::NbdConfig: Default { a }
-fn NbdConfig__impls(a: glimpse_config::NbdConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NbdConfig__impls(a: glimpse_config::NbdConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NbdConfig__listen(a: glimpse_config::NbdConfig) { let _: *const String = &raw const a.listen; }
 fn NbdConfig__must_not_grow(a: glimpse_config::NbdConfig) { match a { glimpse_config::NbdConfig { listen: _, socket: _, allow_insecure: _, image: _, credentials: _, cloud: _ } => () } }
 fn NbdConfig__socket(a: glimpse_config::NbdConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.socket; }
@@ -505,7 +501,7 @@ fn NbdLimits(_: glimpse_config::NbdLimits) {}
 fn NbdLimits__connections(a: glimpse_config::NbdLimits) { let _: *const usize = &raw const a.connections; }
 fn NbdLimits__handshake_timeout(a: glimpse_config::NbdLimits) { let _: *const std::time::Duration = &raw const a.handshake_timeout; }
 fn NbdLimits__impl_Deserialize<'de>(a: glimpse_config::NbdLimits) -> impl serde::de::Deserialize<'de> where glimpse_config::NbdLimits: Default { a }
-fn NbdLimits__impls(a: glimpse_config::NbdLimits) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NbdLimits__impls(a: glimpse_config::NbdLimits) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NbdLimits__in_flight(a: glimpse_config::NbdLimits) { let _: *const usize = &raw const a.in_flight; }
 fn NbdLimits__login_pause(a: glimpse_config::NbdLimits) { let _: *const std::time::Duration = &raw const a.login_pause; }
 fn NbdLimits__must_not_grow(a: glimpse_config::NbdLimits) { match a { glimpse_config::NbdLimits { connections: _, in_flight: _, handshake_timeout: _, login_pause: _ } => () } }
@@ -516,7 +512,7 @@ fn Network__parse(a0: &str) -> Option<glimpse_config::Network> { glimpse_config:
 fn NodeConfig(_: glimpse_config::NodeConfig) {}
 fn NodeConfig__data_dir(a: glimpse_config::NodeConfig) { let _: *const std::path::PathBuf = &raw const a.data_dir; }
 fn NodeConfig__impl_Deserialize<'de>(a: glimpse_config::NodeConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::NodeConfig: Default { a }
-fn NodeConfig__impls(a: glimpse_config::NodeConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NodeConfig__impls(a: glimpse_config::NodeConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NodeConfig__keep_free(a: glimpse_config::NodeConfig) { let _: *const u64 = &raw const a.keep_free; }
 fn NodeConfig__must_not_grow(a: glimpse_config::NodeConfig) { match a { glimpse_config::NodeConfig { name: _, zone: _, data_dir: _, keep_free: _ } => () } }
 fn NodeConfig__name(a: glimpse_config::NodeConfig) { let _: *const String = &raw const a.name; }
@@ -527,7 +523,7 @@ fn NotificationsConfig__batch(a: glimpse_config::NotificationsConfig) { let _: *
 fn NotificationsConfig__destinations(a0: &glimpse_config::NotificationsConfig) -> Vec<String> { a0.destinations() }
 fn NotificationsConfig__disabled(a: glimpse_config::NotificationsConfig) { let _: *const Vec<String> = &raw const a.disabled; }
 fn NotificationsConfig__impl_Deserialize<'de>(a: glimpse_config::NotificationsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::NotificationsConfig: Default { a }
-fn NotificationsConfig__impls(a: glimpse_config::NotificationsConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NotificationsConfig__impls(a: glimpse_config::NotificationsConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NotificationsConfig__is_on(a0: &glimpse_config::NotificationsConfig) -> bool { a0.is_on() }
 fn NotificationsConfig__max_backlog(a: glimpse_config::NotificationsConfig) { let _: *const u64 = &raw const a.max_backlog; }
 fn NotificationsConfig__max_backlog_size(a: glimpse_config::NotificationsConfig) { let _: *const u64 = &raw const a.max_backlog_size; }
@@ -548,7 +544,7 @@ fn NovaConfig__force_raw_images(a: glimpse_config::NovaConfig) { let _: *const b
 fn NovaConfig__has_mode(a0: &glimpse_config::NovaConfig, a1: glimpse_config::NovaMode) -> bool { a0.has_mode(a1) }
 fn NovaConfig__images(a: glimpse_config::NovaConfig) { let _: *const Vec<glimpse_config::NovaRule> = &raw const a.images; }
 fn NovaConfig__impl_Deserialize<'de>(a: glimpse_config::NovaConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::NovaConfig: Default { a }
-fn NovaConfig__impls(a: glimpse_config::NovaConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NovaConfig__impls(a: glimpse_config::NovaConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NovaConfig__instances_path(a: glimpse_config::NovaConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.instances_path; }
 fn NovaConfig__min_free_space(a: glimpse_config::NovaConfig) { let _: *const u64 = &raw const a.min_free_space; }
 fn NovaConfig__must_not_grow(a: glimpse_config::NovaConfig) { match a { glimpse_config::NovaConfig { instances_path: _, base_directory: _, force_raw_images: _, nova_config: _, credentials: _, cloud: _, poll_interval: _, completion_delay: _, budget: _, min_free_space: _, images: _ } => () } }
@@ -563,7 +559,7 @@ fn NovaMode__impls(a: glimpse_config::NovaMode) -> impl Clone + Copy + Eq + Part
 fn NovaMode__must_not_grow(a: glimpse_config::NovaMode) { match a { glimpse_config::NovaMode::Lazy {} => (), glimpse_config::NovaMode::Seed {} => (), glimpse_config::NovaMode::Skip {} => () } }
 fn NovaRule(_: glimpse_config::NovaRule) {}
 fn NovaRule__impl_Deserialize<'de>(a: glimpse_config::NovaRule) -> impl serde::de::Deserialize<'de> where glimpse_config::NovaRule: Default { a }
-fn NovaRule__impls(a: glimpse_config::NovaRule) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn NovaRule__impls(a: glimpse_config::NovaRule) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn NovaRule__mode(a: glimpse_config::NovaRule) { let _: *const glimpse_config::NovaMode = &raw const a.mode; }
 fn NovaRule__must_not_grow(a: glimpse_config::NovaRule) { match a { glimpse_config::NovaRule { mode: _, name: _, tags: _, properties: _, visibility: _, signed: _ } => () } }
 fn NovaRule__name(a: glimpse_config::NovaRule) { let _: *const String = &raw const a.name; }
@@ -577,7 +573,7 @@ fn OutboundConfig__http_proxy(a: glimpse_config::OutboundConfig) { let _: *const
 fn OutboundConfig__https_proxy(a: glimpse_config::OutboundConfig) { let _: *const glimpse_store::Secret = &raw const a.https_proxy; }
 fn OutboundConfig__idle_timeout(a: glimpse_config::OutboundConfig) { let _: *const std::time::Duration = &raw const a.idle_timeout; }
 fn OutboundConfig__impl_Deserialize<'de>(a: glimpse_config::OutboundConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::OutboundConfig: Default { a }
-fn OutboundConfig__impls(a: glimpse_config::OutboundConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn OutboundConfig__impls(a: glimpse_config::OutboundConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn OutboundConfig__max_retry_after(a: glimpse_config::OutboundConfig) { let _: *const std::time::Duration = &raw const a.max_retry_after; }
 fn OutboundConfig__min_rate(a: glimpse_config::OutboundConfig) { let _: *const u64 = &raw const a.min_rate; }
 fn OutboundConfig__must_not_grow(a: glimpse_config::OutboundConfig) { match a { glimpse_config::OutboundConfig { connect_timeout: _, idle_timeout: _, min_rate: _, timeout: _, redirects: _, resumes: _, max_retry_after: _, http_proxy: _, https_proxy: _ } => () } }
@@ -592,7 +588,7 @@ fn Override__variable(a: glimpse_config::Override) { let _: *const String = &raw
 fn Placement(_: glimpse_config::Placement) {}
 fn Placement__copies(a: glimpse_config::Placement) { let _: *const usize = &raw const a.copies; }
 fn Placement__impl_Deserialize<'de>(a: glimpse_config::Placement) -> impl serde::de::Deserialize<'de> where glimpse_config::Placement: Default { a }
-fn Placement__impls(a: glimpse_config::Placement) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn Placement__impls(a: glimpse_config::Placement) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn Placement__max_age(a: glimpse_config::Placement) { let _: *const std::time::Duration = &raw const a.max_age; }
 fn Placement__max_size(a: glimpse_config::Placement) { let _: *const u64 = &raw const a.max_size; }
 fn Placement__min_age(a: glimpse_config::Placement) { let _: *const std::time::Duration = &raw const a.min_age; }
@@ -607,7 +603,7 @@ fn Placement__store(a: glimpse_config::Placement) { let _: *const String = &raw 
 fn Placement__visibility(a: glimpse_config::Placement) { let _: *const String = &raw const a.visibility; }
 fn PrefetcherConfig(_: glimpse_config::PrefetcherConfig) {}
 fn PrefetcherConfig__impl_Deserialize<'de>(a: glimpse_config::PrefetcherConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::PrefetcherConfig: Default { a }
-fn PrefetcherConfig__impls(a: glimpse_config::PrefetcherConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn PrefetcherConfig__impls(a: glimpse_config::PrefetcherConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn PrefetcherConfig__must_not_grow(a: glimpse_config::PrefetcherConfig) { match a { glimpse_config::PrefetcherConfig { rate: _, window: _, pinned_sets: _, schedule: _ } => () } }
 fn PrefetcherConfig__pinned_sets(a: glimpse_config::PrefetcherConfig) { let _: *const Vec<String> = &raw const a.pinned_sets; }
 fn PrefetcherConfig__rate(a: glimpse_config::PrefetcherConfig) { let _: *const u64 = &raw const a.rate; }
@@ -622,7 +618,7 @@ fn Problem__new(a0: impl Into<String>, a1: impl Into<String>) -> glimpse_config:
 fn PurgerConfig(_: glimpse_config::PurgerConfig) {}
 fn PurgerConfig__delete_patience(a: glimpse_config::PurgerConfig) { let _: *const std::time::Duration = &raw const a.delete_patience; }
 fn PurgerConfig__impl_Deserialize<'de>(a: glimpse_config::PurgerConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::PurgerConfig: Default { a }
-fn PurgerConfig__impls(a: glimpse_config::PurgerConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn PurgerConfig__impls(a: glimpse_config::PurgerConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn PurgerConfig__interval(a: glimpse_config::PurgerConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn PurgerConfig__keep_ids(a: glimpse_config::PurgerConfig) { let _: *const std::time::Duration = &raw const a.keep_ids; }
 fn PurgerConfig__max_secrets(a: glimpse_config::PurgerConfig) { let _: *const usize = &raw const a.max_secrets; }
@@ -633,7 +629,7 @@ fn ReaperConfig(_: glimpse_config::ReaperConfig) {}
 fn ReaperConfig__batch(a: glimpse_config::ReaperConfig) { let _: *const usize = &raw const a.batch; }
 fn ReaperConfig__first_backoff(a: glimpse_config::ReaperConfig) { let _: *const std::time::Duration = &raw const a.first_backoff; }
 fn ReaperConfig__impl_Deserialize<'de>(a: glimpse_config::ReaperConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ReaperConfig: Default { a }
-fn ReaperConfig__impls(a: glimpse_config::ReaperConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ReaperConfig__impls(a: glimpse_config::ReaperConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ReaperConfig__interval(a: glimpse_config::ReaperConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn ReaperConfig__keep_deleted(a: glimpse_config::ReaperConfig) { let _: *const std::time::Duration = &raw const a.keep_deleted; }
 fn ReaperConfig__late_delete_window(a: glimpse_config::ReaperConfig) { let _: *const std::time::Duration = &raw const a.late_delete_window; }
@@ -651,7 +647,7 @@ fn ReaperConfig__sweep_interval(a: glimpse_config::ReaperConfig) { let _: *const
 fn RegistryAuditorConfig(_: glimpse_config::RegistryAuditorConfig) {}
 fn RegistryAuditorConfig__checkpoint_interval(a: glimpse_config::RegistryAuditorConfig) { let _: *const std::time::Duration = &raw const a.checkpoint_interval; }
 fn RegistryAuditorConfig__impl_Deserialize<'de>(a: glimpse_config::RegistryAuditorConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::RegistryAuditorConfig: Default { a }
-fn RegistryAuditorConfig__impls(a: glimpse_config::RegistryAuditorConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn RegistryAuditorConfig__impls(a: glimpse_config::RegistryAuditorConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn RegistryAuditorConfig__interval(a: glimpse_config::RegistryAuditorConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn RegistryAuditorConfig__max_findings(a: glimpse_config::RegistryAuditorConfig) { let _: *const usize = &raw const a.max_findings; }
 fn RegistryAuditorConfig__max_hold(a: glimpse_config::RegistryAuditorConfig) { let _: *const std::time::Duration = &raw const a.max_hold; }
@@ -673,7 +669,7 @@ fn RegistryConfig__encryption_key_file(a: glimpse_config::RegistryConfig) { let 
 fn RegistryConfig__heartbeat_ticks(a: glimpse_config::RegistryConfig) { let _: *const usize = &raw const a.heartbeat_ticks; }
 fn RegistryConfig__history(a: glimpse_config::RegistryConfig) { let _: *const u64 = &raw const a.history; }
 fn RegistryConfig__impl_Deserialize<'de>(a: glimpse_config::RegistryConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::RegistryConfig: Default { a }
-fn RegistryConfig__impls(a: glimpse_config::RegistryConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn RegistryConfig__impls(a: glimpse_config::RegistryConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn RegistryConfig__is_database(a0: &glimpse_config::RegistryConfig) -> bool { a0.is_database() }
 fn RegistryConfig__keep_entries(a: glimpse_config::RegistryConfig) { let _: *const u64 = &raw const a.keep_entries; }
 fn RegistryConfig__keep_size(a: glimpse_config::RegistryConfig) { let _: *const u64 = &raw const a.keep_size; }
@@ -699,7 +695,7 @@ fn RemoteConfig(_: glimpse_config::RemoteConfig) {}
 fn RemoteConfig__concurrency(a: glimpse_config::RemoteConfig) { let _: *const usize = &raw const a.concurrency; }
 fn RemoteConfig__content_type(a: glimpse_config::RemoteConfig) { let _: *const glimpse_config::RemoteContent = &raw const a.content_type; }
 fn RemoteConfig__impl_Deserialize<'de>(a: glimpse_config::RemoteConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::RemoteConfig: Default { a }
-fn RemoteConfig__impls(a: glimpse_config::RemoteConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn RemoteConfig__impls(a: glimpse_config::RemoteConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn RemoteConfig__must_not_grow(a: glimpse_config::RemoteConfig) { match a { glimpse_config::RemoteConfig { content_type: _, ssl_verify_server_crt: _, ssl_ca_crt_file: _, ssl_client_crt_file: _, ssl_client_key_file: _, timeout: _, concurrency: _ } => () } }
 fn RemoteConfig__ssl_ca_crt_file(a: glimpse_config::RemoteConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.ssl_ca_crt_file; }
 fn RemoteConfig__ssl_client_crt_file(a: glimpse_config::RemoteConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.ssl_client_crt_file; }
@@ -716,7 +712,7 @@ fn ReplicatorConfig(_: glimpse_config::ReplicatorConfig) {}
 fn ReplicatorConfig__checkpoint_interval(a: glimpse_config::ReplicatorConfig) { let _: *const std::time::Duration = &raw const a.checkpoint_interval; }
 fn ReplicatorConfig__copies_per_second(a: glimpse_config::ReplicatorConfig) { let _: *const u32 = &raw const a.copies_per_second; }
 fn ReplicatorConfig__impl_Deserialize<'de>(a: glimpse_config::ReplicatorConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::ReplicatorConfig: Default { a }
-fn ReplicatorConfig__impls(a: glimpse_config::ReplicatorConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn ReplicatorConfig__impls(a: glimpse_config::ReplicatorConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn ReplicatorConfig__interval(a: glimpse_config::ReplicatorConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn ReplicatorConfig__keep_spooled(a: glimpse_config::ReplicatorConfig) { let _: *const std::time::Duration = &raw const a.keep_spooled; }
 fn ReplicatorConfig__min_rate(a: glimpse_config::ReplicatorConfig) { let _: *const u64 = &raw const a.min_rate; }
@@ -742,7 +738,7 @@ fn SiteConfig__adopt(a: glimpse_config::SiteConfig) { let _: *const bool = &raw 
 fn SiteConfig__credentials(a: glimpse_config::SiteConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.credentials; }
 fn SiteConfig__endpoint(a: glimpse_config::SiteConfig) { let _: *const String = &raw const a.endpoint; }
 fn SiteConfig__impl_Deserialize<'de>(a: glimpse_config::SiteConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::SiteConfig: Default { a }
-fn SiteConfig__impls(a: glimpse_config::SiteConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn SiteConfig__impls(a: glimpse_config::SiteConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn SiteConfig__members(a: glimpse_config::SiteConfig) { let _: *const bool = &raw const a.members; }
 fn SiteConfig__must_not_grow(a: glimpse_config::SiteConfig) { match a { glimpse_config::SiteConfig { name: _, endpoint: _, credentials: _, members: _, owner: _, adopt: _, unchecked_signatures: _, rate: _, window: _ } => () } }
 fn SiteConfig__name(a: glimpse_config::SiteConfig) { let _: *const String = &raw const a.name; }
@@ -754,7 +750,7 @@ fn SiteReplicatorConfig(_: glimpse_config::SiteReplicatorConfig) {}
 fn SiteReplicatorConfig__at_once(a: glimpse_config::SiteReplicatorConfig) { let _: *const usize = &raw const a.at_once; }
 fn SiteReplicatorConfig__delta(a: glimpse_config::SiteReplicatorConfig) { let _: *const bool = &raw const a.delta; }
 fn SiteReplicatorConfig__impl_Deserialize<'de>(a: glimpse_config::SiteReplicatorConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::SiteReplicatorConfig: Default { a }
-fn SiteReplicatorConfig__impls(a: glimpse_config::SiteReplicatorConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn SiteReplicatorConfig__impls(a: glimpse_config::SiteReplicatorConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn SiteReplicatorConfig__interval(a: glimpse_config::SiteReplicatorConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn SiteReplicatorConfig__known_chunks(a: glimpse_config::SiteReplicatorConfig) { let _: *const usize = &raw const a.known_chunks; }
 fn SiteReplicatorConfig__must_not_grow(a: glimpse_config::SiteReplicatorConfig) { match a { glimpse_config::SiteReplicatorConfig { interval: _, recheck_interval: _, at_once: _, known_chunks: _, resumable_size: _, delta: _ } => () } }
@@ -763,7 +759,7 @@ fn SiteReplicatorConfig__resumable_size(a: glimpse_config::SiteReplicatorConfig)
 fn SnapshotterConfig(_: glimpse_config::SnapshotterConfig) {}
 fn SnapshotterConfig__directory(a: glimpse_config::SnapshotterConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.directory; }
 fn SnapshotterConfig__impl_Deserialize<'de>(a: glimpse_config::SnapshotterConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::SnapshotterConfig: Default { a }
-fn SnapshotterConfig__impls(a: glimpse_config::SnapshotterConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn SnapshotterConfig__impls(a: glimpse_config::SnapshotterConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn SnapshotterConfig__is_enabled(a0: &glimpse_config::SnapshotterConfig) -> bool { a0.is_enabled() }
 fn SnapshotterConfig__keep(a: glimpse_config::SnapshotterConfig) { let _: *const usize = &raw const a.keep; }
 fn SnapshotterConfig__must_not_grow(a: glimpse_config::SnapshotterConfig) { match a { glimpse_config::SnapshotterConfig { schedule: _, directory: _, store: _, keep: _, timeout: _ } => () } }
@@ -773,7 +769,7 @@ fn SnapshotterConfig__timeout(a: glimpse_config::SnapshotterConfig) { let _: *co
 fn StoreAuditorConfig(_: glimpse_config::StoreAuditorConfig) {}
 fn StoreAuditorConfig__checkpoint_interval(a: glimpse_config::StoreAuditorConfig) { let _: *const std::time::Duration = &raw const a.checkpoint_interval; }
 fn StoreAuditorConfig__impl_Deserialize<'de>(a: glimpse_config::StoreAuditorConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::StoreAuditorConfig: Default { a }
-fn StoreAuditorConfig__impls(a: glimpse_config::StoreAuditorConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn StoreAuditorConfig__impls(a: glimpse_config::StoreAuditorConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn StoreAuditorConfig__interval(a: glimpse_config::StoreAuditorConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn StoreAuditorConfig__max_findings(a: glimpse_config::StoreAuditorConfig) { let _: *const usize = &raw const a.max_findings; }
 fn StoreAuditorConfig__must_not_grow(a: glimpse_config::StoreAuditorConfig) { match a { glimpse_config::StoreAuditorConfig { interval: _, scan_interval: _, scans_per_second: _, window: _, rate: _, reads_per_second: _, slice: _, second_look: _, outage_patience: _, checkpoint_interval: _, max_findings: _ } => () } }
@@ -805,7 +801,7 @@ fn StoreConfig__hedge_after(a: glimpse_config::StoreConfig) { let _: *const Opti
 fn StoreConfig__https_ca_certificates_file(a: glimpse_config::StoreConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.https_ca_certificates_file; }
 fn StoreConfig__https_insecure(a: glimpse_config::StoreConfig) { let _: *const bool = &raw const a.https_insecure; }
 fn StoreConfig__impl_Deserialize<'de>(a: glimpse_config::StoreConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::StoreConfig: Default { a }
-fn StoreConfig__impls(a: glimpse_config::StoreConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn StoreConfig__impls(a: glimpse_config::StoreConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn StoreConfig__kind(a: glimpse_config::StoreConfig) { let _: *const String = &raw const a.kind; }
 fn StoreConfig__metadata_file(a: glimpse_config::StoreConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.metadata_file; }
 fn StoreConfig__must_not_grow(a: glimpse_config::StoreConfig) { match a { glimpse_config::StoreConfig { name: _, kind: _, description: _, path: _, directories: _, default: _, weight: _, cache: _, thin_provisioning: _, metadata_file: _, file_mode: _, threads: _, timeout: _, https_insecure: _, https_ca_certificates_file: _, proxy: _, retries: _, retry_pause: _, concurrent_calls: _, probe_interval: _, hedge_after: _, part_size: _, parallel_parts: _, upload_memory: _, checksums: _, rbd: _, s3: _, swift: _ } => () } }
@@ -830,26 +826,13 @@ fn StoreConfig__weight(a: glimpse_config::StoreConfig) { let _: *const i64 = &ra
 fn StoreConfig__weighted_directories<'this>(a0: &'this glimpse_config::StoreConfig) -> impl Iterator<Item = (&'this std::path::Path, i64)> { crate::send(a0.weighted_directories()) }
 fn String__impl_From_Schedule(a: String) -> impl From<glimpse_config::Schedule> { a }
 fn String__impl_From_Window(a: String) -> impl From<glimpse_config::Window> { a }
-fn TempUrlsConfig(_: glimpse_config::TempUrlsConfig) {}
-fn TempUrlsConfig__cloud(a: glimpse_config::TempUrlsConfig) { let _: *const String = &raw const a.cloud; }
-fn TempUrlsConfig__credentials(a: glimpse_config::TempUrlsConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.credentials; }
-fn TempUrlsConfig__impl_Deserialize<'de>(a: glimpse_config::TempUrlsConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::TempUrlsConfig: Default { a }
-fn TempUrlsConfig__impls(a: glimpse_config::TempUrlsConfig) -> impl Clone + Default + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
-fn TempUrlsConfig__key_files(a: glimpse_config::TempUrlsConfig) { let _: *const Vec<std::path::PathBuf> = &raw const a.key_files; }
-fn TempUrlsConfig__keys(a: glimpse_config::TempUrlsConfig) { let _: *const Vec<glimpse_store::Secret> = &raw const a.keys; }
-fn TempUrlsConfig__load_cloud(a0: &glimpse_config::TempUrlsConfig) -> anyhow::Result<glimpse_config::cloud::Cloud> { a0.load_cloud() }
-fn TempUrlsConfig__max_lifetime(a: glimpse_config::TempUrlsConfig) { let _: *const std::time::Duration = &raw const a.max_lifetime; }
-fn TempUrlsConfig__must_not_grow(a: glimpse_config::TempUrlsConfig) { match a { glimpse_config::TempUrlsConfig { key_files: _, max_lifetime: _, project_id: _, roles: _, credentials: _, cloud: _, keys: _ } => () } }
-fn TempUrlsConfig__project_id(a: glimpse_config::TempUrlsConfig) { let _: *const String = &raw const a.project_id; }
-fn TempUrlsConfig__read_key(a0: &std::path::Path) -> anyhow::Result<glimpse_store::Secret> { glimpse_config::TempUrlsConfig::read_key(a0) }
-fn TempUrlsConfig__roles(a: glimpse_config::TempUrlsConfig) { let _: *const Vec<String> = &raw const a.roles; }
 fn TracingConfig(_: glimpse_config::TracingConfig) {}
 fn TracingConfig__ca_file(a: glimpse_config::TracingConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.ca_file; }
 fn TracingConfig__endpoint(a: glimpse_config::TracingConfig) { let _: *const String = &raw const a.endpoint; }
 fn TracingConfig__export_interval(a: glimpse_config::TracingConfig) { let _: *const std::time::Duration = &raw const a.export_interval; }
 fn TracingConfig__headers_file(a: glimpse_config::TracingConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.headers_file; }
 fn TracingConfig__impl_Deserialize<'de>(a: glimpse_config::TracingConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::TracingConfig: Default { a }
-fn TracingConfig__impls(a: glimpse_config::TracingConfig) -> impl Clone + Default + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn TracingConfig__impls(a: glimpse_config::TracingConfig) -> impl Clone + Default + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn TracingConfig__max_queued_spans(a: glimpse_config::TracingConfig) { let _: *const usize = &raw const a.max_queued_spans; }
 fn TracingConfig__max_trusted_per_second(a: glimpse_config::TracingConfig) { let _: *const u32 = &raw const a.max_trusted_per_second; }
 fn TracingConfig__must_not_grow(a: glimpse_config::TracingConfig) { match a { glimpse_config::TracingConfig { endpoint: _, sample_ratio: _, trust_sampled_flag: _, max_trusted_per_second: _, service_name: _, headers_file: _, ca_file: _, max_queued_spans: _, export_interval: _, timeout: _, shutdown_timeout: _ } => () } }
@@ -869,7 +852,7 @@ fn Unverified__must_not_grow(a: glimpse_config::Unverified) { match a { glimpse_
 fn UpdaterConfig(_: glimpse_config::UpdaterConfig) {}
 fn UpdaterConfig__checkpoint_interval(a: glimpse_config::UpdaterConfig) { let _: *const std::time::Duration = &raw const a.checkpoint_interval; }
 fn UpdaterConfig__impl_Deserialize<'de>(a: glimpse_config::UpdaterConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::UpdaterConfig: Default { a }
-fn UpdaterConfig__impls(a: glimpse_config::UpdaterConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn UpdaterConfig__impls(a: glimpse_config::UpdaterConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn UpdaterConfig__interval(a: glimpse_config::UpdaterConfig) { let _: *const std::time::Duration = &raw const a.interval; }
 fn UpdaterConfig__min_age(a: glimpse_config::UpdaterConfig) { let _: *const std::time::Duration = &raw const a.min_age; }
 fn UpdaterConfig__must_not_grow(a: glimpse_config::UpdaterConfig) { match a { glimpse_config::UpdaterConfig { interval: _, min_age: _, rate: _, reads_per_second: _, slice: _, patience: _, checkpoint_interval: _ } => () } }
@@ -885,13 +868,13 @@ fn UriFilter__disallowed_hosts(a: glimpse_config::UriFilter) { let _: *const Vec
 fn UriFilter__disallowed_ports(a: glimpse_config::UriFilter) { let _: *const Vec<u16> = &raw const a.disallowed_ports; }
 fn UriFilter__disallowed_schemes(a: glimpse_config::UriFilter) { let _: *const Vec<String> = &raw const a.disallowed_schemes; }
 fn UriFilter__impl_Deserialize<'de>(a: glimpse_config::UriFilter) -> impl serde::de::Deserialize<'de> where glimpse_config::UriFilter: Default { a }
-fn UriFilter__impls(a: glimpse_config::UriFilter) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn UriFilter__impls(a: glimpse_config::UriFilter) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn UriFilter__must_not_grow(a: glimpse_config::UriFilter) { match a { glimpse_config::UriFilter { allowed_schemes: _, disallowed_schemes: _, allowed_hosts: _, disallowed_hosts: _, allowed_ports: _, disallowed_ports: _ } => () } }
 fn WebhookConfig(_: glimpse_config::WebhookConfig) {}
 fn WebhookConfig__ca_file(a: glimpse_config::WebhookConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.ca_file; }
 fn WebhookConfig__events(a: glimpse_config::WebhookConfig) { let _: *const Vec<String> = &raw const a.events; }
 fn WebhookConfig__impl_Deserialize<'de>(a: glimpse_config::WebhookConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::WebhookConfig: Default { a }
-fn WebhookConfig__impls(a: glimpse_config::WebhookConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn WebhookConfig__impls(a: glimpse_config::WebhookConfig) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn WebhookConfig__must_not_grow(a: glimpse_config::WebhookConfig) { match a { glimpse_config::WebhookConfig { name: _, url: _, secret: _, secret_file: _, events: _, ca_file: _ } => () } }
 fn WebhookConfig__name(a: glimpse_config::WebhookConfig) { let _: *const String = &raw const a.name; }
 fn WebhookConfig__secret(a: glimpse_config::WebhookConfig) { let _: *const glimpse_store::Secret = &raw const a.secret; }
@@ -912,7 +895,7 @@ fn WorkersConfig__cleaner(a: glimpse_config::WorkersConfig) { let _: *const glim
 fn WorkersConfig__duty_lease(a: glimpse_config::WorkersConfig) { let _: *const std::time::Duration = &raw const a.duty_lease; }
 fn WorkersConfig__first_backoff(a: glimpse_config::WorkersConfig) { let _: *const std::time::Duration = &raw const a.first_backoff; }
 fn WorkersConfig__impl_Deserialize<'de>(a: glimpse_config::WorkersConfig) -> impl serde::de::Deserialize<'de> where glimpse_config::WorkersConfig: Default { a }
-fn WorkersConfig__impls(a: glimpse_config::WorkersConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn WorkersConfig__impls(a: glimpse_config::WorkersConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn WorkersConfig__max_backoff(a: glimpse_config::WorkersConfig) { let _: *const std::time::Duration = &raw const a.max_backoff; }
 fn WorkersConfig__max_break(a: glimpse_config::WorkersConfig) { let _: *const std::time::Duration = &raw const a.max_break; }
 fn WorkersConfig__max_failing(a: glimpse_config::WorkersConfig) { let _: *const usize = &raw const a.max_failing; }
@@ -961,22 +944,6 @@ fn glimpse_protocol__list_query__PageLimits__impl_From_Limits<'any>(a: glimpse_p
 fn is_live(a0: &str) -> bool { glimpse_config::is_live(a0) }
 fn load_site_cloud(a0: &glimpse_config::SiteConfig) -> Result<glimpse_config::cloud::Cloud, String> { glimpse_config::load_site_cloud(a0) }
 fn nearest_name<'a>(a0: impl Iterator<Item = &'a str>, a1: &str) -> Option<&'a str> { glimpse_config::nearest_name(a0, a1) }
-fn nova_settings() { use glimpse_config::nova_settings as _; }
-fn nova_settings__NovaSettings(_: glimpse_config::nova_settings::NovaSettings) {}
-fn nova_settings__NovaSettings__base_directory(a: glimpse_config::nova_settings::NovaSettings) { let _: *const String = &raw const a.base_directory; }
-fn nova_settings__NovaSettings__force_raw_images(a: glimpse_config::nova_settings::NovaSettings) { let _: *const bool = &raw const a.force_raw_images; }
-fn nova_settings__NovaSettings__images_type(a: glimpse_config::nova_settings::NovaSettings) { let _: *const String = &raw const a.images_type; }
-fn nova_settings__NovaSettings__impls(a: glimpse_config::nova_settings::NovaSettings) -> impl Clone + Default + Send + Sync + Unpin + std::fmt::Debug { a }
-fn nova_settings__NovaSettings__instances_path(a: glimpse_config::nova_settings::NovaSettings) { let _: *const String = &raw const a.instances_path; }
-fn nova_settings__NovaSettings__max_unused_seconds(a: glimpse_config::nova_settings::NovaSettings) { let _: *const Option<u64> = &raw const a.max_unused_seconds; }
-fn nova_settings__NovaSettings__must_not_grow(a: glimpse_config::nova_settings::NovaSettings) { match a { glimpse_config::nova_settings::NovaSettings { instances_path: _, base_directory: _, force_raw_images: _, images_type: _, preallocates: _, uses_rsync: _, verifies_signatures: _, rescue_kernel_and_ramdisk: _, max_unused_seconds: _ } => () } }
-fn nova_settings__NovaSettings__preallocates(a: glimpse_config::nova_settings::NovaSettings) { let _: *const bool = &raw const a.preallocates; }
-fn nova_settings__NovaSettings__read(a0: &std::path::Path) -> Result<glimpse_config::nova_settings::NovaSettings, glimpse_config::nova_settings::NovaSettingsError> { glimpse_config::nova_settings::NovaSettings::read(a0) }
-fn nova_settings__NovaSettings__rescue_kernel_and_ramdisk(a: glimpse_config::nova_settings::NovaSettings) { let _: *const Vec<String> = &raw const a.rescue_kernel_and_ramdisk; }
-fn nova_settings__NovaSettings__uses_rsync(a: glimpse_config::nova_settings::NovaSettings) { let _: *const bool = &raw const a.uses_rsync; }
-fn nova_settings__NovaSettings__verifies_signatures(a: glimpse_config::nova_settings::NovaSettings) { let _: *const bool = &raw const a.verifies_signatures; }
-fn nova_settings__NovaSettingsError(_: glimpse_config::nova_settings::NovaSettingsError) {}
-fn nova_settings__NovaSettingsError__impls(a: glimpse_config::nova_settings::NovaSettingsError) -> impl Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
 fn peer_tls() { use glimpse_config::peer_tls as _; }
 fn peer_tls__PeerTls(_: glimpse_config::peer_tls::PeerTls) {}
 fn peer_tls__PeerTls__configs(a0: &glimpse_config::peer_tls::PeerTls) -> glimpse_config::peer_tls::TlsConfigs { a0.configs() }

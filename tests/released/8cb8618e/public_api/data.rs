@@ -27,7 +27,6 @@ fn DataState(_: glimpse_data::DataState) {}
 fn DataState__bases(a: glimpse_data::DataState) { let _: *const glimpse_data::base_indexes::BaseIndexes = &raw const a.bases; }
 fn DataState__cached(a: glimpse_data::DataState) { let _: *const glimpse_data::cached::CachedImageTracker = &raw const a.cached; }
 fn DataState__checks(a: glimpse_data::DataState) { let _: *const std::sync::Arc<glimpse_data::stores::read_limiter::ReadLimiter> = &raw const a.checks; }
-fn DataState__copy_test(a: glimpse_data::DataState) { let _: *const std::sync::OnceLock<glimpse_data::usage::listing::CopyTestBuilder> = &raw const a.copy_test; }
 fn DataState__counters(a: glimpse_data::DataState) { let _: *const glimpse_data::Counters = &raw const a.counters; }
 fn DataState__end_upload(a0: &glimpse_data::DataState, a1: glimpse_registry::image::UploadId) { a0.end_upload(a1) }
 fn DataState__end_uploads(a0: &glimpse_data::DataState, a1: glimpse_registry::image::ImageId) { a0.end_uploads(a1) }
@@ -35,7 +34,6 @@ fn DataState__impls(a: glimpse_data::DataState) -> impl Send + Sync + Unpin { a 
 fn DataState__is_busy(a0: &glimpse_data::DataState) -> bool { a0.is_busy() }
 fn DataState__is_live(a0: &glimpse_data::DataState, a1: glimpse_registry::image::UploadId) -> bool { a0.is_live(a1) }
 fn DataState__jobs(a: glimpse_data::DataState) { let _: *const glimpse_data::imports::ImportJobs = &raw const a.jobs; }
-fn DataState__last_use(a: glimpse_data::DataState) { let _: *const std::sync::Arc<glimpse_data::usage::last_use::UseTracker> = &raw const a.last_use; }
 fn DataState__manifests(a: glimpse_data::DataState) { let _: *const glimpse_data::manifests::ManifestCache = &raw const a.manifests; }
 fn DataState__new(a0: &glimpse_config::CacheConfig, a1: &std::path::Path) -> glimpse_data::DataState { glimpse_data::DataState::new(a0, a1) }
 fn DataState__reaper_wake(a: glimpse_data::DataState) { let _: *const tokio::sync::watch::Sender<()> = &raw const a.reaper_wake; }
@@ -155,20 +153,6 @@ fn copies__policy__CopyPolicy__must_not_grow(a: glimpse_data::copies::policy::Co
 fn copies__policy__CopyPolicy__requirements<'a>(a0: &'a glimpse_data::copies::policy::CopyPolicy, a1: &glimpse_data::copies::roster::Roster, a2: &'a glimpse_registry::image::Image, a3: glimpse_registry::image::Timestamp) -> std::collections::BTreeMap<&'a str, Vec<glimpse_data::copies::requirements::PlacementRequirement<'a>>> { a0.requirements(a1, a2, a3) }
 fn copies__policy__CopyPolicy__rules(a: glimpse_data::copies::policy::CopyPolicy) { let _: *const Vec<glimpse_config::Placement> = &raw const a.rules; }
 const fn copies__policy__DEFAULT_COPIES() -> usize { glimpse_data::copies::policy::DEFAULT_COPIES }
-fn copies__proof() { use glimpse_data::copies::proof as _; }
-fn copies__proof__Loss<'a>(_: glimpse_data::copies::proof::Loss<'a>) {}
-fn copies__proof__Loss__Copy<'a>() -> glimpse_data::copies::proof::Loss<'a> { glimpse_data::copies::proof::Loss::Copy(crate::any::<&'a glimpse_registry::image::Location>()) }
-fn copies__proof__Loss__Node<'a>() -> glimpse_data::copies::proof::Loss<'a> { glimpse_data::copies::proof::Loss::Node(crate::any::<&'a str>()) }
-fn copies__proof__Loss__impls<'a>(a: glimpse_data::copies::proof::Loss<'a>) -> impl Clone + Copy + Send + Sync + Unpin + std::fmt::Debug { a }
-fn copies__proof__Loss__must_not_grow<'a>(a: glimpse_data::copies::proof::Loss<'a>) { match a { glimpse_data::copies::proof::Loss::Node { 0: _ } => (), glimpse_data::copies::proof::Loss::Copy { 0: _ } => () } }
-fn copies__proof__Unproven(_: glimpse_data::copies::proof::Unproven) {}
-fn copies__proof__Unproven__NoCopy() -> glimpse_data::copies::proof::Unproven { glimpse_data::copies::proof::Unproven::NoCopy }
-fn copies__proof__Unproven__Unknown() -> glimpse_data::copies::proof::Unproven { glimpse_data::copies::proof::Unproven::Unknown(crate::any::<String>()) }
-fn copies__proof__Unproven__impls(a: glimpse_data::copies::proof::Unproven) -> impl Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
-fn copies__proof__Unproven__must_not_grow(a: glimpse_data::copies::proof::Unproven) { match a { glimpse_data::copies::proof::Unproven::NoCopy {} => (), glimpse_data::copies::proof::Unproven::Unknown { 0: _ } => () } }
-async fn copies__proof__check_location_is_removable(a0: &glimpse_data::stores::named::Stores, a1: Option<u64>, a2: &[glimpse_registry::image::Location], a3: &glimpse_registry::image::Location) -> Result<(), glimpse_data::copies::proof::Unproven> { crate::send(glimpse_data::copies::proof::check_location_is_removable(a0, a1, a2, a3)).await }
-async fn copies__proof__check_stored_copy_size(a0: Option<u64>, a1: glimpse_registry::image::Location, a2: std::sync::Arc<dyn glimpse_store::Store>) -> Result<(), glimpse_store::StoreError> { crate::send(glimpse_data::copies::proof::check_stored_copy_size(a0, a1, a2)).await }
-async fn copies__proof__verify_intact_copy_remains<F: Future<Output = Result<(), glimpse_store::StoreError>>>(a0: &glimpse_data::stores::named::Stores, a1: Vec<glimpse_registry::image::Location>, a2: glimpse_data::copies::proof::Loss<'_>, a3: impl Fn(glimpse_registry::image::Location, std::sync::Arc<dyn glimpse_store::Store>) -> F) -> Result<(), glimpse_data::copies::proof::Unproven> { glimpse_data::copies::proof::verify_intact_copy_remains::<F>(a0, a1, a2, a3).await }
 fn copies__protocol() { use glimpse_data::copies::protocol as _; }
 fn copies__protocol__CopyFailure(_: glimpse_data::copies::protocol::CopyFailure) {}
 fn copies__protocol__CopyFailure__Differs() -> glimpse_data::copies::protocol::CopyFailure { glimpse_data::copies::protocol::CopyFailure::Differs }
@@ -286,18 +270,6 @@ fn download__ChunkBody__impl_Body_Data_Bytes_Error_Error(a: glimpse_data::downlo
 fn download__ChunkBody__impls(a: glimpse_data::download::ChunkBody) -> impl Send + Unpin { a }
 fn download__ChunkBody__new(a0: std::sync::Arc<impl AsRef<std::sync::Arc<glimpse_data::plane::DataPlane>>>, a1: glimpse_data::manifests::pass_progress::ChunkDigests, a2: std::sync::Arc<glimpse_data::download::locations::Locations>, a3: std::sync::Arc<glimpse_protocol::chunk_use::ChunkUse>, a4: std::ops::Range<u64>, a5: glimpse_http::slots::Slot) -> glimpse_data::download::ChunkBody { glimpse_data::download::ChunkBody::new(a0, a1, a2, a3, a4, a5) }
 fn download__ChunkBody__of_part(a0: glimpse_data::download::ChunkBody) -> glimpse_data::download::ChunkBody { a0.of_part() }
-fn download__ChunkStream(_: glimpse_data::download::ChunkStream) {}
-async fn download__ChunkStream__next_chunk(a0: &mut glimpse_data::download::ChunkStream) -> Result<Option<(u32, bytes::Bytes)>, glimpse_cache::Error> { crate::send(a0.next_chunk()).await }
-fn download__ImageReader<D>(_: glimpse_data::download::ImageReader<D>) {}
-async fn download__ImageReader__body(a0: glimpse_data::download::ImageReader, a1: std::ops::Range<u64>, a2: std::sync::Arc<glimpse_protocol::chunk_use::ChunkUse>, a3: glimpse_http::slots::Slot) -> Result<glimpse_data::download::ChunkBody, glimpse_cache::Error> { crate::send(a0.body(a1, a2, a3)).await }
-async fn download__ImageReader__chunk(a0: glimpse_data::download::ImageReader, a1: u32, a2: glimpse_http::slots::Slot) -> Result<bytes::Bytes, glimpse_cache::Error> { crate::send(a0.chunk(a1, a2)).await }
-async fn download__ImageReader__chunks(a0: glimpse_data::download::ImageReader, a1: &[u32], a2: std::sync::Arc<glimpse_protocol::chunk_use::ChunkUse>, a3: glimpse_http::slots::Slot) -> Result<glimpse_data::download::ChunkStream, glimpse_cache::Error> { crate::send(a0.chunks(a1, a2, a3)).await }
-fn download__ImageReader__digests<D>(a: glimpse_data::download::ImageReader<D>) { let _: *const D = &raw const a.digests; }
-fn download__ImageReader__impls<D: Clone>(a: glimpse_data::download::ImageReader<D>) -> impl Clone { a }
-fn download__ImageReader__locations<D>(a: glimpse_data::download::ImageReader<D>) { let _: *const std::sync::Arc<glimpse_data::download::locations::Locations> = &raw const a.locations; }
-fn download__ImageReader__new<D>(a0: &std::sync::Arc<glimpse_data::plane::DataPlane>, a1: &glimpse_registry::image::Image, a2: D, a3: glimpse_data::stores::read_limiter::Reader) -> glimpse_data::download::ImageReader<D> { <glimpse_data::download::ImageReader<D>>::new(a0, a1, a2, a3) }
-async fn download__ImageReader__open(a0: &std::sync::Arc<glimpse_data::plane::DataPlane>, a1: &std::sync::Arc<glimpse_registry::image::Image>, a2: glimpse_data::stores::read_limiter::Reader) -> Result<glimpse_data::download::ImageReader, glimpse_data::manifests::ManifestError> { crate::send(glimpse_data::download::ImageReader::open(a0, a1, a2)).await }
-async fn download__ImageReader__prefetch(a0: &glimpse_data::download::ImageReader, a1: glimpse_cache::ChunkName, a2: u32) -> anyhow::Result<()> { crate::send(a0.prefetch(a1, a2)).await }
 fn download__cached_ranges() { use glimpse_data::download::cached_ranges as _; }
 fn download__cached_ranges__CachedRanges(_: glimpse_data::download::cached_ranges::CachedRanges) {}
 fn download__cached_ranges__CachedRanges__impls(a: glimpse_data::download::cached_ranges::CachedRanges) -> impl Send + Sync + Unpin { a }
@@ -305,7 +277,6 @@ fn download__cached_ranges__CachedRanges__length(a0: &glimpse_data::download::ca
 fn download__cached_ranges__CachedRanges__new(a0: &std::sync::Arc<glimpse_data::plane::DataPlane>, a1: &glimpse_registry::image::Image, a2: &http::header::HeaderValue, a3: Option<&str>, a4: std::net::IpAddr) -> Option<glimpse_data::download::cached_ranges::CachedRanges> { glimpse_data::download::cached_ranges::CachedRanges::new(a0, a1, a2, a3, a4) }
 fn download__cached_ranges__CachedRanges__read(a0: &glimpse_data::download::cached_ranges::CachedRanges, a1: &std::ops::Range<u64>, a2: &std::sync::Arc<glimpse_protocol::chunk_use::ChunkUse>) -> Option<[bytes::Bytes; 2]> { a0.read(a1, a2) }
 fn download__cached_ranges__CachedRanges__record_left(a0: &glimpse_data::download::cached_ranges::CachedRanges) { a0.record_left() }
-fn download__cached_ranges__CachedRanges__with_local_file(a0: glimpse_data::download::cached_ranges::CachedRanges) -> glimpse_data::download::cached_ranges::CachedRanges { a0.with_local_file() }
 const fn download__cached_ranges__MAX_RANGE_BYTES() -> u64 { glimpse_data::download::cached_ranges::MAX_RANGE_BYTES }
 fn download__locations() { use glimpse_data::download::locations as _; }
 fn download__locations__Locations(_: glimpse_data::download::locations::Locations) {}
@@ -349,7 +320,6 @@ fn download__open__DownloadOptions__is_plain_get<'a>(a: glimpse_data::download::
 fn download__open__DownloadOptions__must_not_grow<'a>(a: glimpse_data::download::open::DownloadOptions<'a>) { match a { glimpse_data::download::open::DownloadOptions { context: _, client: _, prefer: _, is_plain_get: _ } => () } }
 fn download__open__DownloadOptions__prefer<'a>(a: glimpse_data::download::open::DownloadOptions<'a>) { let _: *const &'a [String] = &raw const a.prefer; }
 fn download__open__DownloadRange<'a>(_: glimpse_data::download::open::DownloadRange<'a>) {}
-fn download__open__DownloadRange__allow_local_file<'owner>(a0: &mut glimpse_data::download::open::DownloadRange<'owner>) { a0.allow_local_file() }
 async fn download__open__DownloadRange__body<'owner>(a0: glimpse_data::download::open::DownloadRange<'owner>, a1: std::sync::Arc<glimpse_protocol::chunk_use::ChunkUse>) -> Result<axum::body::Body, glimpse_http::error::ApiError> { crate::send(a0.body(a1)).await }
 fn download__open__DownloadRange__bytes<'a>(a: glimpse_data::download::open::DownloadRange<'a>) { let _: *const std::ops::Range<u64> = &raw const a.bytes; }
 fn download__open__DownloadRange__impls<'a>(a: glimpse_data::download::open::DownloadRange<'a>) -> impl Send + Sync + Unpin { a }
@@ -399,29 +369,17 @@ async fn download__trusted__TrustedBody__open(a0: std::sync::Arc<glimpse_data::p
 fn glimpse_http__error__ApiError__impl_From_ManifestError(a: glimpse_http::error::ApiError) -> impl From<glimpse_data::manifests::ManifestError> { a }
 fn glimpse_http__error__ApiError__impl_From_TransferError(a: glimpse_http::error::ApiError) -> impl From<glimpse_data::upload::pipeline::TransferError> { a }
 fn holds() { use glimpse_data::holds as _; }
-fn holds__HeldImage(_: glimpse_data::holds::HeldImage) {}
-fn holds__HeldImage__id(a: glimpse_data::holds::HeldImage) { let _: *const glimpse_registry::image::ImageId = &raw const a.id; }
-fn holds__HeldImage__must_not_grow(a: glimpse_data::holds::HeldImage) { match a { glimpse_data::holds::HeldImage { id: _, status: _, size: _, projects: _, until: _ } => () } }
-fn holds__HeldImage__projects(a: glimpse_data::holds::HeldImage) { let _: *const std::collections::BTreeSet<String> = &raw const a.projects; }
-fn holds__HeldImage__size(a: glimpse_data::holds::HeldImage) { let _: *const u64 = &raw const a.size; }
-fn holds__HeldImage__status(a: glimpse_data::holds::HeldImage) { let _: *const glimpse_registry::status::Status = &raw const a.status; }
-fn holds__HeldImage__until(a: glimpse_data::holds::HeldImage) { let _: *const glimpse_registry::image::Timestamp = &raw const a.until; }
 fn holds__Hold(_: glimpse_data::holds::Hold) {}
 async fn holds__Hold__create(a0: &glimpse_registry::Registry, a1: glimpse_registry::image::ImageId, a2: glimpse_registry::image::ManifestRef, a3: std::time::Duration) -> glimpse_registry::Result<glimpse_data::holds::Hold> { crate::send(glimpse_data::holds::Hold::create(a0, a1, a2, a3)).await }
-async fn holds__Hold__create_for_project(a0: Option<String>, a1: &glimpse_registry::Registry, a2: glimpse_registry::image::ImageId, a3: glimpse_registry::image::ManifestRef, a4: std::time::Duration) -> glimpse_registry::Result<glimpse_data::holds::Hold> { crate::send(glimpse_data::holds::Hold::create_for_project(a0, a1, a2, a3, a4)).await }
 fn holds__Hold__has_token(a0: &glimpse_data::holds::Hold, a1: &[u8]) -> bool { a0.has_token(a1) }
 fn holds__Hold__impl_Deserialize<'de>(a: glimpse_data::holds::Hold) -> impl serde::de::Deserialize<'de> { a }
 fn holds__Hold__impls(a: glimpse_data::holds::Hold) -> impl Send + Sync + Unpin + serde::ser::Serialize { a }
 fn holds__Hold__manifest(a: glimpse_data::holds::Hold) { let _: *const glimpse_registry::image::ManifestRef = &raw const a.manifest; }
-fn holds__Hold__project<'this>(a0: &'this glimpse_data::holds::Hold) -> Option<&'this str> { a0.project() }
 fn holds__Hold__record(a0: &glimpse_data::holds::Hold, a1: &glimpse_registry::View) -> glimpse_registry::Result<Option<std::sync::Arc<glimpse_registry::image::Image>>> { a0.record(a1) }
-fn holds__Hold__record_in_stores(a0: &glimpse_data::holds::Hold, a1: &glimpse_registry::View, a2: &glimpse_data::stores::named::Stores) -> glimpse_registry::Result<Option<std::sync::Arc<glimpse_registry::image::Image>>> { a0.record_in_stores(a1, a2) }
 fn holds__Hold__token(a: glimpse_data::holds::Hold) { let _: *const String = &raw const a.token; }
 fn holds__Hold__until(a: glimpse_data::holds::Hold) { let _: *const glimpse_registry::image::Timestamp = &raw const a.until; }
 fn holds__all(a0: &glimpse_registry::View) -> glimpse_registry::Result<Vec<glimpse_data::holds::Hold>> { glimpse_data::holds::all(a0) }
-async fn holds__end_image_holds(a0: &glimpse_registry::Registry, a1: glimpse_registry::image::ImageId) -> glimpse_registry::Result<usize> { crate::send(glimpse_data::holds::end_image_holds(a0, a1)).await }
 async fn holds__forget_expired(a0: &glimpse_registry::Registry, a1: std::time::Duration) -> glimpse_registry::Result<()> { crate::send(glimpse_data::holds::forget_expired(a0, a1)).await }
-fn holds__held_images(a0: &glimpse_registry::View, a1: glimpse_registry::image::Timestamp) -> glimpse_registry::Result<Vec<glimpse_data::holds::HeldImage>> { glimpse_data::holds::held_images(a0, a1) }
 fn holds__keeps_deleted_data(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId, a2: glimpse_registry::image::Timestamp) -> glimpse_registry::Result<bool> { glimpse_data::holds::keeps_deleted_data(a0, a1, a2) }
 fn holds__valid_at(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId, a2: glimpse_registry::image::Timestamp) -> glimpse_registry::Result<Vec<glimpse_data::holds::Hold>> { glimpse_data::holds::valid_at(a0, a1, a2) }
 fn imports() { use glimpse_data::imports as _; }
@@ -504,11 +462,9 @@ fn manifests__ManifestError__Differs() -> glimpse_data::manifests::ManifestError
 fn manifests__ManifestError__Lost() -> glimpse_data::manifests::ManifestError { glimpse_data::manifests::ManifestError::Lost }
 fn manifests__ManifestError__Mismatch() -> glimpse_data::manifests::ManifestError { glimpse_data::manifests::ManifestError::Mismatch }
 fn manifests__ManifestError__Missing() -> glimpse_data::manifests::ManifestError { glimpse_data::manifests::ManifestError::Missing }
-fn manifests__ManifestError__Refused() -> glimpse_data::manifests::ManifestError { glimpse_data::manifests::ManifestError::Refused(crate::any::<glimpse_format::FormatError>()) }
 fn manifests__ManifestError__Task() -> glimpse_data::manifests::ManifestError { glimpse_data::manifests::ManifestError::Task(crate::any::<String>()) }
 fn manifests__ManifestError__impl_From_Error(a: glimpse_data::manifests::ManifestError) -> impl From<glimpse_cache::Error> { a }
 fn manifests__ManifestError__impls(a: glimpse_data::manifests::ManifestError) -> impl Clone + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
-fn manifests__ManifestError__must_not_grow(a: glimpse_data::manifests::ManifestError) { match a { glimpse_data::manifests::ManifestError::Missing {} => (), glimpse_data::manifests::ManifestError::Mismatch {} => (), glimpse_data::manifests::ManifestError::Damaged {} => (), glimpse_data::manifests::ManifestError::Lost {} => (), glimpse_data::manifests::ManifestError::Away {} => (), glimpse_data::manifests::ManifestError::Differs {} => (), glimpse_data::manifests::ManifestError::Busy {} => (), glimpse_data::manifests::ManifestError::Cache { 0: _ } => (), glimpse_data::manifests::ManifestError::Task { 0: _ } => (), glimpse_data::manifests::ManifestError::Refused { 0: _ } => () } }
 fn manifests__backfill() { use glimpse_data::manifests::backfill as _; }
 fn manifests__backfill__Error(_: glimpse_data::manifests::backfill::Error) {}
 fn manifests__backfill__Error__Changed() -> glimpse_data::manifests::backfill::Error { glimpse_data::manifests::backfill::Error::Changed }
@@ -526,9 +482,7 @@ fn manifests__backfill__HashBackfill__impls(a: glimpse_data::manifests::backfill
 async fn manifests__backfill__HashBackfill__read(a0: &mut glimpse_data::manifests::backfill::HashBackfill, a1: &glimpse_data::plane::DataPlane, a2: u64) -> Result<u64, glimpse_data::manifests::backfill::Error> { crate::send(a0.read(a1, a2)).await }
 async fn manifests__backfill__HashBackfill__record(a0: glimpse_data::manifests::backfill::HashBackfill, a1: &glimpse_data::plane::DataPlane) -> Result<(), glimpse_data::manifests::backfill::Error> { crate::send(a0.record(a1)).await }
 fn manifests__external() { use glimpse_data::manifests::external as _; }
-async fn manifests__external__check_location_not_truncated(a0: &glimpse_data::stores::named::NamedStore, a1: &str, a2: u64) -> Result<(), glimpse_format::FormatError> { crate::send(glimpse_data::manifests::external::check_location_not_truncated(a0, a1, a2)).await }
 async fn manifests__external__check_outbound_filter(a0: &glimpse_data::plane::DataPlane, a1: &glimpse_data::stores::named::NamedStore, a2: &str) -> Result<(), glimpse_http::outbound::UrlRejected> { crate::send(glimpse_data::manifests::external::check_outbound_filter(a0, a1, a2)).await }
-fn manifests__external__format_needs_truncation_check(a0: Option<&str>) -> bool { glimpse_data::manifests::external::format_needs_truncation_check(a0) }
 async fn manifests__external__size_at(a0: &glimpse_data::plane::DataPlane, a1: &glimpse_data::stores::named::NamedStore, a2: &str) -> Option<u64> { crate::send(glimpse_data::manifests::external::size_at(a0, a1, a2)).await }
 fn manifests__pass_progress() { use glimpse_data::manifests::pass_progress as _; }
 fn manifests__pass_progress__ChunkDigests(_: glimpse_data::manifests::pass_progress::ChunkDigests) {}
@@ -571,16 +525,7 @@ fn peers__reports__NodeReport<T>(a: *mut glimpse_data::peers::reports::NodeRepor
 async fn peers__reports__image_on_all_nodes(a0: &std::sync::Arc<glimpse_data::plane::DataPlane>, a1: glimpse_registry::image::ImageId) -> Vec<glimpse_data::peers::reports::NodeReport<glimpse_data::peers::reports::ImageReport>> { crate::send(glimpse_data::peers::reports::image_on_all_nodes(a0, a1)).await }
 async fn peers__reports__imports_on_all_nodes(a0: &glimpse_data::plane::DataPlane) -> glimpse_data::peers::reports::ImportReport { crate::send(glimpse_data::peers::reports::imports_on_all_nodes(a0)).await }
 fn peers__sole_data() { use glimpse_data::peers::sole_data as _; }
-fn peers__sole_data__CheckError(_: glimpse_data::peers::sole_data::CheckError) {}
-fn peers__sole_data__CheckError__MembersChanged() -> glimpse_data::peers::sole_data::CheckError { glimpse_data::peers::sole_data::CheckError::MembersChanged }
-fn peers__sole_data__CheckError__Registry() -> glimpse_data::peers::sole_data::CheckError { glimpse_data::peers::sole_data::CheckError::Registry(crate::any::<glimpse_registry::Error>()) }
-fn peers__sole_data__CheckError__Unknown() -> glimpse_data::peers::sole_data::CheckError { glimpse_data::peers::sole_data::CheckError::Unknown(crate::any::<glimpse_registry::image::ImageId>(), crate::any::<String>()) }
-fn peers__sole_data__CheckError__impl_From_Error(a: glimpse_data::peers::sole_data::CheckError) -> impl From<glimpse_registry::Error> { a }
-fn peers__sole_data__CheckError__impls(a: glimpse_data::peers::sole_data::CheckError) -> impl std::error::Error + std::fmt::Debug + std::fmt::Display { a }
-fn peers__sole_data__CheckError__must_not_grow(a: glimpse_data::peers::sole_data::CheckError) { match a { glimpse_data::peers::sole_data::CheckError::Registry { 0: _ } => (), glimpse_data::peers::sole_data::CheckError::Unknown { 0: _, 1: _ } => (), glimpse_data::peers::sole_data::CheckError::MembersChanged {} => () } }
 async fn peers__sole_data__find(a0: &glimpse_data::plane::DataPlane, a1: &str) -> Result<Option<glimpse_cluster::wire::SoleData>, String> { crate::send(glimpse_data::peers::sole_data::find(a0, a1)).await }
-async fn peers__sole_data__find_images_only_on_node(a0: &glimpse_registry::Registry, a1: &glimpse_data::stores::named::Stores, a2: &str) -> Result<std::collections::BTreeSet<glimpse_registry::image::ImageId>, glimpse_data::peers::sole_data::CheckError> { crate::send(glimpse_data::peers::sole_data::find_images_only_on_node(a0, a1, a2)).await }
-async fn peers__sole_data__node_has_image_file(a0: &glimpse_data::stores::named::Stores, a1: &str, a2: &glimpse_registry::image::Image) -> Result<bool, glimpse_store::StoreError> { crate::send(glimpse_data::peers::sole_data::node_has_image_file(a0, a1, a2)).await }
 fn plane() { use glimpse_data::plane as _; }
 fn plane__DataPlane(_: glimpse_data::plane::DataPlane) {}
 async fn plane__DataPlane__allowed(a0: &glimpse_data::plane::DataPlane, a1: Option<&str>) -> Result<glimpse_auth::quotas::OwnerQuota, glimpse_auth::keystone::Error> { crate::send(a0.allowed(a1)).await }
@@ -598,7 +543,6 @@ fn plane__DataPlane__place<'this>(a0: &'this glimpse_data::plane::DataPlane, a1:
 async fn plane__DataPlane__quarantine(a0: &glimpse_data::plane::DataPlane, a1: &glimpse_data::stores::named::NamedStore, a2: glimpse_registry::image::ImageId) -> glimpse_store::Result<bool> { crate::send(a0.quarantine(a1, a2)).await }
 fn plane__DataPlane__quotas(a: glimpse_data::plane::DataPlane) { let _: *const glimpse_auth::quotas::Quotas = &raw const a.quotas; }
 fn plane__DataPlane__registry(a: glimpse_data::plane::DataPlane) { let _: *const glimpse_registry::Registry = &raw const a.registry; }
-fn plane__DataPlane__select_stores_served_in_place(a0: &mut glimpse_data::plane::DataPlane) { a0.select_stores_served_in_place() }
 fn plane__DataPlane__staging(a: glimpse_data::plane::DataPlane) { let _: *const glimpse_data::upload::staging::Staging = &raw const a.staging; }
 fn plane__DataPlane__stores(a: glimpse_data::plane::DataPlane) { let _: *const glimpse_data::stores::named::Stores = &raw const a.stores; }
 fn plane__DataPlane__torn_writes(a0: &glimpse_data::plane::DataPlane) -> std::io::Result<Vec<std::path::PathBuf>> { a0.torn_writes() }
@@ -691,12 +635,10 @@ fn stores__clustered__ClusteredFileStore__is_unreachable(a0: &glimpse_data::stor
 fn stores__clustered__ClusteredFileStore__local<'this>(a0: &'this glimpse_data::stores::clustered::ClusteredFileStore) -> &'this std::sync::Arc<dyn glimpse_store::Store> { a0.local() }
 fn stores__clustered__ClusteredFileStore__new(a0: &str, a1: std::sync::Arc<dyn glimpse_store::Store>, a2: std::sync::Arc<dyn glimpse_data::stores::clustered::Peers>, a3: Option<std::time::Duration>, a4: std::time::Duration) -> glimpse_data::stores::clustered::ClusteredFileStore { glimpse_data::stores::clustered::ClusteredFileStore::new(a0, a1, a2, a3, a4) }
 fn stores__clustered__ClusteredFileStore__node(a0: &glimpse_data::stores::clustered::ClusteredFileStore) -> String { a0.node() }
-async fn stores__clustered__ClusteredFileStore__node_has_object(a0: &glimpse_data::stores::clustered::ClusteredFileStore, a1: &str, a2: &str, a3: &str) -> glimpse_store::Result<bool> { crate::send(a0.node_has_object(a1, a2, a3)).await }
 fn stores__clustered__ClusteredFileStore__part_of(a0: &glimpse_data::stores::clustered::ClusteredFileStore, a1: &str) -> std::sync::Arc<dyn glimpse_store::Store> { a0.part_of(a1) }
 async fn stores__clustered__ClusteredFileStore__remove_key(a0: &glimpse_data::stores::clustered::ClusteredFileStore, a1: &str) { crate::send(a0.remove_key(a1)).await }
 fn stores__clustered__ClusteredFileStore__without_local(a0: &glimpse_data::stores::clustered::ClusteredFileStore, a1: &str) -> Option<glimpse_data::stores::clustered::ClusteredFileStore> { a0.without_local(a1) }
 fn stores__clustered__Peers<This: glimpse_data::stores::clustered::Peers>(a: This) -> impl Send + Sync { a }
-fn stores__clustered__Peers__answers_probe<'life0, 'life1, 'async_trait, This: glimpse_data::stores::clustered::Peers + ?Sized>(a0: &'life0 This, a1: &'life1 glimpse_cluster::Peer) -> std::pin::Pin<Box<dyn Future<Output = bool> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.answers_probe(a1) }
 fn stores__clustered__Peers__call<'life0, 'async_trait, This: glimpse_data::stores::clustered::Peers + ?Sized>(a0: &'life0 This, a1: u64, a2: http::request::Request<axum::body::Body>) -> std::pin::Pin<Box<dyn Future<Output = std::io::Result<axum::response::Response>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait { a0.call(a1, a2) }
 fn stores__clustered__Peers__dyn(_: &dyn glimpse_data::stores::clustered::Peers) {}
 fn stores__clustered__Peers__implement() { struct Stub<This>(This); impl<This> glimpse_data::stores::clustered::Peers for Stub<This> where Self: Send + Sync { fn name(self: &Self) -> String { crate::any() } fn peers(self: &Self, _: Option<&str>) -> Vec<glimpse_cluster::Peer> { crate::any() } fn is_reachable(self: &Self, _: &glimpse_cluster::Peer) -> bool { crate::any() } fn call<'life0, 'async_trait>(self: &'life0 Self, _: u64, _: http::request::Request<axum::body::Body>) -> std::pin::Pin<Box<dyn Future<Output = std::io::Result<axum::response::Response>> + Send + 'async_trait>> where Self: 'async_trait, 'life0: 'async_trait { crate::any() } } }
@@ -816,7 +758,6 @@ fn stores__read_limiter__ReadPriority__Whole() -> glimpse_data::stores::read_lim
 fn stores__read_limiter__ReadPriority__impls(a: glimpse_data::stores::read_limiter::ReadPriority) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
 fn stores__read_limiter__ReadPriority__must_not_grow(a: glimpse_data::stores::read_limiter::ReadPriority) { match a { glimpse_data::stores::read_limiter::ReadPriority::Part {} => (), glimpse_data::stores::read_limiter::ReadPriority::Whole {} => (), glimpse_data::stores::read_limiter::ReadPriority::Prefetch {} => () } }
 fn stores__read_limiter__Reader(_: glimpse_data::stores::read_limiter::Reader) {}
-fn stores__read_limiter__Reader__BACKGROUND() { let _: glimpse_data::stores::read_limiter::Reader = glimpse_data::stores::read_limiter::Reader::BACKGROUND; }
 fn stores__read_limiter__Reader__class(a: glimpse_data::stores::read_limiter::Reader) { let _: *const glimpse_data::stores::read_limiter::ReadPriority = &raw const a.class; }
 fn stores__read_limiter__Reader__client(a: glimpse_data::stores::read_limiter::Reader) { let _: *const Option<std::net::IpAddr> = &raw const a.client; }
 fn stores__read_limiter__Reader__impls(a: glimpse_data::stores::read_limiter::Reader) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
@@ -884,8 +825,6 @@ fn upload__dead_upload__DeadUpload__upload(a: glimpse_data::upload::dead_upload:
 async fn upload__dead_upload__clean_up_upload(a0: &glimpse_data::plane::DataPlane, a1: &glimpse_data::upload::dead_upload::DeadUpload, a2: Option<tokio::time::Instant>) -> Result<bool, glimpse_data::upload::dead_upload::CleanupError> { crate::send(glimpse_data::upload::dead_upload::clean_up_upload(a0, a1, a2)).await }
 async fn upload__dead_upload__condemn_and_abort(a0: &glimpse_registry::Registry, a1: &glimpse_data::upload::dead_upload::DeadUpload, a2: Option<tokio::time::Instant>, a3: impl Future<Output = Result<(), glimpse_store::StoreError>>) -> Result<bool, glimpse_data::upload::dead_upload::CleanupError> { glimpse_data::upload::dead_upload::condemn_and_abort(a0, a1, a2, a3).await }
 fn upload__drain(a0: &glimpse_data::plane::DataPlane, a1: axum::body::Body) { glimpse_data::upload::drain(a0, a1) }
-fn upload__drain_for_project(a0: &glimpse_data::plane::DataPlane, a1: Option<&str>, a2: axum::body::Body) { glimpse_data::upload::drain_for_project(a0, a1, a2) }
-fn upload__inspector(a0: &glimpse_registry::image::Image, a1: &glimpse_config::Config) -> glimpse_format::Inspector { glimpse_data::upload::inspector(a0, a1) }
 fn upload__parts() { use glimpse_data::upload::parts as _; }
 fn upload__parts__FinalResponse(_: glimpse_data::upload::parts::FinalResponse) {}
 fn upload__parts__FinalResponse__done() -> glimpse_data::upload::parts::FinalResponse { glimpse_data::upload::parts::FinalResponse::done() }
@@ -1037,7 +976,6 @@ fn upload__staging__Staging__space(a: glimpse_data::upload::staging::Staging) { 
 async fn upload__staging__Staging__sweep(a0: &glimpse_data::upload::staging::Staging, a1: impl Fn() -> glimpse_registry::View, a2: std::time::Duration, a3: &mut Vec<glimpse_store::Listed>) -> glimpse_store::Result<u64, glimpse_registry::Error> { a0.sweep(a1, a2, a3).await }
 fn upload__staging__StagingSpace(_: glimpse_data::upload::staging::StagingSpace) {}
 fn upload__staging__StagingSpace__count(a0: &glimpse_data::upload::staging::StagingSpace, a1: &str, a2: u64) { a0.count(a1, a2) }
-fn upload__staging__StagingSpace__enable_per_project_limits(a0: &glimpse_data::upload::staging::StagingSpace, a1: glimpse_registry::Registry) { a0.enable_per_project_limits(a1) }
 fn upload__staging__StagingSpace__give(a0: &glimpse_data::upload::staging::StagingSpace, a1: &str) { a0.give(a1) }
 fn upload__staging__StagingSpace__holds(a0: &glimpse_data::upload::staging::StagingSpace, a1: &str) -> bool { a0.holds(a1) }
 fn upload__staging__StagingSpace__impls(a: glimpse_data::upload::staging::StagingSpace) -> impl Send + Sync + Unpin { a }
@@ -1048,42 +986,6 @@ const fn upload__staging__WORK_DIR_PREFIX() -> &'static str { glimpse_data::uplo
 fn upload__staging__file_name(a0: &str) -> &str { glimpse_data::upload::staging::file_name(a0) }
 async fn upload__staging__remove_unneeded(a0: &dyn glimpse_store::Store, a1: impl Fn() -> glimpse_registry::View, a2: &mut Vec<glimpse_store::Listed>) -> glimpse_store::Result<u64, glimpse_registry::Error> { glimpse_data::upload::staging::remove_unneeded(a0, a1, a2).await }
 async fn upload__staging__unneeded_files(a0: &dyn glimpse_store::Store, a1: impl Fn() -> glimpse_registry::View) -> glimpse_store::Result<Vec<glimpse_store::Listed>, glimpse_registry::Error> { glimpse_data::upload::staging::unneeded_files(a0, a1).await }
-fn upload__warn_if_mislabeled(a0: &glimpse_registry::image::Image, a1: &glimpse_format::Inspection) { glimpse_data::upload::warn_if_mislabeled(a0, a1) }
-fn usage() { use glimpse_data::usage as _; }
-fn usage__last_use() { use glimpse_data::usage::last_use as _; }
-fn usage__last_use__Coverage(_: glimpse_data::usage::last_use::Coverage) {}
-fn usage__last_use__Coverage__impls(a: glimpse_data::usage::last_use::Coverage) -> impl Clone + Default + Send + Sync + Unpin + std::fmt::Debug { a }
-fn usage__last_use__Coverage__missing_nodes(a: glimpse_data::usage::last_use::Coverage) { let _: *const Vec<String> = &raw const a.missing_nodes; }
-fn usage__last_use__Coverage__must_not_grow(a: glimpse_data::usage::last_use::Coverage) { match a { glimpse_data::usage::last_use::Coverage { tracked_since: _, missing_nodes: _ } => () } }
-fn usage__last_use__Coverage__tracked_since(a: glimpse_data::usage::last_use::Coverage) { let _: *const Option<glimpse_registry::image::Timestamp> = &raw const a.tracked_since; }
-fn usage__last_use__Coverage__unused_since(a0: &glimpse_data::usage::last_use::Coverage, a1: &glimpse_registry::image::Image, a2: Option<glimpse_registry::image::Timestamp>) -> Option<glimpse_registry::image::Timestamp> { a0.unused_since(a1, a2) }
-fn usage__last_use__UseTracker(_: glimpse_data::usage::last_use::UseTracker) {}
-fn usage__last_use__UseTracker__get(a0: &glimpse_data::usage::last_use::UseTracker, a1: &glimpse_registry::image::Image) -> Option<glimpse_registry::image::Timestamp> { a0.get(a1) }
-fn usage__last_use__UseTracker__impls(a: glimpse_data::usage::last_use::UseTracker) -> impl Send + Sync + Unpin { a }
-fn usage__last_use__UseTracker__save(a0: &glimpse_data::usage::last_use::UseTracker) { a0.save() }
-async fn usage__last_use__merge_last_uses_from_peers(a0: &glimpse_data::plane::DataPlane) -> glimpse_data::usage::last_use::Coverage { crate::send(glimpse_data::usage::last_use::merge_last_uses_from_peers(a0)).await }
-fn usage__last_use__record_image_use(a0: &glimpse_data::plane::DataPlane, a1: glimpse_registry::image::ImageId) { glimpse_data::usage::last_use::record_image_use(a0, a1) }
-fn usage__listing() { use glimpse_data::usage::listing as _; }
-fn usage__listing__CopyTest(a: *mut glimpse_data::usage::listing::CopyTest) -> *mut Box<dyn Fn(&glimpse_registry::image::Image) -> bool> { a }
-fn usage__listing__CopyTestBuilder(a: *mut glimpse_data::usage::listing::CopyTestBuilder) -> *mut fn(&std::sync::Arc<glimpse_data::services::Services>, &glimpse_registry::View) -> glimpse_registry::Result<glimpse_data::usage::listing::CopyTest> { a }
-fn usage__listing__UsePage(_: glimpse_data::usage::listing::UsePage) {}
-fn usage__listing__UsePage__images(a: glimpse_data::usage::listing::UsePage) { let _: *const Vec<std::sync::Arc<glimpse_registry::image::Image>> = &raw const a.images; }
-fn usage__listing__UsePage__impls(a: glimpse_data::usage::listing::UsePage) -> impl Default + Send + Sync + Unpin { a }
-fn usage__listing__UsePage__must_not_grow(a: glimpse_data::usage::listing::UsePage) { match a { glimpse_data::usage::listing::UsePage { images: _, resume_after: _ } => () } }
-fn usage__listing__UsePage__resume_after(a: glimpse_data::usage::listing::UsePage) { let _: *const Option<glimpse_registry::image::ImageId> = &raw const a.resume_after; }
-fn usage__listing__UseQuery(_: glimpse_data::usage::listing::UseQuery) {}
-fn usage__listing__UseQuery__impls(a: glimpse_data::usage::listing::UseQuery) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
-fn usage__listing__UseQuery__list(a0: glimpse_data::usage::listing::UseQuery, a1: &std::sync::Arc<glimpse_data::services::Services>, a2: &glimpse_registry::View, a3: &glimpse_registry::query::ListQuery, a4: &glimpse_data::usage::last_use::Coverage) -> glimpse_registry::Result<glimpse_data::usage::listing::UsePage> { a0.list(a1, a2, a3, a4) }
-fn usage__listing__UseQuery__must_not_grow(a: glimpse_data::usage::listing::UseQuery) { match a { glimpse_data::usage::listing::UseQuery { unused_for: _, order: _, short_of_copies: _ } => () } }
-fn usage__listing__UseQuery__order(a: glimpse_data::usage::listing::UseQuery) { let _: *const Option<glimpse_registry::query::Direction> = &raw const a.order; }
-fn usage__listing__UseQuery__short_of_copies(a: glimpse_data::usage::listing::UseQuery) { let _: *const bool = &raw const a.short_of_copies; }
-fn usage__listing__UseQuery__unused_for(a: glimpse_data::usage::listing::UseQuery) { let _: *const Option<std::time::Duration> = &raw const a.unused_for; }
-async fn usage__run(a0: std::sync::Arc<glimpse_data::services::Services>) { crate::send(glimpse_data::usage::run(a0)).await }
-fn usage__space() { use glimpse_data::usage::space as _; }
-fn usage__space__UsageReport(_: glimpse_data::usage::space::UsageReport) {}
-fn usage__space__UsageReport__impls(a: glimpse_data::usage::space::UsageReport) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
-fn usage__space__export_usage_metrics(a0: &glimpse_data::services::Services, a1: bool) { glimpse_data::usage::space::export_usage_metrics(a0, a1) }
-async fn usage__space__refresh_usage_report(a0: &std::sync::Arc<glimpse_data::services::Services>) -> glimpse_registry::Result<glimpse_data::usage::space::UsageReport> { crate::send(glimpse_data::usage::space::refresh_usage_report(a0)).await }
 fn worker_state() { use glimpse_data::worker_state as _; }
 fn worker_state__MissedHeartbeats(_: glimpse_data::worker_state::MissedHeartbeats) {}
 fn worker_state__MissedHeartbeats__beats(a: glimpse_data::worker_state::MissedHeartbeats) { let _: *const u32 = &raw const a.beats; }
@@ -1093,10 +995,8 @@ fn worker_state__MissedHeartbeats__must_not_grow(a: glimpse_data::worker_state::
 fn worker_state__SharedWorkerState(_: glimpse_data::worker_state::SharedWorkerState) {}
 fn worker_state__SharedWorkerState__confirm_orphans(a0: &glimpse_data::worker_state::SharedWorkerState) -> bool { a0.confirm_orphans() }
 fn worker_state__SharedWorkerState__full_stores(a: glimpse_data::worker_state::SharedWorkerState) { let _: *const parking_lot::Mutex<std::collections::BTreeMap<String, tokio::time::Instant>> = &raw const a.full_stores; }
-fn worker_state__SharedWorkerState__has_counted_copies(a: glimpse_data::worker_state::SharedWorkerState) { let _: *const std::sync::atomic::AtomicBool = &raw const a.has_counted_copies; }
 fn worker_state__SharedWorkerState__impls(a: glimpse_data::worker_state::SharedWorkerState) -> impl Default + Send + Sync + Unpin { a }
 fn worker_state__SharedWorkerState__missed_heartbeats(a: glimpse_data::worker_state::SharedWorkerState) { let _: *const parking_lot::Mutex<std::collections::BTreeMap<u64, glimpse_data::worker_state::MissedHeartbeats>> = &raw const a.missed_heartbeats; }
-fn worker_state__SharedWorkerState__must_not_grow(a: glimpse_data::worker_state::SharedWorkerState) { match a { glimpse_data::worker_state::SharedWorkerState { missed_heartbeats: _, unrecorded_copies: _, suspect_copies: _, spooled: _, full_stores: _, orphan_alarms: _, has_counted_copies: _ } => () } }
 fn worker_state__SharedWorkerState__orphan_alarms(a: glimpse_data::worker_state::SharedWorkerState) { let _: *const parking_lot::Mutex<std::collections::BTreeMap<String, Option<tokio::time::Instant>>> = &raw const a.orphan_alarms; }
 fn worker_state__SharedWorkerState__report_suspect_copy(a0: &glimpse_data::worker_state::SharedWorkerState, a1: glimpse_data::worker_state::SuspectCopy, a2: usize) { a0.report_suspect_copy(a1, a2) }
 fn worker_state__SharedWorkerState__spooled(a: glimpse_data::worker_state::SharedWorkerState) { let _: *const parking_lot::Mutex<std::collections::BTreeMap<glimpse_registry::image::ImageId, tokio::time::Instant>> = &raw const a.spooled; }

@@ -13,7 +13,6 @@ fn Timings(_: glimpse_digest::Timings) {}
 fn Timings__impls(a: glimpse_digest::Timings) -> impl Clone + Copy + Send + Sync + Unpin + std::fmt::Debug { a }
 fn Timings__md5(a: glimpse_digest::Timings) { let _: *const std::time::Duration = &raw const a.md5; }
 fn Timings__measure() -> Option<glimpse_digest::Timings> { glimpse_digest::Timings::measure() }
-fn Timings__measure_with_retries(a0: usize) -> Option<glimpse_digest::Timings> { glimpse_digest::Timings::measure_with_retries(a0) }
 fn Timings__must_not_grow(a: glimpse_digest::Timings) { match a { glimpse_digest::Timings { one_pass: _, md5: _, sha512: _ } => () } }
 fn Timings__one_pass(a: glimpse_digest::Timings) { let _: *const std::time::Duration = &raw const a.one_pass; }
 fn Timings__prefers_one_pass(a0: &glimpse_digest::Timings, a1: usize) -> bool { a0.prefers_one_pass(a1) }

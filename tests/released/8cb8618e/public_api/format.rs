@@ -23,22 +23,13 @@ fn InspectionRules__must_not_grow(a: glimpse_format::InspectionRules) { match a 
 fn InspectionRules__require_match(a: glimpse_format::InspectionRules) { let _: *const bool = &raw const a.require_match; }
 fn InspectionRules__vmdk_allowed_types(a: glimpse_format::InspectionRules) { let _: *const Vec<String> = &raw const a.vmdk_allowed_types; }
 fn Inspector(_: glimpse_format::Inspector) {}
-fn Inspector__allow_empty(a0: glimpse_format::Inspector) -> glimpse_format::Inspector { a0.allow_empty() }
 fn Inspector__finish(a0: glimpse_format::Inspector) -> Result<glimpse_format::Inspection, glimpse_format::FormatError> { a0.finish() }
-fn Inspector__for_new_data(a0: glimpse_format::InspectionRules) -> glimpse_format::Inspector { glimpse_format::Inspector::for_new_data(a0) }
 fn Inspector__held(a0: &glimpse_format::Inspector) -> usize { a0.held() }
 fn Inspector__idle() -> glimpse_format::Inspector { glimpse_format::Inspector::idle() }
 fn Inspector__impls(a: glimpse_format::Inspector) -> impl Send + Unpin { a }
 fn Inspector__new(a0: glimpse_format::InspectionRules) -> glimpse_format::Inspector { glimpse_format::Inspector::new(a0) }
 fn Inspector__update(a0: &mut glimpse_format::Inspector, a1: &[u8]) -> Result<(), glimpse_format::FormatError> { a0.update(a1) }
-fn LengthCheck(_: glimpse_format::LengthCheck) {}
-fn LengthCheck__finish(a0: &glimpse_format::LengthCheck, a1: u64, a2: bool) -> Result<(), glimpse_format::FormatError> { a0.finish(a1, a2) }
-fn LengthCheck__impls(a: glimpse_format::LengthCheck) -> impl Default { a }
-fn LengthCheck__next_offset(a0: &glimpse_format::LengthCheck) -> Option<u64> { a0.next_offset() }
-fn LengthCheck__update(a0: &mut glimpse_format::LengthCheck, a1: u64, a2: &[u8]) { a0.update(a1, a2) }
-const fn VIRTUAL_DISK_FORMATS() -> [&'static str; 6] { glimpse_format::VIRTUAL_DISK_FORMATS }
 const fn VMDK_TYPES() -> [&'static str; 2] { glimpse_format::VMDK_TYPES }
-fn detect_virtual_disk_format(a0: &[u8]) -> Option<&'static str> { glimpse_format::detect_virtual_disk_format(a0) }
 fn qemu_img() { use glimpse_format::qemu_img as _; }
 fn qemu_img__InspectedImage(_: glimpse_format::qemu_img::InspectedImage) {}
 fn qemu_img__InspectedImage__impls(a: glimpse_format::qemu_img::InspectedImage) -> impl Send + Sync + Unpin + std::fmt::Debug { a }

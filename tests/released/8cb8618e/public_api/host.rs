@@ -3,13 +3,6 @@
 
 //! The public API of `glimpse_host` in release 8cb8618e.
 
-fn build() { use glimpse_host::build as _; }
-const fn build__VERSION() -> &'static str { glimpse_host::build::VERSION }
-fn build__commit() -> Option<&'static str> { glimpse_host::build::commit() }
-fn build__description() -> String { glimpse_host::build::description() }
-fn build__join_version_and_commit(a0: &str, a1: Option<&str>) -> String { glimpse_host::build::join_version_and_commit(a0, a1) }
-fn build__set_build_commit(a0: &'static str) { glimpse_host::build::set_build_commit(a0) }
-fn build__split_version_and_commit(a0: &str) -> (String, Option<String>) { glimpse_host::build::split_version_and_commit(a0) }
 fn cache_audit() { use glimpse_host::cache_audit as _; }
 fn cache_audit__AuditProgress(_: glimpse_host::cache_audit::AuditProgress) {}
 fn cache_audit__AuditProgress__impls(a: glimpse_host::cache_audit::AuditProgress) -> impl Clone + Copy + Default + Send + Sync + Unpin + std::fmt::Debug { a }
@@ -266,7 +259,6 @@ fn metrics__Metrics__http_sent_bytes(a: glimpse_host::metrics::Metrics) { let _:
 fn metrics__Metrics__images_lost(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.images_lost; }
 fn metrics__Metrics__images_short(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.images_short; }
 fn metrics__Metrics__images_short_reachable(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.images_short_reachable; }
-fn metrics__Metrics__images_unavailable(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.images_unavailable; }
 fn metrics__Metrics__images_with_one_copy(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.images_with_one_copy; }
 fn metrics__Metrics__impls(a: glimpse_host::metrics::Metrics) -> impl Default + Send + Sync + Unpin + std::fmt::Debug { a }
 fn metrics__Metrics__log_dropped_lines(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::counter::Counter = &raw const a.log_dropped_lines; }
@@ -283,12 +275,10 @@ fn metrics__Metrics__notifications_backlog(a: glimpse_host::metrics::Metrics) { 
 fn metrics__Metrics__notifications_backlog_age(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::DestinationLabel, prometheus_client::metrics::gauge::Gauge> = &raw const a.notifications_backlog_age; }
 fn metrics__Metrics__notifications_dropped(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::DestinationLabel, prometheus_client::metrics::counter::Counter> = &raw const a.notifications_dropped; }
 fn metrics__Metrics__notifications_failures(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::DestinationLabel, prometheus_client::metrics::counter::Counter> = &raw const a.notifications_failures; }
-fn metrics__Metrics__notifications_oversized(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::DestinationLabel, prometheus_client::metrics::counter::Counter> = &raw const a.notifications_oversized; }
 fn metrics__Metrics__notifications_sent(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::DestinationLabel, prometheus_client::metrics::counter::Counter> = &raw const a.notifications_sent; }
 fn metrics__Metrics__nova_boots(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::counter::Counter = &raw const a.nova_boots; }
 fn metrics__Metrics__nova_disk(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.nova_disk; }
 fn metrics__Metrics__nova_images(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::StateLabel, prometheus_client::metrics::gauge::Gauge> = &raw const a.nova_images; }
-fn metrics__Metrics__nova_longest_read_wait(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.nova_longest_read_wait; }
 fn metrics__Metrics__nova_mounted(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.nova_mounted; }
 fn metrics__Metrics__nova_problems(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.nova_problems; }
 fn metrics__Metrics__nova_read_wait(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::counter::Counter<f64> = &raw const a.nova_read_wait; }
@@ -355,10 +345,6 @@ fn metrics__Metrics__upload_finished(a: glimpse_host::metrics::Metrics) { let _:
 fn metrics__Metrics__upload_open(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.upload_open; }
 fn metrics__Metrics__upload_refused(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::ReasonLabel, prometheus_client::metrics::counter::Counter> = &raw const a.upload_refused; }
 fn metrics__Metrics__upload_transfers(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::gauge::Gauge = &raw const a.upload_transfers; }
-fn metrics__Metrics__usage_free(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<Vec<(&'static str, String)>, prometheus_client::metrics::gauge::Gauge> = &raw const a.usage_free; }
-fn metrics__Metrics__usage_full(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<Vec<(&'static str, String)>, prometheus_client::metrics::gauge::Gauge> = &raw const a.usage_full; }
-fn metrics__Metrics__usage_project(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<Vec<(&'static str, String)>, prometheus_client::metrics::gauge::Gauge> = &raw const a.usage_project; }
-fn metrics__Metrics__usage_used(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<Vec<(&'static str, String)>, prometheus_client::metrics::gauge::Gauge> = &raw const a.usage_used; }
 fn metrics__Metrics__worker_backlog(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::WorkerLabels, prometheus_client::metrics::gauge::Gauge> = &raw const a.worker_backlog; }
 fn metrics__Metrics__worker_backlog_age(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::WorkerLabels, prometheus_client::metrics::gauge::Gauge> = &raw const a.worker_backlog_age; }
 fn metrics__Metrics__worker_bytes(a: glimpse_host::metrics::Metrics) { let _: *const prometheus_client::metrics::family::Family<glimpse_host::metrics::WorkerLabels, prometheus_client::metrics::counter::Counter> = &raw const a.worker_bytes; }
@@ -469,7 +455,7 @@ fn telemetry__config__LogConfig__buffer(a: glimpse_host::telemetry::config::LogC
 fn telemetry__config__LogConfig__file(a: glimpse_host::telemetry::config::LogConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.file; }
 fn telemetry__config__LogConfig__format(a: glimpse_host::telemetry::config::LogConfig) { let _: *const glimpse_host::telemetry::config::LogFormat = &raw const a.format; }
 fn telemetry__config__LogConfig__impl_Deserialize<'de>(a: glimpse_host::telemetry::config::LogConfig) -> impl serde::de::Deserialize<'de> where glimpse_host::telemetry::config::LogConfig: Default { a }
-fn telemetry__config__LogConfig__impls(a: glimpse_host::telemetry::config::LogConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn telemetry__config__LogConfig__impls(a: glimpse_host::telemetry::config::LogConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn telemetry__config__LogConfig__journal(a: glimpse_host::telemetry::config::LogConfig) { let _: *const bool = &raw const a.journal; }
 fn telemetry__config__LogConfig__journal_socket(a: glimpse_host::telemetry::config::LogConfig) { let _: *const std::path::PathBuf = &raw const a.journal_socket; }
 fn telemetry__config__LogConfig__level(a: glimpse_host::telemetry::config::LogConfig) { let _: *const String = &raw const a.level; }

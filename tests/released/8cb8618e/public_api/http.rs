@@ -19,9 +19,6 @@ fn access__AccessLogEntry__record_response(a0: glimpse_http::access::AccessLogEn
 fn access__AccessLogEntry__record_whole_response(a0: &mut glimpse_http::access::AccessLogEntry, a1: http::status::StatusCode, a2: u64) { a0.record_whole_response(a1, a2) }
 fn access__AccessLogEntry__route(a: glimpse_http::access::AccessLogEntry) { let _: *const &'static str = &raw const a.route; }
 fn access__AccessLogEntry__start_span(a0: &mut glimpse_http::access::AccessLogEntry, a1: &http::request::Request<axum::body::Body>) -> glimpse_trace::TraceContext { a0.start_span(a1) }
-fn access__AccessLogEntry__template(a0: &glimpse_http::access::AccessLogEntry) -> glimpse_http::access::AccessLogTemplate { a0.template() }
-fn access__AccessLogTemplate(_: glimpse_http::access::AccessLogTemplate) {}
-fn access__AccessLogTemplate__begin_entry(a0: &glimpse_http::access::AccessLogTemplate, a1: std::time::Instant, a2: &http::request::Request<()>, a3: &http::header::HeaderValue) -> Option<glimpse_http::access::AccessLogEntry> { a0.begin_entry(a1, a2, a3) }
 fn access__Principal<This: glimpse_http::access::Principal>(a: This) -> impl Send + Sync { a }
 fn access__Principal__dyn(_: &dyn glimpse_http::access::Principal) {}
 fn access__Principal__implement() { struct Stub<This>(This); impl<This> glimpse_http::access::Principal for Stub<This> where Self: Send + Sync { fn user_id(self: &Self) -> Option<&str> { crate::any() } fn project_id(self: &Self) -> Option<&str> { crate::any() } fn roles(self: &Self) -> String { crate::any() } } }
@@ -65,8 +62,6 @@ fn admin__doctor__CheckReport__impls_7<F>(a: glimpse_http::admin::doctor::CheckR
 fn admin__doctor__CheckReport__impls_8<F>(a: glimpse_http::admin::doctor::CheckReport<F>) -> impl serde::ser::Serialize where F: serde::ser::Serialize { a }
 fn admin__doctor__CheckReport__new<F>(a0: &str, a1: Vec<F>, a2: usize) -> glimpse_http::admin::doctor::CheckReport<F> { <glimpse_http::admin::doctor::CheckReport<F>>::new(a0, a1, a2) }
 fn admin__doctor__Finding(_: glimpse_http::admin::doctor::Finding) {}
-fn admin__doctor__Finding__for_image(a0: impl std::fmt::Display, a1: impl Into<String>, a2: &str) -> glimpse_http::admin::doctor::Finding { glimpse_http::admin::doctor::Finding::for_image(a0, a1, a2) }
-fn admin__doctor__Finding__format_image_in_store(a0: impl std::fmt::Display, a1: &str) -> String { glimpse_http::admin::doctor::Finding::format_image_in_store(a0, a1) }
 fn admin__doctor__Finding__impl_Deserialize<'de>(a: glimpse_http::admin::doctor::Finding) -> impl serde::de::Deserialize<'de> { a }
 fn admin__doctor__Finding__impls(a: glimpse_http::admin::doctor::Finding) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn admin__doctor__Finding__must_not_grow(a: glimpse_http::admin::doctor::Finding) { match a { glimpse_http::admin::doctor::Finding { subject: _, wrong: _, remedy: _ } => () } }
@@ -112,7 +107,6 @@ fn delivery__Delivery__requested_range<'owner>(a0: &glimpse_http::delivery::Deli
 fn drain() { use glimpse_http::drain as _; }
 fn drain__DrainLimits(_: glimpse_http::drain::DrainLimits) {}
 async fn drain__DrainLimits__discard(a0: glimpse_http::drain::DrainLimits, a1: axum::body::Body) { crate::send(a0.discard(a1)).await }
-async fn drain__DrainLimits__discard_body_for_project(a0: glimpse_http::drain::DrainLimits, a1: Option<String>, a2: axum::body::Body) { crate::send(a0.discard_body_for_project(a1, a2)).await }
 fn drain__DrainLimits__from_limits(a0: &glimpse_config::Limits) -> glimpse_http::drain::DrainLimits { glimpse_http::drain::DrainLimits::from_limits(a0) }
 fn drain__DrainLimits__impls(a: glimpse_http::drain::DrainLimits) -> impl Clone + Copy + Send + Sync + Unpin { a }
 fn error() { use glimpse_http::error as _; }
@@ -326,7 +320,6 @@ fn serve__Server__duplicate(a0: &glimpse_http::serve::Server) -> std::io::Result
 fn serve__Server__impls(a: glimpse_http::serve::Server) -> impl Send + Sync + Unpin { a }
 async fn serve__Server__run(a0: glimpse_http::serve::Server, a1: impl glimpse_http::serve::Service, a2: glimpse_cache::Mappings, a3: tokio_util::sync::CancellationToken) -> glimpse_http::serve::DrainOutcome { crate::send(a0.run(a1, a2, a3)).await }
 fn serve__Server__spawn(a0: glimpse_http::serve::Server, a1: impl glimpse_http::serve::Service, a2: glimpse_cache::Mappings, a3: tokio_util::sync::CancellationToken) -> glimpse_http::serve::RunningListener { a0.spawn(a1, a2, a3) }
-fn serve__Server__spawn_router(a0: glimpse_http::serve::Server, a1: axum::routing::Router, a2: tokio_util::sync::CancellationToken) -> glimpse_http::serve::RunningListener { a0.spawn_router(a1, a2) }
 fn serve__Server__with_socket(a0: glimpse_http::serve::Server, a1: &std::path::Path, a2: Option<u32>) -> std::io::Result<glimpse_http::serve::Server> { a0.with_socket(a1, a2) }
 fn serve__Server__with_tls(a0: glimpse_http::serve::Server, a1: std::sync::Arc<glimpse_host::tls::Certificate>, a2: std::time::Duration) -> glimpse_http::serve::Server { a0.with_tls(a1, a2) }
 fn serve__Service<This: glimpse_http::serve::Service>(a: This) -> impl Send + Sync + 'static { a }
@@ -349,7 +342,6 @@ fn serve__SocketFile(_: glimpse_http::serve::SocketFile) {}
 async fn serve__SocketFile__accept(a0: &glimpse_http::serve::SocketFile) -> std::io::Result<(tokio::net::TcpStream, std::net::SocketAddr)> { crate::send(a0.accept()).await }
 fn serve__SocketFile__bind(a0: &std::path::Path, a1: Option<u32>) -> std::io::Result<glimpse_http::serve::SocketFile> { glimpse_http::serve::SocketFile::bind(a0, a1) }
 fn serve__SocketFile__impls(a: glimpse_http::serve::SocketFile) -> impl Send + Sync + Unpin { a }
-const fn serve__TLS_WRITE_BYTES() -> usize { glimpse_http::serve::TLS_WRITE_BYTES }
 fn serve__bind(a0: &'static str, a1: &str, a2: glimpse_http::serve::Settings, a3: glimpse_http::serve::Counters) -> Result<glimpse_http::serve::Server, glimpse_http::serve::ListenError> { glimpse_http::serve::bind(a0, a1, a2, a3) }
 fn serve__bind_api(a0: &glimpse_config::Config, a1: &glimpse_host::metrics::Metrics) -> Result<glimpse_http::serve::Server, glimpse_http::serve::ListenError> { glimpse_http::serve::bind_api(a0, a1) }
 fn serve__open_files() { use glimpse_http::serve::open_files as _; }

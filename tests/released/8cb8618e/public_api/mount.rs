@@ -17,7 +17,6 @@ fn chunk_map__ChunkMap__get(a0: &glimpse_mount::chunk_map::ChunkMap, a1: u32) ->
 fn chunk_map__ChunkMap__impls(a: glimpse_mount::chunk_map::ChunkMap) -> impl Send + Sync + Unpin + std::fmt::Debug { a }
 fn chunk_map__ChunkMap__mark_failed(a0: &glimpse_mount::chunk_map::ChunkMap) -> std::io::Result<()> { a0.mark_failed() }
 fn chunk_map__ChunkMap__open(a0: &glimpse_mount::layout::Layout, a1: glimpse_mount::layout::ImageName) -> std::io::Result<glimpse_mount::chunk_map::ChunkMap> { glimpse_mount::chunk_map::ChunkMap::open(a0, a1) }
-fn chunk_map__ChunkMap__report_progress(a0: &glimpse_mount::chunk_map::ChunkMap) -> std::io::Result<()> { a0.report_progress() }
 fn chunk_map__ChunkMap__reset(a0: &glimpse_mount::chunk_map::ChunkMap) -> std::io::Result<()> { a0.reset() }
 fn chunk_map__ChunkMap__set(a0: &glimpse_mount::chunk_map::ChunkMap, a1: u32, a2: glimpse_mount::chunk_map::ChunkState) -> std::io::Result<()> { a0.set(a1, a2) }
 fn chunk_map__ChunkMap__size(a0: &glimpse_mount::chunk_map::ChunkMap) -> u64 { a0.size() }
@@ -53,8 +52,6 @@ fn layout__InvalidImageName__must_not_grow(a: glimpse_mount::layout::InvalidImag
 fn layout__Layout(_: glimpse_mount::layout::Layout) {}
 fn layout__Layout__backing_file(a0: &glimpse_mount::layout::Layout, a1: glimpse_mount::layout::ImageName) -> std::path::PathBuf { a0.backing_file(a1) }
 fn layout__Layout__chunk_map(a0: &glimpse_mount::layout::Layout, a1: glimpse_mount::layout::ImageName) -> std::path::PathBuf { a0.chunk_map(a1) }
-fn layout__Layout__has_other_boot_id(a0: &glimpse_mount::layout::Layout) -> bool { a0.has_other_boot_id() }
-fn layout__Layout__has_standby(a0: &glimpse_mount::layout::Layout) -> bool { a0.has_standby() }
 fn layout__Layout__images(a0: &glimpse_mount::layout::Layout) -> std::path::PathBuf { a0.images() }
 fn layout__Layout__impls(a: glimpse_mount::layout::Layout) -> impl Clone + Send + Sync + Unpin + std::fmt::Debug { a }
 fn layout__Layout__is_view_mounted(a0: &glimpse_mount::layout::Layout) -> bool { a0.is_view_mounted() }
@@ -67,8 +64,6 @@ fn layout__link_target(a0: glimpse_mount::layout::ImageName) -> std::path::PathB
 fn layout__linked_image(a0: &std::path::Path) -> Option<glimpse_mount::layout::ImageName> { glimpse_mount::layout::linked_image(a0) }
 async fn mount_api(a0: glimpse_client::Client, a1: &std::path::Path, a2: std::time::Duration, a3: bool) -> std::io::Result<glimpse_mount::Mount> { crate::send(glimpse_mount::mount_api(a0, a1, a2, a3)).await }
 fn mount_nova(a0: &std::path::Path) -> std::io::Result<glimpse_mount::Mount> { glimpse_mount::mount_nova(a0) }
-fn mount_nova_with_standby(a0: &std::path::Path, a1: std::process::Command) -> std::io::Result<glimpse_mount::Mount> { glimpse_mount::mount_nova_with_standby(a0, a1) }
-fn run_standby(a0: std::process::Command) -> std::io::Result<glimpse_mount::Mount> { glimpse_mount::run_standby(a0) }
 fn wire() { use glimpse_mount::wire as _; }
 fn wire__Answer(_: glimpse_mount::wire::Answer) {}
 fn wire__Answer__Failed() -> glimpse_mount::wire::Answer { glimpse_mount::wire::Answer::Failed(crate::any::<u32>()) }

@@ -5,8 +5,6 @@
 
 fn Delivery(_: glimpse_notify::Delivery) {}
 fn Delivery__impls(a: glimpse_notify::Delivery) -> impl Clone + Copy + Default + Send + Sync + Unpin + std::fmt::Debug { a }
-fn Delivery__must_not_grow(a: glimpse_notify::Delivery) { match a { glimpse_notify::Delivery { position: _, sent: _, oversized: _ } => () } }
-fn Delivery__oversized(a: glimpse_notify::Delivery) { let _: *const u64 = &raw const a.oversized; }
 fn Delivery__position(a: glimpse_notify::Delivery) { let _: *const u64 = &raw const a.position; }
 fn Delivery__sent(a: glimpse_notify::Delivery) { let _: *const u64 = &raw const a.sent; }
 fn Destination(_: glimpse_notify::Destination) {}

@@ -94,14 +94,6 @@ fn boot_set__BootSet__impl_Deserialize<'de>(a: glimpse_protocol::boot_set::BootS
 fn boot_set__BootSet__impls(a: glimpse_protocol::boot_set::BootSet) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn boot_set__BootSet__must_not_grow(a: glimpse_protocol::boot_set::BootSet) { match a { glimpse_protocol::boot_set::BootSet { boots: _ } => () } }
 const fn boot_set__MAX_BOOT_CHUNKS() -> usize { glimpse_protocol::boot_set::MAX_BOOT_CHUNKS }
-fn checksum() { use glimpse_protocol::checksum as _; }
-fn checksum__Checksum(_: glimpse_protocol::checksum::Checksum) {}
-fn checksum__Checksum__algorithm(a: glimpse_protocol::checksum::Checksum) { let _: *const glimpse_protocol::hashes::Algorithm = &raw const a.algorithm; }
-fn checksum__Checksum__digest(a: glimpse_protocol::checksum::Checksum) { let _: *const String = &raw const a.digest; }
-fn checksum__Checksum__impls(a: glimpse_protocol::checksum::Checksum) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
-fn checksum__Checksum__must_not_grow(a: glimpse_protocol::checksum::Checksum) { match a { glimpse_protocol::checksum::Checksum { algorithm: _, digest: _ } => () } }
-fn checksum__Checksum__parse(a0: &str) -> Option<glimpse_protocol::checksum::Checksum> { glimpse_protocol::checksum::Checksum::parse(a0) }
-const fn checksum__VERIFIED_CHECKSUM() -> &'static str { glimpse_protocol::checksum::VERIFIED_CHECKSUM }
 fn chunk_use() { use glimpse_protocol::chunk_use as _; }
 fn chunk_use__ChunkRun(_: glimpse_protocol::chunk_use::ChunkRun) {}
 fn chunk_use__ChunkRun__count(a: glimpse_protocol::chunk_use::ChunkRun) { let _: *const u32 = &raw const a.count; }
@@ -221,7 +213,6 @@ fn hashes__Hashers(_: glimpse_protocol::hashes::Hashers) {}
 async fn hashes__Hashers__finish(a0: glimpse_protocol::hashes::Hashers) -> Result<glimpse_protocol::hashes::Digests, glimpse_protocol::hashes::HashThreadDied> { crate::send(a0.finish()).await }
 fn hashes__Hashers__impls(a: glimpse_protocol::hashes::Hashers) -> impl Send + Sync + Unpin { a }
 fn hashes__Hashers__start(a0: Option<glimpse_protocol::hashes::Algorithm>, a1: Option<glimpse_protocol::hashes::Algorithm>) -> std::io::Result<glimpse_protocol::hashes::Hashers> { glimpse_protocol::hashes::Hashers::start(a0, a1) }
-fn hashes__Hashers__start_with_capacity(a0: Option<glimpse_protocol::hashes::Algorithm>, a1: Option<glimpse_protocol::hashes::Algorithm>, a2: usize) -> std::io::Result<glimpse_protocol::hashes::Hashers> { glimpse_protocol::hashes::Hashers::start_with_capacity(a0, a1, a2) }
 async fn hashes__Hashers__update(a0: &glimpse_protocol::hashes::Hashers, a1: &bytes::Bytes) -> Result<(), glimpse_protocol::hashes::HashThreadDied> { crate::send(a0.update(a1)).await }
 fn hashes__ImageHashers(_: glimpse_protocol::hashes::ImageHashers) {}
 async fn hashes__ImageHashers__finish(a0: glimpse_protocol::hashes::ImageHashers) -> Result<(Vec<u8>, Vec<u8>), glimpse_protocol::hashes::HashThreadDied> { crate::send(a0.finish()).await }
@@ -242,15 +233,12 @@ fn image_format__ImageFormatConfig__container_formats(a: glimpse_protocol::image
 fn image_format__ImageFormatConfig__disk_formats(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const Vec<String> = &raw const a.disk_formats; }
 fn image_format__ImageFormatConfig__gpt_safety_checks_nonfatal(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const Vec<String> = &raw const a.gpt_safety_checks_nonfatal; }
 fn image_format__ImageFormatConfig__impl_Deserialize<'de>(a: glimpse_protocol::image_format::ImageFormatConfig) -> impl serde::de::Deserialize<'de> where glimpse_protocol::image_format::ImageFormatConfig: Default { a }
-fn image_format__ImageFormatConfig__impls(a: glimpse_protocol::image_format::ImageFormatConfig) -> impl Clone + Default + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn image_format__ImageFormatConfig__impls(a: glimpse_protocol::image_format::ImageFormatConfig) -> impl Clone + Default + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn image_format__ImageFormatConfig__must_not_grow(a: glimpse_protocol::image_format::ImageFormatConfig) { match a { glimpse_protocol::image_format::ImageFormatConfig { container_formats: _, disk_formats: _, vmdk_allowed_types: _, require_image_format_match: _, gpt_safety_checks_nonfatal: _, schema_file: _, properties: _ } => () } }
 fn image_format__ImageFormatConfig__properties(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const glimpse_protocol::properties::Properties = &raw const a.properties; }
 fn image_format__ImageFormatConfig__require_image_format_match(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const bool = &raw const a.require_image_format_match; }
 fn image_format__ImageFormatConfig__schema_file(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const Option<std::path::PathBuf> = &raw const a.schema_file; }
 fn image_format__ImageFormatConfig__vmdk_allowed_types(a: glimpse_protocol::image_format::ImageFormatConfig) { let _: *const Vec<String> = &raw const a.vmdk_allowed_types; }
-fn image_use() { use glimpse_protocol::image_use as _; }
-const fn image_use__HEADER() -> http::header::HeaderName { glimpse_protocol::image_use::HEADER }
-fn image_use__counts_as_image_use(a0: &http::method::Method, a1: &http::header::HeaderMap) -> bool { glimpse_protocol::image_use::counts_as_image_use(a0, a1) }
 fn list_query() { use glimpse_protocol::list_query as _; }
 fn list_query__BadQuery(_: glimpse_protocol::list_query::BadQuery) {}
 fn list_query__BadQuery__ChangesSince() -> glimpse_protocol::list_query::BadQuery { glimpse_protocol::list_query::BadQuery::ChangesSince }
@@ -303,9 +291,7 @@ fn rendezvous__rank<T>(a0: &[u8], a1: u64, a2: &mut [T], a3: impl Fn(&T) -> u64)
 fn tickets() { use glimpse_protocol::tickets as _; }
 const fn tickets__CONTINUATION() -> http::header::HeaderName { glimpse_protocol::tickets::CONTINUATION }
 const fn tickets__HEADER() -> http::header::HeaderName { glimpse_protocol::tickets::HEADER }
-const fn tickets__HIDES_PROPERTIES() -> http::header::HeaderName { glimpse_protocol::tickets::HIDES_PROPERTIES }
 const fn tickets__MAX_SUBSCRIBER_KEYS() -> usize { glimpse_protocol::tickets::MAX_SUBSCRIBER_KEYS }
 const fn tickets__MAX_TICKETS() -> usize { glimpse_protocol::tickets::MAX_TICKETS }
 const fn tickets__PROJECT() -> http::header::HeaderName { glimpse_protocol::tickets::PROJECT }
 const fn tickets__SUBSCRIBER() -> http::header::HeaderName { glimpse_protocol::tickets::SUBSCRIBER }
-const fn tickets__boolean_header_value(a0: bool) -> http::header::HeaderValue { glimpse_protocol::tickets::boolean_header_value(a0) }

@@ -46,7 +46,6 @@ async fn Registry__change_definition(a0: &glimpse_registry::Registry, a1: glimps
 async fn Registry__change_members(a0: &glimpse_registry::Registry, a1: &glimpse_replication::MemberChange) -> glimpse_registry::Result<()> { crate::send(a0.change_members(a1)).await }
 async fn Registry__change_metadefs(a0: &glimpse_registry::Registry, a1: glimpse_registry::metadef::MetadefCommand) -> glimpse_registry::Result<()> { crate::send(a0.change_metadefs(a1)).await }
 async fn Registry__change_namespace(a0: &glimpse_registry::Registry, a1: glimpse_registry::metadef::MetadefCommand) -> glimpse_registry::Result<glimpse_registry::metadef::Namespace> { crate::send(a0.change_namespace(a1)).await }
-fn Registry__charge_project_change_event_quota(a0: &glimpse_registry::Registry, a1: &str, a2: u64, a3: u64) -> bool { a0.charge_project_change_event_quota(a1, a2, a3) }
 async fn Registry__claim_task(a0: &glimpse_registry::Registry, a1: glimpse_registry::task::TaskId) -> glimpse_registry::Result<glimpse_registry::task::Task> { crate::send(a0.claim_task(a1)).await }
 fn Registry__clock(a0: &glimpse_registry::Registry) -> glimpse_registry::image::Timestamp { a0.clock() }
 fn Registry__closed(a0: &glimpse_registry::Registry) -> Option<std::sync::Arc<str>> { a0.closed() }
@@ -78,7 +77,6 @@ fn Registry__last_outage_start(a0: &glimpse_registry::Registry) -> Option<tokio:
 fn Registry__last_read(a0: &glimpse_registry::Registry) -> Option<tokio::time::Instant> { a0.last_read() }
 fn Registry__leasing(a0: &glimpse_registry::Registry, a1: std::time::Duration) -> glimpse_registry::Registry { a0.leasing(a1) }
 async fn Registry__leave_duty(a0: &glimpse_registry::Registry, a1: &str) -> glimpse_registry::Result<()> { crate::send(a0.leave_duty(a1)).await }
-fn Registry__may_store_events(a0: &glimpse_registry::Registry) -> bool { a0.may_store_events() }
 fn Registry__node(a0: &glimpse_registry::Registry) -> u64 { a0.node() }
 fn Registry__open(a0: glimpse_registry::Config, a1: std::sync::Arc<dyn glimpse_replication::Clock>) -> glimpse_registry::Result<glimpse_registry::Registry, glimpse_registry::OpenError> { glimpse_registry::Registry::open(a0, a1) }
 fn Registry__open_among(a0: glimpse_registry::Config, a1: std::sync::Arc<dyn glimpse_replication::Clock>, a2: Box<dyn glimpse_replication::transport::Transport>) -> glimpse_registry::Result<glimpse_registry::Registry, glimpse_registry::OpenError> { glimpse_registry::Registry::open_among(a0, a1, a2) }
@@ -96,7 +94,6 @@ async fn Registry__remove_member(a0: &glimpse_registry::Registry, a1: glimpse_re
 async fn Registry__remove_node(a0: &glimpse_registry::Registry, a1: u64) -> glimpse_registry::Result<()> { crate::send(a0.remove_node(a1)).await }
 async fn Registry__remove_tag(a0: &glimpse_registry::Registry, a1: glimpse_registry::image::ImageId, a2: String) -> glimpse_registry::Result<()> { crate::send(a0.remove_tag(a1, a2)).await }
 fn Registry__report(a0: &glimpse_registry::Registry, a1: glimpse_registry::events::Report) { a0.report(a1) }
-fn Registry__report_download(a0: &glimpse_registry::Registry, a1: Option<&str>, a2: glimpse_registry::events::Report) { a0.report_download(a1, a2) }
 fn Registry__report_peer_exit(a0: &glimpse_registry::Registry, a1: u64) { a0.report_peer_exit(a1) }
 fn Registry__require_event_settings(a0: &glimpse_registry::Registry, a1: glimpse_registry::events::EventSettings) { a0.require_event_settings(a1) }
 async fn Registry__restore_image(a0: &glimpse_registry::Registry, a1: glimpse_registry::image::ImageId) -> glimpse_registry::Result<()> { crate::send(a0.restore_image(a1)).await }
@@ -127,7 +124,6 @@ fn View__applied_index(a0: &glimpse_registry::View) -> glimpse_replication::LogI
 fn View__changed_after(a0: &glimpse_registry::View, a1: glimpse_registry::image::Timestamp, a2: usize) -> glimpse_registry::Result<Vec<std::sync::Arc<glimpse_registry::image::Image>>> { a0.changed_after(a1, a2) }
 fn View__cluster(a0: &glimpse_registry::View) -> glimpse_registry::Result<glimpse_registry::cluster::Cluster> { a0.cluster() }
 fn View__copies_pending_deletion(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId) -> glimpse_registry::Result<Vec<glimpse_registry::image::Location>> { a0.copies_pending_deletion(a1) }
-fn View__copy_totals(a0: &glimpse_registry::View) -> glimpse_registry::Result<glimpse_registry::totals::CopyTotals> { a0.copy_totals() }
 fn View__counts(a0: &glimpse_registry::View) -> glimpse_registry::Result<Vec<(&'static str, u64)>, glimpse_replication::Fault> { a0.counts() }
 fn View__definition(a0: &glimpse_registry::View, a1: glimpse_registry::metadef::NamespaceId, a2: glimpse_registry::metadef::Kind, a3: &str) -> glimpse_registry::Result<Option<glimpse_registry::metadef::Definition>> { a0.definition(a1, a2, a3) }
 fn View__definitions(a0: &glimpse_registry::View, a1: glimpse_registry::metadef::NamespaceId, a2: glimpse_registry::metadef::Kind) -> glimpse_registry::Result<Vec<glimpse_registry::metadef::Definition>> { a0.definitions(a1, a2) }
@@ -145,7 +141,6 @@ fn View__is_leaving(a0: &glimpse_registry::View, a1: glimpse_registry::image::Im
 fn View__keys<'this>(a0: &'this glimpse_registry::View) -> impl Iterator<Item = glimpse_registry::Result<glimpse_registry::record::Key, glimpse_replication::Fault>> + 'this { a0.keys() }
 fn View__leaving(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId) -> glimpse_registry::Result<Vec<glimpse_registry::image::Location>> { a0.leaving(a1) }
 fn View__list(a0: &glimpse_registry::View, a1: &glimpse_registry::query::ListQuery) -> glimpse_registry::Result<Vec<std::sync::Arc<glimpse_registry::image::Image>>> { a0.list(a1) }
-fn View__list_allowing_deleted_marker(a0: &glimpse_registry::View, a1: &glimpse_registry::query::ListQuery) -> glimpse_registry::Result<Vec<std::sync::Arc<glimpse_registry::image::Image>>> { a0.list_allowing_deleted_marker(a1) }
 fn View__mark(a0: &glimpse_registry::View) -> glimpse_registry::mirror::Mark { a0.mark() }
 fn View__member(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId, a2: &str) -> glimpse_registry::Result<Option<glimpse_registry::image::Member>> { a0.member(a1, a2) }
 fn View__members(a0: &glimpse_registry::View, a1: glimpse_registry::image::ImageId) -> glimpse_registry::Result<Vec<glimpse_registry::image::Member>> { a0.members(a1) }
@@ -170,10 +165,8 @@ fn View__time(a0: &glimpse_registry::View) -> glimpse_registry::image::Timestamp
 fn View__tombstones(a0: &glimpse_registry::View, a1: Option<glimpse_registry::image::ImageId>, a2: usize, a3: glimpse_registry::image::Timestamp) -> glimpse_registry::Result<Vec<(glimpse_registry::image::ImageId, bool)>> { a0.tombstones(a1, a2, a3) }
 fn View__uploads(a0: &glimpse_registry::View, a1: Option<glimpse_registry::image::ImageId>, a2: usize) -> glimpse_registry::Result<Vec<glimpse_registry::image::UploadRow>> { a0.uploads(a1, a2) }
 fn View__usage(a0: &glimpse_registry::View, a1: &str) -> glimpse_registry::Result<(u64, u64)> { a0.usage(a1) }
-fn View__usage_by_owner(a0: &glimpse_registry::View) -> glimpse_registry::Result<Vec<(Option<String>, glimpse_registry::machine::Usage)>> { a0.usage_by_owner() }
 fn View__usage_counters(a0: &glimpse_registry::View, a1: &str) -> glimpse_registry::Result<glimpse_registry::machine::Usage> { a0.usage_counters(a1) }
 fn View__visible(a0: &glimpse_registry::View, a1: &glimpse_registry::image::Image, a2: &glimpse_registry::query::Scope) -> glimpse_registry::Result<bool> { a0.visible(a1, a2) }
-fn View__visit_image_names(a0: &glimpse_registry::View, a1: impl FnMut(String) -> bool) -> glimpse_registry::Result<bool> { a0.visit_image_names(a1) }
 fn audit() { use glimpse_registry::audit as _; }
 fn audit__Audit(_: glimpse_registry::audit::Audit) {}
 fn audit__Audit__advance(a0: &mut glimpse_registry::audit::Audit, a1: usize) -> glimpse_registry::Result<Option<Vec<glimpse_registry::audit::Flaw>>> { a0.advance(a1) }
@@ -253,7 +246,6 @@ fn cluster__Node__removed(a: glimpse_registry::cluster::Node) { let _: *const bo
 fn cluster__Node__version(a: glimpse_registry::cluster::Node) { let _: *const String = &raw const a.version; }
 const fn cluster__UPGRADED_NOTE() -> &'static str { glimpse_registry::cluster::UPGRADED_NOTE }
 fn collation() { use glimpse_registry::collation as _; }
-fn collation__fold_case_and_accents(a0: &str) -> String { glimpse_registry::collation::fold_case_and_accents(a0) }
 fn collation__names_equal(a0: &str, a1: &str) -> bool { glimpse_registry::collation::names_equal(a0, a1) }
 fn command() { use glimpse_registry::command as _; }
 fn command__Bounds(_: glimpse_registry::command::Bounds) {}
@@ -786,7 +778,6 @@ fn mirror__Mirror__put_own_notes(a0: &mut glimpse_registry::mirror::Mirror, a1: 
 fn mirror__Mirror__reader(a0: &glimpse_registry::mirror::Mirror) -> glimpse_registry::store::Reader { a0.reader() }
 fn mirror__Mirror__stand_alone(a0: glimpse_registry::mirror::Mirror, a1: &std::path::Path, a2: u64, a3: u64) -> Result<(), glimpse_registry::OpenError> { a0.stand_alone(a1, a2, a3) }
 fn mirror__Mirror__stop_pacing(a0: &glimpse_registry::mirror::Mirror) { a0.stop_pacing() }
-const fn mirror__Mirror__tolerate_full_disk(a0: &mut glimpse_registry::mirror::Mirror) { a0.tolerate_full_disk() }
 fn mirror__Mirror__view(a0: &glimpse_registry::mirror::Mirror) -> glimpse_registry::View { a0.view() }
 fn moving() { use glimpse_registry::moving as _; }
 const fn moving__CLOSED() -> &'static str { glimpse_registry::moving::CLOSED }
@@ -1014,16 +1005,6 @@ fn record__Record__impls(a: glimpse_registry::record::Record) -> impl Clone + Eq
 fn record__Record__must_not_grow(a: glimpse_registry::record::Record) { match a { glimpse_registry::record::Record::Image { 0: _ } => (), glimpse_registry::record::Record::Task { 0: _ } => (), glimpse_registry::record::Record::Delete { 0: _ } => (), glimpse_registry::record::Record::ResourceType { 0: _ } => (), glimpse_registry::record::Record::Namespace { 0: _, 1: _ } => (), glimpse_registry::record::Record::Cluster { 0: _ } => (), glimpse_registry::record::Record::Note { 0: _ } => () } }
 fn record__Record__namespace<'this>(a0: &'this glimpse_registry::record::Record) -> Option<(&'this glimpse_registry::metadef::Namespace, &'this [(glimpse_registry::metadef::Kind, glimpse_registry::metadef::Definition)])> { a0.namespace() }
 fn record__Record__task<'this>(a0: &'this glimpse_registry::record::Record) -> Option<&'this glimpse_registry::task::Task> { a0.task() }
-fn shares() { use glimpse_registry::shares as _; }
-fn shares__DailyCounters<T>(_: glimpse_registry::shares::DailyCounters<T>) {}
-fn shares__DailyCounters__get_mut<'this, T: Default>(a0: &'this mut glimpse_registry::shares::DailyCounters<T>, a1: &str, a2: glimpse_registry::image::Timestamp) -> &'this mut T { a0.get_mut(a1, a2) }
-fn shares__DailyCounters__impls<T: Default>(a: glimpse_registry::shares::DailyCounters<T>) -> impl Default { a }
-fn shares__DailyCounters__impls_2<T>(a: glimpse_registry::shares::DailyCounters<T>) -> impl Send where T: Send { a }
-fn shares__DailyCounters__impls_3<T>(a: glimpse_registry::shares::DailyCounters<T>) -> impl Sync where T: Sync { a }
-fn shares__DailyCounters__impls_4<T>(a: glimpse_registry::shares::DailyCounters<T>) -> impl Unpin where T: Unpin { a }
-const fn shares__LARGE_WRITES_PER_PROJECT() -> usize { glimpse_registry::shares::LARGE_WRITES_PER_PROJECT }
-fn shares__with_large_write_permits<F: Future>(a0: std::sync::Arc<tokio::sync::Semaphore>, a1: F) -> impl Future<Output = F::Output> { glimpse_registry::shares::with_large_write_permits::<F>(a0, a1) }
-fn shares__with_large_write_permits__send<F: Future>(a0: std::sync::Arc<tokio::sync::Semaphore>, a1: F) -> impl Future<Output = F::Output> where F: Send + Sync { crate::send(glimpse_registry::shares::with_large_write_permits::<F>(a0, a1)) }
 fn snapshot() { use glimpse_registry::snapshot as _; }
 fn snapshot__RescueLosses(_: glimpse_registry::snapshot::RescueLosses) {}
 fn snapshot__RescueLosses__images(a: glimpse_registry::snapshot::RescueLosses) { let _: *const Vec<glimpse_registry::image::ImageId> = &raw const a.images; }
@@ -1032,7 +1013,6 @@ fn snapshot__RescueLosses__must_not_grow(a: glimpse_registry::snapshot::RescueLo
 fn snapshot__RescueLosses__tables(a: glimpse_registry::snapshot::RescueLosses) { let _: *const Vec<(&'static str, Option<u64>)> = &raw const a.tables; }
 fn snapshot__Salvaged(_: glimpse_registry::snapshot::Salvaged) {}
 fn snapshot__Salvaged__impls(a: glimpse_registry::snapshot::Salvaged) -> impl Send + Sync + Unpin + glimpse_replication::transport::Snapshot { a }
-fn snapshot__Salvaged__view<'this>(a0: &'this glimpse_registry::snapshot::Salvaged) -> &'this glimpse_registry::View { a0.view() }
 fn snapshot__Summary(_: glimpse_registry::snapshot::Summary) {}
 fn snapshot__Summary__applied(a: glimpse_registry::snapshot::Summary) { let _: *const glimpse_replication::LogIndex = &raw const a.applied; }
 fn snapshot__Summary__impls(a: glimpse_registry::snapshot::Summary) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
@@ -1232,13 +1212,6 @@ fn task__TaskStatus__impl_Deserialize<'de>(a: glimpse_registry::task::TaskStatus
 fn task__TaskStatus__impls(a: glimpse_registry::task::TaskStatus) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn task__TaskStatus__must_not_grow(a: glimpse_registry::task::TaskStatus) { match a { glimpse_registry::task::TaskStatus::Pending {} => (), glimpse_registry::task::TaskStatus::Processing {} => (), glimpse_registry::task::TaskStatus::Success {} => (), glimpse_registry::task::TaskStatus::Failure {} => () } }
 fn task__TaskStatus__parse(a0: &str) -> Option<glimpse_registry::task::TaskStatus> { glimpse_registry::task::TaskStatus::parse(a0) }
-fn totals() { use glimpse_registry::totals as _; }
-fn totals__CopyTotal(_: glimpse_registry::totals::CopyTotal) {}
-fn totals__CopyTotal__bytes(a: glimpse_registry::totals::CopyTotal) { let _: *const i128 = &raw const a.bytes; }
-fn totals__CopyTotal__copies(a: glimpse_registry::totals::CopyTotal) { let _: *const i128 = &raw const a.copies; }
-fn totals__CopyTotal__impls(a: glimpse_registry::totals::CopyTotal) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
-fn totals__CopyTotal__must_not_grow(a: glimpse_registry::totals::CopyTotal) { match a { glimpse_registry::totals::CopyTotal { copies: _, bytes: _ } => () } }
-fn totals__CopyTotals(a: *mut glimpse_registry::totals::CopyTotals) -> *mut std::collections::BTreeMap<(String, Option<String>), glimpse_registry::totals::CopyTotal> { a }
 fn upkeep() { use glimpse_registry::upkeep as _; }
 fn upkeep__UpkeepCommand(_: glimpse_registry::upkeep::UpkeepCommand) {}
 fn upkeep__UpkeepCommand__DropDuty() -> glimpse_registry::upkeep::UpkeepCommand { glimpse_registry::upkeep::UpkeepCommand::DropDuty(crate::any::<glimpse_registry::cluster::Duty>()) }

@@ -42,7 +42,6 @@ fn Fault(_: glimpse_replication::Fault) {}
 fn Fault__cause(a: glimpse_replication::Fault) { let _: *const String = &raw const a.cause; }
 fn Fault__impls(a: glimpse_replication::Fault) -> impl Clone + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { a }
 fn Fault__must_not_grow(a: glimpse_replication::Fault) { match a { glimpse_replication::Fault { what: _, cause: _ } => () } }
-fn Fault__new(a0: &'static str, a1: impl ToString) -> glimpse_replication::Fault { glimpse_replication::Fault::new(a0, a1) }
 fn Fault__what(a: glimpse_replication::Fault) { let _: *const &'static str = &raw const a.what; }
 fn Handle<O>(_: glimpse_replication::Handle<O>) {}
 async fn Handle__another_leader<O: Send + 'static>(a0: &glimpse_replication::Handle<O>, a1: glimpse_replication::Leader) { crate::send(a0.another_leader(a1)).await }
@@ -114,7 +113,6 @@ fn StateMachine__checkpoint<This: glimpse_replication::StateMachine + ?Sized>(a0
 fn StateMachine__durable_index<This: glimpse_replication::StateMachine + ?Sized>(a0: &This) -> glimpse_replication::LogIndex { a0.durable_index() }
 fn StateMachine__dyn<Outcome>(_: &dyn glimpse_replication::StateMachine<Outcome = Outcome>) {}
 fn StateMachine__implement() { struct Stub<This, Outcome>(This, Outcome); impl<This, Outcome> glimpse_replication::StateMachine for Stub<This, Outcome> where Self: Send + 'static, Outcome: Send + 'static { type Outcome = Outcome; fn apply(self: &mut Self, _: &[glimpse_replication::Committed]) -> Result<Vec<<Self as glimpse_replication::StateMachine>::Outcome>, glimpse_replication::Fault> { crate::any() } fn applied_index(self: &Self) -> glimpse_replication::LogIndex { crate::any() } fn durable_index(self: &Self) -> glimpse_replication::LogIndex { crate::any() } fn checkpoint(self: &mut Self) -> Result<glimpse_replication::LogIndex, glimpse_replication::Fault> { crate::any() } fn snapshot(self: &mut Self) -> Result<std::sync::Arc<dyn glimpse_replication::transport::Snapshot>, glimpse_replication::Fault> { crate::any() } fn restore(self: &mut Self, _: glimpse_replication::LogIndex, _: &dyn glimpse_replication::transport::Snapshot) -> Result<(), glimpse_replication::Fault> { crate::any() } } }
-fn StateMachine__margin<This: glimpse_replication::StateMachine + ?Sized>(a0: &This) -> u64 { a0.margin() }
 fn StateMachine__restore<This: glimpse_replication::StateMachine + ?Sized>(a0: &mut This, a1: glimpse_replication::LogIndex, a2: &dyn glimpse_replication::transport::Snapshot) -> Result<(), glimpse_replication::Fault> { a0.restore(a1, a2) }
 fn StateMachine__room<This: glimpse_replication::StateMachine + ?Sized>(a0: &This) -> u64 { a0.room() }
 fn StateMachine__settle<This: glimpse_replication::StateMachine + ?Sized>(a0: &mut This) -> Result<(), glimpse_replication::Fault> { a0.settle() }
@@ -215,7 +213,6 @@ fn random__Random__below(a0: &mut glimpse_replication::random::Random, a1: u64) 
 fn random__Random__impls(a: glimpse_replication::random::Random) -> impl Clone + Send + Sync + Unpin + std::fmt::Debug { a }
 fn random__Random__new(a0: u64) -> glimpse_replication::random::Random { glimpse_replication::random::Random::new(a0) }
 fn random__Random__next_u64(a0: &mut glimpse_replication::random::Random) -> u64 { a0.next_u64() }
-fn release_spare_segment(a0: &dyn glimpse_replication::disk::Disk) { glimpse_replication::release_spare_segment(a0) }
 fn salvage<M: glimpse_replication::StateMachine>(a0: &dyn glimpse_replication::disk::Disk, a1: &mut M) -> Result<(), glimpse_replication::StartError> { glimpse_replication::salvage::<M>(a0, a1) }
 fn start<M: glimpse_replication::StateMachine>(a0: glimpse_replication::Config, a1: glimpse_replication::Seams, a2: M) -> Result<glimpse_replication::Handle<M::Outcome>, glimpse_replication::StartError> { glimpse_replication::start::<M>(a0, a1, a2) }
 fn torn_writes(a0: &std::path::Path) -> std::io::Result<Vec<std::path::PathBuf>> { glimpse_replication::torn_writes(a0) }

@@ -98,13 +98,6 @@ const fn Target__dialect(a0: &glimpse_sql::Target) -> glimpse_sql::Dialect { a0.
 fn Target__encode_login(a0: &str) -> String { glimpse_sql::Target::encode_login(a0) }
 fn Target__impls(a: glimpse_sql::Target) -> impl Clone + Send + Sync + Unpin + std::fmt::Display { a }
 fn Target__parse(a0: &str, a1: Option<&str>) -> anyhow::Result<glimpse_sql::Target, String> { glimpse_sql::Target::parse(a0, a1) }
-fn UnsupportedStores(_: glimpse_sql::UnsupportedStores) {}
-fn UnsupportedStores__TYPES() { let _: [&str; 2] = glimpse_sql::UnsupportedStores::TYPES; }
-fn UnsupportedStores__describe(a0: &glimpse_sql::UnsupportedStores, a1: &str) -> Option<String> { a0.describe(a1) }
-fn UnsupportedStores__findings(a0: &glimpse_sql::UnsupportedStores) -> Vec<glimpse_sql::Finding> { a0.findings() }
-async fn UnsupportedStores__from_database(a0: &glimpse_sql::Config) -> Result<glimpse_sql::UnsupportedStores, glimpse_sql::Error> { crate::send(glimpse_sql::UnsupportedStores::from_database(a0)).await }
-fn UnsupportedStores__from_records(a0: &glimpse_registry::View) -> Result<glimpse_sql::UnsupportedStores, glimpse_sql::Error> { glimpse_sql::UnsupportedStores::from_records(a0) }
-fn UnsupportedStores__impls(a: glimpse_sql::UnsupportedStores) -> impl Default + std::fmt::Debug { a }
 async fn check(a0: &glimpse_sql::Config, a1: glimpse_registry::mirror::Mirror, a2: std::sync::Arc<dyn glimpse_replication::Clock>) -> Result<Vec<glimpse_sql::Finding>, glimpse_sql::Error> { glimpse_sql::check(a0, a1, a2).await }
 async fn closed(a0: &glimpse_sql::Config) -> Result<Option<String>, glimpse_sql::Error> { crate::send(glimpse_sql::closed(a0)).await }
 async fn compare(a0: &glimpse_registry::View, a1: &glimpse_sql::Config, a2: [&str; 2], a3: glimpse_registry::image::Timestamp) -> Result<Vec<glimpse_sql::Finding>, glimpse_sql::Error> { glimpse_sql::compare(a0, a1, a2, a3).await }

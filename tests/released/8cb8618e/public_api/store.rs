@@ -18,13 +18,6 @@ fn Capabilities__one_server(a: glimpse_store::Capabilities) { let _: *const bool
 fn Capabilities__random_access(a: glimpse_store::Capabilities) { let _: *const bool = &raw const a.random_access; }
 fn Capabilities__thin(a: glimpse_store::Capabilities) { let _: *const bool = &raw const a.thin; }
 fn Capabilities__writable(a: glimpse_store::Capabilities) { let _: *const bool = &raw const a.writable; }
-fn Capacity(_: glimpse_store::Capacity) {}
-fn Capacity__free(a: glimpse_store::Capacity) { let _: *const u64 = &raw const a.free; }
-fn Capacity__impl_Deserialize<'de>(a: glimpse_store::Capacity) -> impl serde::de::Deserialize<'de> { a }
-fn Capacity__impls(a: glimpse_store::Capacity) -> impl Clone + Copy + Default + Eq + PartialEq + serde::ser::Serialize + std::fmt::Debug { a }
-fn Capacity__must_not_grow(a: glimpse_store::Capacity) { match a { glimpse_store::Capacity { free: _, total: _ } => () } }
-fn Capacity__plus(a0: glimpse_store::Capacity, a1: glimpse_store::Capacity) -> glimpse_store::Capacity { a0.plus(a1) }
-fn Capacity__total(a: glimpse_store::Capacity) { let _: *const u64 = &raw const a.total; }
 fn Listed(_: glimpse_store::Listed) {}
 fn Listed__impls(a: glimpse_store::Listed) -> impl Clone + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
 fn Listed__key(a: glimpse_store::Listed) { let _: *const String = &raw const a.key; }
@@ -53,12 +46,9 @@ fn Stat__size(a: glimpse_store::Stat) { let _: *const u64 = &raw const a.size; }
 fn Store<This: glimpse_store::Store>(a: This) -> impl Send + Sync + 'static { a }
 fn Store__attempts<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: Option<&'life1 str>) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<Vec<glimpse_store::Attempt>>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.attempts(a1) }
 fn Store__capabilities<This: glimpse_store::Store + ?Sized>(a0: &This) -> glimpse_store::Capabilities { a0.capabilities() }
-fn Store__capacity<'life0, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This) -> std::pin::Pin<Box<dyn Future<Output = Option<glimpse_store::Capacity>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait { a0.capacity() }
-fn Store__clones_prevent_deletion<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 str) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<bool>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.clones_prevent_deletion(a1) }
 fn Store__delete<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 str) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<()>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.delete(a1) }
 fn Store__discard<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 glimpse_store::Attempt) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<()>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.discard(a1) }
 fn Store__dyn(_: &dyn glimpse_store::Store) {}
-fn Store__file_path<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 str) -> std::pin::Pin<Box<dyn Future<Output = Option<std::path::PathBuf>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.file_path(a1) }
 fn Store__find_place<'life0, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<()>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait { a0.find_place() }
 fn Store__get<'life0, 'life1, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 str, a2: std::ops::Range<u64>) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<glimpse_store::Pieces>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait { a0.get(a1, a2) }
 fn Store__get_part<'life0, 'life1, 'life2, 'async_trait, This: glimpse_store::Store + ?Sized>(a0: &'life0 This, a1: &'life1 str, a2: std::ops::Range<u64>, a3: &'life2 str) -> std::pin::Pin<Box<dyn Future<Output = glimpse_store::Result<glimpse_store::Pieces>> + Send + 'async_trait>> where This: 'async_trait, 'life0: 'async_trait, 'life1: 'async_trait, 'life2: 'async_trait { a0.get_part(a1, a2, a3) }
@@ -112,10 +102,8 @@ fn buffer__Buffer__is_full(a0: &glimpse_store::buffer::Buffer) -> bool { a0.is_f
 fn buffer__Buffers(_: glimpse_store::buffer::Buffers) {}
 fn buffer__Buffers__impls(a: glimpse_store::buffer::Buffers) -> impl Send + Sync + Unpin { a }
 fn buffer__Buffers__new(a0: usize, a1: usize) -> glimpse_store::buffer::Buffers { glimpse_store::buffer::Buffers::new(a0, a1) }
-fn buffer__Buffers__set_buffer_size(a0: &mut glimpse_store::buffer::Buffers, a1: usize) { a0.set_buffer_size(a1) }
 async fn buffer__Buffers__take(a0: &mut glimpse_store::buffer::Buffers) -> glimpse_store::buffer::Buffer { crate::send(a0.take()).await }
 const fn buffer__DIRECT_ALIGNMENT() -> usize { glimpse_store::buffer::DIRECT_ALIGNMENT }
-const fn buffer__HUGE_PAGE_BYTES() -> usize { glimpse_store::buffer::HUGE_PAGE_BYTES }
 async fn discard_attempts(a0: &dyn glimpse_store::Store, a1: &str) -> glimpse_store::Result<()> { crate::send(glimpse_store::discard_attempts(a0, a1)).await }
 fn file() { use glimpse_store::file as _; }
 fn file__Config(_: glimpse_store::file::Config) {}
@@ -196,8 +184,6 @@ fn file__disk__Lock__Unsupported() -> glimpse_store::file::disk::Lock { glimpse_
 fn file__disk__Lock__impls(a: glimpse_store::file::disk::Lock) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
 fn file__disk__Lock__must_not_grow(a: glimpse_store::file::disk::Lock) { match a { glimpse_store::file::disk::Lock::Taken {} => (), glimpse_store::file::disk::Lock::Held {} => (), glimpse_store::file::disk::Lock::Unsupported {} => () } }
 fn file__disk__make_folder(a0: &std::path::Path, a1: u32) -> std::io::Result<()> { glimpse_store::file::disk::make_folder(a0, a1) }
-fn file__reclaim_space(a0: &std::path::Path, a1: u64) -> u64 { glimpse_store::file::reclaim_space(a0, a1) }
-fn file__set_space_reclaimer(a0: impl Fn(&std::path::Path, u64) -> u64 + Send + Sync + 'static) { glimpse_store::file::set_space_reclaimer(a0) }
 fn http() { use glimpse_store::http as _; }
 fn http__Fetcher<This: glimpse_store::http::Fetcher>(a: This) -> impl Send + Sync + 'static { a }
 fn http__Fetcher__dyn(_: &dyn glimpse_store::http::Fetcher) {}
@@ -289,7 +275,7 @@ fn rbd__Config(_: glimpse_store::rbd::Config) {}
 fn rbd__Config__ceph_conf(a: glimpse_store::rbd::Config) { let _: *const String = &raw const a.ceph_conf; }
 fn rbd__Config__data_pool(a: glimpse_store::rbd::Config) { let _: *const String = &raw const a.data_pool; }
 fn rbd__Config__impl_Deserialize<'de>(a: glimpse_store::rbd::Config) -> impl serde::de::Deserialize<'de> where glimpse_store::rbd::Config: Default { a }
-fn rbd__Config__impls(a: glimpse_store::rbd::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn rbd__Config__impls(a: glimpse_store::rbd::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn rbd__Config__must_not_grow(a: glimpse_store::rbd::Config) { match a { glimpse_store::rbd::Config { ceph_conf: _, user: _, pool: _, data_pool: _ } => () } }
 fn rbd__Config__pool(a: glimpse_store::rbd::Config) { let _: *const String = &raw const a.pool; }
 fn rbd__Config__problems(a0: &glimpse_store::rbd::Config) -> Vec<glimpse_store::remote::Problem> { a0.problems() }
@@ -333,7 +319,7 @@ fn s3__Config__create_bucket(a: glimpse_store::s3::Config) { let _: *const bool 
 fn s3__Config__credentials_file(a: glimpse_store::s3::Config) { let _: *const String = &raw const a.credentials_file; }
 fn s3__Config__endpoint(a: glimpse_store::s3::Config) { let _: *const String = &raw const a.endpoint; }
 fn s3__Config__impl_Deserialize<'de>(a: glimpse_store::s3::Config) -> impl serde::de::Deserialize<'de> where glimpse_store::s3::Config: Default { a }
-fn s3__Config__impls(a: glimpse_store::s3::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn s3__Config__impls(a: glimpse_store::s3::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn s3__Config__must_not_grow(a: glimpse_store::s3::Config) { match a { glimpse_store::s3::Config { endpoint: _, bucket: _, region: _, addressing: _, create_bucket: _, access_key: _, secret_key: _, credentials_file: _, profile: _ } => () } }
 fn s3__Config__problems(a0: &glimpse_store::s3::Config) -> Vec<glimpse_store::remote::Problem> { a0.problems() }
 fn s3__Config__profile(a: glimpse_store::s3::Config) { let _: *const String = &raw const a.profile; }
@@ -353,7 +339,7 @@ fn swift__Config__container(a: glimpse_store::swift::Config) { let _: *const Str
 fn swift__Config__create_container(a: glimpse_store::swift::Config) { let _: *const bool = &raw const a.create_container; }
 fn swift__Config__endpoint(a: glimpse_store::swift::Config) { let _: *const String = &raw const a.endpoint; }
 fn swift__Config__impl_Deserialize<'de>(a: glimpse_store::swift::Config) -> impl serde::de::Deserialize<'de> where glimpse_store::swift::Config: Default { a }
-fn swift__Config__impls(a: glimpse_store::swift::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + glimpse_text::section::Section + serde::ser::Serialize + std::fmt::Debug { a }
+fn swift__Config__impls(a: glimpse_store::swift::Config) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + serde::ser::Serialize + std::fmt::Debug { a }
 fn swift__Config__interface(a: glimpse_store::swift::Config) { let _: *const String = &raw const a.interface; }
 fn swift__Config__key(a: glimpse_store::swift::Config) { let _: *const glimpse_store::Secret = &raw const a.key; }
 fn swift__Config__key_file(a: glimpse_store::swift::Config) { let _: *const String = &raw const a.key_file; }

@@ -4,20 +4,6 @@
 //! The public API of `glimpse_text` in release 8cb8618e.
 
 const fn MAX_BYTES() -> u64 { glimpse_text::MAX_BYTES }
-fn configparser() { use glimpse_text::configparser as _; }
-fn configparser__Entry(_: glimpse_text::configparser::Entry) {}
-fn configparser__Entry__impls(a: glimpse_text::configparser::Entry) -> impl Clone + Send + Sync + Unpin { a }
-fn configparser__Entry__key(a: glimpse_text::configparser::Entry) { let _: *const String = &raw const a.key; }
-fn configparser__Entry__line(a: glimpse_text::configparser::Entry) { let _: *const usize = &raw const a.line; }
-fn configparser__Entry__must_not_grow(a: glimpse_text::configparser::Entry) { match a { glimpse_text::configparser::Entry { line: _, key: _, value: _ } => () } }
-fn configparser__Entry__value(a: glimpse_text::configparser::Entry) { let _: *const String = &raw const a.value; }
-fn configparser__Section(_: glimpse_text::configparser::Section) {}
-fn configparser__Section__entries(a: glimpse_text::configparser::Section) { let _: *const Vec<glimpse_text::configparser::Entry> = &raw const a.entries; }
-fn configparser__Section__impls(a: glimpse_text::configparser::Section) -> impl Send + Sync + Unpin { a }
-fn configparser__Section__line(a: glimpse_text::configparser::Section) { let _: *const usize = &raw const a.line; }
-fn configparser__Section__must_not_grow(a: glimpse_text::configparser::Section) { match a { glimpse_text::configparser::Section { line: _, name: _, entries: _ } => () } }
-fn configparser__Section__name(a: glimpse_text::configparser::Section) { let _: *const String = &raw const a.name; }
-fn configparser__parse(a0: &str) -> Result<Vec<glimpse_text::configparser::Section>, glimpse_text::ini::IniError> { glimpse_text::configparser::parse(a0) }
 fn decode(a0: &[u8]) -> std::io::Result<String> { glimpse_text::decode(a0) }
 fn ini() { use glimpse_text::ini as _; }
 fn ini__Assignment<'a>(_: glimpse_text::ini::Assignment<'a>) {}
@@ -35,70 +21,14 @@ fn ini__IniError__must_not_grow(a: glimpse_text::ini::IniError) { match a { glim
 fn ini__IniError__new(a0: usize, a1: &'static str) -> glimpse_text::ini::IniError { glimpse_text::ini::IniError::new(a0, a1) }
 fn ini__IniError__reason(a: glimpse_text::ini::IniError) { let _: *const &'static str = &raw const a.reason; }
 fn ini__boolean(a0: &str) -> Option<bool> { glimpse_text::ini::boolean(a0) }
-fn ini__expand_references<E>(a0: &str, a1: impl FnMut(&str) -> Result<Option<String>, E>) -> Result<String, E> { glimpse_text::ini::expand_references::<E>(a0, a1) }
 fn ini__is_space(a0: char) -> bool { glimpse_text::ini::is_space(a0) }
-fn ini__list_conf_files(a0: &std::path::Path, a1: usize) -> std::io::Result<Vec<std::path::PathBuf>> { glimpse_text::ini::list_conf_files(a0, a1) }
 fn ini__normalize_group(a0: &str) -> String { glimpse_text::ini::normalize_group(a0) }
 fn ini__parse(a0: &str) -> Result<Vec<glimpse_text::ini::Assignment<'_>>, glimpse_text::ini::IniError> { glimpse_text::ini::parse(a0) }
 fn ini__strip(a0: &str) -> &str { glimpse_text::ini::strip(a0) }
 fn ini__unquote(a0: &str) -> Option<&str> { glimpse_text::ini::unquote(a0) }
-fn messages() { use glimpse_text::messages as _; }
-fn messages__simplify_library_error_message(a0: &str) -> String { glimpse_text::messages::simplify_library_error_message(a0) }
-fn pattern() { use glimpse_text::pattern as _; }
-fn pattern__matches_glob_pattern(a0: &str, a1: &str) -> bool { glimpse_text::pattern::matches_glob_pattern(a0, a1) }
 fn read(a0: impl AsRef<std::path::Path>) -> std::io::Result<String> { glimpse_text::read(a0) }
 fn read_at_most(a0: impl AsRef<std::path::Path>, a1: u64) -> std::io::Result<String> { glimpse_text::read_at_most(a0, a1) }
 fn read_pem(a0: impl AsRef<std::path::Path>) -> std::io::Result<String> { glimpse_text::read_pem(a0) }
-fn section() { use glimpse_text::section as _; }
-fn section_2() { use glimpse_text::section as _; } // name only
-fn section__Bound(_: glimpse_text::section::Bound) {}
-fn section__Bound__Max() -> glimpse_text::section::Bound { glimpse_text::section::Bound::Max(crate::any::<u64>()) }
-fn section__Bound__Min() -> glimpse_text::section::Bound { glimpse_text::section::Bound::Min(crate::any::<u64>()) }
-fn section__Bound__MinSize() -> glimpse_text::section::Bound { glimpse_text::section::Bound::MinSize(crate::any::<u64>()) }
-fn section__Bound__Other() -> glimpse_text::section::Bound { glimpse_text::section::Bound::Other(crate::any::<&'static str>()) }
-fn section__Bound__impls(a: glimpse_text::section::Bound) -> impl Clone + Copy + Send + Sync + Unpin + std::fmt::Debug { a }
-fn section__Bound__must_not_grow(a: glimpse_text::section::Bound) { match a { glimpse_text::section::Bound::Min { 0: _ } => (), glimpse_text::section::Bound::MinSize { 0: _ } => (), glimpse_text::section::Bound::Max { 0: _ } => (), glimpse_text::section::Bound::Other { 0: _ } => () } }
-fn section__Entry<'a, T>(_: glimpse_text::section::Entry<'a, T>) {}
-fn section__Entry__common<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>) -> glimpse_text::section::Entry<'a, T> { a0.common() }
-fn section__Entry__edge_reloads<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>) -> glimpse_text::section::Entry<'a, T> { a0.edge_reloads() }
-fn section__Entry__example<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>, a1: &'static str) -> glimpse_text::section::Entry<'a, T> { a0.example(a1) }
-fn section__Entry__impls<'a, T>(a: glimpse_text::section::Entry<'a, T>) -> impl Send + Sync where T: Sync { a }
-fn section__Entry__impls_2<'a, T>(a: glimpse_text::section::Entry<'a, T>) -> impl Unpin { a }
-fn section__Entry__list<'owner, T: glimpse_text::section::Section>(a0: glimpse_text::section::Entry<'owner, Vec<T>>) -> glimpse_text::section::Entry<'owner, Vec<T>> { a0.list() }
-fn section__Entry__max<'owner, T: std::any::Any + Copy + TryInto<u64>>(a0: glimpse_text::section::Entry<'owner, T>, a1: u64) -> glimpse_text::section::Entry<'owner, T> { a0.max(a1) }
-fn section__Entry__min<'owner, T: std::any::Any + Copy + TryInto<u64>>(a0: glimpse_text::section::Entry<'owner, T>, a1: u64) -> glimpse_text::section::Entry<'owner, T> { a0.min(a1) }
-fn section__Entry__min_size<'owner, T: std::any::Any + Copy + TryInto<u64>>(a0: glimpse_text::section::Entry<'owner, T>, a1: u64) -> glimpse_text::section::Entry<'owner, T> { a0.min_size(a1) }
-fn section__Entry__new<'a, T: std::any::Any>(a0: &str, a1: &'static str, a2: Option<&'static str>, a3: &'static str, a4: &'a T) -> glimpse_text::section::Entry<'a, T> { <glimpse_text::section::Entry<'a, T>>::new(a0, a1, a2, a3, a4) }
-fn section__Entry__node_reloads<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>) -> glimpse_text::section::Entry<'a, T> { a0.node_reloads() }
-fn section__Entry__require<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>, a1: fn(&T) -> bool, a2: &'static str) -> glimpse_text::section::Entry<'a, T> { a0.require(a1, a2) }
-fn section__Entry__table<'owner, T: glimpse_text::section::Section>(a0: glimpse_text::section::Entry<'owner, T>) -> glimpse_text::section::Entry<'owner, T> { a0.table() }
-fn section__Entry__visit<'a, T: std::any::Any>(a0: glimpse_text::section::Entry<'a, T>, a1: &mut glimpse_text::section::Visitor<'_>) { a0.visit(a1) }
-fn section__Key(_: glimpse_text::section::Key) {}
-fn section__Key__description(a: glimpse_text::section::Key) { let _: *const &'static str = &raw const a.description; }
-fn section__Key__edge_reloads(a: glimpse_text::section::Key) { let _: *const bool = &raw const a.edge_reloads; }
-fn section__Key__example(a: glimpse_text::section::Key) { let _: *const Option<&'static str> = &raw const a.example; }
-fn section__Key__impls(a: glimpse_text::section::Key) -> impl Default + Send + Sync + Unpin + std::fmt::Debug { a }
-fn section__Key__is_common(a: glimpse_text::section::Key) { let _: *const bool = &raw const a.is_common; }
-fn section__Key__must_not_grow(a: glimpse_text::section::Key) { match a { glimpse_text::section::Key { section: _, name: _, old_name: _, description: _, shape: _, is_common: _, example: _, node_reloads: _, edge_reloads: _, violated_bound: _ } => () } }
-fn section__Key__name(a: glimpse_text::section::Key) { let _: *const &'static str = &raw const a.name; }
-fn section__Key__node_reloads(a: glimpse_text::section::Key) { let _: *const bool = &raw const a.node_reloads; }
-fn section__Key__old_name(a: glimpse_text::section::Key) { let _: *const Option<&'static str> = &raw const a.old_name; }
-fn section__Key__path(a0: &glimpse_text::section::Key) -> String { a0.path() }
-fn section__Key__section(a: glimpse_text::section::Key) { let _: *const String = &raw const a.section; }
-fn section__Key__shape(a: glimpse_text::section::Key) { let _: *const glimpse_text::section::Shape = &raw const a.shape; }
-fn section__Key__violated_bound(a: glimpse_text::section::Key) { let _: *const Option<glimpse_text::section::Bound> = &raw const a.violated_bound; }
-fn section__Section<This: glimpse_text::section::Section>(a: This) -> impl Default { a }
-fn section__Section__copy_key<This: glimpse_text::section::Section>(a0: &mut This, a1: &This, a2: &[&str]) { a0.copy_key(a1, a2) }
-fn section__Section__implement() { struct Stub<This>(This); impl<This> glimpse_text::section::Section for Stub<This> where Self: Default { fn visit_keys(self: &Self, _: &str, _: &mut glimpse_text::section::Visitor<'_>) -> () { crate::any() } fn copy_key(self: &mut Self, _: &Self, _: &[&str]) -> () { crate::any() } } }
-fn section__Section__visit_keys<This: glimpse_text::section::Section>(a0: &This, a1: &str, a2: &mut glimpse_text::section::Visitor<'_>) { a0.visit_keys(a1, a2) }
-fn section__Shape(_: glimpse_text::section::Shape) {}
-fn section__Shape__List() -> glimpse_text::section::Shape { glimpse_text::section::Shape::List }
-fn section__Shape__Table() -> glimpse_text::section::Shape { glimpse_text::section::Shape::Table }
-fn section__Shape__Value() -> glimpse_text::section::Shape { glimpse_text::section::Shape::Value }
-fn section__Shape__impls(a: glimpse_text::section::Shape) -> impl Clone + Copy + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { a }
-fn section__Shape__must_not_grow(a: glimpse_text::section::Shape) { match a { glimpse_text::section::Shape::Value {} => (), glimpse_text::section::Shape::Table {} => (), glimpse_text::section::Shape::List {} => () } }
-fn section__Visitor() { use glimpse_text::section::Visitor as _; } // name only
-fn section__join_dotted_key(a0: &str, a1: &str) -> String { glimpse_text::section::join_dotted_key(a0, a1) }
 fn terminal() { use glimpse_text::terminal as _; }
 fn terminal__escape_inline(a0: &str) -> String { glimpse_text::terminal::escape_inline(a0) }
 fn terminal__escape_output(a0: &str) -> String { glimpse_text::terminal::escape_output(a0) }

@@ -131,7 +131,6 @@ fn WorkerControl__store(a: glimpse_workers::WorkerControl) { let _: *const Optio
 fn WorkersHandle(_: glimpse_workers::WorkersHandle) {}
 fn WorkersHandle__controls(a0: &glimpse_workers::WorkersHandle) -> Vec<std::sync::Arc<glimpse_workers::WorkerControl>> { a0.controls() }
 fn WorkersHandle__impls(a: glimpse_workers::WorkersHandle) -> impl Send + Sync + Unpin { a }
-async fn WorkersHandle__stop_by(a0: glimpse_workers::WorkersHandle, a1: tokio::time::Instant) -> bool { crate::send(a0.stop_by(a1)).await }
 async fn WorkersHandle__stopped(a0: glimpse_workers::WorkersHandle) { crate::send(a0.stopped()).await }
 fn cache_auditor() { use glimpse_workers::cache_auditor as _; }
 fn cache_auditor__CacheAuditor(_: glimpse_workers::cache_auditor::CacheAuditor) {}
@@ -215,18 +214,6 @@ fn registry_auditor__RegistryAuditor__new(a0: std::sync::Arc<impl AsRef<std::syn
 async fn registry_auditor__diagnose_registry(a0: &glimpse_data::services::Services) -> Result<Vec<glimpse_http::admin::doctor::Finding>, glimpse_registry::Error> { crate::send(glimpse_workers::registry_auditor::diagnose_registry(a0)).await }
 async fn release_leases(a0: &glimpse_data::services::Services) { crate::send(glimpse_workers::release_leases(a0)).await }
 fn replicator() { use glimpse_workers::replicator as _; }
-fn replicator__CopyCount(_: glimpse_workers::replicator::CopyCount) {}
-fn replicator__CopyCount__impls(a: glimpse_workers::replicator::CopyCount) -> impl Clone + Copy + Eq + PartialEq + serde::ser::Serialize + std::fmt::Debug { a }
-fn replicator__CopyCount__lost(a: glimpse_workers::replicator::CopyCount) { let _: *const bool = &raw const a.lost; }
-fn replicator__CopyCount__must_not_grow(a: glimpse_workers::replicator::CopyCount) { match a { glimpse_workers::replicator::CopyCount { recorded: _, readable: _, short: _, lost: _ } => () } }
-fn replicator__CopyCount__readable(a: glimpse_workers::replicator::CopyCount) { let _: *const usize = &raw const a.readable; }
-fn replicator__CopyCount__recorded(a: glimpse_workers::replicator::CopyCount) { let _: *const usize = &raw const a.recorded; }
-fn replicator__CopyCount__short(a: glimpse_workers::replicator::CopyCount) { let _: *const bool = &raw const a.short; }
-fn replicator__CopyCounter(_: glimpse_workers::replicator::CopyCounter) {}
-fn replicator__CopyCounter__count(a0: &glimpse_workers::replicator::CopyCounter, a1: &glimpse_registry::image::Image) -> glimpse_workers::replicator::CopyCount { a0.count(a1) }
-fn replicator__CopyCounter__new(a0: &std::sync::Arc<glimpse_data::services::Services>, a1: &glimpse_registry::View) -> Result<glimpse_workers::replicator::CopyCounter, glimpse_registry::Error> { glimpse_workers::replicator::CopyCounter::new(a0, a1) }
-fn replicator__CopyCounter__unusable_copy_reason(a0: &glimpse_workers::replicator::CopyCounter, a1: &glimpse_registry::image::Location) -> Option<String> { a0.unusable_copy_reason(a1) }
-fn replicator__count_images_lacking_copies(a0: &glimpse_data::services::Services) -> glimpse_cluster::health::CopyCounts { glimpse_workers::replicator::count_images_lacking_copies(a0) }
 async fn replicator__diagnose_placement(a0: &std::sync::Arc<glimpse_data::services::Services>) -> Result<Vec<glimpse_http::admin::doctor::Finding>, glimpse_workers::StepError> { crate::send(glimpse_workers::replicator::diagnose_placement(a0)).await }
 fn replicator__draining() { use glimpse_workers::replicator::draining as _; }
 async fn replicator__draining__remaining_data(a0: &std::sync::Arc<glimpse_data::services::Services>, a1: &str) -> Result<glimpse_cluster::wire::DrainBacklog, String> { crate::send(glimpse_workers::replicator::draining::remaining_data(a0, a1)).await }
