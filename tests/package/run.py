@@ -94,7 +94,7 @@ def main() -> int:
         ("--dir", "a directory on a disk, in which the Debian trees are kept"),
     ):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
-    parser.add_argument("--release", metavar="COMMIT", help="run only the upgrade from this release")
+    parser.add_argument("--release", metavar="COMMIT", help="the last release; without it, no upgrade from it runs")
     parser.add_argument("--release-binary", type=lambda path: Path(path).absolute(), help="that release's binary")
     parser.add_argument("--only", default="", help="run only the tests whose names contain this, or one of A,B")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
@@ -102,7 +102,7 @@ def main() -> int:
     tools = options.helm, options.syft, options.clients
     os.umask(0o022)
     if options.release:
-        GROUPS[:] = [[service.the_deb_upgrades_the_last_release]]
+        GROUPS[0].append(service.the_deb_upgrades_the_last_release)
     if options.inside:
         return run_inside(Packages(options.binary, options.dir, options.inside, *tools), options.only)
 

@@ -6,9 +6,6 @@ use anyhow::Result;
 
 use crate::command;
 
-/// Without a better base, the commits made within this time before `HEAD` count as the change.
-const RECENT_SECONDS: u64 = 6 * 3600;
-
 /// A git command that runs in `folder`.
 pub(crate) fn command(folder: &Path) -> Command {
     let mut git = Command::new("git");
@@ -44,26 +41,6 @@ pub(crate) fn is_shallow(root: &Path) -> bool {
     output_line(root, &["rev-parse", "--is-shallow-repository"]).is_some_and(|it| it == "true")
 }
 
-/// Guesses the commit that the change under test started from: where the branch left `origin/main`, or else the last commit
-/// before the recent ones. Returns `None` if the history does not reach that far.
-pub(crate) fn guess_base_commit(root: &Path) -> Option<String> {
-    let fork = output_line(root, &["merge-base", "HEAD", "origin/main"]);
-    fork.filter(|fork| Some(fork) != head(root).as_ref())
-        .or_else(|| {
-            let time: u64 = output_line(root, &["log", "-1", "--format=%ct"])?
-                .parse()
-                .ok()?;
-            let before = format!("--min-age={}", time.saturating_sub(RECENT_SECONDS));
-            output_line(root, &["rev-list", "-1", "--first-parent", &before, "HEAD"])
-        })
-}
-
-/// The files in which the work tree differs from `commit`, or `None` if the repository lacks that commit.
-pub(crate) fn changed_since(root: &Path, commit: &str) -> Option<Vec<String>> {
-    let diff = ["diff", "-z", "--name-only", "--no-renames", commit, "--"];
-    output_paths(root, &diff).ok()
-}
-
 /// The files that are tracked, or new and not ignored.
 pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
     let list = [
@@ -73,11 +50,7 @@ pub(crate) fn files(root: &Path) -> Result<Vec<String>> {
         "--others",
         "--exclude-standard",
     ];
-    output_paths(root, &list)
-}
-
-fn output_paths(root: &Path, arguments: &[&str]) -> Result<Vec<String>> {
-    let output = command::output(command(root).args(arguments))?;
+    let output = command::output(command(root).args(list))?;
     Ok(output.split_terminator('\0').map(str::to_owned).collect())
 }
 
@@ -90,47 +63,30 @@ fn output_line(root: &Path, arguments: &[&str]) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn git(root: &Path, hour: u64, arguments: &[&str]) {
+    fn git(root: &Path, arguments: &[&str]) {
         let mut git = command(root);
         git.args(["-c", "user.name=test", "-c", "user.email=test@example.org"])
             .args(arguments)
-            .env("GIT_CONFIG_GLOBAL", "/dev/null")
-            .env(
-                "GIT_COMMITTER_DATE",
-                format!("{} +0000", 1_700_000_000 + hour * 3600),
-            );
+            .env("GIT_CONFIG_GLOBAL", "/dev/null");
         command::output(&mut git).unwrap();
-    }
-
-    fn commit(root: &Path, hour: u64, file: &str) {
-        std::fs::write(root.join(file), file).unwrap();
-        git(root, hour, &["add", file]);
-        git(root, hour, &["commit", "--message", file]);
     }
 
     #[test]
     #[ignore = "needs git: cargo xtask test --stage tools"]
-    fn changed_files_come_from_branch_or_recent_commits() {
+    fn checkout_with_a_new_or_changed_file_is_not_clean() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
-        let change = || changed_since(root, &guess_base_commit(root)?);
-        git(root, 0, &["init"]);
-        commit(root, 0, "old");
-        assert_eq!(change(), None);
+        git(root, &["init"]);
+        git(root, &["commit", "--allow-empty", "--message=first"]);
+        assert_eq!(clean_head(root).unwrap(), head(root).unwrap());
 
-        commit(root, 48, "first");
-        commit(root, 49, "second");
-        assert_eq!(change().unwrap(), ["first", "second"]);
-        // In a fresh clone of the commit under test, origin/main is HEAD.
-        git(
-            root,
-            49,
-            &["update-ref", "refs/remotes/origin/main", "HEAD"],
-        );
-        assert_eq!(change().unwrap(), ["first", "second"]);
+        std::fs::write(root.join("file"), "new").unwrap();
+        assert_eq!(clean_head(root), None);
+        git(root, &["add", "file"]);
+        git(root, &["commit", "--message=second"]);
+        assert!(clean_head(root).is_some());
 
-        commit(root, 50, "third");
-        assert_eq!(change().unwrap(), ["third"]);
-        assert_eq!(changed_since(root, &"1".repeat(40)), None);
+        std::fs::write(root.join("file"), "changed").unwrap();
+        assert_eq!(clean_head(root), None);
     }
 }

@@ -1,4 +1,5 @@
-//! Stage `install`: the README's install command, run outside the checkout on the last commit.
+//! Stage `install`: the README's commands that build a binary. `cargo install` runs outside the checkout, on the last
+//! commit.
 
 use anyhow::Result;
 
@@ -17,6 +18,9 @@ const TESTS: &[&str] = &[
 ];
 
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    // This command selects other features than the tests, so no other stage compiles that binary.
+    command::run(workspace.cargo().args(["xtask", "run", "--version"]))?;
+
     let root = &workspace.root;
     let Some(commit) = git::head(root).filter(|_| !git::is_shallow(root)) else {
         return Ok(Outcome::gap("history", "this is not a complete git clone"));

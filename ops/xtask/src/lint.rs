@@ -1,9 +1,11 @@
-//! Stages `lint-code`, `lint-docs` and `lint-deny`: checks that do not run the product.
+//! Stages `lint-code`, `lint-docs`, `lint-deny` and `lint-workflows`: checks that do not run the product.
+
+use std::process::Command;
 
 use anyhow::Result;
 
 use crate::{
-    command, console, scripts,
+    command, console, consumers, scripts,
     stage::{ADVISORIES, Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -61,7 +63,7 @@ pub(crate) fn check_docs(workspace: &Workspace, _budget: Budget) -> Result<Outco
 pub(crate) fn check_dependencies(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     let deny = tools::cargo_deny(workspace)?;
     let check = |what: &[&str]| {
-        let mut command = std::process::Command::new(&deny);
+        let mut command = Command::new(&deny);
         command
             .current_dir(&workspace.root)
             .args(["--workspace", "check", "--hide-inclusion-graph"])
@@ -70,7 +72,7 @@ pub(crate) fn check_dependencies(workspace: &Workspace, _budget: Budget) -> Resu
     };
     command::run(&mut check(&["licenses", "bans", "sources"]))?;
 
-    let mut fetch = std::process::Command::new(&deny);
+    let mut fetch = Command::new(&deny);
     fetch
         .current_dir(&workspace.root)
         .args(["fetch", "db"])
@@ -82,5 +84,17 @@ pub(crate) fn check_dependencies(workspace: &Workspace, _budget: Budget) -> Resu
         ));
     }
     command::run(&mut check(&["--disable-fetch", "advisories"]))?;
+    Ok(Outcome::Passed)
+}
+
+/// Runs actionlint on the GitHub workflows. It passes their scripts to shellcheck.
+pub(crate) fn check_workflows(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::has_micromamba() {
+        return Ok(Outcome::gap("workflows", "micromamba is not on the PATH"));
+    }
+    tools::ensure_program("shellcheck", "shellcheck")?;
+    let conda =
+        consumers::install_conda_packages(workspace, "conda-actionlint", &["actionlint=1.7.12"])?;
+    command::run(Command::new(conda.join("bin/actionlint")).current_dir(&workspace.root))?;
     Ok(Outcome::Passed)
 }

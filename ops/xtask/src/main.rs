@@ -1,7 +1,6 @@
 //! `cargo xtask`: the commands that test and measure Glimpse. They are written in Rust so that the README's test command
 //! needs no other language.
 
-mod ci;
 mod clients;
 mod cloud;
 mod command;
@@ -12,7 +11,6 @@ mod deploy;
 mod differential;
 mod edge;
 mod git;
-mod history;
 mod install;
 mod leaks;
 mod lint;
@@ -36,7 +34,6 @@ mod stages;
 mod stores;
 mod tempest;
 mod tools;
-mod triggers;
 mod upgrade;
 mod workspace;
 
@@ -46,15 +43,12 @@ use std::{
     os::unix::process::CommandExt as _,
     path::PathBuf,
     process::{Command, ExitCode},
-    time::Duration,
 };
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser, Subcommand};
 
-use runner::Runner;
-use stage::{Budget, Kind, Stage};
-use stages::STAGES;
+use stage::{Budget, Job, Stage};
 use workspace::Workspace;
 
 #[derive(Parser)]
@@ -79,18 +73,18 @@ enum Task {
     },
     /// Run test stages; without options, the unit and API tests
     Test(Test),
-    /// Run the required stages, then those that a change touches, then those that have waited longest
+    /// Run the stages that follow the unit and API tests in every run of `.ci/run`
     Ci {
-        /// Defer stages that are not expected to end within this time
-        #[arg(long, value_name = "N", default_value_t = 900)]
-        seconds: u64,
-        /// How much later the caller stops this command. Stages whose own files have changed may use part of that time
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        extra_seconds: u64,
+        /// Ignored; accepted for scripts that pass it
+        #[arg(long = "seconds", value_name = "N", hide = true)]
+        _seconds: Option<u64>,
+        /// Ignored; accepted for scripts that pass it
+        #[arg(long = "extra-seconds", value_name = "N", hide = true)]
+        _extra_seconds: Option<u64>,
         /// As for `test`
         #[arg(long, value_name = "NAME")]
         allow_gap: Vec<String>,
-        /// Print the order of the stages and stop
+        /// Print the stages and stop
         #[arg(long)]
         dry_run: bool,
     },
@@ -116,7 +110,7 @@ enum Task {
     Bench(Bench),
     /// Build the deb, the rpm, the tarball and the container image
     Package(package::Package),
-    /// Build all files of a release, if every stage has passed at this commit
+    /// Build all files of a release. Run `cargo xtask test --all` first
     Release(release::Release),
     /// Build the binary with profile-guided optimization, and print its path
     ///
@@ -163,10 +157,13 @@ struct Test {
     /// Run only this stage or group of stages, such as `lint` (can be repeated)
     #[arg(long, value_name = "NAME")]
     stage: Vec<String>,
+    /// Run only the stages of this job, such as `upgrade` (can be repeated)
+    #[arg(long, value_name = "NAME")]
+    job: Vec<String>,
     /// Run the stages that need root, Debian and real servers
     #[arg(long)]
     servers: bool,
-    /// Run every stage, except those that have already passed at this commit
+    /// Run every stage
     #[arg(long, conflicts_with = "servers")]
     all: bool,
     /// Lift the budgets: many more kill rounds, power-cut points, seeds and fuzz cases
@@ -175,7 +172,7 @@ struct Test {
     /// Do not fail if this part cannot run; tests/STAGES.md lists the names (can be repeated)
     #[arg(long, value_name = "NAME")]
     allow_gap: Vec<String>,
-    /// Print the stages and stop
+    /// Print the stages with their jobs and stop
     #[arg(long)]
     list: bool,
 }
@@ -184,27 +181,18 @@ fn main() -> ExitCode {
     let done = match Arguments::parse().task {
         Task::Run { arguments } => run_glimpse(&arguments),
         Task::Test(Test { list: true, .. }) => {
-            print_stages();
+            stages::jobs().for_each(print_stages);
             Ok(true)
         }
-        Task::Test(options) => run_stages(&options),
-        Task::Ci {
-            seconds,
-            extra_seconds,
-            allow_gap,
-            dry_run,
-        } => Workspace::find().and_then(|workspace| {
-            let _reservation = (!dry_run)
-                .then(|| reserve_target_or_restart(&workspace))
-                .transpose()?;
-            Ok(ci::run(
-                &workspace,
-                Duration::from_secs(seconds),
-                Duration::from_secs(seconds.saturating_add(extra_seconds)),
-                &allow_gap,
-                dry_run,
-            ))
-        }),
+        Task::Test(options) => run_selected_stages(&options),
+        Task::Ci { dry_run: true, .. } => {
+            print_stages(&stages::CI);
+            Ok(true)
+        }
+        Task::Ci { allow_gap, .. } => {
+            let selected = Vec::from_iter(stages::CI.stages);
+            run_stages(&selected, Budget::Standard, &allow_gap)
+        }
         Task::Simulate {
             seeds,
             seed,
@@ -246,36 +234,30 @@ fn run_glimpse(arguments: &[OsString]) -> Result<bool> {
     Err(Command::new(workspace.binary()).args(arguments).exec()).context("cannot start glimpse")
 }
 
-fn print_stages() {
-    for stage in STAGES {
-        let option = match stage.kind {
-            Kind::Core => "default",
-            Kind::Required | Kind::Tools | Kind::OutsideCi => "",
-            Kind::Servers => "--servers",
-        };
-        println!("{:<17} {option:<10} {}", stage.name, stage.description);
+fn print_stages(job: &Job) {
+    for stage in job.stages {
+        let option = if stage.needs_servers { "--servers" } else { "" };
+        println!(
+            "{:<17} {:<11} {option:<10} {}",
+            stage.name, job.name, stage.description
+        );
     }
 }
 
-/// Runs the selected stages. Returns true if none failed.
-fn run_stages(options: &Test) -> Result<bool> {
-    let stages = selected_stages(options)?;
-    let workspace = Workspace::find()?;
-    let _reservation = reserve_target_or_restart(&workspace)?;
+fn run_selected_stages(options: &Test) -> Result<bool> {
     let budget = if options.full {
         Budget::Full
     } else {
         Budget::Standard
     };
-    let mut runner = Runner::new(&workspace, budget, &options.allow_gap);
-    for stage in stages {
-        if options.all {
-            runner.run_unless_passed(stage);
-        } else {
-            runner.run(stage);
-        }
-    }
-    Ok(runner.finish())
+    run_stages(&selected_stages(options)?, budget, &options.allow_gap)
+}
+
+/// Returns true if no stage failed.
+fn run_stages(selected: &[&Stage], budget: Budget, allowed_gaps: &[String]) -> Result<bool> {
+    let workspace = Workspace::find()?;
+    let _reservation = reserve_target_or_restart(&workspace)?;
+    runner::run(&workspace, selected, budget, allowed_gaps)
 }
 
 /// Calls [`Workspace::reserve_target`]. If the checkout has changed, the whole command starts again, because this program
@@ -290,16 +272,38 @@ fn reserve_target_or_restart(workspace: &Workspace) -> Result<File> {
 }
 
 fn selected_stages(options: &Test) -> Result<Vec<&'static Stage>> {
-    let is_unknown = |name: &&String| !STAGES.iter().any(|stage| stage.is_named(name));
-    if let Some(unknown) = options.stage.iter().find(is_unknown) {
-        bail!("there is no stage {unknown}; `cargo xtask test --list` prints the stages");
+    for name in &options.stage {
+        if !stages::all().any(|stage| stages::selects(name, stage)) {
+            bail!("there is no stage {name}; `cargo xtask test --list` prints the stages");
+        }
     }
-    let is_selected = |stage: &&Stage| match options.stage.as_slice() {
-        [] if options.servers => stage.kind == Kind::Servers,
-        [] => options.all || stage.kind == Kind::Core,
-        names => names.iter().any(|name| stage.is_named(name)),
-    };
-    Ok(STAGES.iter().filter(is_selected).collect())
+    for name in &options.job {
+        if !stages::jobs().any(|job| job.name == name.as_str()) {
+            bail!("there is no job {name}; `cargo xtask test --list` prints each stage's job");
+        }
+    }
+
+    let has_names = !options.stage.is_empty() || !options.job.is_empty();
+    let mut selected = Vec::new();
+    for job in stages::jobs() {
+        for stage in job.stages {
+            let is_selected = if has_names {
+                options.job.iter().any(|name| name.as_str() == job.name)
+                    || options
+                        .stage
+                        .iter()
+                        .any(|name| stages::selects(name, stage))
+            } else if options.servers {
+                stage.needs_servers
+            } else {
+                options.all || job.name == stages::DEFAULT.name
+            };
+            if is_selected {
+                selected.push(stage);
+            }
+        }
+    }
+    Ok(selected)
 }
 
 /// Runs one table of benchmarks. It builds the bench crate, and the node with profile `dist` unless one is given.
@@ -365,7 +369,7 @@ mod tests {
         assert_eq!(selected_stage_names("xtask test").unwrap(), ["unit", "api"]);
         assert_eq!(
             selected_stage_names("xtask test --all").unwrap().len(),
-            STAGES.len()
+            stages::all().count()
         );
         let servers = selected_stage_names("xtask test --servers").unwrap();
         assert!(
@@ -374,5 +378,22 @@ mod tests {
         let group = selected_stage_names("xtask test --stage database").unwrap();
         assert_eq!(group, ["database-mariadb", "database-galera"]);
         assert!(selected_stage_names("xtask test --stage data").is_err());
+    }
+
+    #[test]
+    fn jobs_and_stages_combine_without_repeats() {
+        let line = "xtask test --job package --stage package-upgrade --stage smoke";
+        assert_eq!(
+            selected_stage_names(line).unwrap(),
+            ["api", "smoke-mount", "install", "package"]
+        );
+        assert!(selected_stage_names("xtask test --job unit").is_err());
+    }
+
+    #[test]
+    fn ci_accepts_its_released_flags() {
+        let line = "xtask ci --seconds 900 --extra-seconds 60 --allow-gap history --dry-run";
+        let task = Arguments::try_parse_from(line.split(' ')).unwrap().task;
+        assert!(matches!(task, Task::Ci { dry_run: true, .. }));
     }
 }

@@ -1,4 +1,4 @@
-//! Stages `monitoring` and `degraded-*`: run the scripts in `tests/monitoring` with a real Prometheus, HAProxy and
+//! Stages `monitoring` and `degraded`: run the scripts in `tests/monitoring` with a real Prometheus, HAProxy and
 //! systemd-journald.
 
 use std::process::Command;
@@ -28,15 +28,15 @@ const PROGRAMS: [(&str, &str); 10] = [
 
 /// Tests the alert rules, the dashboards, the PROXY protocol and the destinations of the log.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    run_script(workspace, "run.py", &[])
+    run_script(workspace, "run.py")
 }
 
-/// Gives one of three members the faults whose names begin with one of `prefixes`.
-pub(crate) fn run_degraded(workspace: &Workspace, prefixes: &[&str]) -> Result<Outcome> {
-    run_script(workspace, "degraded.py", prefixes)
+/// Gives one of three members each fault in turn, and fills all links with uploads.
+pub(crate) fn run_degraded(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    run_script(workspace, "degraded.py")
 }
 
-fn run_script(workspace: &Workspace, script: &str, selected: &[&str]) -> Result<Outcome> {
+fn run_script(workspace: &Workspace, script: &str) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("monitoring", "its namespaces need root"));
     }
@@ -47,9 +47,6 @@ fn run_script(workspace: &Workspace, script: &str, selected: &[&str]) -> Result<
     let mut scenarios = Command::new("python3");
     scenarios.arg("-B");
     scenarios.arg(workspace.path("tests/monitoring").join(script));
-    for name in selected {
-        scenarios.arg("--scenario").arg(name);
-    }
     scenarios.arg("--binary").arg(workspace.binary());
     scenarios.arg("--dir").arg(workspace.folder("monitoring")?);
     command::run_capturing_stderr(&mut scenarios)?;

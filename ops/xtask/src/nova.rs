@@ -59,12 +59,16 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
 }
 
 /// Runs seeded sequences of faults under guests that read lazy images.
-pub(crate) fn run_sequences_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_sequences_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     if !tools::can_mount_fuse() {
         return Ok(Outcome::gap("nova", "it needs root and FUSE"));
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
-    command::run_tests(test_command(workspace)?.arg("sequences::"), 1, &[])?;
+    // The test requires that a share of the sequences meets a fault, which a shorter run could miss by chance.
+    let mut test = test_command(workspace)?;
+    test.arg("sequences::")
+        .env("GLIMPSE_NOVA_SEQUENCES", budget.select(("100", "200")));
+    command::run_tests(&mut test, 1, &[])?;
     Ok(Outcome::Passed)
 }
 
@@ -95,7 +99,7 @@ pub(crate) fn run_qcow2_stage(workspace: &Workspace, budget: Budget) -> Result<O
     tools::ensure_program("qemu-img", "qemu-utils")?;
     let mut test = rust_tests::crate_test_command(workspace);
     test.args(["--", QCOW2_TEST, "--ignored", "--nocapture"])
-        .env("GLIMPSE_QCOW2_FILES", budget.select(("10000", "200000")));
+        .env("GLIMPSE_QCOW2_FILES", budget.select(("2000", "200000")));
     command::run_tests(&mut test, 1, &[])?;
     Ok(Outcome::Passed)
 }

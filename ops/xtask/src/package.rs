@@ -108,26 +108,14 @@ pub(crate) fn add_release_tools(workspace: &Workspace, script: &mut Command) -> 
     Ok(())
 }
 
-/// Writes the files of a release from the debug binary, and tests them.
-pub(crate) fn run_files_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    workspace.build()?;
-    run_tests(workspace, None)
-}
-
-/// Upgrades the deb of the last release to that of the debug binary.
-pub(crate) fn run_upgrade_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    upgrade::with_binary(workspace, upgrade::LAST_RELEASE, |before| {
-        run_tests(workspace, Some(before))
-    })
-}
-
-/// Runs only the upgrade if the last release's binary is given, and otherwise all other tests.
-fn run_tests(workspace: &Workspace, before: Option<&Path>) -> Result<Outcome> {
+/// Writes the files of a release from the debug binary, and tests them and the upgrade from the last release's deb.
+pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     if !tools::can_mount_fuse() || !tools::has_micromamba() {
         let reason = "it needs root, FUSE, and micromamba on the PATH";
         return Ok(Outcome::gap("package", reason));
     }
 
+    workspace.build()?;
     for (program, package) in TEST_PROGRAMS {
         tools::ensure_program(program, package)?;
     }
@@ -148,10 +136,16 @@ fn run_tests(workspace: &Workspace, before: Option<&Path>) -> Result<Outcome> {
     tests.arg("--dir").arg(workspace.folder("tools/package")?);
     tests.env("PYTHONPATH", workspace.path("tests/manual"));
     tests.env("PATH", tools::ensure_qemu(workspace)?);
-    if let Some(before) = before {
-        tests.args(["--release", upgrade::LAST_RELEASE]);
-        tests.arg("--release-binary").arg(before);
-    }
+
+    // Without the release's commit, only the upgrade is left out.
+    let outcome = match upgrade::build_earlier(workspace, upgrade::LAST_RELEASE)? {
+        Some(before) => {
+            tests.args(["--release", upgrade::LAST_RELEASE]);
+            tests.arg("--release-binary").arg(before);
+            Outcome::Passed
+        }
+        None => upgrade::missing_commit(upgrade::LAST_RELEASE),
+    };
     command::run_capturing_stderr(&mut tests)?;
-    Ok(Outcome::Passed)
+    Ok(outcome)
 }

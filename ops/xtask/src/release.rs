@@ -1,13 +1,14 @@
-//! `cargo xtask release`, which decides whether this commit may be released, and stage `lint-workflows`.
-//! `ops/package/release.py` writes the files.
+//! `cargo xtask release`, which builds the binary of a release. `ops/package/release.py` writes the files.
+//!
+//! The command runs no tests. The GitHub workflow starts it only after every job has passed.
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use crate::{
-    command, consumers, git, package, runner,
+    command, git, lint, package,
     stage::{Budget, Outcome},
     tools,
     workspace::Workspace,
@@ -28,8 +29,6 @@ pub(crate) fn build(options: &Release) -> Result<()> {
     let workspace = Workspace::find()?;
     let commit = git::clean_head(&workspace.root)
         .context("a release needs a git checkout without uncommitted changes or untracked files")?;
-    require_passed_stages(&runner::unproven_stages(&workspace))?;
-    let unchecked = runner::unchecked_parts(&workspace);
 
     // Find what is missing before the long build.
     let output = workspace.folder("releases")?.join(VERSION);
@@ -52,6 +51,12 @@ pub(crate) fn build(options: &Release) -> Result<()> {
             "-1",
             "--format=%aN <%aE>",
         ]))?,
+    };
+
+    // New advisories appear without a change to the code, so an earlier run of stage `lint-deny` is not enough.
+    let unchecked = match lint::check_dependencies(&workspace, Budget::Standard)? {
+        Outcome::Passed => Vec::new(),
+        Outcome::Gaps(gaps) => gaps,
     };
 
     // Cargo tells this checkout's crates from those of another only by file times, so none of them is reused.
@@ -77,52 +82,13 @@ pub(crate) fn build(options: &Release) -> Result<()> {
     for (check, reason) in &unchecked {
         println!("NOT CHECKED: {check}: {reason}");
     }
+    println!("No tests were run. Publish these files only if every job has passed at this commit.");
     Ok(())
-}
-
-fn require_passed_stages(unproven: &[(&str, String)]) -> Result<()> {
-    if unproven.is_empty() {
-        return Ok(());
-    }
-    let lines: Vec<String> = unproven
-        .iter()
-        .map(|(stage, reason)| format!("  {stage}: {reason}"))
-        .collect();
-    bail!(
-        "these stages have not passed at this commit:\n{}\nRun `cargo xtask test --all` first.",
-        lines.join("\n")
-    )
-}
-
-/// Runs actionlint on the GitHub workflows. It passes their scripts to shellcheck.
-pub(crate) fn check_workflows(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    if !tools::has_micromamba() {
-        return Ok(Outcome::gap("workflows", "micromamba is not on the PATH"));
-    }
-    tools::ensure_program("shellcheck", "shellcheck")?;
-    let conda =
-        consumers::install_conda_packages(workspace, "conda-actionlint", &["actionlint=1.7.12"])?;
-    command::run(Command::new(conda.join("bin/actionlint")).current_dir(&workspace.root))?;
-    Ok(Outcome::Passed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn refusal_names_every_stage_that_has_not_passed() {
-        assert!(require_passed_stages(&[]).is_ok());
-        let unproven = [
-            ("api", "failed".to_owned()),
-            ("cloud", "never ran".to_owned()),
-        ];
-        let refusal = require_passed_stages(&unproven).unwrap_err().to_string();
-        assert!(
-            refusal.contains("  api: failed\n  cloud: never ran\n"),
-            "{refusal}"
-        );
-    }
 
     #[test]
     fn chart_has_the_workspace_version() {

@@ -79,20 +79,6 @@ pub(crate) fn run_api_stage(workspace: &Workspace, budget: Budget) -> Result<Out
     Ok(Outcome::Passed)
 }
 
-/// Kills a node of three with `kill -9`: the leader, the peer of a running upload, and any node right after an upload.
-pub(crate) fn run_cluster_smoke_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    workspace.build()?;
-    let names = [
-        "change_of_leader_does_not_fail_healthcheck",
-        "peer_that_is_killed_during_upload_is_replaced",
-        "upload_survives_immediate_disk_erasure",
-    ];
-    let mut tests = black_box_command(workspace);
-    tests.args(["--test", "api", "--"]).args(names);
-    command::run_tests(&mut tests, names.len(), &names)?;
-    Ok(Outcome::Passed)
-}
-
 /// Loads the metadata definitions that Glance installs.
 pub(crate) fn run_metadefs_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
@@ -106,10 +92,11 @@ pub(crate) fn run_metadefs_stage(workspace: &Workspace, _budget: Budget) -> Resu
 }
 
 /// Compares `glimpse catalog sync` with a model, over seeded histories.
-pub(crate) fn run_catalog_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+pub(crate) fn run_catalog_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let mut histories = black_box_command(workspace);
     histories.args(["--test", "api", "--", "--ignored", "catalog::histories::"]);
+    histories.env("GLIMPSE_CATALOG_HISTORIES", budget.select(("100", "500")));
     command::run_tests(&mut histories, 1, &[])?;
     Ok(Outcome::Passed)
 }
@@ -118,10 +105,10 @@ pub(crate) fn run_catalog_stage(workspace: &Workspace, _budget: Budget) -> Resul
 pub(crate) fn with_tools(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     run_with_tools(black_box_command(workspace).args(["--test", "api", "--"]))?;
-    let with_git = ["git::tests::", "runner::tests::"];
+    let with_git = ["git::tests::"];
     let mut tests = crate_test_command(workspace);
     tests.args(["--", "--ignored"]).args(with_git);
-    command::run_tests(&mut tests, 3, &with_git)?;
+    command::run_tests(&mut tests, 1, &with_git)?;
     Ok(Outcome::Passed)
 }
 
@@ -171,6 +158,7 @@ pub(crate) fn run_crash_stage(workspace: &Workspace, budget: Budget) -> Result<O
 /// Runs the tests that corrupt each kind of file of real nodes by flipping a bit, truncating it or deleting it.
 pub(crate) fn run_damage_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
+    // Fewer rounds would not apply every kind of damage to every kind of file.
     let mut rounds = black_box_command(workspace);
     rounds
         .args(["--test", "damage", "--", "--nocapture"])

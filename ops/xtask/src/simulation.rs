@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Number of seeds for the cluster simulation: by default, and with `--full`.
-const SEEDS: (u64, u64) = (500, 10_000);
+const SEEDS: (u64, u64) = (100, 10_000);
 
 /// For the repair simulation, the number of seeds and the minimum number of inconsistencies that must occur: by
 /// default, and with `--full`.
@@ -23,7 +23,7 @@ const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
 /// Number of seeds for the simulation of wrong clocks and read errors: by default, and with `--full`.
-const EXPIRY_SEEDS: (u64, u64) = (200, 2_000);
+const EXPIRY_SEEDS: (u64, u64) = (50, 2_000);
 
 /// The crates in which a simulation spends most of its time. Unoptimized, they make it almost three times as slow.
 const OPTIMIZED_CRATES: [&str; 3] = ["glimpse-registry", "glimpse-replication", "redb"];

@@ -1,564 +1,559 @@
-//! The list of test stages: what each one runs, and when. `ops/xtask/triggers.txt` has their paths.
+//! The fixed lists of test stages. Each stage is in exactly one list.
 
 use crate::{
-    clients, cloud, consumers, database, deploy, differential, edge, install, lint, manual, nova,
-    openapi, released, rust_tests, servers, simulation,
-    stage::{Kind, Stage},
+    clients, cloud, console, consumers, database, deploy, differential, edge, install, lint,
+    manual, monitoring, notifications, nova, openapi, package, released, rust_tests, servers,
+    simulation,
+    stage::{Job, Stage, is_in_group},
     stores, tempest, upgrade,
 };
 
-/// Every stage, in the order of `--all`.
-pub(crate) const STAGES: &[Stage] = &[
-    Stage {
-        name: "unit",
-        description: "tests inside the crates",
-        kind: Kind::Core,
-        seconds: 240,
-        setup_seconds: 240,
-        run: rust_tests::run_unit_stage,
+/// What `cargo xtask test` runs. These stages need only Rust and a C compiler.
+pub(crate) const DEFAULT: Job = Job {
+    name: "default",
+    stages: &[
+        Stage {
+            name: "unit",
+            description: "tests inside the crates",
+            needs_servers: false,
+            run: rust_tests::run_unit_stage,
+        },
+        Stage {
+            name: "api",
+            description: "the node over HTTP",
+            needs_servers: false,
+            run: rust_tests::run_api_stage,
+        },
+    ],
+};
+
+/// What `cargo xtask ci` runs. Together with [`DEFAULT`] it must end within an hour on two slow cores, from an empty
+/// target directory.
+pub(crate) const CI: Job = Job {
+    name: "ci",
+    stages: &[
+        Stage {
+            name: "lint-links",
+            description: "links, anchors and paths in the Markdown files",
+            needs_servers: false,
+            run: manual::check_links,
+        },
+        Stage {
+            name: "lint-code",
+            description: "rustfmt, clippy, ruff, mypy, shellcheck, tsc, ESLint",
+            needs_servers: false,
+            run: lint::check_code,
+        },
+        Stage {
+            name: "released",
+            description: "stored data and interfaces of each release still work; the lists of public items",
+            needs_servers: false,
+            run: released::run,
+        },
+        Stage {
+            name: "smoke-mount",
+            description: "lazy reads through a real edge and its FUSE mount",
+            needs_servers: false,
+            run: nova::run_smoke_stage,
+        },
+        Stage {
+            name: "root",
+            description: "the unit and API tests that need root",
+            needs_servers: true,
+            run: servers::run_root_stage,
+        },
+        Stage {
+            name: "crash",
+            description: "kill -9 under load; power cuts at random points",
+            needs_servers: false,
+            run: rust_tests::run_crash_stage,
+        },
+    ],
+};
+
+/// All other stages. Each job must end within an hour on two slow cores, once its tools are installed.
+const JOBS: &[Job] = &[
+    Job {
+        name: "checks",
+        stages: &[
+            Stage {
+                name: "lint-docs",
+                description: "rustdoc with warnings denied",
+                needs_servers: false,
+                run: lint::check_docs,
+            },
+            Stage {
+                name: "lint-deny",
+                description: "licences, duplicates and advisories of dependencies",
+                needs_servers: false,
+                run: lint::check_dependencies,
+            },
+            Stage {
+                name: "lint-workflows",
+                description: "actionlint on the GitHub workflows",
+                needs_servers: false,
+                run: lint::check_workflows,
+            },
+            Stage {
+                name: "tools",
+                description: "the unit and API tests that run git, gpg, curl, zip and qemu-img",
+                needs_servers: false,
+                run: rust_tests::with_tools,
+            },
+            Stage {
+                name: "catalog",
+                description: "seeded histories of a catalog, compared with a model",
+                needs_servers: false,
+                run: rust_tests::run_catalog_stage,
+            },
+            Stage {
+                name: "harness",
+                description: "the load harness against the node",
+                needs_servers: false,
+                run: rust_tests::run_harness_stage,
+            },
+            Stage {
+                name: "fuzz",
+                description: "random and hostile input",
+                needs_servers: false,
+                run: rust_tests::run_fuzz_stage,
+            },
+            Stage {
+                name: "manual",
+                description: "the shell blocks of the README and of the cluster, backup, upgrade and edge pages",
+                needs_servers: true,
+                run: manual::run,
+            },
+        ],
     },
-    Stage {
-        name: "api",
-        description: "the node over HTTP",
-        kind: Kind::Core,
-        seconds: 270,
-        setup_seconds: 0,
-        run: rust_tests::run_api_stage,
+    Job {
+        name: "faults",
+        stages: &[
+            Stage {
+                name: "damage",
+                description: "a flipped bit, a cut or a removal in each kind of file of a node",
+                needs_servers: false,
+                run: rust_tests::run_damage_stage,
+            },
+            Stage {
+                name: "full-disk",
+                description: "stores and log on a disk that fills up",
+                needs_servers: true,
+                run: servers::run_full_disk_stage,
+            },
+            Stage {
+                name: "chaos",
+                description: "five nodes under load that are killed, paused, partitioned and out of disk space",
+                needs_servers: true,
+                run: servers::run_chaos_stage,
+            },
+            Stage {
+                name: "simulation",
+                description: "simulated clusters with faults, from seeds; thread schedules of the cache",
+                needs_servers: false,
+                run: simulation::run,
+            },
+            Stage {
+                name: "new-seeds",
+                description: "the simulations with seeds derived from the commit",
+                needs_servers: false,
+                run: simulation::run_new_seeds,
+            },
+        ],
     },
-    Stage {
-        name: "smoke-mount",
-        description: "lazy reads through a real edge and its FUSE mount",
-        kind: Kind::Required,
-        seconds: 15,
-        setup_seconds: 0,
-        run: nova::run_smoke_stage,
+    Job {
+        name: "upgrade",
+        stages: &[
+            Stage {
+                name: "upgrade-ea5db749",
+                description: "a rolling upgrade under load from release ea5db749, with its edge and its mount",
+                needs_servers: false,
+                run: |workspace, _| upgrade::run(workspace, "ea5db749"),
+            },
+            Stage {
+                name: "upgrade-8cb8618e",
+                description: "a rolling upgrade under load from release 8cb8618e, with its edge and its mount",
+                needs_servers: false,
+                run: |workspace, _| upgrade::run(workspace, "8cb8618e"),
+            },
+            Stage {
+                name: "upgrade-a56125f0",
+                description: "a rolling upgrade under load from release a56125f0, with its edge and its mount",
+                needs_servers: false,
+                run: |workspace, _| upgrade::run(workspace, "a56125f0"),
+            },
+            Stage {
+                name: "upgrade-8c8fe7e",
+                description: "a rolling upgrade under load from release 8c8fe7e, with its edge",
+                needs_servers: false,
+                run: |workspace, _| upgrade::run(workspace, "8c8fe7e"),
+            },
+            Stage {
+                name: "upgrade-705e9ad",
+                description: "a mixed cluster with a version that has a lower feature level",
+                needs_servers: false,
+                run: |workspace, _| upgrade::run(workspace, "705e9ad"),
+            },
+        ],
     },
-    Stage {
-        name: "smoke-cluster",
-        description: "kill -9 in a cluster of three nodes",
-        kind: Kind::Required,
-        seconds: 25,
-        setup_seconds: 0,
-        run: rust_tests::run_cluster_smoke_stage,
+    Job {
+        name: "package",
+        stages: &[
+            Stage {
+                name: "install",
+                description: "cargo xtask run; cargo install outside the checkout, then an upload and a download",
+                needs_servers: false,
+                run: install::run,
+            },
+            Stage {
+                name: "package",
+                description: "the deb and its upgrade under systemd, the rpm, the tarball, the image and the Helm chart",
+                needs_servers: true,
+                run: package::run,
+            },
+        ],
     },
-    Stage {
-        name: "lint-code",
-        description: "rustfmt, clippy, ruff, mypy, shellcheck, tsc, ESLint",
-        kind: Kind::Required,
-        seconds: 120,
-        setup_seconds: 180,
-        run: lint::check_code,
-    },
-    Stage {
-        name: "lint-links",
-        description: "links, anchors and paths in the Markdown files",
-        kind: Kind::Required,
-        seconds: 2,
-        setup_seconds: 0,
-        run: manual::check_links,
-    },
-    Stage {
-        name: "released",
-        description: "stored data and interfaces of each release still work; the lists of public items",
-        kind: Kind::Required,
-        seconds: 360,
-        setup_seconds: 120,
-        run: released::run,
-    },
-    Stage {
-        name: "lint-docs",
-        description: "rustdoc with warnings denied",
-        kind: Kind::Tools,
-        seconds: 60,
-        setup_seconds: 0,
-        run: lint::check_docs,
-    },
-    Stage {
-        name: "lint-deny",
-        description: "licences, duplicates and advisories of dependencies",
-        kind: Kind::Tools,
-        seconds: 10,
-        setup_seconds: 120,
-        run: lint::check_dependencies,
-    },
-    Stage {
-        name: "lint-workflows",
-        description: "actionlint on the GitHub workflows",
-        kind: Kind::Tools,
-        seconds: 2,
-        setup_seconds: 30,
-        run: crate::release::check_workflows,
-    },
-    Stage {
-        name: "tools",
-        description: "the unit and API tests that run git, gpg, curl, zip and qemu-img",
-        kind: Kind::Tools,
-        seconds: 300,
-        setup_seconds: 30,
-        run: rust_tests::with_tools,
-    },
-    Stage {
-        name: "catalog",
-        description: "500 histories of a catalog, compared with a model",
-        kind: Kind::Tools,
-        seconds: 360,
-        setup_seconds: 0,
-        run: rust_tests::run_catalog_stage,
-    },
-    Stage {
-        name: "harness",
-        description: "the load harness against the node",
-        kind: Kind::Tools,
-        seconds: 70,
-        setup_seconds: 0,
-        run: rust_tests::run_harness_stage,
-    },
-    Stage {
-        name: "crash",
-        description: "kill -9 under load; power cuts at random points",
-        kind: Kind::Tools,
-        seconds: 80,
-        setup_seconds: 0,
-        run: rust_tests::run_crash_stage,
-    },
-    Stage {
-        name: "damage",
-        description: "a flipped bit, a cut or a removal in each kind of file of a node",
-        kind: Kind::Tools,
-        seconds: 150,
-        setup_seconds: 0,
-        run: rust_tests::run_damage_stage,
-    },
-    Stage {
-        name: "simulation",
-        description: "simulated clusters with faults, from seeds; thread schedules of the cache",
-        kind: Kind::Tools,
-        seconds: 450,
-        setup_seconds: 150,
-        run: simulation::run,
-    },
-    Stage {
-        name: "new-seeds",
-        description: "the simulations with seeds derived from the commit",
-        kind: Kind::OutsideCi,
-        seconds: 360,
-        setup_seconds: 150,
-        run: simulation::run_new_seeds,
-    },
-    Stage {
-        name: "upgrade-8cb8618e",
-        description: "a rolling upgrade under load from release 8cb8618e, with its edge and its mount",
-        kind: Kind::Tools,
-        seconds: 120,
-        setup_seconds: 500,
-        run: upgrade::from_8cb8618e,
-    },
-    Stage {
-        name: "upgrade-a56125f0",
-        description: "a rolling upgrade under load from release a56125f0, with its edge and its mount",
-        kind: Kind::Tools,
-        seconds: 120,
-        setup_seconds: 500,
-        run: upgrade::from_a56125f0,
-    },
-    Stage {
-        name: "upgrade-8c8fe7e",
-        description: "a rolling upgrade under load from release 8c8fe7e, with its edge",
-        kind: Kind::Tools,
-        seconds: 90,
-        setup_seconds: 400,
-        run: upgrade::from_8c8fe7e,
-    },
-    Stage {
-        name: "upgrade-705e9ad",
-        description: "a mixed cluster with a version that has a lower feature level",
-        kind: Kind::Tools,
-        seconds: 60,
-        setup_seconds: 360,
-        run: upgrade::from_lower_feature_level,
-    },
-    Stage {
-        name: "install",
-        description: "cargo install outside the checkout, then an upload and a download",
-        kind: Kind::Tools,
-        seconds: 720,
-        setup_seconds: 0,
-        run: install::run,
-    },
-    Stage {
-        name: "fuzz",
-        description: "random and hostile input",
-        kind: Kind::Tools,
-        seconds: 70,
-        setup_seconds: 0,
-        run: rust_tests::run_fuzz_stage,
-    },
-    Stage {
+    Job {
         name: "clients",
-        description: "openstack, glance, openstacksdk, Terraform's calls, a browser, qemu-img",
-        kind: Kind::Tools,
-        seconds: 120,
-        setup_seconds: 150,
-        run: clients::run,
+        stages: &[
+            Stage {
+                name: "clients",
+                description: "openstack, glance, openstacksdk, Terraform's calls, a browser, qemu-img",
+                needs_servers: false,
+                run: clients::run,
+            },
+            Stage {
+                name: "console",
+                description: "the web console of three nodes and an edge, in Chromium",
+                needs_servers: false,
+                run: console::run,
+            },
+            Stage {
+                name: "openapi",
+                description: "openapi-spec-validator; schemathesis against the node",
+                needs_servers: false,
+                run: openapi::run,
+            },
+            Stage {
+                name: "keystone",
+                description: "tokens of a real Keystone: valid, expired, revoked; Keystone slow and down",
+                needs_servers: true,
+                run: servers::run_keystone_stage,
+            },
+            Stage {
+                name: "soak",
+                description: "mixed calls while tokens expire, the policy changes and Keystone restarts",
+                needs_servers: true,
+                run: servers::run_soak_stage,
+            },
+            Stage {
+                name: "notifications",
+                description: "Glance's and a node's events on a real RabbitMQ; nodes and the broker killed",
+                needs_servers: true,
+                run: notifications::run,
+            },
+            Stage {
+                name: "consumers",
+                description: "Nova, Cinder, Ironic, Horizon, Ansible, the image manager, OpenTofu, HAProxy, MySQL",
+                needs_servers: true,
+                run: consumers::run,
+            },
+        ],
     },
-    Stage {
-        name: "console",
-        description: "the web console of three nodes and an edge, in Chromium",
-        kind: Kind::Tools,
-        seconds: 180,
-        setup_seconds: 150,
-        run: crate::console::run,
+    Job {
+        name: "glance",
+        stages: &[
+            Stage {
+                name: "differential",
+                description: "the same requests to Glance and to the node, responses compared",
+                needs_servers: false,
+                run: differential::run,
+            },
+            Stage {
+                name: "authorization",
+                description: "who may do what under many policy files, compared with Glance",
+                needs_servers: false,
+                run: differential::run_authorization_stage,
+            },
+            Stage {
+                name: "metadefs",
+                description: "loads the metadata definitions that Glance ships",
+                needs_servers: false,
+                run: rust_tests::run_metadefs_stage,
+            },
+            Stage {
+                name: "tempest",
+                description: "Tempest's image tests on the replicated registry, MariaDB and SQLite",
+                needs_servers: true,
+                run: tempest::run,
+            },
+            Stage {
+                name: "exchange",
+                description: "Glance and the node serve and delete what the other has stored",
+                needs_servers: true,
+                run: stores::run_exchange_stage,
+            },
+        ],
     },
-    Stage {
-        name: "openapi",
-        description: "openapi-spec-validator; schemathesis against the node",
-        kind: Kind::Tools,
-        seconds: 160,
-        setup_seconds: 40,
-        run: openapi::run,
+    Job {
+        name: "storage",
+        stages: &[
+            Stage {
+                name: "stores",
+                description: "the drivers, and a node with all of them, on a real Ceph and Swift",
+                needs_servers: true,
+                run: stores::run,
+            },
+            Stage {
+                name: "database-mariadb",
+                description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
+                needs_servers: true,
+                run: database::run_mariadb_stage,
+            },
+            Stage {
+                name: "database-galera",
+                description: "nodes on a Galera cluster of three",
+                needs_servers: true,
+                run: database::run_galera_stage,
+            },
+        ],
     },
-    Stage {
-        name: "differential",
-        description: "the same requests to Glance and to the node, responses compared",
-        kind: Kind::Tools,
-        seconds: 180,
-        setup_seconds: 120,
-        run: differential::run,
-    },
-    Stage {
-        name: "authorization",
-        description: "who may do what under many policy files, compared with Glance",
-        kind: Kind::Tools,
-        seconds: 300,
-        setup_seconds: 120,
-        run: differential::run_authorization_stage,
-    },
-    Stage {
-        name: "metadefs",
-        description: "loads the metadata definitions that Glance ships",
-        kind: Kind::Tools,
-        seconds: 10,
-        setup_seconds: 120,
-        run: rust_tests::run_metadefs_stage,
-    },
-    Stage {
-        name: "root",
-        description: "the unit and API tests that need root",
-        kind: Kind::Servers,
-        seconds: 10,
-        setup_seconds: 0,
-        run: servers::run_root_stage,
-    },
-    Stage {
-        name: "full-disk",
-        description: "stores and log on a disk that fills up",
-        kind: Kind::Servers,
-        seconds: 30,
-        setup_seconds: 0,
-        run: servers::run_full_disk_stage,
-    },
-    Stage {
-        name: "chaos",
-        description: "five nodes under load that are killed, paused, partitioned and out of disk space",
-        kind: Kind::Servers,
-        seconds: 170,
-        setup_seconds: 20,
-        run: servers::run_chaos_stage,
-    },
-    Stage {
-        name: "site",
-        description: "ten edges behind one slow link: its traffic, an outage, an edge killed",
-        kind: Kind::Servers,
-        seconds: 40,
-        setup_seconds: 0,
-        run: servers::run_site_stage,
-    },
-    Stage {
-        name: "manual",
-        description: "the shell blocks of the README and of the cluster, backup, upgrade and edge pages",
-        kind: Kind::Servers,
-        seconds: 90,
-        setup_seconds: 90,
-        run: manual::run,
-    },
-    Stage {
-        name: "package-files",
-        description: "the deb under systemd, the rpm, the tarball, the container image and the Helm chart",
-        kind: Kind::Servers,
-        seconds: 360,
-        setup_seconds: 400,
-        run: crate::package::run_files_stage,
-    },
-    Stage {
-        name: "package-upgrade",
-        description: "an upgrade of the last release's deb under systemd",
-        kind: Kind::Servers,
-        seconds: 100,
-        setup_seconds: 740,
-        run: crate::package::run_upgrade_stage,
-    },
-    Stage {
-        name: "monitoring",
-        description: "alerts and dashboards with Prometheus; the PROXY protocol with HAProxy; the journal and log files",
-        kind: Kind::Servers,
-        seconds: 90,
-        setup_seconds: 60,
-        run: crate::monitoring::run,
-    },
-    Stage {
-        name: "degraded-store",
-        description: "one member's store disk is frozen, slow, read-only or full",
-        kind: Kind::Servers,
-        seconds: 380,
-        setup_seconds: 60,
-        run: |workspace, _| crate::monitoring::run_degraded(workspace, &["store"]),
-    },
-    Stage {
-        name: "degraded-registry",
-        description: "one member's registry disk is frozen, slow, read-only or full",
-        kind: Kind::Servers,
-        seconds: 420,
-        setup_seconds: 60,
-        run: |workspace, _| crate::monitoring::run_degraded(workspace, &["registry"]),
-    },
-    Stage {
-        name: "degraded-host",
-        description: "one member lacks CPU time, has a full or lossy link, or a wrong password",
-        kind: Kind::Servers,
-        seconds: 340,
-        setup_seconds: 60,
-        run: |workspace, _| crate::monitoring::run_degraded(workspace, &["host", "healthy"]),
-    },
-    Stage {
-        name: "degraded-uploads",
-        description: "30 uploads fill the links of three members, also beside 20 busy processes",
-        kind: Kind::Servers,
-        seconds: 240,
-        setup_seconds: 60,
-        run: |workspace, _| crate::monitoring::run_degraded(workspace, &["uploads"]),
-    },
-    Stage {
-        name: "keystone",
-        description: "tokens of a real Keystone: valid, expired, revoked; Keystone slow and down",
-        kind: Kind::Servers,
-        seconds: 90,
-        setup_seconds: 90,
-        run: servers::run_keystone_stage,
-    },
-    Stage {
-        name: "soak",
-        description: "mixed calls while tokens expire, the policy changes and Keystone restarts",
-        kind: Kind::Servers,
-        seconds: 100,
-        setup_seconds: 90,
-        run: servers::run_soak_stage,
-    },
-    Stage {
+    Job {
         name: "edge",
-        description: "an edge in front of Glance, a node and nginx, with real tokens and clients",
-        kind: Kind::Servers,
-        seconds: 120,
-        setup_seconds: 240,
-        run: edge::run,
+        stages: &[
+            Stage {
+                name: "edge",
+                description: "an edge in front of Glance, a node and nginx, with real tokens and clients",
+                needs_servers: true,
+                run: edge::run,
+            },
+            Stage {
+                name: "site",
+                description: "ten edges behind one slow link: its traffic, an outage, an edge killed",
+                needs_servers: true,
+                run: servers::run_site_stage,
+            },
+            Stage {
+                name: "boot",
+                description: "QEMU boots Linux through an edge, by HTTP and by NBD; NBD's tools",
+                needs_servers: true,
+                run: servers::run_boot_stage,
+            },
+            Stage {
+                name: "nova-mount",
+                description: "the FUSE mounts; lazy and converted images; outages",
+                needs_servers: true,
+                run: nova::run_mount_stage,
+            },
+            Stage {
+                name: "nova-guests",
+                description: "Debian boots from Nova's disks on seeded and lazy images; an edge killed",
+                needs_servers: true,
+                run: nova::run_guests_stage,
+            },
+            Stage {
+                name: "nova-sequences",
+                description: "seeded sequences of faults under guests that read lazy images",
+                needs_servers: true,
+                run: nova::run_sequences_stage,
+            },
+            Stage {
+                name: "nova-qcow2",
+                description: "the qcow2 reader against qemu-img, on generated files",
+                needs_servers: false,
+                run: nova::run_qcow2_stage,
+            },
+        ],
     },
-    Stage {
-        name: "boot",
-        description: "QEMU boots Linux through an edge, by HTTP and by NBD; NBD's tools",
-        kind: Kind::Servers,
-        seconds: 50,
-        setup_seconds: 60,
-        run: servers::run_boot_stage,
+    Job {
+        name: "monitoring",
+        stages: &[
+            Stage {
+                name: "monitoring",
+                description: "alerts and dashboards with Prometheus; the PROXY protocol with HAProxy; the journal and log files",
+                needs_servers: true,
+                run: monitoring::run,
+            },
+            Stage {
+                name: "degraded",
+                description: "one member has a faulty disk, CPU, link or password; uploads fill all links",
+                needs_servers: true,
+                run: monitoring::run_degraded,
+            },
+        ],
     },
-    Stage {
-        name: "nova-mount",
-        description: "the FUSE mounts; lazy and converted images; outages",
-        kind: Kind::Servers,
-        seconds: 200,
-        setup_seconds: 20,
-        run: nova::run_mount_stage,
+    Job {
+        name: "cloud",
+        stages: &[Stage {
+            name: "cloud",
+            description: "a real cloud: Tempest, a server's life, outages, the manual's shell blocks",
+            needs_servers: true,
+            run: cloud::run,
+        }],
     },
-    Stage {
-        name: "nova-guests",
-        description: "Debian boots from Nova's disks on seeded and lazy images; an edge killed",
-        kind: Kind::Servers,
-        seconds: 300,
-        setup_seconds: 360,
-        run: nova::run_guests_stage,
-    },
-    Stage {
-        name: "nova-sequences",
-        description: "200 seeded sequences of faults under guests that read lazy images",
-        kind: Kind::Servers,
-        seconds: 400,
-        setup_seconds: 20,
-        run: nova::run_sequences_stage,
-    },
-    Stage {
-        name: "nova-qcow2",
-        description: "the qcow2 reader against qemu-img, on generated files",
-        kind: Kind::Tools,
-        seconds: 150,
-        setup_seconds: 20,
-        run: nova::run_qcow2_stage,
-    },
-    Stage {
-        name: "cloud-tempest",
-        description: "in a real cloud: Tempest's compute image tests",
-        kind: Kind::Servers,
-        seconds: 350,
-        setup_seconds: 200,
-        run: cloud::run_tempest_stage,
-    },
-    Stage {
-        name: "cloud-life",
-        description: "in a real cloud: a server's life and its migrations",
-        kind: Kind::Servers,
-        seconds: 450,
-        setup_seconds: 200,
-        run: cloud::run_life_stage,
-    },
-    Stage {
-        name: "cloud-outages",
-        description: "in a real cloud: boots during outages; Nova's other kinds of disk",
-        kind: Kind::Servers,
-        seconds: 350,
-        setup_seconds: 200,
-        run: cloud::run_outages_stage,
-    },
-    Stage {
-        name: "cloud-guests",
-        description: "in a real cloud: guests read while the mount and the edge are killed or upgraded",
-        kind: Kind::Servers,
-        seconds: 300,
-        setup_seconds: 200,
-        run: cloud::run_guests_stage,
-    },
-    Stage {
-        name: "cloud-manual",
-        description: "in a real cloud: the manual's shell blocks, and the catalog",
-        kind: Kind::Servers,
-        seconds: 250,
-        setup_seconds: 200,
-        run: cloud::run_manual_stage,
-    },
-    Stage {
-        name: "deploy-file",
-        description: "Kolla-Ansible switches two controllers with a file store to Glimpse and back",
-        kind: Kind::Servers,
-        seconds: 330,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "file"),
-    },
-    Stage {
-        name: "deploy-rbd",
-        description: "Kolla-Ansible switches to Glimpse and back with Ceph and backend TLS",
-        kind: Kind::Servers,
-        seconds: 350,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "rbd"),
-    },
-    Stage {
-        name: "deploy-load",
-        description: "Kolla-Ansible switches one controller at a time under load",
-        kind: Kind::Servers,
-        seconds: 300,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "load"),
-    },
-    Stage {
-        name: "deploy-first",
-        description: "Kolla-Ansible's first deployment without Glance",
-        kind: Kind::Servers,
-        seconds: 250,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "first"),
-    },
-    Stage {
-        name: "deploy-overrides",
-        description: "the overrides for OpenStack-Ansible and OpenStack-Helm",
-        kind: Kind::Servers,
-        seconds: 150,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "overrides"),
-    },
-    Stage {
-        name: "deploy-edge",
-        description: "the Ansible role for edges, on a Kolla host and a package host",
-        kind: Kind::Servers,
-        seconds: 300,
-        setup_seconds: 200,
-        run: |workspace, _| deploy::run(workspace, "edge"),
-    },
-    Stage {
-        name: "database-mariadb",
-        description: "nodes on SQLite and MariaDB, also alongside Glance on one database",
-        kind: Kind::Servers,
-        seconds: 200,
-        setup_seconds: 150,
-        run: database::run_mariadb_stage,
-    },
-    Stage {
-        name: "notifications",
-        description: "Glance's and a node's events on a real RabbitMQ; nodes and the broker killed",
-        kind: Kind::Servers,
-        seconds: 240,
-        setup_seconds: 180,
-        run: crate::notifications::run,
-    },
-    Stage {
-        name: "database-galera",
-        description: "nodes on a Galera cluster of three",
-        kind: Kind::Servers,
-        seconds: 140,
-        setup_seconds: 150,
-        run: database::run_galera_stage,
-    },
-    Stage {
-        name: "stores",
-        description: "the drivers, and a node with all of them, on a real Ceph and Swift",
-        kind: Kind::Servers,
-        seconds: 360,
-        setup_seconds: 240,
-        run: stores::run,
-    },
-    Stage {
-        name: "exchange",
-        description: "Glance and the node serve and delete what the other has stored",
-        kind: Kind::Servers,
-        seconds: 120,
-        setup_seconds: 300,
-        run: stores::run_exchange_stage,
-    },
-    Stage {
-        name: "tempest-strict",
-        description: "Tempest's image tests on three replicated nodes",
-        kind: Kind::Servers,
-        seconds: 200,
-        setup_seconds: 300,
-        run: tempest::run_strict_suite,
-    },
-    Stage {
-        name: "tempest-lax",
-        description: "Tempest without location hashing or format checks, on MariaDB",
-        kind: Kind::Servers,
-        seconds: 180,
-        setup_seconds: 300,
-        run: tempest::run_lax_suite,
-    },
-    Stage {
-        name: "tempest-formats",
-        description: "Tempest's format and conversion tests, on SQLite",
-        kind: Kind::Servers,
-        seconds: 70,
-        setup_seconds: 300,
-        run: tempest::run_formats_suite,
-    },
-    Stage {
-        name: "consumers",
-        description: "Nova, Cinder, Ironic, Horizon, Ansible, the image manager, OpenTofu, HAProxy, MySQL",
-        kind: Kind::Servers,
-        seconds: 260,
-        setup_seconds: 540,
-        run: consumers::run,
+    Job {
+        name: "deploy",
+        stages: &[
+            Stage {
+                name: "deploy-file",
+                description: "Kolla-Ansible switches two controllers with a file store to Glimpse and back",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "file"),
+            },
+            Stage {
+                name: "deploy-rbd",
+                description: "Kolla-Ansible switches to Glimpse and back with Ceph and backend TLS",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "rbd"),
+            },
+            Stage {
+                name: "deploy-load",
+                description: "Kolla-Ansible switches one controller at a time under load",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "load"),
+            },
+            Stage {
+                name: "deploy-first",
+                description: "Kolla-Ansible's first deployment without Glance",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "first"),
+            },
+            Stage {
+                name: "deploy-overrides",
+                description: "the overrides for OpenStack-Ansible and OpenStack-Helm",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "overrides"),
+            },
+            Stage {
+                name: "deploy-edge",
+                description: "the Ansible role for edges, on a Kolla host and a package host",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "edge"),
+            },
+        ],
     },
 ];
+
+/// Further names that `--stage` accepts, each with the stage that has its tests.
+const ALIASES: &[(&str, &str)] = &[
+    ("smoke-cluster", "api"),
+    ("package-files", "package"),
+    ("package-upgrade", "package"),
+    ("degraded-store", "degraded"),
+    ("degraded-registry", "degraded"),
+    ("degraded-host", "degraded"),
+    ("degraded-uploads", "degraded"),
+    ("cloud-tempest", "cloud"),
+    ("cloud-life", "cloud"),
+    ("cloud-outages", "cloud"),
+    ("cloud-guests", "cloud"),
+    ("cloud-manual", "cloud"),
+    ("tempest-strict", "tempest"),
+    ("tempest-lax", "tempest"),
+    ("tempest-formats", "tempest"),
+];
+
+/// Every list, in the order of `--all`.
+pub(crate) fn jobs() -> impl Iterator<Item = &'static Job> {
+    [&DEFAULT, &CI].into_iter().chain(JOBS)
+}
+
+/// Every stage, in the order of `--all`.
+pub(crate) fn all() -> impl Iterator<Item = &'static Stage> {
+    jobs().flat_map(|job| job.stages)
+}
+
+/// Whether `--stage NAME` selects the stage: by its name, by an alias, or by the group of either.
+pub(crate) fn selects(name: &str, stage: &Stage) -> bool {
+    is_in_group(stage.name, name)
+        || ALIASES
+            .iter()
+            .any(|(alias, target)| *target == stage.name && is_in_group(alias, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const DOCUMENTATION: &str = include_str!("../../../tests/STAGES.md");
+
+    /// The stages of version 0.1.2.
+    const RELEASED_NAMES: &str = "\
+        unit api smoke-mount smoke-cluster lint-code lint-links released lint-docs lint-deny lint-workflows \
+        tools catalog harness crash damage simulation new-seeds upgrade-8cb8618e upgrade-a56125f0 \
+        upgrade-8c8fe7e upgrade-705e9ad install fuzz clients console openapi differential authorization metadefs \
+        root full-disk chaos site manual package-files package-upgrade monitoring degraded-store \
+        degraded-registry degraded-host degraded-uploads keystone soak edge boot nova-mount nova-guests \
+        nova-sequences nova-qcow2 cloud-tempest cloud-life cloud-outages cloud-guests cloud-manual deploy-file \
+        deploy-rbd deploy-load deploy-first deploy-overrides deploy-edge database-mariadb notifications \
+        database-galera stores exchange tempest-strict tempest-lax tempest-formats consumers";
+
+    /// Returns the rows of the table in tests/STAGES.md whose head begins with `head`.
+    fn table_rows(head: &str) -> Vec<&'static str> {
+        let lines = DOCUMENTATION.lines();
+        let rows = lines.skip_while(|line| !line.starts_with(head)).skip(2);
+        rows.take_while(|line| line.starts_with('|')).collect()
+    }
+
+    /// Returns the code spans in a cell of a table row. The first cell has the number 1.
+    fn code_spans(row: &str, cell: usize) -> Vec<&str> {
+        let text = row.split('|').nth(cell).unwrap();
+        text.split('`').skip(1).step_by(2).collect()
+    }
+
+    #[test]
+    fn every_stage_is_in_exactly_one_list() {
+        let stages: BTreeSet<_> = all().map(|stage| stage.name).collect();
+        assert_eq!(stages.len(), all().count());
+        let lists: BTreeSet<_> = jobs().map(|job| job.name).collect();
+        assert_eq!(lists.len(), jobs().count());
+    }
+
+    #[test]
+    fn released_stage_and_group_names_select_stages() {
+        for name in RELEASED_NAMES.split_whitespace() {
+            let selected: Vec<_> = all().filter(|stage| selects(name, stage)).collect();
+            assert_eq!(selected.len(), 1, "{name}");
+            let group = name.split('-').next().unwrap();
+            assert!(selects(group, selected[0]), "{group} lacks {name}");
+        }
+    }
+
+    #[test]
+    fn workflow_matrix_names_every_job() {
+        let workflow = include_str!("../../../.github/workflows/ci.yml");
+        let names: Vec<_> = JOBS.iter().map(|job| job.name).collect();
+        let matrix = format!(" job: [{}, {}]\n", CI.name, names.join(", "));
+        assert!(workflow.contains(&matrix), "the workflow lacks{matrix}");
+    }
+
+    #[test]
+    fn documentation_lists_every_job_with_its_stages() {
+        let mut documented = Vec::new();
+        for row in table_rows("| Job |") {
+            let mut selected = Vec::new();
+            for name in code_spans(row, 3) {
+                let group = all().filter(|stage| is_in_group(stage.name, name));
+                selected.extend(group.map(|stage| stage.name));
+            }
+            documented.push((code_spans(row, 1)[0], selected));
+        }
+
+        let mut expected = Vec::new();
+        for job in jobs() {
+            let names: Vec<_> = job.stages.iter().map(|stage| stage.name).collect();
+            expected.push((job.name, names));
+        }
+        assert_eq!(documented, expected);
+    }
+
+    #[test]
+    fn documentation_describes_every_stage() {
+        let rows = table_rows("| Stage |").into_iter();
+        let described: BTreeSet<_> = rows.flat_map(|row| code_spans(row, 1)).collect();
+        let stages: BTreeSet<_> = all().map(|stage| stage.name).collect();
+        assert_eq!(described, stages);
+    }
+}

@@ -1,4 +1,4 @@
-//! The `tempest` stages: Tempest's image tests against the node behind a real Keystone, one suite in each stage.
+//! Stage `tempest`: Tempest's image tests against the node behind a real Keystone.
 //! `tests/tempest` has the scripts and the lists of tests that must pass.
 
 use std::process::Command;
@@ -12,21 +12,9 @@ use crate::{
     workspace::Workspace,
 };
 
-pub(crate) fn run_strict_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    run_suite(workspace, budget, "tempest")
-}
-
-pub(crate) fn run_lax_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    run_suite(workspace, budget, "tempest-lax")
-}
-
-pub(crate) fn run_formats_suite(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
-    run_suite(workspace, budget, "tempest-formats")
-}
-
-/// Runs a suite of `tests/tempest/run.py` on its usual metadata backend. `--full` runs it on every backend and on a single
-/// node, and spreads the strict suite over nodes and Glance on one MariaDB.
-fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outcome> {
+/// Runs each suite of `tests/tempest/run.py` on its usual metadata backend. `--full` runs them on every backend and on a
+/// single node, and spreads the strict suite over nodes and Glance on one MariaDB.
+pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
     let path = match tools::ensure_qemu(workspace) {
         Ok(path) => path,
@@ -45,8 +33,7 @@ fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outco
             .arg("--keystone")
             .arg(&keystone)
             .arg("--work")
-            .arg(workspace.empty_folder(suite)?)
-            .args(["--suite", suite])
+            .arg(workspace.empty_folder("tempest")?)
             .args(options)
             .envs(stores.variables.clone())
             .envs(database.variables.clone())
@@ -58,10 +45,16 @@ fn run_suite(workspace: &Workspace, budget: Budget, suite: &str) -> Result<Outco
         for (servers, home) in [("1", "sqlite"), ("1", "mysql"), ("3", "mysql")] {
             run(servers, &["--registry", home])?;
         }
-        if suite == "tempest" {
-            let reference = tools::glance_venv(workspace)?.display().to_string();
-            run("1", &["--registry", "mysql", "--beside", &reference])?;
-        }
+        let reference = tools::glance_venv(workspace)?.display().to_string();
+        run(
+            "1",
+            &[
+                "--suite=tempest",
+                "--registry=mysql",
+                "--beside",
+                &reference,
+            ],
+        )?;
     } else {
         run("1", &[])?;
     }

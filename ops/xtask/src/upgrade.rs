@@ -8,26 +8,52 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::{
-    command, git, rust_tests,
-    stage::{Budget, Outcome},
-    tools,
-    workspace::Workspace,
-};
+use crate::{command, git, rust_tests, stage::Outcome, tools, workspace::Workspace};
 
-const RELEASE_8C8FE7E: &str = "8c8fe7e378fcf968429fe38224b36cc19ea951a2";
-const RELEASE_A56125F0: &str = "a56125f051d064c459477d70295593ab1496a33c";
-const RELEASE_8CB8618E: &str = "8cb8618e8c6a4ce8f9918b40b725dd16936d59f4";
+/// An earlier commit, and the name filters of the tests that run against it.
+struct EarlierBuild {
+    commit: &'static str,
+    api_tests: &'static [&'static str],
+    /// Empty for a build that has no mount.
+    mount_tests: &'static [&'static str],
+}
+
+/// The releases, newest first, and a commit with a lower feature level. In a cluster with that commit, this build must
+/// refuse newer commands.
+const EARLIER_BUILDS: [EarlierBuild; 5] = [
+    EarlierBuild {
+        commit: "ea5db749a166cc83d2505cefe602fbc45e0a8c22",
+        api_tests: &[EVERY_RELEASE, SINCE_A56125F0, SINCE_8CB8618E],
+        mount_tests: &[SINCE_A56125F0, SINCE_8CB8618E],
+    },
+    EarlierBuild {
+        commit: "8cb8618e8c6a4ce8f9918b40b725dd16936d59f4",
+        api_tests: &[EVERY_RELEASE, SINCE_A56125F0, SINCE_8CB8618E],
+        mount_tests: &[SINCE_A56125F0, SINCE_8CB8618E],
+    },
+    EarlierBuild {
+        commit: "a56125f051d064c459477d70295593ab1496a33c",
+        api_tests: &[EVERY_RELEASE, SINCE_A56125F0],
+        mount_tests: &[SINCE_A56125F0],
+    },
+    EarlierBuild {
+        commit: "8c8fe7e378fcf968429fe38224b36cc19ea951a2",
+        api_tests: &[EVERY_RELEASE, "upgrade::from_8c8fe7e"],
+        mount_tests: &[],
+    },
+    EarlierBuild {
+        commit: "705e9ad131ab3bc6f0249ff4ce41f2416948117a",
+        api_tests: &["upgrade::from_lower_feature_level"],
+        mount_tests: &[],
+    },
+];
 
 /// The release from which stage `package` upgrades.
-pub(crate) const LAST_RELEASE: &str = RELEASE_8CB8618E;
+pub(crate) const LAST_RELEASE: &str = EARLIER_BUILDS[0].commit;
 
 /// Replaces the profiles of an earlier commit. At level 0, jemalloc's build script would choose level 3.
 const QUICK_PROFILE: &str =
     "[profile.dev]\ndebug = false\npackage.tikv-jemalloc-sys.opt-level = 1\n";
-
-/// A commit with a lower feature level. In a cluster with that version, this build must refuse newer commands.
-const LOWER_FEATURE_LEVEL: &str = "705e9ad131ab3bc6f0249ff4ce41f2416948117a";
 
 /// Selects the API tests that run against every release.
 const EVERY_RELEASE: &str = "upgrade::from_release";
@@ -38,63 +64,47 @@ const SINCE_A56125F0: &str = "upgrade::since_a56125f0";
 /// Selects the tests that run against 8cb8618e and every later release.
 const SINCE_8CB8618E: &str = "upgrade::since_8cb8618e";
 
-pub(crate) fn from_8c8fe7e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    with_binary(workspace, RELEASE_8C8FE7E, |before| {
-        let filters = [EVERY_RELEASE, "upgrade::from_8c8fe7e"];
-        run_tests(workspace, before, "api", &filters)?;
-        Ok(Outcome::Passed)
-    })
-}
-
-pub(crate) fn from_a56125f0(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    with_binary(workspace, RELEASE_A56125F0, |before| {
-        run_tests(workspace, before, "api", &[EVERY_RELEASE, SINCE_A56125F0])?;
-        run_mount_tests(workspace, before, &[SINCE_A56125F0])
-    })
-}
-
-pub(crate) fn from_8cb8618e(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    with_binary(workspace, RELEASE_8CB8618E, |before| {
-        let filters = [EVERY_RELEASE, SINCE_A56125F0, SINCE_8CB8618E];
-        run_tests(workspace, before, "api", &filters)?;
-        run_mount_tests(workspace, before, &[SINCE_A56125F0, SINCE_8CB8618E])
-    })
-}
-
-pub(crate) fn from_lower_feature_level(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    with_binary(workspace, LOWER_FEATURE_LEVEL, |before| {
-        let filters = ["upgrade::from_lower_feature_level"];
-        run_tests(workspace, before, "api", &filters)?;
-        Ok(Outcome::Passed)
-    })
-}
-
-/// Builds `commit` and this checkout, and calls `test` with the binary of `commit`.
-pub(crate) fn with_binary(
-    workspace: &Workspace,
-    commit: &str,
-    test: impl FnOnce(&Path) -> Result<Outcome>,
-) -> Result<Outcome> {
-    if !git::has_commit(&workspace.root, commit) {
-        let reason = format!("this checkout does not have commit {commit}");
-        return Ok(Outcome::gap("history", &reason));
-    }
-    let before = build(workspace, commit)?;
+/// Runs the tests against the earlier build whose commit begins with `short_hash`.
+pub(crate) fn run(workspace: &Workspace, short_hash: &str) -> Result<Outcome> {
+    let earlier = EARLIER_BUILDS
+        .iter()
+        .find(|earlier| earlier.commit.starts_with(short_hash))
+        .with_context(|| format!("EARLIER_BUILDS has no commit {short_hash}"))?;
     workspace.build()?;
-    let version = |program: &Path| command::output(Command::new(program).arg("-V"));
-    if version(&before)? == version(&workspace.binary())? {
-        bail!("this build has the same version as {commit}");
-    }
-    test(&before)
-}
+    let Some(before) = build_earlier(workspace, earlier.commit)? else {
+        return Ok(missing_commit(earlier.commit));
+    };
 
-fn run_mount_tests(workspace: &Workspace, before: &Path, filters: &[&str]) -> Result<Outcome> {
+    run_tests(workspace, &before, "api", earlier.api_tests)?;
+    if earlier.mount_tests.is_empty() {
+        return Ok(Outcome::Passed);
+    }
+
     if !tools::can_mount_fuse() {
         return Ok(Outcome::gap("nova", "the mount needs root and FUSE"));
     }
     tools::ensure_program("qemu-img", "qemu-utils")?;
-    run_tests(workspace, before, "nova", filters)?;
+    run_tests(workspace, &before, "nova", earlier.mount_tests)?;
     Ok(Outcome::Passed)
+}
+
+/// Returns the binary of `commit`, or `None` if the clone lacks that commit. This checkout must have been built.
+pub(crate) fn build_earlier(workspace: &Workspace, commit: &str) -> Result<Option<PathBuf>> {
+    if !git::has_commit(&workspace.root, commit) {
+        return Ok(None);
+    }
+    let before = build(workspace, commit)?;
+    let version = |program: &Path| command::output(Command::new(program).arg("-V"));
+    if version(&before)? == version(&workspace.binary())? {
+        bail!("this build has the same version as {commit}");
+    }
+    Ok(Some(before))
+}
+
+/// The outcome of a stage that needs a commit which the clone lacks.
+pub(crate) fn missing_commit(commit: &str) -> Outcome {
+    let reason = format!("this checkout does not have commit {commit}");
+    Outcome::gap("history", &reason)
 }
 
 /// Runs the tests of one test binary that `filters` select. Each filter must select a test.
@@ -152,4 +162,21 @@ fn check_out(root: &Path, commit: &str, source: &Path) -> Result<()> {
         fs::write(&manifest, format!("{without_profiles}{QUICK_PROFILE}"))
     });
     changed.with_context(|| manifest.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stages;
+
+    #[test]
+    fn every_earlier_build_has_a_stage() {
+        let short_hashes: Vec<_> = stages::all()
+            .filter_map(|stage| stage.name.strip_prefix("upgrade-"))
+            .collect();
+        assert_eq!(short_hashes.len(), EARLIER_BUILDS.len());
+        for (earlier, short_hash) in EARLIER_BUILDS.iter().zip(short_hashes) {
+            assert!(earlier.commit.starts_with(short_hash), "{short_hash}");
+        }
+    }
 }
