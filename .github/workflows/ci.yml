@@ -1,4 +1,5 @@
-# Runs the stages, and publishes a release for a tag vVERSION (docs/internals/releasing.md).
+# Runs `.ci/run` and every job of tests/STAGES.md, and publishes a release for a tag vVERSION
+# (docs/internals/releasing.md).
 # This workflow is checked with actionlint, but it has not run on a forge.
 name: CI
 
@@ -11,45 +12,61 @@ on:
 permissions:
   contents: read
 
+env:
+  CARGO_INCREMENTAL: "0"
+
 jobs:
-  stages:
-    runs-on: ${{ github.ref_type == 'tag' && vars.RELEASE_RUNNER || 'ubuntu-24.04' }}
-    timeout-minutes: ${{ github.ref_type == 'tag' && 720 || 90 }}
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [ci, checks, faults, upgrade, package, clients, glance, storage, edge, monitoring, cloud, deploy]
+    runs-on: &runner ${{ github.ref_type == 'tag' && vars.RELEASE_RUNNER || 'ubuntu-24.04' }}
+    # Without a cache, a job first builds the tests and installs its tools.
+    timeout-minutes: 180
     # The stages need root on Debian 12, namespaces and FUSE.
-    container:
+    container: &container
       # A newer clippy may have new warnings, which fail the lint stage.
       image: rust:1.95-bookworm
       options: --init --privileged
-    env:
-      CARGO_INCREMENTAL: "0"
     steps:
-      - uses: actions/checkout@v5
+      - &checkout
+        uses: actions/checkout@v5
         with:
           # The upgrade stages build earlier releases.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - &micromamba
+        uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - name: Prepare the container
+      - &prepare
+        name: Prepare the container
         run: |
           git config --system --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           echo "CARGO_TARGET_DIR=$PWD/target" >> "$GITHUB_ENV"
 
-      - name: Run the stages that fit
-        if: github.ref_type != 'tag'
+      - if: matrix.job == 'ci'
         run: .ci/run
+      - if: matrix.job != 'ci'
+        run: cargo xtask test --job ${{ matrix.job }}
 
-      - name: Run every stage and build the release
-        if: github.ref_type == 'tag'
+  release:
+    if: github.ref_type == 'tag'
+    needs: test
+    runs-on: *runner
+    container: *container
+    steps:
+      - *checkout
+      - *micromamba
+      - *prepare
+      - name: Build the release
         run: |
           tag="v$(cargo pkgid --package glimpse-node | sed 's/.*@//')"
           [ "$GITHUB_REF_NAME" = "$tag" ] || { echo "The tag of this version must be $tag."; exit 1; }
-          cargo xtask test --all
           cargo xtask release
       - uses: actions/upload-artifact@v4
-        if: github.ref_type == 'tag'
         with:
           name: releases
           path: target/releases
@@ -58,7 +75,7 @@ jobs:
   # A separate job, so that no test or build script has a token that can write.
   publish:
     if: github.ref_type == 'tag'
-    needs: stages
+    needs: release
     runs-on: ubuntu-24.04
     permissions:
       contents: write

@@ -1,4 +1,4 @@
-"""Writes all files of a release into a new directory. `cargo xtask release` runs this once every stage has passed."""
+"""Writes all files of a release into a new directory. `cargo xtask release` runs this."""
 
 import os
 import platform

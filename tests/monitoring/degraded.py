@@ -1,4 +1,4 @@
-"""Stages `degraded-*`: one slow, full or hung member harms no client, and the checks say so. Needs root.
+"""Stage `degraded`: one slow, full or hung member harms no client, and the checks say so. Needs root.
 
 Each scenario has its own cluster, in namespaces as in `run.py`. FAULT:leader and FAULT:follower give one member a fault
 under mixed load. `healthy` expects no warning. `uploads:idle` and `uploads:busy` fill all links.
