@@ -29,9 +29,10 @@ SCENARIOS += ["healthy", "uploads:idle", "uploads:busy"]
 # Requests that start within this time after a fault may fail.
 GRACE_SECONDS = 30
 MEASURED_SECONDS = 15
+# The clients have recovered when this many requests in a row have succeeded.
+SUCCESSES_IN_A_ROW = 100
 MIN_THROUGHPUT = 0.8
 UPLOADS, UPLOAD_BYTES, BUSY_PROCESSES = 30, 32 * MIB, 20
-COPY_FAILED = "cannot write a copy to a peer"
 
 
 def wait_for_report(read: Callable[[], list[str]], pattern: str | None, what: str) -> None:
@@ -55,29 +56,41 @@ def choose(members: list[Member], role: str) -> Member:
     return next(member for member in members if member.is_leader() == (role == "leader"))
 
 
-def run_load(load: Load) -> float:
-    """Lets the load run for the grace period and the measurement, and returns when the latter began."""
+def run_load(load: Load, has_recovered: Callable[[], bool] = lambda: False) -> float:
+    """Lets the load run for the grace period and the measurement, or until `has_recovered` returns true.
+
+    Returns the time at which the grace period ends.
+    """
     start = time.monotonic() + GRACE_SECONDS
-    time.sleep(GRACE_SECONDS + MEASURED_SECONDS)
+    while time.monotonic() < start + MEASURED_SECONDS:
+        if has_recovered():
+            return start
+        time.sleep(0.5)
     assert load.between(start, time.monotonic()), "all clients hang"
     return start
 
 
 def expect_no_failure(load: Load, start: float, name: str) -> None:
-    results = load.between(start, time.monotonic())
-    errors = [f"{it.started - start + GRACE_SECONDS:.0f} s: {it.error}" for it in results if it.error]
-    early = sum(bool(it.error) for it in load.between(0, start))
-    print(f"{name}: {len(errors)} of {len(results)} requests failed; {early} in the grace period", flush=True)
+    late = load.between(start, time.monotonic())
+    errors = [f"{it.started - start + GRACE_SECONDS:.0f} s: {it.error}" for it in late if it.error]
+    failed = sum(bool(it.error) for it in load.results)
+    print(f"{name}: {failed} of {len(load.results)} requests failed, {len(errors)} after the grace period", flush=True)
     assert not errors, errors[:5]
 
 
-def test_fault(lab: Lab, members: list[Member], name: str, role: str) -> None:
+def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: bool) -> None:
     fault, load = FAULTS[name], Load(clients=3, pause=0.4)
     member = choose(members, role)
     other = next(it for it in members if it is not member)
 
     with fault.apply(member):
-        start = run_load(load)
+        applied = time.monotonic()
+
+        # Until the alert fires, requests may succeed only because the fault has had no effect yet.
+        def has_recovered() -> bool:
+            return load.successes_in_a_row(applied) >= SUCCESSES_IN_A_ROW and bool(alerts(member, fault.alert))
+
+        start = run_load(load) if is_full else run_load(load, has_recovered)
         load.stop()
         expect_no_failure(load, start, f"{name}:{role}")
         assert len(servers_in_balancer(lab) - {member.name}) == 2, "a healthy member has left the load balancer"
@@ -120,17 +133,20 @@ def test_healthy(members: list[Member]) -> None:
 
 def test_uploads(lab: Lab, members: list[Member], is_busy: bool) -> None:
     paths, data = [create_image() for _ in range(UPLOADS)], random_disk(UPLOAD_BYTES)
+    written_before = sum(member.bytes_written() for member in members)
     for number in range(BUSY_PROCESSES if is_busy else 0):
         lab.spawn(f"busy-{number}", "timeout", "400", "sh", "-c", "while :; do :; done")
 
     with ThreadPoolExecutor(UPLOADS) as pool:
         uploads = [pool.submit(call, "PUT", f"{path}/file", data, 400) for path in paths]
     errors = [upload.exception() for upload in uploads if upload.exception()]
-    records = [record for member in members for record in lab.log_records(member.name)]
-    restarts = [record for record in records if record["message"] == COPY_FAILED]
-    print(f"uploads: {len(errors)} failed, {len(restarts)} copies started again", flush=True)
-    assert not errors and not restarts, (errors[:3], restarts[:3])
-    assert COPY_FAILED.encode() in lab.binary.read_bytes(), "the message about a failed copy has changed"
+    assert not errors, errors[:3]
+
+    # Each upload is written on two members, and a copy that starts again adds to that. The bytes on the links would not
+    # show it, because they include TCP's retransmissions.
+    written = sum(member.bytes_written() for member in members) - written_before
+    print(f"uploads: {written / UPLOAD_BYTES:.3f} copies of {UPLOADS} images were written", flush=True)
+    assert written == 2 * UPLOADS * UPLOAD_BYTES
 
 
 def run_inside(scenario: str, lab: Lab) -> None:
@@ -143,10 +159,10 @@ def run_inside(scenario: str, lab: Lab) -> None:
                 test_healthy(members)
             case ["uploads", cpus]:
                 test_uploads(lab, members, cpus == "busy")
-            case [name, role]:
-                test_fault(lab, members, name, role)
-            case [name, role, _]:
+            case [name, role, "benchmark"]:
                 benchmark_fault(members, name, role)
+            case [name, role, *mode]:
+                test_fault(lab, members, name, role, mode == ["full"])
     except Exception:
         lab.print_logs()
         print(f"{scenario}: {traceback.format_exc()}", flush=True)
@@ -159,6 +175,7 @@ def main() -> int:
     for option, meaning in (("--binary", "the glimpse binary"), ("--dir", "a directory for temporary files")):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
     parser.add_argument("--scenario", action="append", help="run those whose names begin so (can be repeated)")
+    parser.add_argument("--full", action="store_true", help="keep the load on each fault after the clients recover")
     parser.add_argument("--benchmark", action="store_true", help="compare the throughput with that of two members")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -172,6 +189,8 @@ def main() -> int:
     alone = [name for name in selected if name not in paired]
     if options.benchmark:
         paired, alone = [], [f"{name}:benchmark" for name in paired]
+    elif options.full:
+        paired = [f"{name}:full" for name in paired]
     if not paired + alone:
         parser.error("no scenario has such a name")
 

@@ -129,6 +129,11 @@ class Member:
         status = json.loads(request(f"http://{self.address}:9295/status"))
         return bool(status["registry"]["leader"] == status["raft_id"])
 
+    def bytes_written(self) -> int:
+        """Returns the bytes of image data that the node has written to its store, also for copies that were aborted."""
+        metrics = request(f"http://{self.address}:9295/metrics").decode()
+        return sum(map(int, re.findall(r'store_bytes_total{.*operation="write".*} (\d+)', metrics)))
+
     def cgroup(self, controller: str) -> Path:
         """Moves the node into a new control group. Its name lets `degraded_cleanup.sh` find it."""
         name = f"{self.lab.directory.parent.name}-{self.lab.directory.name}"

@@ -45,6 +45,7 @@ def random_disk(size: int) -> bytes:
 class Result:
     started: float
     error: str | None
+    has_ended: bool = False
 
 
 class Load:
@@ -68,6 +69,8 @@ class Load:
         except OSError as error:
             result.error = str(error)
             raise
+        finally:
+            result.has_ended = True
 
     def run_client(self) -> None:
         while not self.stopping.is_set():
@@ -92,3 +95,12 @@ class Load:
 
     def between(self, start: float, end: float) -> list[Result]:
         return [result for result in self.results if start <= result.started < end]
+
+    def successes_in_a_row(self, start: float) -> int:
+        """Counts the requests since `start` and the last failure, up to the first one that is still running."""
+        count = 0
+        for result in self.between(start, time.monotonic()):
+            if not result.has_ended:
+                break
+            count = 0 if result.error else count + 1
+        return count

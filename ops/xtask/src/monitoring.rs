@@ -28,15 +28,16 @@ const PROGRAMS: [(&str, &str); 10] = [
 
 /// Tests the alert rules, the dashboards, the PROXY protocol and the destinations of the log.
 pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    run_script(workspace, "run.py")
+    run_script(workspace, "run.py", None)
 }
 
 /// Gives one of three members each fault in turn, and fills all links with uploads.
-pub(crate) fn run_degraded(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    run_script(workspace, "degraded.py")
+pub(crate) fn run_degraded(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    let option = budget.select((None, Some("--full")));
+    run_script(workspace, "degraded.py", option)
 }
 
-fn run_script(workspace: &Workspace, script: &str) -> Result<Outcome> {
+fn run_script(workspace: &Workspace, script: &str, option: Option<&str>) -> Result<Outcome> {
     if !tools::is_root() {
         return Ok(Outcome::gap("monitoring", "its namespaces need root"));
     }
@@ -47,6 +48,7 @@ fn run_script(workspace: &Workspace, script: &str) -> Result<Outcome> {
     let mut scenarios = Command::new("python3");
     scenarios.arg("-B");
     scenarios.arg(workspace.path("tests/monitoring").join(script));
+    scenarios.args(option);
     scenarios.arg("--binary").arg(workspace.binary());
     scenarios.arg("--dir").arg(workspace.folder("monitoring")?);
     command::run_capturing_stderr(&mut scenarios)?;
