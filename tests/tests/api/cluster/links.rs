@@ -8,6 +8,7 @@ use glimpse_tests::{
     random_bytes,
 };
 use serde_json::json;
+use uuid::Uuid;
 
 use crate::cluster::{
     durable_uploads::nodes_with_copy,
@@ -65,42 +66,79 @@ async fn chunks_come_from_holders_until_those_are_busy() {
     .await;
 }
 
+/// Returns the index of the node that chooses the peers for everyone's copies. It has the highest rendezvous score for
+/// the path of that request, which all versions must compute alike.
+async fn chooser(nodes: &[Node]) -> usize {
+    let mut scores = Vec::new();
+    for node in nodes {
+        let status = node.admin().get("/status").await.expect(200).json();
+        let raft_id = status["raft_id"].as_u64().unwrap();
+        let mut x = u64::from_le_bytes(*b"/copy-ta") ^ raft_id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        scores.push(x ^ (x >> 31));
+    }
+    (0..nodes.len()).max_by_key(|at| scores[*at]).unwrap()
+}
+
+/// Returns an image ID that ranks the node `first` above the node `second`.
+fn id_that_prefers(first: usize, second: usize) -> Uuid {
+    let score = |id: Uuid, node: usize| {
+        let name = format!("node-{node}");
+        *blake3::hash(&[&id.as_bytes()[..], name.as_bytes()].concat()).as_bytes()
+    };
+    std::iter::repeat_with(Uuid::new_v4)
+        .find(|id| score(*id, first) > score(*id, second))
+        .unwrap()
+}
+
+/// Begins `count` uploads to `uploader`, one of four nodes in the zones a, a, b and b, and leaves them all running.
+/// After each, it records how many copies the two nodes of the other zone have.
+///
+/// Every image's ID prefers the first of those two nodes, so only a choice by load can give the second one a copy.
+async fn copies_in_other_zone(nodes: &[Node], uploader: usize, count: usize) -> Vec<[usize; 2]> {
+    // The first of these is in the uploader's zone.
+    let peers = [uploader ^ 1, uploader ^ 2, uploader ^ 3];
+    let client = nodes[uploader].client();
+    let mut uploads = Vec::new();
+    let mut history = Vec::new();
+    for begun in 1..=count {
+        let id = id_that_prefers(peers[1], peers[2]).to_string();
+        client.create_queued(json!({"id": id})).await;
+        let mut upload = RawConnection::connect(&nodes[uploader].address()).await;
+        let head = format!(
+            "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
+             content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+            8 * MIB
+        );
+        assert!(upload.send(head).await);
+        uploads.push(upload);
+
+        let [same_zone, preferred, other] = eventually("a peer has begun the copy", async || {
+            let copies = peers.map(|at| nodes[at].stored_files().len());
+            (copies.iter().sum::<usize>() == begun).then_some(copies)
+        })
+        .await;
+        assert_eq!(same_zone, 0);
+        history.push([preferred, other]);
+    }
+    history
+}
+
+/// The chooser asks no other node and knows its own copies, so the result does not depend on any delay.
 #[tokio::test(flavor = "multi_thread")]
 async fn second_copy_goes_to_idle_peer_in_another_zone() {
     let nodes = start(&["a", "a", "b", "b"]).await;
-    let client = nodes[0].client();
-    let copies = || [1, 2, 3].map(|at: usize| nodes[at].stored_files().len());
+    let history = copies_in_other_zone(&nodes, chooser(&nodes).await, 6).await;
+    assert_eq!(history, [[1, 0], [1, 1], [2, 1], [2, 2], [3, 2], [3, 3]]);
+}
 
-    // An upload does not wait long for the choice, so a busy machine can need another attempt.
-    for _ in 0..5 {
-        let mut uploads = Vec::new();
-        let mut is_balanced = true;
-        for count in 1..=14 {
-            let id = client.create_queued(json!({})).await;
-            let mut upload = RawConnection::connect(&nodes[0].address()).await;
-            let head = format!(
-                "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\n\
-                 content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
-                8 * MIB
-            );
-            assert!(upload.send(head).await);
-            uploads.push(upload);
-            let [same_zone, one, other] = eventually("a peer has begun the copy", async || {
-                Some(copies()).filter(|now| now.iter().sum::<usize>() == count)
-            })
-            .await;
-            assert_eq!(same_zone, 0);
-            is_balanced &= one.abs_diff(other) <= 1;
-        }
-        if is_balanced {
-            return;
-        }
-        drop(uploads);
-        for node in &nodes {
-            node.wait_for_file_count(0).await;
-        }
-    }
-    panic!("the copies were never balanced");
+/// An upload goes by its image's ID if the chooser's answer takes a second, so the exact shares may vary here.
+#[tokio::test(flavor = "multi_thread")]
+async fn other_nodes_spread_their_copies_as_the_chooser_advises() {
+    let nodes = start(&["a", "a", "b", "b"]).await;
+    let history = copies_in_other_zone(&nodes, chooser(&nodes).await ^ 1, 14).await;
+    assert!(history[13].iter().all(|copies| *copies >= 3), "{history:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
