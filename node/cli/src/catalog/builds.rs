@@ -1,6 +1,9 @@
 //! Decides whether two builds are the same, and which of two is newer.
 
-use std::{cmp::Ordering, collections::BTreeSet};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeSet, HashMap},
+};
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -104,6 +107,36 @@ impl KnownBuild {
             }
         }
         Some(version)
+    }
+}
+
+/// Answers questions about one build without reading the others. An entry can have thousands.
+#[derive(Default)]
+pub(super) struct BuildIndex {
+    /// The position of the build from which each image was made.
+    pub(super) by_image: HashMap<String, usize>,
+    /// The position of the latest build that has each digest.
+    pub(super) by_digest: HashMap<String, usize>,
+    /// Every known digest of the builds that were rolled back.
+    pub(super) rolled_back: BTreeSet<String>,
+}
+
+impl BuildIndex {
+    pub(super) fn new(builds: &[KnownBuild], skipped: &BTreeSet<String>) -> Self {
+        let mut index = Self {
+            rolled_back: skipped.clone(),
+            ..Self::default()
+        };
+        for (position, build) in builds.iter().enumerate() {
+            index.by_image.insert(build.image.clone(), position);
+            for digest in &build.digests {
+                index.by_digest.insert(digest.clone(), position);
+            }
+            if build.digests.iter().any(|digest| skipped.contains(digest)) {
+                index.rolled_back.extend(build.digests.iter().cloned());
+            }
+        }
+        index
     }
 }
 

@@ -3,7 +3,7 @@
 //! The history is stored in a private metadata definition namespace. Every Image API has those, only admins can write
 //! them, and writing one changes no image. A history that is missing is rebuilt from the images that still exist.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::OnceLock};
 
 use glimpse_client::{Client, header_text};
 use glimpse_protocol::catalog::{HISTORY_OBJECT, NAMESPACE_PREFIX, SyncStatus};
@@ -13,7 +13,11 @@ use reqwest::{Method, RequestBuilder};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{CONCURRENT_RUN, builds::KnownBuild, records::if_match};
+use super::{
+    CONCURRENT_RUN,
+    builds::{BuildIndex, KnownBuild},
+    records::if_match,
+};
 use crate::{
     json::text,
     output::{CommandError, print_message},
@@ -31,9 +35,9 @@ pub(super) struct History {
     /// The projects with whose login the catalog has published versions.
     pub(super) owners: BTreeSet<String>,
     /// The builds that were published, in the order of their first publication.
-    pub(super) builds: Vec<KnownBuild>,
+    builds: Vec<KnownBuild>,
     /// The digests of the builds that were rolled back.
-    pub(super) skipped: BTreeSet<String>,
+    skipped: BTreeSet<String>,
     /// The names of all properties that the catalog file has ever set.
     pub(super) properties: BTreeSet<String>,
     /// Whether a version shows that a history was stored. A login that is denied access must then not go on without it.
@@ -41,6 +45,13 @@ pub(super) struct History {
     pub(super) is_required: bool,
     #[serde(skip)]
     stored: Stored,
+    /// Made from `builds` and `skipped` on first use, and dropped whenever one of them changes.
+    #[serde(skip)]
+    index: OnceLock<BuildIndex>,
+    /// How many builds have been handed out in whole lists.
+    #[cfg(test)]
+    #[serde(skip)]
+    pub(super) builds_read: std::sync::atomic::AtomicUsize,
 }
 
 /// What is known about the server's copy of a history.
@@ -81,6 +92,60 @@ impl History {
             .and_then(|date| httpdate::parse_http_date(date).ok())
             .and_then(|time| Timestamp::try_from(time).ok());
         Ok(history)
+    }
+
+    /// Returns all builds. To look for one, use the methods below, which do not read the others.
+    pub(super) fn builds(&self) -> &[KnownBuild] {
+        #[cfg(test)]
+        self.builds_read
+            .fetch_add(self.builds.len(), std::sync::atomic::Ordering::Relaxed);
+        &self.builds
+    }
+
+    pub(super) fn builds_mut(&mut self) -> &mut Vec<KnownBuild> {
+        self.index.take();
+        &mut self.builds
+    }
+
+    pub(super) fn skipped(&self) -> &BTreeSet<String> {
+        &self.skipped
+    }
+
+    pub(super) fn skipped_mut(&mut self) -> &mut BTreeSet<String> {
+        self.index.take();
+        &mut self.skipped
+    }
+
+    fn index(&self) -> &BuildIndex {
+        self.index
+            .get_or_init(|| BuildIndex::new(self.builds(), &self.skipped))
+    }
+
+    /// Returns the build from which the image with this ID was made.
+    pub(super) fn find_by_image(&self, image: &str) -> Option<&KnownBuild> {
+        self.builds.get(*self.index().by_image.get(image)?)
+    }
+
+    /// Returns the latest record of a build. There are several if it was imported again in another format.
+    pub(super) fn find_known(&self, build: &KnownBuild) -> Option<&KnownBuild> {
+        let by_digest = &self.index().by_digest;
+        let positions = build
+            .digests
+            .iter()
+            .filter_map(|digest| by_digest.get(digest));
+        self.builds.get(*positions.max()?)
+    }
+
+    pub(super) fn has_digest(&self, digest: &str) -> bool {
+        self.index().by_digest.contains_key(digest)
+    }
+
+    pub(super) fn is_rolled_back(&self, build: &KnownBuild) -> bool {
+        let rolled_back = &self.index().rolled_back;
+        build
+            .digests
+            .iter()
+            .any(|digest| rolled_back.contains(digest))
     }
 
     /// Returns the server's time when the history was read, or this machine's time if the server did not send one.
@@ -179,9 +244,11 @@ impl History {
         let mut history = json!(self);
         let mut excess = history.to_string().len().saturating_sub(MAX_BYTES);
         if let Some(builds) = history["builds"].as_array_mut() {
-            while excess > 0 && !builds.is_empty() {
-                excess = excess.saturating_sub(builds.remove(0).to_string().len());
-            }
+            builds.retain(|build| {
+                let fits = excess == 0;
+                excess = excess.saturating_sub(build.to_string().len());
+                fits
+            });
         }
         history.to_string()
     }

@@ -102,7 +102,10 @@ impl CatalogRun<'_> {
         image: &Value,
         versions: &mut Versions,
     ) -> Result<(), CommandError> {
-        if versions.is_rolled_back(&KnownBuild::from_image(image)) {
+        if versions
+            .history
+            .is_rolled_back(&KnownBuild::from_image(image))
+        {
             return Err(format!("cannot adopt {}: its build was rolled back", id(image)).into());
         }
         if let Some(problem) = find_wrong_format(self.client, entry, image).await? {
@@ -158,7 +161,7 @@ impl CatalogRun<'_> {
 
         let history = &mut versions.history;
         if let Some(known) = history
-            .builds
+            .builds_mut()
             .iter_mut()
             .rfind(|known| known.is_same(&imported))
         {
@@ -167,16 +170,13 @@ impl CatalogRun<'_> {
         }
 
         // Of a build that was rolled back and deleted before there was a history, only one digest is known.
-        for digest in history.skipped.clone() {
-            if !history
-                .builds
-                .iter()
-                .any(|known| known.digests.contains(&digest))
+        for digest in history.skipped().clone() {
+            if !history.has_digest(&digest)
                 && let Some(checksum) = Checksum::parse(&digest)
                 && checksum.algorithm != build.checksum.algorithm
                 && image_data_matches_checksum(self.client, candidate, &checksum).await?
             {
-                history.skipped.extend(imported.digests);
+                history.skipped_mut().extend(imported.digests);
                 return Ok(true);
             }
         }
@@ -203,7 +203,7 @@ impl CatalogRun<'_> {
         known
             .digests
             .extend(image["os_hash_value"].as_str().map(str::to_owned));
-        if let Some(earlier) = versions.find_known(&known) {
+        if let Some(earlier) = versions.history.find_known(&known) {
             known.digests.extend(earlier.digests.iter().cloned());
         }
 
@@ -225,8 +225,10 @@ impl CatalogRun<'_> {
 
         let history = &mut versions.history;
         history.owners.insert(text(&image["owner"]).to_owned());
-        history.builds.retain(|other| other.image != known.image);
-        history.builds.push(known);
+        history
+            .builds_mut()
+            .retain(|other| other.image != known.image);
+        history.builds_mut().push(known);
         if is_candidate(image) {
             // The history comes first, because the operator may delete the image as soon as it is public.
             history.save(self.client).await?;
@@ -235,7 +237,7 @@ impl CatalogRun<'_> {
         let published = self.update_image_fields(image, &fields).await;
         if published.is_err() {
             // If only the response was lost, the next run finds the version and records it again.
-            history.builds.pop();
+            history.builds_mut().pop();
         }
         let image = published?;
         versions.set_current(image.clone());

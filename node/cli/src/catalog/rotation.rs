@@ -9,6 +9,8 @@
 //!
 //! Each run first completes a rotation that was interrupted.
 
+use std::collections::{HashMap, HashSet};
+
 use glimpse_client::escape;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -18,7 +20,7 @@ use super::{
     file::Entry,
     format::find_wrong_label,
     records::patch_image_if_unchanged,
-    versions::{CHECKSUM, HAS_HISTORY, HIDDEN_AT, PENDING, Versions},
+    versions::{CHECKSUM, HAS_HISTORY, HIDDEN_AT, PENDING, Versions, build_date},
 };
 use crate::{image::id, json::text, output::CommandError};
 
@@ -84,8 +86,9 @@ impl CatalogRun<'_> {
 
     /// Returns the latest version, other than the current one, that is neither withdrawn nor mislabeled.
     async fn find_previous(&self, versions: &Versions) -> Result<Option<Value>, CommandError> {
+        let current = versions.current().map(id);
         for image in &versions.published {
-            if versions.current().map(id) != Some(id(image))
+            if current != Some(id(image))
                 && versions.is_usable(image)
                 && find_wrong_label(self.client, image).await?.is_none()
             {
@@ -115,16 +118,12 @@ impl CatalogRun<'_> {
         versions: &Versions,
         next: &Value,
     ) -> Result<Option<String>, CommandError> {
+        let own: HashSet<&str> = versions.published.iter().chain([next]).map(id).collect();
         let by_name = format!("name=eq:{}", escape(&entry.name));
         for query in [by_name].into_iter().chain(entry.same_generic_os_query()) {
             let path = format!("/v2/images?visibility=public&{query}");
             for image in self.client.list(&path, "images", usize::MAX).await? {
-                if !versions
-                    .published
-                    .iter()
-                    .chain([next])
-                    .any(|own| id(own) == id(&image))
-                {
+                if !own.contains(id(&image)) {
                     return Ok(Some(format!(
                         "the public image {} ({}) of project {} has the same name or is the same generic system; hide \
                          it first. If it has the data of this build, --adopt with that project's login keeps its ID",
@@ -146,6 +145,7 @@ impl CatalogRun<'_> {
         versions.history.save(self.client).await?;
         let current = versions.current().cloned();
 
+        let mut names = RetiredNames::new(versions);
         for index in 0..versions.published.len() {
             let image = &versions.published[index];
             // A version that is no longer public only has to give up the name to its successor.
@@ -155,14 +155,15 @@ impl CatalogRun<'_> {
                 && current.as_ref().map(id) != Some(id(image))
                 && !versions.is_retired(image)
             {
-                let fields = fields_to_retire(versions, image);
+                let fields = fields_to_retire(versions, &names.choose(versions, image));
                 let image = self.update_image_fields(image, &fields).await?;
                 let is_bootable = image["status"] == "active" && image["visibility"] == "public";
-                let detail = if is_bootable && versions.is_rolled_back(&versions.build_of(&image)) {
-                    "rolled back; still usable by its ID"
-                } else {
-                    "replaced"
-                };
+                let detail =
+                    if is_bootable && versions.history.is_rolled_back(&versions.build_of(&image)) {
+                        "rolled back; still usable by its ID"
+                    } else {
+                        "replaced"
+                    };
                 self.add_report_line(&image, "hide", detail);
                 versions.published[index] = image;
             }
@@ -192,15 +193,39 @@ impl CatalogRun<'_> {
     }
 }
 
-fn fields_to_retire(versions: &Versions, image: &Value) -> Value {
-    let dated = format!("{} {}", versions.name, build_date(image).replace('-', ""));
-    let mut name = dated.clone();
-    let mut number = 1;
-    while image["name"] != name && versions.published.iter().any(|other| other["name"] == name) {
-        number += 1;
-        name = format!("{dated}.{number}");
+/// Gives each retired version a name of its own.
+struct RetiredNames {
+    taken: HashSet<String>,
+    /// The last number that was tried after each dated name.
+    numbers: HashMap<String, u64>,
+}
+
+impl RetiredNames {
+    fn new(versions: &Versions) -> Self {
+        let names = versions.published.iter().map(|image| text(&image["name"]));
+        Self {
+            taken: names.map(str::to_owned).collect(),
+            numbers: HashMap::new(),
+        }
     }
 
+    fn choose(&mut self, versions: &Versions, image: &Value) -> String {
+        if versions.has_dated_name(image) {
+            return text(&image["name"]).to_owned();
+        }
+
+        let dated = versions.dated_name(image);
+        let number = self.numbers.entry(dated.clone()).or_insert(1);
+        let mut name = dated.clone();
+        while !self.taken.insert(name.clone()) {
+            *number += 1;
+            name = format!("{dated}.{number}");
+        }
+        name
+    }
+}
+
+fn fields_to_retire(versions: &Versions, name: &str) -> Value {
     // One clock that is behind must not shorten the time until the version may be deleted.
     let now = Timestamp::now().max(versions.history.server_time());
     let mut fields = json!({"name": name, "os_hidden": true, HIDDEN_AT: now.to_string()});
@@ -208,8 +233,4 @@ fn fields_to_retire(versions: &Versions, image: &Value) -> Value {
         fields[HAS_HISTORY] = "true".into();
     }
     fields
-}
-
-fn build_date(image: &Value) -> &str {
-    text(&image["image_build_date"]).get(..10).unwrap_or("old")
 }

@@ -125,7 +125,7 @@ impl CatalogRun<'_> {
 
         // If `url` has only a new name for a known build, later builds must still be compared with it.
         let offered = KnownBuild::from_upstream(build);
-        for known in &mut versions.history.builds {
+        for known in versions.history.builds_mut() {
             if known.is_same(&offered) && known.is_other_file_than(entry) {
                 known.source.clone_from(&offered.source);
             }
@@ -232,7 +232,7 @@ fn is_chosen_by_operator(
     versions: &Versions,
 ) -> bool {
     // After a rollback, the current build may be from an earlier `url`, although the present one is not new.
-    let mut latest = versions.history.builds.last().into_iter().chain([last]);
+    let mut latest = versions.history.builds().last().into_iter().chain([last]);
     let is_new_url = latest.all(|known| known.is_other_file_than(entry));
     build.is_pinned || (!entry.url.path().contains('*') && is_new_url)
 }
@@ -255,15 +255,15 @@ fn decide(entry: &Entry, build: &Build, versions: &Versions) -> Result<Decision,
             format!("the signature ({time}) is older than the current image's ({known})").into(),
         );
     }
-    if versions.is_rolled_back(&offered) {
+    if versions.history.is_rolled_back(&offered) {
         return Ok(Decision::Skip(
             "upstream offers a build that was rolled back",
         ));
     }
 
     // A known build keeps the dates that it first had, because a mirror can give an old file a new date.
-    let known = versions.find_known(&offered);
-    let order = match current.as_ref().or(versions.history.builds.last()) {
+    let known = versions.history.find_known(&offered);
+    let order = match current.as_ref().or(versions.history.builds().last()) {
         Some(last) if !is_chosen_by_operator(entry, build, last, versions) => {
             known.unwrap_or(&offered).compare(last, entry.url.path())
         }

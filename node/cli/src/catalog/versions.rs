@@ -62,7 +62,7 @@ impl Versions {
         }
         // A build is recorded before it is published, and a run can be interrupted in between.
         history
-            .builds
+            .builds_mut()
             .retain(|build| !images.get(&build.image).is_some_and(is_candidate));
 
         let mut published = Vec::from_iter(images.into_values());
@@ -71,49 +71,43 @@ impl Versions {
         add_own_project(client, name, &published, &mut history.owners, is_dry_run).await?;
         published.retain(|image| history.owners.contains(text(&image["owner"])));
 
-        for image in &published {
-            history.is_required |= image[HAS_HISTORY].is_string();
-            let skipped = text(&image[SKIPPED]).split_whitespace();
-            history.skipped.extend(skipped.map(str::to_owned));
-            if !history.builds.iter().any(|build| build.image == id(image)) {
-                history.builds.push(KnownBuild::from_image(image));
+        let mut versions = Self {
+            name: name.to_owned(),
+            published: Vec::new(),
+            history,
+        };
+        versions.add(published);
+        Ok(versions)
+    }
+
+    /// Counts images as versions, and adds to the history what it lacks of them.
+    fn add(&mut self, images: Vec<Value>) {
+        // Each change to the history drops its index, so all lookups come first.
+        let mut unknown = Vec::new();
+        for image in &images {
+            if self.history.find_by_image(id(image)).is_none() {
+                unknown.push(KnownBuild::from_image(image));
             }
         }
-        history.builds.sort_by_key(|build| build.serial);
-        Ok(Self {
-            name: name.to_owned(),
-            published,
-            history,
-        })
+        let builds = self.history.builds_mut();
+        builds.extend(unknown);
+        builds.sort_by_key(|build| build.serial);
+
+        for image in &images {
+            self.history.is_required |= image[HAS_HISTORY].is_string();
+            let skipped = text(&image[SKIPPED]).split_whitespace();
+            self.history
+                .skipped_mut()
+                .extend(skipped.map(str::to_owned));
+        }
+        self.published.extend(images);
+        self.published
+            .sort_by(|a, b| (serial_number(b), id(b)).cmp(&(serial_number(a), id(a))));
     }
 
     pub(super) fn build_of(&self, image: &Value) -> KnownBuild {
-        let known = self
-            .history
-            .builds
-            .iter()
-            .find(|build| build.image == id(image));
-        known
-            .cloned()
-            .unwrap_or_else(|| KnownBuild::from_image(image))
-    }
-
-    /// Returns the history's latest record of a build. There are several if it was imported again in another format.
-    pub(super) fn find_known(&self, build: &KnownBuild) -> Option<&KnownBuild> {
-        self.history
-            .builds
-            .iter()
-            .rfind(|known| known.is_same(build))
-    }
-
-    pub(super) fn is_rolled_back(&self, build: &KnownBuild) -> bool {
-        let same = self
-            .history
-            .builds
-            .iter()
-            .filter(|known| known.is_same(build));
-        same.chain([build])
-            .any(|known| !known.digests.is_disjoint(&self.history.skipped))
+        let known = self.history.find_by_image(id(image)).cloned();
+        known.unwrap_or_else(|| KnownBuild::from_image(image))
     }
 
     /// Returns whether the catalog, and not the operator, has renamed and hidden a version.
@@ -121,13 +115,23 @@ impl Versions {
         image["os_hidden"] == true && image["name"] != self.name && image[HIDDEN_AT].is_string()
     }
 
+    /// Returns the name that a version gets when it is retired, without the number that makes it unique.
+    pub(super) fn dated_name(&self, image: &Value) -> String {
+        format!("{} {}", self.name, build_date(image).replace('-', ""))
+    }
+
+    pub(super) fn has_dated_name(&self, image: &Value) -> bool {
+        text(&image["name"]).starts_with(&self.dated_name(image))
+    }
+
     /// Returns whether a version may become the current one again.
     pub(super) fn is_usable(&self, image: &Value) -> bool {
         let build = self.build_of(image);
         image["visibility"] == "public"
             && image["status"] == "active"
-            && !self.is_rolled_back(&build)
+            && !self.history.is_rolled_back(&build)
             && self
+                .history
                 .find_known(&build)
                 .is_none_or(|latest| latest.image == build.image)
     }
@@ -140,12 +144,12 @@ impl Versions {
             let was_replaced = image["name"] != self.name && image[HIDDEN_AT].is_string();
             image["visibility"] == "public"
                 && !was_replaced
-                && !self.is_rolled_back(&self.build_of(image))
+                && !self.history.is_rolled_back(&self.build_of(image))
         })
     }
 
     pub(super) fn next_serial(&self) -> u64 {
-        let recorded = self.history.builds.iter().map(|build| build.serial);
+        let recorded = self.history.builds().iter().map(|build| build.serial);
         let serials = recorded.chain(self.published.iter().filter_map(serial_number));
         serials.max().unwrap_or(0).saturating_add(1)
     }
@@ -173,7 +177,7 @@ impl Versions {
             fields[HIDDEN_AT] = Value::Null;
         }
 
-        let mut skipped = BTreeSet::from_iter(self.history.skipped.iter().map(String::as_str));
+        let mut skipped = BTreeSet::from_iter(self.history.skipped().iter().map(String::as_str));
         skipped.extend(rolled_back);
         // Once a version is retired, its record no longer shows that the operator had hidden it.
         let hidden = self
@@ -189,7 +193,9 @@ impl Versions {
     /// Takes the new record of the current version.
     pub(super) fn set_current(&mut self, image: Value) {
         let skipped = text(&image[SKIPPED]).split_whitespace();
-        self.history.skipped.extend(skipped.map(str::to_owned));
+        self.history
+            .skipped_mut()
+            .extend(skipped.map(str::to_owned));
         self.published.retain(|other| id(other) != id(&image));
         self.published.insert(0, image);
     }
@@ -197,6 +203,10 @@ impl Versions {
 
 pub(super) fn serial_number(image: &Value) -> Option<u64> {
     text(&image[SERIAL]).parse().ok()
+}
+
+pub(super) fn build_date(image: &Value) -> &str {
+    text(&image["image_build_date"]).get(..10).unwrap_or("old")
 }
 
 pub(super) fn is_candidate(image: &Value) -> bool {
@@ -272,4 +282,42 @@ async fn list_catalog_entry_images(
     // A database may compare without regard to case.
     images.retain(|image| image[ENTRY] == name);
     Ok(images)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use super::*;
+
+    /// Returns how many builds are read to load that many versions, and to judge each as pruning and rollback do.
+    fn count_builds_read(count: usize) -> usize {
+        let mut images = Vec::new();
+        for serial in 1..=count {
+            // Every other version is rolled back.
+            images.push(json!({
+                "id": serial.to_string(), "name": "Demo", "visibility": "public", "status": "active",
+                SERIAL: serial.to_string(), CHECKSUM: serial.to_string(), SKIPPED: (2 * serial).to_string(),
+            }));
+        }
+        let mut versions = Versions {
+            name: "Demo".to_owned(),
+            published: Vec::new(),
+            history: History::default(),
+        };
+        versions.add(images);
+
+        let usable = versions
+            .published
+            .iter()
+            .filter(|image| versions.is_usable(image));
+        assert_eq!(usable.count(), count / 2);
+        assert_eq!(id(versions.current().unwrap()), (count - 1).to_string());
+        versions.history.builds_read.load(Ordering::Relaxed)
+    }
+
+    #[test]
+    fn work_is_linear_in_the_number_of_builds() {
+        assert_eq!(count_builds_read(1000), 10 * count_builds_read(100));
+    }
 }
