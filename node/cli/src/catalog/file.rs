@@ -2,7 +2,7 @@
 //! requires, apart from those that depend on the build.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -57,6 +57,7 @@ struct Settings {
     min_ram: Option<u32>,
     min_disk: Option<u32>,
     properties: toml::Table,
+    per_build: BTreeSet<String>,
 }
 
 pub(super) struct Catalog {
@@ -81,6 +82,8 @@ pub(super) struct Entry {
     pub(super) min_ram: u32,
     pub(super) min_disk: u32,
     pub(super) properties: BTreeMap<String, String>,
+    /// The names of the tags and properties that no other version inherits. They may contain `*`.
+    pub(super) per_build: BTreeSet<String>,
 }
 
 /// Where the checksum of an image comes from.
@@ -261,6 +264,11 @@ impl Entry {
             min_ram,
             min_disk: own.min_disk.or(defaults.min_disk).unwrap_or(1),
             properties,
+            per_build: defaults
+                .per_build
+                .into_iter()
+                .chain(own.per_build)
+                .collect(),
         })
     }
 

@@ -3,7 +3,10 @@
 //! The history is stored in a private metadata definition namespace. Every Image API has those, only admins can write
 //! them, and writing one changes no image. A history that is missing is rebuilt from the images that still exist.
 
-use std::{collections::BTreeSet, sync::OnceLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
 use glimpse_client::{Client, header_text};
 use glimpse_protocol::catalog::{HISTORY_OBJECT, NAMESPACE_PREFIX, SyncStatus};
@@ -40,6 +43,9 @@ pub(super) struct History {
     skipped: BTreeSet<String>,
     /// The names of all properties that the catalog file has ever set.
     pub(super) properties: BTreeSet<String>,
+    /// The settings that versions without a record of their own are taken to have been given (`settings.rs`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) first_settings: Option<BTreeMap<String, String>>,
     /// Whether a version shows that a history was stored. A login that is denied access must then not go on without it.
     #[serde(skip)]
     pub(super) is_required: bool,
@@ -151,6 +157,11 @@ impl History {
     /// Returns the server's time when the history was read, or this machine's time if the server did not send one.
     pub(super) fn server_time(&self) -> Timestamp {
         self.stored.read_at.unwrap_or_else(Timestamp::now)
+    }
+
+    /// Returns when the last successful sync began, in seconds since the Unix epoch.
+    pub(super) fn synced_at(&self) -> i64 {
+        self.status.synced_at
     }
 
     pub(super) fn is_stored(&self) -> bool {
@@ -296,6 +307,15 @@ mod tests {
             object_path(&history.status.name),
             "/v2/metadefs/namespaces/Glimpse::Catalog::3c2270647fd7721a1989863189b5264e/objects/history"
         );
+    }
+
+    #[test]
+    fn stored_first_settings_stay_readable() {
+        let stored = include_str!("../../fixtures/history-1/history.json");
+        let mut stored: serde_json::Value = serde_json::from_str(stored).unwrap();
+        stored["first_settings"] = json!({"hw_disk_bus": "scsi", "min_ram": "512"});
+        let history: History = serde_json::from_str(&stored.to_string()).unwrap();
+        assert_eq!(json!(history), stored);
     }
 
     #[test]

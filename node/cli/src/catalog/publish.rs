@@ -11,7 +11,7 @@ use super::{
     file::Entry,
     format::find_wrong_format,
     import::{Import, discard_candidate, image_data_matches_checksum},
-    settings::changed_settings,
+    settings::all_settings,
     sync::is_available,
     upstream::{Build, url_without_secrets},
     versions::{CHECKSUM, ENTRY, SIGNED_AT, Versions, is_candidate},
@@ -207,8 +207,8 @@ impl CatalogRun<'_> {
             known.digests.extend(earlier.digests.iter().cloned());
         }
 
-        let mut fields = versions.fields_to_publish(image, "import", None);
-        for (key, value) in changed_settings(entry, versions, image) {
+        let mut fields = versions.fields_to_publish(Some(entry), image, "import", None);
+        for (key, value) in all_settings(entry, versions, image) {
             fields[key] = value;
         }
         let source = entry

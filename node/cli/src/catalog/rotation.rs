@@ -43,7 +43,7 @@ impl CatalogRun<'_> {
         let previous = self.find_previous(&versions).await?;
         let previous = previous.ok_or_else(|| format!("{name} has no earlier active version"))?;
         let digest = current.as_ref().and_then(|image| image[CHECKSUM].as_str());
-        self.restore(&previous, &mut versions, digest).await
+        self.restore(None, &previous, &mut versions, digest).await
     }
 
     /// Completes an interrupted rotation, and replaces a current version that was deleted or is no longer public.
@@ -62,7 +62,7 @@ impl CatalogRun<'_> {
         {
             // The lists miss an image that another run makes visible between them.
             self.reload(versions).await?;
-            self.restore(&previous, versions, None).await?;
+            self.restore(Some(entry), &previous, versions, None).await?;
         }
         Ok(())
     }
@@ -80,6 +80,9 @@ impl CatalogRun<'_> {
             .history
             .properties
             .append(&mut versions.history.properties);
+        if latest.history.first_settings.is_none() {
+            latest.history.first_settings = versions.history.first_settings.take();
+        }
         *versions = latest;
         Ok(())
     }
@@ -100,11 +103,12 @@ impl CatalogRun<'_> {
 
     pub(super) async fn restore(
         &mut self,
+        entry: Option<&Entry>,
         image: &Value,
         versions: &mut Versions,
         rolled_back: Option<&str>,
     ) -> Result<(), CommandError> {
-        let fields = versions.fields_to_publish(image, "restore", rolled_back);
+        let fields = versions.fields_to_publish(entry, image, "restore", rolled_back);
         let image = self.update_image_fields(image, &fields).await?;
         self.add_report_line(&image, "restore", &format!("build {}", build_date(&image)));
         versions.set_current(image);

@@ -14,9 +14,9 @@ use super::{
     file::Entry,
     format::{find_wrong_format, find_wrong_label},
     nova::Clouds,
-    settings::{IDENTITY, changed_settings},
+    settings::{changed_settings, record_first_settings},
     upstream::Build,
-    versions::{SIGNED_AT, Versions},
+    versions::{SETTINGS, SIGNED_AT, Versions},
 };
 use crate::{image::id, json::text, output::CommandError};
 
@@ -42,6 +42,7 @@ impl CatalogRun<'_> {
     ) -> Result<(), CommandError> {
         let first_line = self.lines.len();
         let mut versions = Versions::load(self.client, &entry.name, self.is_dry_run).await?;
+        record_first_settings(entry, &mut versions);
         let followed = self.follow_upstream(entry, &mut versions).await;
         if let Err(error) = &followed {
             self.add_failure(&entry.name, &error.to_string());
@@ -137,7 +138,7 @@ impl CatalogRun<'_> {
                 if let Some(problem) = find_wrong_label(self.client, &image).await? {
                     return Err(format!("cannot restore {}: {problem}", id(&image)).into());
                 }
-                return self.restore(&image, versions, None).await;
+                return self.restore(Some(entry), &image, versions, None).await;
             }
             Decision::Current => build.describe(),
             Decision::Skip(reason) => reason.to_owned(),
@@ -175,7 +176,7 @@ impl CatalogRun<'_> {
         Ok(())
     }
 
-    /// Gives the current version the settings of the catalog file.
+    /// Gives the current version the settings that have changed in the catalog file.
     async fn apply_settings(
         &mut self,
         entry: &Entry,
@@ -187,20 +188,21 @@ impl CatalogRun<'_> {
         };
         self.record_property_names(entry, versions).await?;
 
-        let mut fields = changed_settings(entry, versions, &current);
         let offered = offered.map(KnownBuild::from_upstream);
-        if !offered.is_some_and(|build| build.is_same(&versions.build_of(&current))) {
-            fields.retain(|key, _| !IDENTITY.contains(&key.as_str()));
-        }
+        let is_offered = offered.is_some_and(|build| build.is_same(&versions.build_of(&current)));
+        let fields = changed_settings(entry, versions, &current, is_offered);
         if fields.is_empty() {
             return Ok(());
         }
 
-        let keys = Vec::from_iter(fields.keys().map(String::as_str)).join(", ");
+        let keys = fields.keys().map(String::as_str);
+        let changed = Vec::from_iter(keys.filter(|key| *key != SETTINGS)).join(", ");
         let image = self
             .update_image_fields(&current, &Value::Object(fields))
             .await?;
-        self.add_report_line(&image, "update", &keys);
+        if !changed.is_empty() {
+            self.add_report_line(&image, "update", &changed);
+        }
         versions.set_current(image);
         Ok(())
     }

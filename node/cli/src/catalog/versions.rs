@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    builds::KnownBuild, history::History, records::delete_image_if_unchanged,
+    builds::KnownBuild, file::Entry, history::History, records::delete_image_if_unchanged,
     settings::inherited_fields,
 };
 use crate::{image::id, json::text, output::CommandError};
@@ -31,6 +31,8 @@ pub(super) const SIGNED_AT: &str = "glimpse_catalog_signed_at";
 pub(super) const HIDDEN_AT: &str = "glimpse_catalog_hidden_at";
 /// The property of a version whose rotation is unfinished. Its value is the action that began the rotation.
 pub(super) const PENDING: &str = "glimpse_catalog_pending";
+/// The property with the settings that the catalog file last gave the version.
+pub(super) const SETTINGS: &str = "glimpse_catalog_settings";
 pub(super) const SERIAL: &str = "glimpse_catalog_serial";
 /// The property with the digests of the builds that were rolled back. Each new version inherits it.
 const SKIPPED: &str = "glimpse_catalog_skipped";
@@ -158,11 +160,12 @@ impl Versions {
     /// stays hidden until the rotation ends.
     pub(super) fn fields_to_publish(
         &self,
+        entry: Option<&Entry>,
         image: &Value,
         action: &str,
         rolled_back: Option<&str>,
     ) -> Value {
-        let mut fields = Value::Object(inherited_fields(self, image));
+        let mut fields = Value::Object(inherited_fields(entry, self, image));
         fields["name"] = self.name.as_str().into();
         fields["visibility"] = "public".into();
         fields[PENDING] = action.into();
