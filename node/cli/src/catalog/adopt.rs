@@ -4,9 +4,7 @@ use glimpse_client::Client;
 use serde_json::Value;
 
 use super::{
-    import::image_data_matches_checksum,
-    upstream::Build,
-    versions::{TAG, find_own_project},
+    import::image_data_matches_checksum, owners::find_own_project, upstream::Build, versions::TAG,
 };
 use crate::{
     json::{items, text},

@@ -35,7 +35,7 @@ const MAX_ERROR_CHARS: usize = 500;
 pub(super) struct History {
     #[serde(flatten)]
     status: SyncStatus,
-    /// The projects with whose login the catalog has published versions.
+    /// The projects whose images count as versions.
     pub(super) owners: BTreeSet<String>,
     /// The builds that were published, in the order of their first publication.
     builds: Vec<KnownBuild>,

@@ -12,6 +12,7 @@ mod history;
 mod import;
 mod mirror;
 mod nova;
+mod owners;
 mod prune;
 mod publish;
 mod records;

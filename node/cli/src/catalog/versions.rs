@@ -4,17 +4,15 @@
 //! serial number, which makes it a *version*. The version with the highest number that is not withdrawn is the current
 //! one. All others are then *retired*: renamed and hidden.
 //!
-//! Any user can copy the tag and the properties, but only an admin can choose an image's owner. An image therefore
-//! counts only if it belongs to a project that runs the catalog.
+//! Any user can copy the tag and the properties, so an image counts only if its project does (`owners.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_client::{Client, escape};
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{
-    builds::KnownBuild, file::Entry, history::History, records::delete_image_if_unchanged,
+    builds::KnownBuild, file::Entry, history::History, owners::add_trusted_images,
     settings::inherited_fields,
 };
 use crate::{image::id, json::text, output::CommandError};
@@ -70,20 +68,24 @@ impl Versions {
         let mut published = Vec::from_iter(images.into_values());
         published.retain(|image| serial_number(image).is_some());
         published.sort_by(|a, b| (serial_number(b), id(b)).cmp(&(serial_number(a), id(a))));
-        add_own_project(client, name, &published, &mut history.owners, is_dry_run).await?;
-        published.retain(|image| history.owners.contains(text(&image["owner"])));
 
         let mut versions = Self {
             name: name.to_owned(),
             published: Vec::new(),
             history,
         };
-        versions.add(published);
+        add_trusted_images(client, &mut versions, published, is_dry_run).await?;
         Ok(versions)
     }
 
-    /// Counts images as versions, and adds to the history what it lacks of them.
-    fn add(&mut self, images: Vec<Value>) {
+    /// Takes the images of the history's projects as versions, and adds to the history what it lacks of them.
+    pub(super) fn take_owned(&mut self, found: &mut Vec<Value>) {
+        let owners = &self.history.owners;
+        let (images, foreign): (Vec<Value>, Vec<Value>) = std::mem::take(found)
+            .into_iter()
+            .partition(|image| owners.contains(text(&image["owner"])));
+        *found = foreign;
+
         // Each change to the history drops its index, so all lookups come first.
         let mut unknown = Vec::new();
         for image in &images {
@@ -216,43 +218,6 @@ pub(super) fn is_candidate(image: &Value) -> bool {
     image["visibility"] == "private" && image[SERIAL].is_null()
 }
 
-/// Adds the login's project to `owners` if it has versions that were published without a history.
-async fn add_own_project(
-    client: &Client,
-    name: &str,
-    published: &[Value],
-    owners: &mut BTreeSet<String>,
-    is_dry_run: bool,
-) -> Result<(), CommandError> {
-    let mut unknown = Vec::from_iter(published.iter().map(|image| text(&image["owner"])));
-    unknown.retain(|owner| !owners.contains(*owner));
-    let Some(&first_publisher) = unknown.last() else {
-        return Ok(());
-    };
-
-    if !is_dry_run {
-        let project = find_own_project(client, name).await?;
-        if unknown.contains(&project.as_str()) {
-            owners.insert(project);
-        }
-    } else if owners.is_empty() {
-        // Finding the project needs a write, so a dry run has to assume one.
-        owners.insert(first_publisher.to_owned());
-    }
-    Ok(())
-}
-
-/// Returns the project for which the client acts. Only a new record shows that for every kind of login.
-pub(super) async fn find_own_project(client: &Client, name: &str) -> Result<String, CommandError> {
-    let record = candidate_record(name);
-    let created = client
-        .change(Method::POST, "/v2/images", Some(&record))
-        .await?;
-    // If this fails, a later run deletes the empty candidate.
-    drop(delete_image_if_unchanged(client, &created).await);
-    Ok(text(&created["owner"]).to_owned())
-}
-
 pub(super) fn candidate_record(name: &str) -> Value {
     json!({
         "name": format!("{name} (unpublished)"),
@@ -299,7 +264,7 @@ mod tests {
         for serial in 1..=count {
             // Every other version is rolled back.
             images.push(json!({
-                "id": serial.to_string(), "name": "Demo", "visibility": "public", "status": "active",
+                "id": serial.to_string(), "name": "Demo", "owner": "admin", "visibility": "public", "status": "active",
                 SERIAL: serial.to_string(), CHECKSUM: serial.to_string(), SKIPPED: (2 * serial).to_string(),
             }));
         }
@@ -308,7 +273,8 @@ mod tests {
             published: Vec::new(),
             history: History::default(),
         };
-        versions.add(images);
+        versions.history.owners.insert("admin".to_owned());
+        versions.take_owned(&mut images);
 
         let usable = versions
             .published
