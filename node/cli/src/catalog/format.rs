@@ -8,7 +8,10 @@ use glimpse_client::{
 use glimpse_format::{detect_compression, detect_virtual_disk_format};
 use serde_json::Value;
 
-use super::file::Entry;
+use super::{
+    file::Entry,
+    upstream::{Build, fetch_start},
+};
 use crate::{
     image::{download_first_bytes, find::image_api_path, id},
     json::{text, u64_or_zero},
@@ -75,13 +78,20 @@ pub(super) async fn find_wrong_label(
 pub(super) async fn find_wrong_format(
     client: &Client,
     entry: &Entry,
+    build: &Build,
     image: &Value,
 ) -> Result<Option<String>, CommandError> {
     let label = text(&image["disk_format"]);
     if entry.disk_format == "raw" && label != "raw" {
-        return Ok(Some(format!(
-            "the data is {label}, and disk_format = \"raw\" needs {CONVERSION_SETTINGS}"
-        )));
+        // For a raw file, the entry only states the format, and the server may convert it like any other.
+        let head = fetch_start(&build.url, HEAD_BYTES)
+            .await
+            .unwrap_or_default();
+        if format_to_import(entry, &head)? != "raw" {
+            return Ok(Some(format!(
+                "the data is {label}, and disk_format = \"raw\" needs {CONVERSION_SETTINGS}"
+            )));
+        }
     }
     find_wrong_label(client, image).await
 }

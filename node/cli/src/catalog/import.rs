@@ -152,7 +152,7 @@ impl<'a> Import<'a> {
                 converted or decompressed it without verifying it";
             return Err(cause.into());
         }
-        match find_wrong_format(client, entry, &image).await? {
+        match find_wrong_format(client, entry, build, &image).await? {
             Some(problem) => Err(problem.into()),
             None => Ok(image),
         }

@@ -108,7 +108,7 @@ impl CatalogRun<'_> {
         {
             return Err(format!("cannot adopt {}: its build was rolled back", id(image)).into());
         }
-        if let Some(problem) = find_wrong_format(self.client, entry, image).await? {
+        if let Some(problem) = find_wrong_format(self.client, entry, build, image).await? {
             return Err(format!("cannot adopt {}: {problem}", id(image)).into());
         }
         self.check_conflicts(entry, versions, image).await?;
@@ -151,7 +151,7 @@ impl CatalogRun<'_> {
         if let Some(current) = versions.current()
             && is_available(current)
             && versions.build_of(current).is_same(&imported)
-            && find_wrong_format(self.client, entry, current)
+            && find_wrong_format(self.client, entry, build, current)
                 .await?
                 .is_some()
         {

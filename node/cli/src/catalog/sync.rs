@@ -105,7 +105,7 @@ impl CatalogRun<'_> {
         let mut wrong_format = None;
         let mut unreadable = None;
         if let Some(current) = versions.current().filter(|image| is_available(image)) {
-            match find_wrong_format(self.client, entry, current).await {
+            match find_wrong_format(self.client, entry, build, current).await {
                 Ok(problem) => wrong_format = problem,
                 // That must not prevent a new build from replacing it.
                 Err(error) => unreadable = Some(error.to_string()),

@@ -144,8 +144,10 @@ impl Versions {
     /// or is no longer public.
     pub(super) fn current(&self) -> Option<&Value> {
         self.published.iter().find(|image| {
-            // An old version that the operator has made visible still has its dated name.
-            let was_replaced = image["name"] != self.name && image[HIDDEN_AT].is_string();
+            // An old version that the operator has made visible still has its dated name. The time alone proves
+            // nothing, because release 8cb8618e left it on a version that it restored.
+            let was_replaced = self.is_retired(image)
+                || (image[HIDDEN_AT].is_string() && self.has_dated_name(image));
             image["visibility"] == "public"
                 && !was_replaced
                 && !self.history.is_rolled_back(&self.build_of(image))
