@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use super::{
     checksums::matches_wildcard_pattern,
     file::{Entry, parse_date, parse_last_n_count},
-    versions::{SETTINGS, TAG, Versions},
+    versions::{SETTINGS, TAG, Versions, serial_number},
 };
 use crate::{
     json::{items, text, u64_or_zero},
@@ -116,8 +116,9 @@ pub(super) fn record_first_settings(entry: &Entry, versions: &mut Versions) {
         for (key, _) in differences(entry, versions, current, history.properties.iter()) {
             let is_new_or_gone =
                 entry.properties.contains_key(&key) != history.properties.contains(&key);
+            let is_from_file = was_equal && (is_new_or_gone || is_untouched);
             let value = &current[&key];
-            if !(was_equal && (is_new_or_gone || is_untouched)) {
+            if !is_from_file {
                 kept.push(key);
             } else if value.is_null() {
                 values.remove(&key);
@@ -167,7 +168,11 @@ pub(super) fn changed_settings(
     is_offered: bool,
 ) -> Map<String, Value> {
     let mut wanted = FileSettings::from_entry(entry);
-    let applied = FileSettings::applied_to(versions, image).unwrap_or_else(|| wanted.clone());
+    let applied = FileSettings::applied_to(versions, image);
+    // Without a history, an estimate would be lost at the end of this run.
+    let needs_record =
+        applied.is_none() || (image[SETTINGS].is_null() && !versions.history.is_stored());
+    let applied = applied.unwrap_or_else(|| wanted.clone());
     if !is_offered {
         // The record keeps the old values, so that the change is still found if the build is offered again.
         for key in IDENTITY {
@@ -187,8 +192,6 @@ pub(super) fn changed_settings(
         },
     );
 
-    // Without a history, the estimate would be lost at the end of this run.
-    let needs_record = image[SETTINGS].is_null() && !versions.history.is_stored();
     if wanted != applied || needs_record {
         fields.insert(SETTINGS.to_owned(), wanted.encode());
     }
@@ -244,25 +247,27 @@ pub(super) fn inherited_fields(
     versions: &Versions,
     image: &Value,
 ) -> Map<String, Value> {
+    let per_build = match entry {
+        Some(entry) => entry.per_build.clone(),
+        None => {
+            let latest = versions.current().or(versions.published.first());
+            let applied = latest.and_then(|latest| FileSettings::applied_to(versions, latest));
+            applied.unwrap_or_default().per_build
+        }
+    };
+
+    // A restored version records its settings now, because the estimate for it changes once it is current. It also
+    // needs today's `per_build` for a second rollback.
     let mut fields = Map::new();
-    // The estimate for an old version depends on its being retired, so it must be recorded when that ends.
-    if versions.is_retired(image)
-        && let Some(applied) = FileSettings::applied_to(versions, image)
+    if serial_number(image).is_some()
+        && let Some(mut applied) = FileSettings::applied_to(versions, image)
     {
+        applied.per_build.clone_from(&per_build);
         fields.insert(SETTINGS.to_owned(), applied.encode());
     }
 
     let mut tags = BTreeSet::from_iter(items(&image["tags"]).map(text));
     if let Some(last) = versions.published.first() {
-        let per_build = match entry {
-            Some(entry) => entry.per_build.clone(),
-            None => {
-                let current = versions.current().unwrap_or(last);
-                FileSettings::applied_to(versions, current)
-                    .unwrap_or_default()
-                    .per_build
-            }
-        };
         let is_per_build = |name: &str| {
             per_build
                 .iter()
