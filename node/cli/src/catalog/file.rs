@@ -341,7 +341,7 @@ pub(super) fn parse_last_n_count(validity: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::EXAMPLES;
+    use crate::catalog::examples::EXAMPLES;
 
     #[test]
     fn packaged_examples_form_a_valid_catalog() {

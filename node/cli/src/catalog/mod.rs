@@ -6,6 +6,7 @@
 mod adopt;
 mod builds;
 mod checksums;
+mod examples;
 mod file;
 mod format;
 mod history;
@@ -30,37 +31,17 @@ use glimpse_client::Client;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use self::{file::Catalog, history::History, nova::Clouds};
+use self::{
+    examples::{EXAMPLES, keyring_steps},
+    file::Catalog,
+    history::History,
+    nova::Clouds,
+};
 use crate::{
     client::ServerOptions,
     json::text,
     output::{CommandResult, Output, format_columns, print_message},
 };
-
-macro_rules! example {
-    ($name:literal) => {
-        (
-            $name,
-            include_str!(concat!("../../../../ops/catalog/", $name, ".toml")),
-        )
-    };
-}
-
-/// The name and text of each packaged example.
-const EXAMPLES: [(&str, &str); 12] = [
-    example!("alma-9"),
-    example!("alpine-3.24"),
-    example!("centos-stream-9"),
-    example!("cirros-0.6"),
-    example!("debian-13"),
-    example!("fedora-44"),
-    example!("flatcar-stable"),
-    example!("freebsd-15.1"),
-    example!("opensuse-leap-16.0"),
-    example!("rocky-9"),
-    example!("talos-1.11"),
-    example!("ubuntu-24.04"),
-];
 
 /// The arguments of `glimpse catalog`.
 #[derive(Debug, Args)]
@@ -122,10 +103,17 @@ pub fn run(command: &CatalogCommand) -> CommandResult {
 
     match &command.task {
         CatalogTask::Init { examples } => {
-            let chosen = EXAMPLES.into_iter().filter(|(name, _)| {
-                examples.is_empty() || examples.iter().any(|example| example == name)
-            });
-            let file = Vec::from_iter(chosen.map(|(_, entry)| entry)).join("\n");
+            let mut entries = Vec::new();
+            for (name, entry) in EXAMPLES {
+                if examples.is_empty() || examples.iter().any(|example| example == name) {
+                    // The file has these steps too, but its text is usually redirected.
+                    if let Some(steps) = keyring_steps(entry) {
+                        print_message(&format!("{name} needs gpgv and a keyring.\n{steps}"));
+                    }
+                    entries.push(entry);
+                }
+            }
+            let file = entries.join("\n");
             Ok(output.print(&json!({"catalog": file}), 0, || file.clone()))
         }
 

@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    io::ErrorKind,
     path::Path,
     process::Stdio,
     time::Duration,
@@ -21,6 +22,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::examples::find_example_with_keyring;
 use crate::output::CommandError;
 
 const GPGV_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,7 +56,19 @@ pub(super) async fn verify_image(
 
 pub(super) fn check_keyring(keyring: &Path) -> Result<(), CommandError> {
     let shown = keyring.display();
-    File::open(keyring).map_err(|cause| format!("cannot read the keyring {shown}: {cause}"))?;
+    if let Err(cause) = File::open(keyring) {
+        let mut message = format!("cannot read the keyring {shown}: {cause}");
+        if cause.kind() == ErrorKind::NotFound {
+            message += &match find_example_with_keyring(keyring) {
+                Some(name) => format!("; `glimpse catalog init {name}` says how to get it"),
+                None => format!(
+                    "; create it from the publisher's key with `gpg --dearmor < KEY.asc > {shown}`"
+                ),
+            };
+        }
+        return Err(message.into());
+    }
+
     if glimpse_text::read(keyring).is_ok_and(|text| text.contains("-----BEGIN PGP")) {
         return Err(format!(
             "gpgv cannot read the armored keyring {shown}; convert it with `gpg --dearmor`"

@@ -327,6 +327,35 @@ async fn catalog_init_prints_chosen_examples() {
 }
 
 #[tokio::test]
+async fn catalog_init_says_how_to_get_each_keyring() {
+    let fixture = CatalogFixture::start("").await;
+    let output = fixture.run(&["init"], 0, NAME).await;
+    let file: toml::Table = output.stdout.parse().unwrap();
+    let entries = file["images"].as_table().unwrap().values();
+    let keyrings = Vec::from_iter(entries.filter_map(|entry| entry.get("keyring")?.as_str()));
+    assert_eq!(keyrings.len(), 8);
+    for keyring in keyrings {
+        let name = keyring.rsplit('/').next().unwrap();
+        assert!(
+            output.stderr.contains(&format!("> {name}")),
+            "{name}: {output:?}"
+        );
+    }
+
+    let unsigned = fixture.run(&["init", "debian-13"], 0, NAME).await;
+    assert_eq!(unsigned.stderr, "");
+}
+
+#[tokio::test]
+async fn catalog_sync_says_how_to_get_a_missing_keyring() {
+    let fixture = CatalogFixture::start("keyring = 'rocky-9.gpg'").await;
+    fixture.release(1);
+    fixture.sync(&[], 1, "`glimpse catalog init rocky-9`").await;
+    fixture.edit("keyring = 'own.gpg'");
+    fixture.sync(&[], 1, "gpg --dearmor").await;
+}
+
+#[tokio::test]
 async fn same_day_catalog_builds_get_distinct_image_names() {
     let fixture = CatalogFixture::start("").await;
     for version in 1..=3 {
