@@ -3,6 +3,8 @@
 mod current;
 mod fixture;
 mod histories;
+mod owners;
+mod settings;
 mod sources;
 mod with_tools;
 

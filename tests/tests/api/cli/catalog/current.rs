@@ -6,21 +6,12 @@ use flate2::{Compression, write::GzEncoder};
 use glimpse_tests::{Setup, sha512_hex};
 use serde_json::{Value, json};
 
-use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex};
+use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex, version_record};
 
 fn gzip(data: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
     encoder.write_all(data).unwrap();
     encoder.finish().unwrap()
-}
-
-/// Returns the record of a version that has no history, with the digest of `disk(version)`.
-fn version_record(version: u64) -> Value {
-    json!({
-        "name": NAME, "visibility": "public", "disk_format": "qcow2", "tags": ["managed_by_glimpse"],
-        "glimpse_catalog": NAME, "glimpse_catalog_serial": version.to_string(),
-        "upstream_checksum": sha256_hex(&disk(version)),
-    })
 }
 
 #[tokio::test]
@@ -413,4 +404,32 @@ async fn denied_access_to_a_history_is_not_taken_for_its_absence() {
     assert_eq!(fixture.all_images().await, before);
     fixture.mock.state.lock().forbids_metadefs = false;
     fixture.sync(&[], 0, "withdrawn").await;
+}
+
+#[tokio::test]
+async fn entry_can_have_more_versions_than_its_history_holds() {
+    const COUNT: u64 = 250;
+    let fixture = CatalogFixture::start("").await;
+    let client = fixture.node.client();
+    for version in 1..=COUNT {
+        let mut record = version_record(version);
+        if version < COUNT {
+            record["name"] = json!(format!("{NAME} old.{version}"));
+            record["os_hidden"] = json!(true);
+            record["glimpse_catalog_hidden_at"] = json!("2020-01-01T00:00:00Z");
+        }
+        // Only the data of the last two is read.
+        let mut data = disk(version);
+        if version < COUNT - 1 {
+            record["disk_format"] = json!("raw");
+            data = version.to_string().into_bytes();
+        }
+        client.create_active(record, data).await;
+    }
+
+    fixture.release(1);
+    let output = fixture.sync(&[], 0, "an earlier version").await;
+    assert_eq!(output.stdout.matches("past keep").count() as u64, COUNT - 3);
+    fixture.run(&["rollback", NAME], 0, "restore").await;
+    fixture.assert_current(COUNT - 1).await;
 }

@@ -206,6 +206,15 @@ pub fn checksums(version: u64) -> String {
     format!("{} *disk.img\n", sha256_hex(&disk(version)))
 }
 
+/// Returns the record of a version that has no history, with the digest of `disk(version)`.
+pub fn version_record(version: u64) -> Value {
+    json!({
+        "name": NAME, "visibility": "public", "disk_format": "qcow2", "tags": ["managed_by_glimpse"],
+        "glimpse_catalog": NAME, "glimpse_catalog_serial": version.to_string(),
+        "upstream_checksum": sha256_hex(&disk(version)),
+    })
+}
+
 pub fn id(image: &Value) -> &str {
     image["id"].as_str().unwrap()
 }
@@ -320,6 +329,12 @@ impl CatalogFixture {
     /// Sets one field of an image, as an operator would.
     pub async fn set(&self, image: &Value, key: &str, value: Value) {
         let patch = json!([{"op": "add", "path": format!("/{key}"), "value": value}]);
+        self.mock.node.patch(id(image), patch).await.expect(200);
+    }
+
+    /// Removes one property of an image.
+    pub async fn unset(&self, image: &Value, key: &str) {
+        let patch = json!([{"op": "remove", "path": format!("/{key}")}]);
         self.mock.node.patch(id(image), patch).await.expect(200);
     }
 

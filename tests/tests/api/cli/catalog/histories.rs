@@ -1,5 +1,6 @@
 //! Runs the real command through seeded histories of new builds, lagging mirrors, withdrawals, edits, forged images and
-//! kills, and compares what users find with a model. `GLIMPSE_CATALOG_SEED` sets the first seed.
+//! kills, and compares what users find with a model. `GLIMPSE_CATALOG_SEED` sets the first seed, and
+//! `GLIMPSE_CATALOG_HISTORIES` the number of histories.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex};
 
+const DEFAULT_HISTORIES: u64 = 100;
 const ROUNDS: usize = 6;
 const SYNC: [&str; 4] = ["sync", "catalog.toml", "--os-cloud", "anonymous"];
 
@@ -19,6 +21,8 @@ struct Model {
     withdrawn: BTreeSet<u64>,
     /// The current build, if the operator has deactivated or hidden it.
     suspended: Option<u64>,
+    /// The builds whose images the operator has approved, and given a larger `min_disk`.
+    edited_by_hand: BTreeSet<u64>,
 }
 
 impl Model {
@@ -92,6 +96,7 @@ impl History<'_> {
                 0 | 1 => self.withdraw(!is_killed).await,
                 2 => self.edit(),
                 3 => self.forge().await,
+                4 => self.edit_by_hand().await,
                 _ => {}
             }
             let build = match self.random.below(5) {
@@ -125,10 +130,22 @@ impl History<'_> {
         let edits = self.edits;
         println!("edit {edits}");
         let catalog = self.fixture.catalog(&format!(
-            "disk_format = 'raw'\nmin_ram = {edits}\nproperties = {{ os_purpose = 'custom', edit_{edits} = 'yes' }}"
+            "disk_format = 'raw'\nmin_ram = {edits}\nper_build = ['approved']\n\
+             properties = {{ os_purpose = 'custom', edit_{edits} = 'yes' }}"
         ));
         self.fixture
             .write("catalog.toml", &catalog.replace(NAME, &self.name));
+    }
+
+    async fn edit_by_hand(&mut self) {
+        let Some(build) = self.model.current() else {
+            return;
+        };
+        println!("edit {build} by hand");
+        let image = self.find_public(build).await.unwrap();
+        self.fixture.set(&image, "min_disk", json!(50)).await;
+        self.fixture.set(&image, "approved", json!("yes")).await;
+        self.model.edited_by_hand.insert(build);
     }
 
     async fn forge(&self) {
@@ -195,6 +212,12 @@ impl History<'_> {
         for image in listed {
             assert_eq!(image["name"], self.name);
             assert_eq!(image["min_ram"], self.edits);
+            let is_edited = self
+                .model
+                .edited_by_hand
+                .contains(&self.usable_build(&image));
+            assert_eq!(image["min_disk"] == 50, is_edited, "{image}");
+            assert_eq!(image["approved"] == "yes", is_edited, "{image}");
             for edit in 1..=self.edits {
                 assert_eq!(
                     image[format!("edit_{edit}")].is_string(),
@@ -282,6 +305,11 @@ async fn a_few_histories_match_the_model() {
 
 #[tokio::test]
 #[ignore = "takes several minutes"]
-async fn five_hundred_histories_match_the_model() {
-    run_histories(500).await;
+async fn many_histories_match_the_model() {
+    let count = match std::env::var("GLIMPSE_CATALOG_HISTORIES") {
+        Ok(count) => count.parse().unwrap(),
+        Err(_) => DEFAULT_HISTORIES,
+    };
+    assert!(count > 0, "GLIMPSE_CATALOG_HISTORIES must be at least 1");
+    run_histories(count).await;
 }

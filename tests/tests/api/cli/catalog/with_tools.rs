@@ -173,3 +173,18 @@ async fn catalog_converts_qcow2_for_a_raw_entry() {
         fixture.sync(&[], 0, "current").await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs qemu-img"]
+async fn catalog_accepts_a_raw_file_that_the_server_converts() {
+    let setup = Setup::new()
+        .set("import.plugins", vec!["image_conversion"])
+        .set("import.conversion.output_format", "qcow2");
+    let fixture = CatalogFixture::start_with(setup, "disk_format = 'raw'").await;
+    fixture.offer("disk.img", &[7; 4096], 0);
+    fixture.sync(&[], 0, "import").await;
+    let images = fixture.all_images().await;
+    assert_eq!(images[0]["disk_format"], "qcow2");
+    fixture.sync(&[], 0, "current").await;
+    assert_eq!(fixture.all_images().await, images);
+}
