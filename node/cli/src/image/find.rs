@@ -24,22 +24,50 @@ const MAX_MATCHES: usize = 10;
 /// Finds an image by ID, or else by name, or else by a prefix of its ID. A name or prefix must be unique. Hidden and
 /// community images are searched by name only if no normally listed image has the name.
 pub async fn find(client: &Client, image: &str) -> Result<Value, String> {
-    let searches: [&[&str]; 3] = [&[""], &["&os_hidden=true"], &["&visibility=community"]];
-    let found = find_image_by_id_or_name(client, image, &searches).await;
+    let scopes = ["", "&os_hidden=true", "&visibility=community"];
+    let found = find_image_by_id_or_name(client, image, &scopes).await;
     found.map_err(|error| error.to_string())
 }
 
-/// Finds an image that is to be changed. Its name must be unique among hidden and community images too. An admin sees
-/// the images of all projects, which choose their names and IDs freely, so a name or a short prefix selects none of
-/// those unless it is public.
+/// Finds an image that is to be changed, in the order of [`find()`]. An admin sees the images of all projects, which
+/// choose their names and IDs freely, so a name or a short prefix selects none of those unless it is public.
 pub(super) async fn find_image_to_change(
     client: &Client,
     image: &str,
 ) -> Result<Value, CommandError> {
-    let scopes: &[&str] = &["&visibility=all", "&visibility=all&os_hidden=true"];
-    let found = find_image_by_id_or_name(client, image, &[scopes]).await?;
+    let scopes = [
+        "",
+        "&os_hidden=true",
+        "&visibility=all",
+        "&visibility=all&os_hidden=true",
+    ];
+    let found = find_image_by_id_or_name(client, image, &scopes).await?;
+    refuse_if_own_image_is_hidden(client, image, &found).await?;
     refuse_foreign_match(client, image, &found).await?;
     Ok(found)
+}
+
+/// Fails if the user may mean a hidden image, while its name has selected an image of another owner. Without Keystone,
+/// any owner may be the user's project.
+async fn refuse_if_own_image_is_hidden(
+    client: &Client,
+    asked: &str,
+    found: &Value,
+) -> Result<(), CommandError> {
+    if is_long_id_prefix(found, asked) || text(&found["owner"]).is_empty() {
+        return Ok(());
+    }
+
+    let name = escape(asked);
+    let path = format!("/v2/images?name=eq:{name}&os_hidden=true&limit={PAGE_SIZE}");
+    for hidden in client.list(&path, "images", usize::MAX).await? {
+        if hidden["owner"] != found["owner"]
+            && !is_other_project(client, text(&hidden["owner"])).await?
+        {
+            return Err(ambiguity_error(&[found.clone(), hidden], "name", asked));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a name or a short prefix has selected an image of another project that is not public.
@@ -48,8 +76,7 @@ pub(super) async fn refuse_foreign_match(
     asked: &str,
     found: &Value,
 ) -> Result<(), CommandError> {
-    let is_certain = has_id_prefix(found, asked) && asked.len() >= MIN_DELETE_PREFIX_LENGTH;
-    if !is_certain && is_foreign(client, found).await? {
+    if !is_long_id_prefix(found, asked) && is_foreign(client, found).await? {
         return Err(CommandError::Failed(format!(
             "{asked} matches only an image of another project: {}; use its ID if you mean that image",
             id_and_owner(found)
@@ -93,6 +120,10 @@ pub(crate) async fn is_foreign(client: &Client, image: &Value) -> Result<bool, C
     if owner.is_empty() || image["visibility"] == "public" {
         return Ok(false);
     }
+    is_other_project(client, owner).await
+}
+
+async fn is_other_project(client: &Client, owner: &str) -> Result<bool, CommandError> {
     client.is_other_project(owner).await.map_err(|cause| {
         CommandError::Failed(format!(
             "cannot ask Keystone for your project ({cause}); use the image's ID"
@@ -121,24 +152,26 @@ fn has_id_prefix(image: &Value, prefix: &str) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
 }
 
-/// Finds an image as [`find()`] does, with the first of `searches` that matches its name. A search combines the lists
-/// that its query suffixes select.
+/// Returns true if `asked` is so much of the image's ID that it cannot mean another image.
+fn is_long_id_prefix(image: &Value, asked: &str) -> bool {
+    has_id_prefix(image, asked) && asked.len() >= MIN_DELETE_PREFIX_LENGTH
+}
+
+/// Finds an image as [`find()`] does, but searches for its name with each of the query suffixes in `scopes`, until one
+/// has a match.
 pub(super) async fn find_image_by_id_or_name(
     client: &Client,
     image: &str,
-    searches: &[&[&str]],
+    scopes: &[&str],
 ) -> Result<Value, CommandError> {
     let is_id = uuid::Uuid::try_parse(image).is_ok();
     if is_id && let Some(found) = client.find(&format!("/v2/images/{image}")).await? {
         return Ok(found);
     }
 
-    for scopes in searches {
-        let mut found = Vec::new();
-        for scope in *scopes {
-            let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
-            found.extend(client.list(&path, "images", MAX_MATCHES).await?);
-        }
+    for scope in scopes {
+        let path = format!("/v2/images?name=eq:{}{scope}", escape(image));
+        let found = client.list(&path, "images", MAX_MATCHES).await?;
         if let Some(found) = reject_ambiguous_match(found, "name", image)? {
             return Ok(found);
         }
@@ -165,12 +198,14 @@ fn reject_ambiguous_match(
     image: &str,
 ) -> Result<Option<Value>, CommandError> {
     if found.len() > 1 {
-        let ids = Vec::from_iter(found.iter().map(id_and_owner)).join(", ");
-        return Err(
-            format!("several images have the {kind} {image}; use one of these IDs: {ids}").into(),
-        );
+        return Err(ambiguity_error(&found, kind, image));
     }
     Ok(found.pop())
+}
+
+fn ambiguity_error(found: &[Value], kind: &str, image: &str) -> CommandError {
+    let ids = Vec::from_iter(found.iter().map(id_and_owner)).join(", ");
+    format!("several images have the {kind} {image}; use one of these IDs: {ids}").into()
 }
 
 /// Returns the images whose IDs start with `prefix`.

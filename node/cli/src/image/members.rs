@@ -105,11 +105,11 @@ impl MembershipArgs {
         output: Output,
     ) -> CommandResult {
         // An ordinary list omits the images that are not accepted.
-        let scopes: &[&str] = &[
+        let scopes = [
             "&visibility=shared&member_status=all",
             "&visibility=shared&member_status=all&os_hidden=true",
         ];
-        let image = find_image_by_id_or_name(client, &self.image, &[scopes]).await?;
+        let image = find_image_by_id_or_name(client, &self.image, &scopes).await?;
         announce(&self.image, &image, output);
         let path = members_path(&image)?;
 

@@ -100,6 +100,90 @@ async fn name_never_selects_another_projects_image_for_a_change() {
 }
 
 #[tokio::test]
+async fn name_selects_the_new_image_after_the_old_one_was_hidden() {
+    let cli = ImageCli::new().await;
+    std::fs::write(cli.path("disk.raw"), "data").unwrap();
+    for _ in 0..3 {
+        let uploaded = cli
+            .json_output(&["image", "upload", "disk.raw", "--name", "debian"])
+            .await;
+        for command in ["publish", "hide"] {
+            cli.json_output(&["image", command, "debian"]).await;
+        }
+        let id = uploaded["id"].as_str().unwrap();
+        let image = cli.node.client().show(id).await.json();
+        assert_eq!(image["visibility"], "public");
+        assert_eq!(image["os_hidden"], true);
+    }
+    let ambiguous = cli.run(&["image", "unhide", "debian"]).await;
+    assert_fails(&ambiguous, 1, "several images");
+}
+
+#[tokio::test]
+async fn name_selects_own_listed_image_before_hidden_and_community_images() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let mut others = Vec::new();
+    for attributes in [
+        json!({"name": "debian", "owner": "operator", "os_hidden": true}),
+        json!({"name": "debian", "owner": "tenant", "visibility": "community"}),
+        json!({"name": "debian", "owner": "tenant", "os_hidden": true}),
+    ] {
+        let id = client.create_queued(attributes).await;
+        others.push((client.show(&id).await.json(), id));
+    }
+    let listed = client
+        .create_active(json!({"name": "debian", "owner": "operator"}), "data")
+        .await;
+
+    for line in [
+        "set debian --tag a",
+        "unset debian --tag a",
+        "share debian research",
+        "accept debian --project research",
+        "reject debian --project research",
+        "unshare debian research",
+        "deactivate debian",
+        "reactivate debian",
+        "publish debian",
+        "delete debian",
+    ] {
+        let output = run_as(&cli, &PASSWORD, line).await;
+        assert_eq!(output.code, Some(0), "{line}: {output:?}");
+        assert!((output.stdout + &output.stderr).contains(&listed), "{line}");
+    }
+    client.show(&listed).await.expect(404);
+    for (before, id) in &others {
+        assert_eq!(&client.show(id).await.json(), before);
+    }
+
+    // A lone hidden image comes before a community image too.
+    client.remove(&others[2].1).await.expect(204);
+    let output = run_as(&cli, &PASSWORD, "unhide debian").await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(client.show(&others[0].1).await.json()["os_hidden"], false);
+}
+
+#[tokio::test]
+async fn name_of_own_hidden_image_selects_no_other_owners_image() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    client
+        .create_queued(json!({"name": "debian", "owner": "operator", "os_hidden": true}))
+        .await;
+    let theirs = client
+        .create_queued(json!({"name": "debian", "owner": "tenant", "visibility": "public"}))
+        .await;
+
+    let with_keystone = run_as(&cli, &PASSWORD, "delete debian").await;
+    let without_keystone = cli.run(&["image", "delete", "debian"]).await;
+    for output in [with_keystone, without_keystone] {
+        assert_fails(&output, 1, "several images");
+    }
+    client.show(&theirs).await.expect(200);
+}
+
+#[tokio::test]
 async fn image_is_shared_by_project_name() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
