@@ -4,6 +4,7 @@ pub(crate) mod actions;
 pub(crate) mod deleted;
 pub(crate) mod image_view;
 pub(crate) mod import;
+pub(crate) mod import_checksums;
 pub(crate) mod last_use;
 pub(crate) mod location_access;
 pub(crate) mod location_patch;

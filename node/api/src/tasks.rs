@@ -134,8 +134,6 @@ pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<B
         return bad("Tasks of this type cannot be created at this site.");
     };
 
-    import::reject_misplaced_checksum(&body["input"], None)?;
-
     let incomplete = "Input must have 'import_from', 'import_from_format' and 'image_properties'.";
     let texts = ["import_from", "import_from_format"].map(|key| input.get(key)?.as_str());
     let [Some(uri), Some(format)] = texts else {
@@ -164,11 +162,13 @@ pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<B
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
         properties.entry(key).or_insert_with(|| value.into());
     }
-    let input = json!({
+    let mut input = json!({
         "import_from": uri,
         "import_from_format": format,
         "image_properties": properties,
     });
+    let checksums = images::import_checksums::find_checksums(&[&body["input"]]);
+    images::import_checksums::add_to_task_input(&mut input, &checksums);
     let source = Source::Web {
         uri: uri.to_owned(),
     };

@@ -1,4 +1,4 @@
-//! The checksum that the data of a `web-download` must match.
+//! The checksums that the data of an import must match.
 
 use crate::hashes::Algorithm;
 
@@ -6,7 +6,11 @@ use crate::hashes::Algorithm;
 /// and older nodes ignore an expected checksum, so only this property shows that the check took place.
 pub const VERIFIED_CHECKSUM: &str = "os_glance_verified_checksum";
 
-/// A SHA-256 or SHA-512 digest.
+/// The key of a task's input that lists all digests of its request, each as `ALGORITHM:HEX`.
+#[doc(hidden)]
+pub const TASK_CHECKSUMS: &str = "checksums";
+
+/// A digest and its algorithm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checksum {
     /// The hash algorithm.
@@ -18,9 +22,19 @@ pub struct Checksum {
 impl Checksum {
     /// Parses `HEX`, `sha256:HEX` or `sha512:HEX`, in either case.
     pub fn parse(text: &str) -> Option<Self> {
+        Self::parse_one_of(text, &[Algorithm::Sha256, Algorithm::Sha512])
+    }
+
+    /// Parses `ALGORITHM:HEX` for any algorithm, or `HEX`, whose length selects MD5, SHA-1 or a size of SHA-2.
+    #[doc(hidden)]
+    pub fn parse_any(text: &str) -> Option<Self> {
+        Self::parse_one_of(text, &Algorithm::ALL)
+    }
+
+    /// Parses a digest of the first of `algorithms` that fits.
+    fn parse_one_of(text: &str, algorithms: &[Algorithm]) -> Option<Self> {
         let text = text.trim().to_ascii_lowercase();
-        let algorithms = [Algorithm::Sha256, Algorithm::Sha512];
-        algorithms.into_iter().find_map(|algorithm| {
+        algorithms.iter().find_map(|&algorithm| {
             let prefix = format!("{}:", algorithm.as_str());
             let digest = text.strip_prefix(&prefix).unwrap_or(&text);
             let is_hex = digest.bytes().all(|byte| byte.is_ascii_hexdigit());

@@ -5,6 +5,7 @@ mod download;
 mod formats;
 mod glance_download;
 mod import;
+mod import_checksums;
 mod ingest_paths;
 pub(crate) mod plugins;
 pub(crate) mod prepared_reads;

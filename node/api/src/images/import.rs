@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     ApiResult, authorize,
-    images::stage_host,
+    images::{import_checksums, stage_host},
     request::{body, forwarded::header_text, precondition},
     service::Api,
     shares,
@@ -32,17 +32,6 @@ use crate::{
 pub(crate) const MAX_STRING_BYTES: usize = 16 << 10;
 /// Maximum number of store names in an import request.
 const MAX_STORES: usize = 256;
-/// The keys in which clients try to pass an expected checksum.
-const CHECKSUM_KEYS: [&str; 8] = [
-    "checksum",
-    "digest",
-    "hash",
-    "md5",
-    "sha256",
-    "sha512",
-    "os_hash_value",
-    "validation_data",
-];
 
 /// A parsed import request.
 pub(crate) struct ImportRequest {
@@ -51,6 +40,8 @@ pub(crate) struct ImportRequest {
     stores: Option<Vec<String>>,
     all_stores: bool,
     must_succeed: bool,
+    /// The digests that the data must match.
+    checksums: Vec<Checksum>,
     /// The request as it is shown in the task's input.
     task_input: Value,
 }
@@ -85,6 +76,11 @@ pub(crate) async fn start_import(
     let image = Box::pin(app.adopt_glance_staged_file(image)).await?;
     if let Some(host) = stage_host::find_staging_glance_worker(app, &image, &headers) {
         precondition::check_write_preconditions(&headers, image.version)?;
+        if !import.checksums.is_empty() {
+            return Err(ApiError::bad_request(
+                "The data is staged on a Glance server, which would not verify the digest. Import it without one.",
+            ));
+        }
         return stage_host::forward_to_staging_glance_worker(
             app,
             host,
@@ -104,11 +100,12 @@ pub(crate) async fn start_import(
         }
     }
 
-    let input = json!({
+    let mut input = json!({
         "image_id": image.id.to_string(),
         "import_req": import.task_input,
         "backend": stores,
     });
+    import_checksums::add_to_task_input(&mut input, &import.checksums);
     let spec = ImportTaskSpec {
         kind: TaskKind::ApiImageImport,
         input,
@@ -265,7 +262,7 @@ fn open_task_limit_for_caller(app: &ApiState, context: &Context) -> ApiResult<u6
     Ok(u64::try_from(limit).unwrap_or(u64::MAX))
 }
 
-/// Parses an import request. Unknown keys are ignored and not stored.
+/// Parses an import request. Unknown keys are ignored and not stored, unless they hold a digest.
 fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest> {
     let bad = |text: &str| Err(ApiError::bad_request(text));
     let Some(method) = body.get("method") else {
@@ -293,16 +290,14 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         }
     };
 
-    reject_misplaced_checksum(body, None)?;
-    reject_misplaced_checksum(method, Some("checksum"))?;
-    if let Some(checksum) = method.get("checksum") {
-        if !matches!(source, Source::Web { .. }) {
-            return bad("Only the web-download import method takes a 'checksum'.");
-        }
-        if checksum.as_str().and_then(Checksum::parse).is_none() {
-            return bad("'checksum' must be a SHA-256 or SHA-512 digest in hexadecimal.");
-        }
+    if let Some(checksum) = method.get("checksum")
+        && checksum.as_str().and_then(Checksum::parse_any).is_none()
+    {
+        return bad(
+            "'checksum' must be a digest in hexadecimal, such as a SHA-256 or SHA-512 digest.",
+        );
     }
+    let checksums = import_checksums::find_checksums(&[method, body]);
 
     let flag = |key: &str, default| match body.get(key) {
         None => Ok(default),
@@ -315,10 +310,18 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
     let all_stores = flag("all_stores", false)?;
     let stores = body.get("stores").map(parse_store_names).transpose()?;
 
+    let mut method = extract_import_method_fields(method)?;
+    if matches!(source, Source::Web { .. })
+        && method.get("checksum").is_none()
+        && let Some(digest) = import_checksums::digest_for_older_nodes(&checksums)
+    {
+        method["checksum"] = digest.into();
+    }
+
     let mut rendered = Map::new();
-    for key in ["method", "stores", "all_stores", "all_stores_must_succeed"] {
+    rendered.insert("method".to_owned(), method);
+    for key in ["stores", "all_stores", "all_stores_must_succeed"] {
         let value = match (key, body.get(key)) {
-            ("method", _) => extract_import_method_fields(method)?,
             ("stores", Some(_)) => stores.clone().into(),
             (_, Some(value)) => value.clone(),
             (_, None) => continue,
@@ -331,21 +334,9 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         stores,
         all_stores,
         must_succeed,
+        checksums,
         task_input: Value::Object(rendered),
     })
-}
-
-/// Fails if `object` has a checksum in any key but `supported`. Like other unknown keys it would be ignored, and the
-/// client would take the data for verified.
-pub(crate) fn reject_misplaced_checksum(object: &Value, supported: Option<&str>) -> ApiResult<()> {
-    for key in CHECKSUM_KEYS {
-        if Some(key) != supported && !object[key].is_null() {
-            return Err(ApiError::bad_request(format!(
-                "'{key}' would not be verified here. Put the digest into 'method.checksum' of a web-download import."
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Parses the source of a `glance-download` import, an image in another region. It does not check that the image

@@ -166,8 +166,9 @@ fn general_api_schemas() -> Value {
                 "uri": {"type": "string"},
                 "checksum": {
                     "type": "string",
-                    "description": "For web-download: the SHA-256 or SHA-512 digest that the download must match, \
-                        as HEX, sha256:HEX or sha512:HEX.",
+                    "description": "A digest that the data must match, as HEX or ALGORITHM:HEX, such as sha256:HEX. \
+                        Digests in the keys checksum, digest, hash, md5, sha256, sha512, os_hash_value and \
+                        validation_data are verified too, inside method or beside it.",
                 },
                 "glance_region": {"type": "string"},
                 "glance_image_id": {"type": "string"},

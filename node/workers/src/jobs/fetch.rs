@@ -3,7 +3,7 @@
 //! The data normally goes to staging. If it needs no processing and has only one target store, it goes directly to that
 //! store.
 
-use std::sync::{OnceLock, atomic::Ordering};
+use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::quotas::OwnerQuota;
@@ -13,10 +13,7 @@ use glimpse_data::upload::{
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
-use glimpse_protocol::{
-    checksum::{Checksum, VERIFIED_CHECKSUM},
-    hashes::{Algorithm, Hashers},
-};
+use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
     Registry,
     command::UploadedData,
@@ -24,10 +21,10 @@ use glimpse_registry::{
     outcome::{CountedThing, Rejection},
     task::{ImageChange, Staged, Step, Task},
 };
-use serde_json::Value;
 
 use super::{
     ImportJob, JobFailure,
+    checksums::{BodyDigests, compare, mark_as_verified, requested_checksums},
     decompress::{self, Body, Codec, Content},
     job_failure,
     plugins::{is_disk_image, reject_compressed_or_archived},
@@ -36,47 +33,25 @@ use super::{
 };
 
 /// What is known about the data before it is fetched.
-#[derive(Default)]
 pub(super) struct ExpectedData {
     /// Expected size in bytes.
     pub(super) size: Option<u64>,
-    /// The hash that the data must match: its algorithm, and the digest in hexadecimal.
-    pub(super) hash: Option<(Algorithm, String)>,
+    /// The digests that the data must match.
+    pub(super) checksums: Vec<Checksum>,
     /// Changes to apply to the image once the data is staged.
     pub(super) change: ImageChange,
 }
 
 impl ExpectedData {
-    /// Returns what the request of a `web-download` expects. The checksum is kept in the task's input and not in its
-    /// plan, so that older nodes can still read the task.
-    pub(super) fn from_web_download(task: &Task) -> Self {
-        let input: Value = serde_json::from_str(&task.made.input).unwrap_or_default();
-        let checksum = input["import_req"]["method"]["checksum"].as_str();
-        let mut expected = Self::default();
-        if let Some(Checksum { algorithm, digest }) = checksum.and_then(Checksum::parse) {
-            let properties = &mut expected.change.properties;
-            properties.insert(VERIFIED_CHECKSUM.to_owned(), digest.clone());
-            expected.hash = Some((algorithm, digest));
+    /// Returns what the task's request expects of data that is staged together with `change`.
+    pub(super) fn from_request(task: &Task, mut change: ImageChange) -> Self {
+        let checksums = requested_checksums(task);
+        mark_as_verified(&checksums, &mut change);
+        Self {
+            size: None,
+            checksums,
+            change,
         }
-        expected
-    }
-
-    /// Fails unless the expected hash is that of the data, with or without its content coding.
-    fn check_hash(&self, decoded: &str, encoded: Option<&String>) -> Result<(), TransferError> {
-        let Some((algorithm, expected)) = &self.hash else {
-            return Ok(());
-        };
-        if expected.eq_ignore_ascii_case(decoded)
-            || encoded.is_some_and(|digest| expected.eq_ignore_ascii_case(digest))
-        {
-            return Ok(());
-        }
-        let note = encoded.map(|digest| format!(" ({digest} with its Content-Encoding)"));
-        Err(TransferError::Fault(format!(
-            "the data does not match the expected hash {expected}: its {} is {decoded}{}",
-            algorithm.as_str(),
-            note.unwrap_or_default()
-        )))
     }
 }
 
@@ -278,10 +253,19 @@ impl ImportJob {
         quota: &QuotaCheck<'_>,
     ) -> Result<UploadedData, JobFailure> {
         let config = &self.services.config;
-        let algorithm = expected.hash.as_ref().map(|(algorithm, _)| *algorithm);
+        // The write computes the first algorithm's digest, so only the others need hashers of their own.
+        let checksums = &expected.checksums;
+        let algorithm = checksums.first().map(|first| first.algorithm);
+        let decoded = BodyDigests::new(
+            checksums
+                .iter()
+                .filter(|checksum| Some(checksum.algorithm) != algorithm),
+        );
         // A server may label a `.gz` file as gzip-encoded. Its published checksum is then that of the encoded bytes.
-        let encoded_digest = OnceLock::new();
-        let (body, size) = self.decode_body(fetch, algorithm.zip(Some(&encoded_digest)))?;
+        let encoded = BodyDigests::new(checksums);
+        let (body, size) = self.decode_body(fetch, Some(&encoded))?;
+        let body = decoded.compute(body)?;
+
         let spec = WriteSpec {
             to: &self.services.staging.named,
             key: &staged_file_key(self.image, 0),
@@ -294,18 +278,23 @@ impl ImportJob {
             algorithm: algorithm.or(self.algorithm_for_staging(&*self.image()?)),
             signature: None,
         };
-        let check_hash =
-            |received: &Received| expected.check_hash(&received.digests.hash, encoded_digest.get());
-        let put = self.write_object(spec, body, quota, check_hash);
+        let put = self.write_object(spec, body, quota, |received: &Received| {
+            for checksum in checksums {
+                let found = decoded.get(checksum.algorithm);
+                let found = found.unwrap_or(received.digests.hash.as_str());
+                compare(checksum, found, encoded.get(checksum.algorithm))?;
+            }
+            Ok(())
+        });
         put.await.map_err(staging_error_to_job_failure)
     }
 
     /// Returns the fetched data without its content codings, and its size if that is known. If it has a coding,
-    /// `encoded_hash` receives the digest of the encoded bytes before the body ends.
+    /// `encoded` receives the digests of the encoded bytes before the body ends.
     fn decode_body<'a>(
         &'a self,
         fetch: &'a mut Fetch,
-        encoded_hash: Option<(Algorithm, &'a OnceLock<String>)>,
+        encoded: Option<&'a BodyDigests>,
     ) -> Result<(Body<'a>, Option<u64>), JobFailure> {
         let codecs = content_encoding_codecs(&*self.image()?, fetch.content_encoding())?;
         let size = fetch.head().size;
@@ -320,31 +309,16 @@ impl ImportJob {
             }))
         });
         let mut body: Body<'a> = pieces.boxed();
-        if let Some((algorithm, digest)) = encoded_hash
+        if let Some(digests) = encoded
             && !codecs.is_empty()
         {
-            let hashers = Hashers::start(Some(algorithm), None).map_err(job_failure)?;
-            body = hash_body(body, hashers, digest);
+            body = digests.compute(body)?;
         }
 
         let max_ratio = self.services.config.import.decompression.max_ratio;
         let body = decompress::decode_content_encoding(body, &codecs, max_ratio);
         Ok((body, size.filter(|_| codecs.is_empty())))
     }
-}
-
-/// Passes a body on unchanged, and sets `digest` when it ends.
-fn hash_body<'a>(body: Body<'a>, hashers: Hashers, digest: &'a OnceLock<String>) -> Body<'a> {
-    stream::try_unfold((body, hashers), move |(mut body, hashers)| async move {
-        let Some(piece) = body.next().await.transpose()? else {
-            let digests = hashers.finish().await.map_err(job_failure)?;
-            digest.get_or_init(|| digests.hash);
-            return Ok(None);
-        };
-        hashers.update(&piece).await.map_err(job_failure)?;
-        Ok::<_, JobFailure>(Some((piece, (body, hashers))))
-    })
-    .boxed()
 }
 
 /// Returns the codecs needed to undo a response's `Content-Encoding`. Some servers declare `.gz` files as gzip-encoded,

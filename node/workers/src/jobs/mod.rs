@@ -8,6 +8,7 @@
 //!
 //! - `work` runs the steps in order.
 //! - `fetch` downloads external data into staging, and `region` does so from another image service.
+//! - `checksums` verifies the digests of the request.
 //! - `plugins` transforms staged data.
 //! - `early_hashes` hashes the data during those steps.
 //! - `fill` writes data to one store.
@@ -15,6 +16,7 @@
 //! - `rollback` rolls a job back.
 //! - `locate` adds a location without moving data.
 
+mod checksums;
 mod convert;
 mod decompress;
 mod early_hashes;

@@ -246,7 +246,7 @@ impl ImportJob {
         put.await.map_err(staging_error_to_job_failure)
     }
 
-    fn staged_path(&self, staged: &Staged) -> PathBuf {
+    pub(super) fn staged_path(&self, staged: &Staged) -> PathBuf {
         let name = staging::file_name(&staged.location.url);
         self.services.staging.root.join(name)
     }

@@ -5,7 +5,7 @@
 //! explains this. Requests that carry the token do not follow redirects.
 
 use glimpse_data::imports::Caller;
-use glimpse_protocol::hashes::Algorithm;
+use glimpse_protocol::{checksum::Checksum, hashes::Algorithm};
 use glimpse_registry::task::{Staged, Task};
 use http::HeaderValue;
 use serde_json::{Map, Value};
@@ -50,11 +50,9 @@ impl ImportJob {
         let local = self.image()?;
         let change =
             remote_image::metadata_to_copy_from_remote(&self.services, &context, &local, &record);
-        let expected = ExpectedData {
-            size: Some(size),
-            hash: hash_from_image_record(&record),
-            change: change.map_err(job_failure)?,
-        };
+        let mut expected = ExpectedData::from_request(task, change.map_err(job_failure)?);
+        expected.size = Some(size);
+        expected.checksums.extend(hash_from_image_record(&record));
 
         let cap = self.services.config.limits.image_size_cap;
         let file = format!("{url}/file");
@@ -84,10 +82,13 @@ impl ImportJob {
 
 /// Returns the hash to verify the data against: the record's `os_hash_value` if it is usable, otherwise its MD5
 /// checksum.
-fn hash_from_image_record(record: &Map<String, Value>) -> Option<(Algorithm, String)> {
+fn hash_from_image_record(record: &Map<String, Value>) -> Option<Checksum> {
     let text = |key| record.get(key).and_then(Value::as_str);
     let named = text("os_hash_algo").and_then(Algorithm::parse);
     let hash = named.zip(text("os_hash_value"));
     let hash = hash.or_else(|| text("checksum").map(|md5| (Algorithm::Md5, md5)));
-    hash.map(|(algorithm, value)| (algorithm, value.to_owned()))
+    hash.map(|(algorithm, value)| Checksum {
+        algorithm,
+        digest: value.to_ascii_lowercase(),
+    })
 }

@@ -12,10 +12,13 @@ use glimpse_registry::{
     Error as RegistryError,
     image::{Image, ImageId},
     outcome::Rejection,
-    task::{Source, Step, Task},
+    task::{ImageChange, Source, Step, Task},
 };
 
-use super::{ImportJob, JobFailure, fetch::ExpectedData, fill::DataOrigin, job_failure};
+use super::{
+    ImportJob, JobFailure, checksums::requested_checksums, fetch::ExpectedData, fill::DataOrigin,
+    job_failure,
+};
 
 impl ImportJob {
     /// Resumes the task from its last recorded step and runs it to completion.
@@ -88,7 +91,7 @@ impl ImportJob {
         let is_staged = image.import.as_ref().is_some_and(|i| i.staged.is_some());
         let plugins = &self.services.config.import.plugins;
         let idle = plugins.iter().all(|plugin| plugin == "no_op");
-        let has_checksum = ExpectedData::from_web_download(task).hash.is_some();
+        let has_checksum = !requested_checksums(task).is_empty();
         Ok((idle && !is_staged && !has_checksum).then_some((store, uri)))
     }
 
@@ -101,13 +104,18 @@ impl ImportJob {
         let source = task.made.plan.origin();
         let (task, staged) = match (source, staged) {
             (Source::Store, _) => {
-                return Ok((task, DataOrigin::Image(self.ensure_manifest(image).await?)));
+                let image = self.ensure_manifest(image).await?;
+                self.verify_stored_data(&task, &image).await?;
+                return Ok((task, DataOrigin::Image(image)));
+            }
+            (Source::Staged, Some(staged)) if staged.node == node => {
+                (self.verify_staged_data(task, &staged).await?, staged)
             }
             (_, Some(staged)) if staged.node == node => (task, staged),
             (Source::Web { uri }, None) => {
                 let fetch = self.open_download(uri).await?;
-                self.stage_download(&task, fetch, ExpectedData::from_web_download(&task))
-                    .await?
+                let expected = ExpectedData::from_request(&task, ImageChange::default());
+                self.stage_download(&task, fetch, expected).await?
             }
             (
                 Source::Region {

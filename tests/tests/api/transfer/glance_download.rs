@@ -7,7 +7,8 @@ use std::{collections::HashSet, path::Path, sync::Mutex, time::Duration};
 
 use bytes::Bytes;
 use glimpse_tests::{
-    Client, Database, Node, Setup, WebPage, WebServer, eventually, random_bytes, sha512_hex,
+    Client, Database, Node, Setup, WebPage, WebServer, eventually, md5_hex, random_bytes,
+    sha512_hex,
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -175,6 +176,15 @@ async fn remote_image_is_imported_with_metadata() {
     }
     assert_eq!(image.get("speed"), None);
     assert_eq!(client.download(&id).await.expect(200).body, data);
+
+    // A digest in the request is verified beside that of the remote record.
+    for (md5, status) in [(md5_hex(&data), "success"), (md5_hex(b"other"), "failure")] {
+        let id = create_with_other_metadata(&client).await;
+        let mut request = import_request("north", &source);
+        request["md5"] = json!(md5);
+        client.import(&id, request).await.expect(202);
+        assert_eq!(client.wait_for_task(&id).await["status"], status);
+    }
 
     // The remote metadata is copied along with the data. When the data is then rejected, the original metadata is
     // restored.

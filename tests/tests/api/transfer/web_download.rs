@@ -69,20 +69,11 @@ async fn web_download_must_match_expected_checksum() {
     for invalid in [
         json!(""),
         json!(5),
-        json!("0".repeat(32)),
+        json!("0".repeat(33)),
         json!("g".repeat(64)),
         json!(format!("sha256:{digest}")),
     ] {
         client.import(&id, request(invalid)).await.expect(400);
-    }
-    let staged = json!({"method": {"name": "glance-direct", "checksum": digest}});
-    client.import(&id, staged).await.expect(400);
-    for misplaced in [
-        json!({"method": {"name": "web-download", "uri": web.url()}, "checksum": digest}),
-        json!({"method": {"name": "web-download", "uri": web.url(), "sha512": digest}}),
-    ] {
-        let refused = client.import(&id, misplaced).await.expect(400);
-        assert!(refused.text().contains("method.checksum"));
     }
     client
         .create(json!({"os_glance_verified_checksum": digest}))
