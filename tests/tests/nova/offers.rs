@@ -1,15 +1,14 @@
 //! What an offer costs, when Nova finds it, and when its disk space is free again.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, time::SystemTime};
+use std::{fs, path::PathBuf, time::SystemTime};
 
 use bytes::Bytes;
-use glimpse_tests::{Node, Setup, SmallDisk, eventually, random_bytes};
+use glimpse_tests::{eventually, random_bytes};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    compute::Compute,
-    host::{Host, MIB, edge_setup},
+    host::{Host, MIB},
     lazy::{assert_block, assert_not_offered, open, reconfigure_edge, wait_for_reason},
 };
 
@@ -170,36 +169,4 @@ async fn only_unused_lazy_images_age() {
         assert!(host.nova.entry(&id).symlink_metadata().unwrap().is_file());
     }
     assert_block(&open(entry).await.unwrap(), &data, MIB).await;
-}
-
-#[tokio::test]
-#[ignore = "needs root"]
-async fn seeded_image_gives_way_to_growing_disks() {
-    let upstream = Node::start().await;
-    let nova = Compute::new(true);
-    let _disk = SmallDisk::mount(nova.instances().to_owned(), "50M");
-    fs::set_permissions(nova.instances(), fs::Permissions::from_mode(0o755)).unwrap();
-    let id = upstream
-        .client()
-        .create_active(json!({"visibility": "public"}), random_bytes(8 * MIB, 1))
-        .await;
-    let _edge = edge_setup(Setup::new(), &nova, "rules = [{ mode = 'seed' }]")
-        .set("edge.upstream", format!("http://{}", upstream.address()))
-        .set("edge.nova.poll_interval", "200ms")
-        .set("edge.nova.min_free_space", "1MiB")
-        .start()
-        .await;
-    let is_seeded = async || nova.entry(&id).exists().then_some(());
-    eventually("the image is seeded", is_seeded).await;
-
-    // That leaves 6 MiB, which is well above min_free_space.
-    let disk = nova.instances().join("growing");
-    fs::write(&disk, vec![1_u8; 36 * MIB]).unwrap();
-    eventually("the space is free", async || {
-        (count_files(nova.instances().join(".glimpse/seeds")) == 0).then_some(())
-    })
-    .await;
-    assert!(!nova.entry(&id).exists());
-    fs::remove_file(disk).unwrap();
-    eventually("the image is seeded again", is_seeded).await;
 }

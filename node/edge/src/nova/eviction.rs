@@ -16,23 +16,55 @@ use super::{Nova, blocking, plan::choose_evictions, scan::ScannedFile};
 /// How often the free space is checked between two updates, while the edge has space to give back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns the free bytes beyond those that unused files must leave for Nova's downloads and the instances' disks: ten
-/// times `edge.nova.min_free_space`, or a fifth of a small disk. Blocks on disk I/O.
-pub(super) fn spare_bytes(nova: &Nova) -> io::Result<i128> {
-    let disk = DiskSpace::of(&nova.base.instances)?;
-    let minimum = nova.config.min_free_space;
-    let reserve = (disk.total / 5).clamp(minimum, minimum.saturating_mul(10));
-    Ok(i128::from(disk.free) - i128::from(reserve))
+/// The free disk space, and how much of it unused files must leave for Nova's downloads and the instances' disks. All
+/// values are in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct FreeSpace {
+    free: u64,
+    /// What seeded images must leave: `edge.nova.min_free_space`.
+    minimum: u64,
+    /// What the files of lazy images must leave: ten times the minimum, or a fifth of a small disk.
+    reserve: u64,
 }
 
-/// Returns when [`spare_bytes`] is negative.
-pub(super) async fn wait_for_shortage(nova: &Arc<Nova>) {
+impl FreeSpace {
+    /// Blocks on disk I/O.
+    pub(super) fn measure(nova: &Nova) -> io::Result<Self> {
+        let disk = DiskSpace::of(&nova.base.instances)?;
+        let minimum = nova.config.min_free_space;
+        Ok(Self {
+            free: disk.free,
+            minimum,
+            reserve: (disk.total / 5).clamp(minimum, minimum.saturating_mul(10)),
+        })
+    }
+
+    pub(super) fn is_short(self) -> bool {
+        self.free < self.reserve
+    }
+
+    /// Returns the free space below which one of `files` gives way, or 0 if none can.
+    pub(super) fn eviction_threshold(self, files: &[ScannedFile<'_>]) -> u64 {
+        let unused = files.iter().filter(|found| found.has_unused_data());
+        let thresholds = unused.map(|found| {
+            if found.is_unused_seed() {
+                self.minimum
+            } else {
+                self.reserve
+            }
+        });
+        thresholds.max().unwrap_or(0)
+    }
+}
+
+/// Returns when less than `threshold` bytes are free.
+pub(super) async fn wait_for_shortage(nova: &Arc<Nova>, threshold: u64) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let nova = Arc::clone(nova);
-        if blocking(move || spare_bytes(&nova))
+        if blocking(move || FreeSpace::measure(&nova))
             .await
-            .is_ok_and(|spare| spare < 0)
+            .is_ok_and(|space| space.free < threshold)
         {
             return;
         }
@@ -45,17 +77,19 @@ pub(super) struct LastUses(HashMap<ImageName, Instant>);
 
 impl LastUses {
     /// Marks the lazy images that have been unused for `max_age`, and the least recently used ones that free `wanted`
-    /// bytes. Seeded and incomplete images follow, but only to free the `shortage` on the disk.
+    /// bytes or restore the reserve of `space`. Incomplete images follow to restore that reserve, and seeded ones to
+    /// restore the minimum.
     pub(super) fn mark_for_eviction(
         &mut self,
         files: &mut [ScannedFile<'_>],
         max_age: Option<Duration>,
         wanted: u64,
-        shortage: u64,
+        space: FreeSpace,
     ) {
         let before = std::mem::take(&mut self.0);
         let mut lazy = Vec::new();
-        let mut others = Vec::new();
+        let mut incomplete = Vec::new();
+        let mut seeded = Vec::new();
         for found in files {
             let (name, usage) = (found.file.name, found.file.usage);
             let last_use = found
@@ -68,16 +102,31 @@ impl LastUses {
                     found.mark_unwanted("it has been unused for as long as Nova keeps an image");
                 }
                 lazy.push((found, usage));
+            } else if found.is_unused_seed() {
+                seeded.push((found, usage));
             } else if found.has_unused_data() {
-                others.push((found, usage));
+                incomplete.push((found, usage));
             }
         }
 
         lazy.sort_by_cached_key(|(found, _)| Reverse(self.age(found)));
-        others.sort_by_key(|(found, _)| (self.0.get(&found.file.name).copied(), found.file.name));
-        let rest = shortage.saturating_sub(lazy.iter().map(|(_, usage)| usage).sum());
-        let mut chosen = choose_evictions(lazy, wanted.max(shortage));
-        chosen.extend(choose_evictions(others, rest));
+        for group in [&mut incomplete, &mut seeded] {
+            group
+                .sort_by_key(|(found, _)| (self.0.get(&found.file.name).copied(), found.file.name));
+        }
+
+        // A group gives way only for what is still missing once all groups before it are gone.
+        let mut free = space.free;
+        let mut chosen = Vec::new();
+        for (group, must_be_free) in [
+            (lazy, space.reserve.max(free.saturating_add(wanted))),
+            (incomplete, space.reserve),
+            (seeded, space.minimum),
+        ] {
+            let missing = must_be_free.saturating_sub(free);
+            free = free.saturating_add(group.iter().map(|(_, usage)| usage).sum());
+            chosen.extend(choose_evictions(group, missing));
+        }
         for found in chosen {
             found.mark_unwanted("its disk space is needed");
         }

@@ -78,6 +78,11 @@ impl ScannedFile<'_> {
         self.file.usage > 0 && !self.is_empty() && !self.is_in_use()
     }
 
+    /// Returns true for a complete, unused file that a `seed` rule asks for, or may ask for once the images are listed.
+    pub(super) fn is_unused_seed(&self) -> bool {
+        self.facts.is_complete && !self.is_in_use() && !self.is_evictable()
+    }
+
     /// Returns true for a complete, unused file that no `seed` rule asks for. It can turn back into a link.
     pub(super) fn is_evictable(&self) -> bool {
         let is_lazy = self

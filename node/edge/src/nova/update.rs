@@ -23,7 +23,7 @@ use super::{
     apply::{self, Withdrawals},
     base::Entry,
     catalog::{Catalog, Offer},
-    eviction::{self, LastUses},
+    eviction::{FreeSpace, LastUses},
     inventory::{self, at_least_zero},
     lazy::{LazyImages, LazyState, OfferError},
     link_check::{LinkCheck, LinkInputs},
@@ -71,8 +71,8 @@ pub(super) struct Outcome {
     pub(super) seed: Option<(Offer, u64)>,
     /// An entry was removed, so another update has more to do.
     pub(super) has_removed: bool,
-    /// The edge could give disk space back.
-    pub(super) has_unused_data: bool,
+    /// The free disk space in bytes below which the edge would give space back, or 0 if it has none to give.
+    pub(super) eviction_threshold: u64,
 }
 
 impl Outcome {
@@ -103,9 +103,7 @@ struct HostFacts {
     withdrawal_delay: Duration,
     /// The disk space in bytes that a seed may take.
     free_space: u64,
-    /// The disk space in bytes of the completed lazy images that nothing uses.
-    evictable: u64,
-    /// The disk space in bytes that a lazy image may take.
+    /// The disk space in bytes that an image may take once the unused lazy images are evicted.
     free_after_eviction: u64,
 }
 
@@ -176,28 +174,26 @@ impl Updater {
             collect_cache_file_facts(&nova, &self.lazy, files, catalog, &disks, no_links)?;
         self.prune_stale_state(catalog);
 
-        let spare = eviction::spare_bytes(&nova)?;
-        let free_for_seeds = free_space.min(spare);
-        let wanted = at_least_zero(i128::from(self.wanted_space) - free_for_seeds);
+        let space = FreeSpace::measure(&nova)?;
+        let wanted = at_least_zero(i128::from(self.wanted_space) - free_space);
         self.last_uses
-            .mark_for_eviction(&mut files, max_unused_age, wanted, at_least_zero(-spare));
+            .mark_for_eviction(&mut files, max_unused_age, wanted, space);
         let unused = files.iter().filter(|found| found.is_evictable());
         let evictable: u64 = unused.map(|found| found.file.usage).sum();
         nova.evictable.store(evictable, Ordering::Relaxed);
-        outcome.has_unused_data = files.iter().any(ScannedFile::has_unused_data);
+        outcome.eviction_threshold = space.eviction_threshold(&files);
 
         let interval = nova.config.poll_interval;
         let host = HostFacts {
             disks,
             no_links,
             has_lookups,
-            withdrawal_delay: if spare < 0 {
+            withdrawal_delay: if space.is_short() {
                 interval.min(URGENT_WITHDRAWAL_DELAY)
             } else {
                 interval
             },
-            free_space: at_least_zero(free_for_seeds),
-            evictable,
+            free_space: at_least_zero(free_space),
             free_after_eviction: at_least_zero(free_space + i128::from(evictable)),
         };
 
@@ -450,7 +446,7 @@ impl Updater {
             skipped("an instance's disk may need it in another format")
         } else if let Some(reason) = host.no_links.filter(|_| offer.is_lazy) {
             skipped(reason)
-        } else if needed > host.free_space.saturating_add(host.evictable) {
+        } else if needed > host.free_after_eviction {
             skipped(plan::NO_SPACE)
         } else if offer.is_lazy
             && host.has_lookups

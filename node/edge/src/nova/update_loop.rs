@@ -259,7 +259,7 @@ impl NovaCache {
                 Some(ended) = offering.join_next() => updater.lock().record_offer_results(ended.unwrap_or_default()),
                 Ok(()) = listing.changed() => may_offer = true,
                 () = nova.needs_update.notified() => {}
-                () = eviction::wait_for_shortage(nova), if outcome.has_unused_data => {}
+                () = eviction::wait_for_shortage(nova, outcome.eviction_threshold), if outcome.eviction_threshold > 0 => {}
                 // Each poll's listing starts an update, unless it is slow.
                 () = sleep(nova.config.poll_interval * 3 / 2) => may_offer = true,
             }

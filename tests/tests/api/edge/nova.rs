@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_tests::{Client, Node, Setup, eventually, random_bytes, samples};
+use glimpse_tests::{Client, Node, Setup, SmallDisk, eventually, random_bytes, samples};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::{Value, json};
 use sha1::{Digest as _, Sha1};
@@ -405,6 +405,50 @@ async fn seeding_as_root_refuses_another_users_directory() {
         edge.wait_for_log(problem).await;
         assert_eq!(fs::read_dir(nova.0.path()).unwrap().count(), 0);
         assert_one_cause(&edge, nova.0.path(), "run the edge as Nova's user").await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
+async fn seeding_as_root_uses_the_disk_until_min_free_space_is_reached() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let nova = Instances::new();
+    let _disk = SmallDisk::mount(nova.0.path().to_owned(), "100M");
+    fs::set_permissions(nova.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let first = client
+        .create_active(public_attributes(), random_bytes(2 * MIB, 1))
+        .await;
+    let edge = nova
+        .edge_setup(&url, SEED_ALL)
+        .set("edge.nova.min_free_space", "4MiB")
+        .start()
+        .await;
+    wait_for_state(&edge, &first, "seeded", "").await;
+
+    // This leaves 10 MiB, which is half of the reserve that lazy images must leave.
+    fs::write(nova.path("guests"), vec![1_u8; 88 * MIB]).unwrap();
+    let second = client
+        .create_active(public_attributes(), random_bytes(2 * MIB, 2))
+        .await;
+    wait_for_state(&edge, &second, "seeded", "").await;
+    assert_eq!(
+        image_status(&edge, &first).await.unwrap()["state"],
+        "seeded"
+    );
+    assert_eq!(nova.own_files(), 2);
+
+    // This leaves 1 MiB, so both images must go.
+    let growing = nova.path("growing");
+    fs::write(&growing, vec![1_u8; 7 * MIB]).unwrap();
+    eventually("the space is free", async || {
+        (nova.own_files() == 0).then_some(())
+    })
+    .await;
+    assert!(!nova.entry(&first).exists() && !nova.entry(&second).exists());
+
+    fs::remove_file(growing).unwrap();
+    for id in [&first, &second] {
+        wait_for_state(&edge, id, "seeded", "").await;
     }
 }
 
