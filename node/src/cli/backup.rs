@@ -22,7 +22,10 @@ use glimpse_replication::Clock as _;
 use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
-use super::scheduled_snapshots::{fetch_scheduled_snapshot, list_scheduled_snapshots};
+use super::{
+    owner_output::write_as_data_owner,
+    scheduled_snapshots::{fetch_scheduled_snapshot, list_scheduled_snapshots},
+};
 use crate::{
     backup::{self, BackupError},
     reports::{SnapshotWritten, error::ErrorBody},
@@ -113,9 +116,7 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             common,
         } => {
             let config = if *salvage {
-                let config_file = common.config.or_packaged_config();
-                super::service_user::switch(&config_file);
-                config_file.load_node()?
+                common.config.or_packaged_config().load_node()?
             } else {
                 find_usable_config(common.config.load_node()?, &[NODE_FILE], admin_is_listening)
             };
@@ -124,7 +125,10 @@ pub(super) fn run_snapshot_command(command: &SnapshotCommand) -> CommandResult {
             }
 
             let text = if *salvage {
-                backup::salvage(&config, file, now).map_err(|error| error.to_string())?;
+                write_as_data_owner(&config.node.data_dir, file, |path| {
+                    backup::salvage(&config, path, now)
+                        .map_err(|error| CommandError::Failed(error.to_string()))
+                })?;
                 format!("saved the salvaged snapshot to {}\n", file.display())
             } else {
                 save_running_node_snapshot(&config, file)?;
@@ -165,8 +169,10 @@ fn back_up_skipping_damaged_rows(
         eprintln!("glimpse: a page of the tables cannot be read: {cause}");
     }));
     let advice = "Nothing was saved. The stores still have the data of each image under its ID";
-    let saved = backup::salvage_damaged(config, file, now);
-    let left_out = saved.map_err(|error| format!("{error}. {advice}"))?;
+    let left_out = write_as_data_owner(&config.node.data_dir, file, |path| {
+        backup::salvage_damaged(config, path, now)
+            .map_err(|error| CommandError::Failed(format!("{error}. {advice}")))
+    })?;
     let images = Vec::from_iter(left_out.images.iter().map(ToString::to_string));
     let tables = left_out.tables.iter();
     let tables = Vec::from_iter(tables.map(|(name, rows)| json!({"table": name, "rows": rows})));

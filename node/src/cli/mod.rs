@@ -9,6 +9,7 @@ mod glance_manage;
 pub(crate) mod host_checks;
 mod man;
 mod mount;
+mod owner_output;
 mod registry;
 mod running_node;
 mod scheduled_snapshots;

@@ -50,6 +50,13 @@ pub(super) fn limit_access(config: &Config) -> bool {
     ServiceUser::find(config).is_some_and(|user| user.report(user.set_all_ids()))
 }
 
+/// Gives up root's access for that of the user who owns the data in `data_dir`. Returns true if it did.
+pub(super) fn switch_to_data_owner(data_dir: &Path) -> bool {
+    ServiceUser::from_owner(data_dir)
+        .filter(|user| geteuid().is_root() && !user.uid.is_root())
+        .is_some_and(|user| user.report(user.set_all_ids()))
+}
+
 /// Gives up root's access for that of a file's owner. Does nothing for other users.
 pub(super) fn become_owner(file: &fs::Metadata) -> io::Result<()> {
     let uid = file.uid();

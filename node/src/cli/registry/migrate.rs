@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use glimpse_config::Config;
 use glimpse_host::clock::SystemClock;
-use glimpse_sql::Finding;
+use glimpse_sql::{Config as Database, Finding};
 use serde_json::{Value, json};
 
 use super::{CommandContext, CommandOutput, Secrets, format_finding, inspection};
@@ -32,6 +33,13 @@ pub(super) struct ImportArgs {
     secrets: Secrets,
 }
 
+impl ImportArgs {
+    /// Returns the settings for the database to import.
+    pub(super) fn source(&self, config: &Config) -> Result<Database> {
+        self.secrets.database_at(&self.from, config)
+    }
+}
+
 #[derive(Debug, Args)]
 pub(super) struct ExportArgs {
     /// URL of the database, as in Glance's `[database] connection`
@@ -56,11 +64,16 @@ fn format_findings(flaws: &[Finding]) -> Vec<String> {
     flaws.iter().map(format_finding).collect()
 }
 
+/// Runs `glimpse registry import`. `source` has the settings of the database, if they were already read.
 pub(super) async fn run_registry_import(
     context: &CommandContext,
     args: &ImportArgs,
+    source: Option<Database>,
 ) -> Result<CommandOutput> {
-    let from = context.database_config_from_url(&args.from, &args.secrets)?;
+    let from = match source {
+        Some(source) => context.apply_database_timeout_and_progress(source),
+        None => context.database_config_from_url(&args.from, &args.secrets)?,
+    };
     if args.dry_run {
         let scratch = ScratchDir::new(&context.config)?;
         let (copy, mut flaws) = inspection::mirror_database_locally(&from, &scratch).await?;

@@ -57,6 +57,16 @@ struct Secrets {
     encryption_key_file: Option<PathBuf>,
 }
 
+impl Secrets {
+    /// Reads the files, and returns the settings for the database at `url`.
+    fn database_at(&self, url: &str, config: &Config) -> Result<Database> {
+        let password = self.password_file.as_ref();
+        let key = self.encryption_key_file.as_ref();
+        let database = config.registry.database_at(url, password, key);
+        database.map_err(|problem| Error::Refused(problem.to_string()))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Prepare a database for Glimpse
@@ -182,12 +192,8 @@ impl CommandContext {
 
     /// Returns the settings for a database given by URL on the command line.
     fn database_config_from_url(&self, url: &str, secrets: &Secrets) -> Result<Database> {
-        let password = secrets.password_file.as_ref();
-        let key = secrets.encryption_key_file.as_ref();
-        let database = self.config.registry.database_at(url, password, key);
-        Ok(self.apply_database_timeout_and_progress(
-            database.map_err(|problem| Error::Refused(problem.to_string()))?,
-        ))
+        let database = secrets.database_at(url, &self.config)?;
+        Ok(self.apply_database_timeout_and_progress(database))
     }
 
     fn connect_node(&self) -> Result<Client> {
@@ -224,9 +230,17 @@ fn load_and_run_registry_action(
     file: &ConfigFile,
     options: &RegistryOptions,
 ) -> CommandResult {
+    // The files on the command line may belong to root, so they are opened before the switch.
     if let Action::Restore { file, .. } = action {
         crate::backup::opened::keep_open(file);
     }
+    let import_source = if let Action::Import(args) = action {
+        // If this fails, the import tries again and reports why.
+        args.source(&file.load_node()?).ok()
+    } else {
+        None
+    };
+
     if matches!(
         action,
         Action::Restore { .. } | Action::Import(_) | Action::Reopen { .. }
@@ -258,7 +272,7 @@ fn load_and_run_registry_action(
     };
     let result = runtime()
         .map_err(Error::from)
-        .and_then(|it| it.block_on(run_registry_action(action, &context)));
+        .and_then(|it| it.block_on(run_registry_action(action, &context, import_source)));
     context.bar.finish_and_clear();
 
     let output = options.common.output();
@@ -284,7 +298,11 @@ fn load_and_run_registry_action(
     Err(CommandError::Failed(message))
 }
 
-async fn run_registry_action(action: &Action, context: &CommandContext) -> Result<CommandOutput> {
+async fn run_registry_action(
+    action: &Action,
+    context: &CommandContext,
+    import_source: Option<Database>,
+) -> Result<CommandOutput> {
     let database = || {
         context
             .configured_database_settings()?
@@ -299,7 +317,7 @@ async fn run_registry_action(action: &Action, context: &CommandContext) -> Resul
             glimpse_sql::remove(&database()?).await?;
             Ok(CommandOutput::Record(json!({"removed": true})))
         }
-        Action::Import(args) => migrate::run_registry_import(context, args).await,
+        Action::Import(args) => migrate::run_registry_import(context, args, import_source).await,
         Action::Export(args) => migrate::run_registry_export(context, args).await,
         Action::Reopen { .. } => migrate::reopen_registry(context).await,
         Action::Compare { a, b, secrets } => {

@@ -2,11 +2,12 @@
 
 use std::{
     fs::{self, Permissions},
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown, symlink},
     path::Path,
 };
 
 use glimpse_tests::{Node, Output, Setup, free_port, glimpse};
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const NOBODY: u32 = 65534;
@@ -97,6 +98,114 @@ async fn restore_and_salvage_as_root_create_files_of_the_service() {
         .await;
         assert_owned_by_service(&folder.path().join("state/data"));
     }
+}
+
+/// Installs a stopped node whose data belongs to the service.
+async fn install_with_data() -> TempDir {
+    let mut node = Node::start().await;
+    node.client().create_queued(json!({"name": "a"})).await;
+    let backup = node.folder().join("backup");
+    let backup = backup.to_str().unwrap();
+    node.command_ok(&["backup", backup]).await;
+    node.stop().await;
+
+    let folder = install("");
+    run(&folder, &["restore", backup], 0).await;
+    folder
+}
+
+const SALVAGE: [&str; 4] = ["cluster", "snapshot", "save", "--salvage"];
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
+async fn salvage_as_root_writes_where_only_root_can() {
+    let folder = install_with_data().await;
+    let private = folder.path().join("private");
+    fs::create_dir(&private).unwrap();
+    set_mode(&private, 0o700);
+    symlink("private", folder.path().join("link")).unwrap();
+    set_mode(&folder.path().join("node.toml"), 0o600);
+
+    for (args, owner) in [
+        (&["saved"][..], 0),
+        (&["private/saved"][..], 0),
+        (&["link/linked"][..], 0),
+        (&["private/intact", "--skip-damaged"][..], 0),
+        (&["state/saved"][..], NOBODY),
+    ] {
+        run(&folder, &[&SALVAGE[..], args].concat(), 0).await;
+        let saved = folder.path().join(args[0]).metadata().unwrap();
+        assert_eq!((saved.uid(), saved.mode() & 0o777), (owner, 0o600));
+
+        let inspect = ["cluster", "snapshot", "inspect", args[0], "-o", "json"];
+        let summary = glimpse(folder.path(), &inspect, &[]).await.stdout;
+        let summary: Value = serde_json::from_str(&summary).unwrap();
+        assert_eq!(summary["images"], 1);
+    }
+    assert_eq!(private.read_dir().unwrap().count(), 3);
+    assert_owned_by_service(&folder.path().join("state"));
+
+    fs::write(private.join("saved"), "kept").unwrap();
+    run(&folder, &[&SALVAGE[..], &["private/saved"]].concat(), 1).await;
+    assert_eq!(fs::read(private.join("saved")).unwrap(), b"kept");
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
+async fn salvage_as_root_goes_nowhere_that_the_service_chooses() {
+    let folder = install_with_data().await;
+    let private = folder.path().join("private");
+    fs::create_dir(&private).unwrap();
+    set_mode(&private, 0o700);
+    let link = folder.path().join("state/backups");
+    symlink(&private, &link).unwrap();
+    lchown(&link, Some(NOBODY), Some(NOBODY)).unwrap();
+
+    let args = [&SALVAGE[..], &["state/backups/saved"]].concat();
+    let refused = run(&folder, &args, 1).await;
+    assert!(refused.stderr.contains("symbolic link"), "{refused:?}");
+    assert_eq!(private.read_dir().unwrap().count(), 0);
+
+    set_mode(&folder.path().join("state"), 0o500);
+    run(&folder, &[&SALVAGE[..], &["state/saved"]].concat(), 1).await;
+    assert!(!folder.path().join("state/saved").exists());
+}
+
+#[tokio::test]
+#[ignore = "needs root: cargo xtask test --stage root"]
+async fn registry_import_as_root_reads_secrets_that_only_root_can() {
+    let folder = install("");
+    let secret = folder.path().join("secret");
+    fs::write(&secret, "0123456789abcdef").unwrap();
+    set_mode(&secret, 0o600);
+    let url = format!(
+        "sqlite:///{}",
+        folder.path().join("state/glance.sqlite").display()
+    );
+    let database = [
+        ("GLIMPSE_REGISTRY__TYPE", "sqlite"),
+        ("GLIMPSE_REGISTRY__URL", url.as_str()),
+        ("GLIMPSE_REGISTRY__ENCRYPTION_KEY_FILE", "secret"),
+    ];
+    let migrate = ["registry", "migrate", "-c", "node.toml"];
+    let migrated = glimpse(folder.path(), &migrate, &database).await;
+    assert_eq!(migrated.code, Some(0), "{migrated:?}");
+    for entry in folder.path().join("state").read_dir().unwrap() {
+        chown(entry.unwrap().path(), Some(NOBODY), Some(NOBODY)).unwrap();
+    }
+
+    let args = [
+        "registry",
+        "import",
+        "--from",
+        url.as_str(),
+        "--password-file",
+        "secret",
+        "--encryption-key-file",
+        "secret",
+    ];
+    run(&folder, &args, 0).await;
+    assert_owned_by_service(&folder.path().join("state/data"));
 }
 
 #[tokio::test]
