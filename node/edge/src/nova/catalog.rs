@@ -153,9 +153,11 @@ impl Selection {
         let owner = text_field(record, "owner").to_owned();
         let is_copied =
             self.copied.contains(&(id, None)) || self.copied.contains(&(id, Some(owner.clone())));
+        // Nova clones only raw data from Ceph. It downloads any other image into its cache, so a seed still helps.
+        let is_cloneable = format::qemu_format(text_field(record, "disk_format")) == Some(RAW);
         let obstacle = match mode {
             NovaMode::Lazy => self.obstacles.lazy.or(is_copied.then_some(COPIED)),
-            NovaMode::Seed => self.obstacles.seed,
+            NovaMode::Seed => self.obstacles.seed.filter(|_| is_cloneable),
             NovaMode::Skip => return None,
         };
         let offer = match obstacle {

@@ -20,6 +20,7 @@ const CLONES: &str =
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Obstacles {
     pub(super) lazy: Option<&'static str>,
+    /// Applies only to the images that Nova can clone.
     pub(super) seed: Option<&'static str>,
 }
 
@@ -120,16 +121,14 @@ fn report_setting_conflicts(
         );
     }
 
-    let obstacles = Obstacles::new(settings, config);
-    for (kind, reason) in [("lazy", obstacles.lazy), ("seeded", obstacles.seed)] {
-        let Some(reason) = reason else { continue };
+    if let Some(reason) = Obstacles::new(settings, config).lazy {
         let remedy = if [VERIFIES, CLONES].contains(&reason) {
             REMOVE_SECTION
         } else {
             USE_SEED
         };
         add(
-            format!("makes the edge leave its {kind} images to Nova: {reason}"),
+            format!("makes the edge leave its lazy images to Nova: {reason}"),
             remedy,
         );
     }

@@ -72,14 +72,24 @@ async fn nova_settings_follow_precedence_order() {
     edge.restart().await;
     wait_for_state(&edge, &id, "seeded", "").await;
     assert!(cached("_base") == data);
+}
 
-    // With Ceph, Nova clones an image unless it is cached.
-    fs::write(
-        nova.path("etc/nova-compute.conf.d/2.conf"),
-        "[libvirt]\nimages_type = rbd",
-    )
-    .unwrap();
-    wait_for_state(&edge, &id, "skipped", "instead of cloning").await;
+#[tokio::test]
+async fn only_images_that_nova_cannot_clone_are_seeded_with_ceph() {
+    let (_upstream, client, url) = start_upstream(Setup::new()).await;
+    let raw = client.create_active(public_attributes(), "data").await;
+    let attributes = json!({"visibility": "public", "disk_format": "qcow2"});
+    let qcow2 = client
+        .create_active(attributes, samples::qcow2(1 << 20))
+        .await;
+    let nova = Instances::new();
+    let text = "force_raw_images = false\n[libvirt]\nimages_type = rbd";
+    let edge = seeding(configured_by_nova(&nova, &url, text)).start().await;
+
+    wait_for_state(&edge, &raw, "skipped", "instead of cloning").await;
+    wait_for_state(&edge, &qcow2, "seeded", "").await;
+    let found = edge.command(&["doctor", "-o", "json"]).await.stdout;
+    assert!(!found.contains("remove [edge.nova]"), "{found}");
 }
 
 #[tokio::test]
