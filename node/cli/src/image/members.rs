@@ -16,6 +16,9 @@ use crate::{
     },
 };
 
+/// The number of hexadecimal digits from which a project is taken as an ID. Keystone's IDs have up to 64 characters.
+const MIN_HEX_ID_LENGTH: usize = 32;
+
 #[derive(Debug, Args)]
 pub(super) struct ShareArgs {
     /// Image name, ID or ID prefix
@@ -48,7 +51,10 @@ impl ShareArgs {
 
 /// Returns the ID of a project. The Image API accepts any text as a member, but only an ID grants access.
 async fn resolve_project(client: &Client, project: &str) -> Result<String, CommandError> {
-    if uuid::Uuid::try_parse(project).is_ok() {
+    // Keystone shows most users only their own projects, so it cannot confirm the ID of another one.
+    let is_long_hex =
+        project.len() >= MIN_HEX_ID_LENGTH && project.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if is_long_hex || uuid::Uuid::try_parse(project).is_ok() {
         return Ok(project.to_owned());
     }
     let found = client.find_projects(project).await;

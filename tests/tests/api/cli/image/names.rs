@@ -216,6 +216,19 @@ async fn image_is_shared_by_project_name() {
 }
 
 #[tokio::test]
+async fn image_is_shared_with_a_project_id_that_keystone_does_not_show() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client.create_queued(json!({"owner": "operator"})).await;
+    for project in ["a1".repeat(16), "a1".repeat(32)] {
+        let output = run_as(&cli, &PASSWORD, &format!("share {id} {project}")).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let member = format!("/v2/images/{id}/members/{project}");
+        client.get(&member).await.expect(200);
+    }
+}
+
+#[tokio::test]
 async fn prefetch_by_property_takes_other_projects_images_last() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
