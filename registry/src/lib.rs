@@ -76,6 +76,8 @@ mod tests;
 #[doc(hidden)]
 pub mod totals;
 pub mod upkeep;
+#[doc(hidden)]
+pub mod upload_attempts;
 mod verified;
 mod view;
 mod writer;

@@ -39,7 +39,7 @@ use crate::{
     resource::{Flag, Resource},
     responses, router,
     service::Api,
-    transfer::{image_data::drain_body_and_reject, resumable},
+    transfer::{image_data::drain_body_and_reject, resumable, retries::GuardedUpload},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
@@ -275,12 +275,18 @@ async fn authenticate_and_route_request(
         return Ok(response);
     }
 
+    let guarded_upload =
+        resource.and_then(|resource| GuardedUpload::from_request(resource, &request));
     let cluster = app.cluster.as_ref();
     if resource.is_some() && cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
         let error = "This node appears to have lost its data directory: it started empty, but \
                      its former cluster still contacts it. Use another node until this one has \
                      rejoined the cluster.";
-        return Err(ApiError::unavailable(error));
+        let error = ApiError::unavailable(error);
+        return match guarded_upload {
+            Some(upload) => reject_upload(api, request, upload.unrecorded_error(error)),
+            None => Err(error),
+        };
     }
 
     match negotiated {
@@ -325,14 +331,19 @@ async fn authenticate_and_route_request(
     };
     let context = match authenticated {
         Err(error) if is_upload => {
-            let expects_continue = request.headers().contains_key(header::EXPECT);
-            let body = request.into_body();
-            let anonymous = Context::default();
-            return drain_body_and_reject(app, &anonymous, error, body, expects_continue);
+            let error = match guarded_upload {
+                Some(upload) => upload.unrecorded_error(error),
+                None => error,
+            };
+            return reject_upload(api, request, error);
         }
         other => other?,
     };
     entry.caller = Some(context.clone());
+
+    if let Some((upload, resource)) = guarded_upload.zip(resource) {
+        return Box::pin(upload.route(api, &context, resource, request)).await;
+    }
 
     let mut grant = None;
     let response = router::route_request(api, &context, resource, request, &mut grant).await?;
@@ -344,6 +355,19 @@ async fn authenticate_and_route_request(
         candidate.granted = grant.map(|grant| (context, grant));
     }
     Ok(response)
+}
+
+/// Rejects an upload whose caller is not known.
+fn reject_upload(api: &Api, request: Request<Body>, error: ApiError) -> ApiResult {
+    let expects_continue = request.headers().contains_key(header::EXPECT);
+    let anonymous = Context::default();
+    drain_body_and_reject(
+        &api.app,
+        &anonymous,
+        error,
+        request.into_body(),
+        expects_continue,
+    )
 }
 
 #[cfg(test)]

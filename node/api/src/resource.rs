@@ -81,6 +81,8 @@ pub(crate) enum Flag {
     Download,
     /// Offers ranges, resumable uploads, tickets and continuation tokens.
     ImageFile,
+    /// A PUT stages image data.
+    Stage,
     /// Even a GET creates the Keystone trusts that multi-tenant stores need.
     NeedsTrust,
     /// As in Glance, an unsupported method is treated like an unknown path instead of getting 405.

@@ -154,7 +154,7 @@ routes! {
     glimpse/v1/changes: Token [ChunkApi] {
         GET: Refused => chunks::changes::follow_changes(app, &api.edges, caller, query),
     }
-    images/{id}/stage: Token {
+    images/{id}/stage: Token [Stage] {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
     }
     images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(api, caller, id, request) }

@@ -19,6 +19,7 @@ use glimpse_http::{
     framing, range,
     request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, Service},
+    upload_retries::UnsizedUpload,
 };
 use glimpse_protocol::tickets::CONTINUATION;
 use glimpse_registry::image::ImageId;
@@ -98,6 +99,8 @@ impl Service for Api {
         let method = request.method().clone();
         let mut line = AccessLogEntry::new(telemetry::access_log(), method.clone(), id.clone());
         line.client = request.extensions().get::<Client>().cloned();
+        let upload =
+            UnsizedUpload::from_any_request(&method, request.uri().path(), request.headers());
         let trace = line.start_span(&request);
         let result = trace
             .scope(pin!(handle_request(edge, request, &mut line)))
@@ -113,6 +116,15 @@ impl Service for Api {
             offline::add_offline_headers(edge, response.headers_mut(), Duration::ZERO, None);
             response
         });
+
+        // The edge cannot know whether its upstream has recorded a failed upload, and would check its repetition.
+        if let Some(status) = upload.map(|upload| upload.final_status(response.status()))
+            && status != response.status()
+        {
+            *response.status_mut() = status;
+            response.headers_mut().remove(header::RETRY_AFTER);
+        }
+
         edge.metrics
             .request(line.route, &method, response.status(), line.elapsed());
         // Prefer the upstream's request id, because that is the one in the upstream's log.

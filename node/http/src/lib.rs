@@ -19,3 +19,5 @@ pub mod range;
 pub mod request_id;
 pub mod serve;
 pub mod slots;
+#[doc(hidden)]
+pub mod upload_retries;

@@ -12,6 +12,7 @@ use crate::{
     tables::{self, UploadState},
     task::Task,
     upkeep::UpkeepCommand,
+    upload_attempts,
 };
 
 const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and delete the image");
@@ -176,6 +177,11 @@ impl Audit {
             self.add_finding(&String::from_utf8_lossy(rows), wrong, remedy);
         } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
             && let Ok(note) = str::from_utf8(note)
+            && let Some(id) = upload_attempts::image_of_key(note)
+        {
+            self.check_upload_attempt(note, id)?;
+        } else if let Some(note) = key.strip_prefix(&*tables::note_key(""))
+            && let Ok(note) = str::from_utf8(note)
             && let Some(Ok(node)) = note.split_once('/').map(|(_, id)| id.parse::<u64>())
             // Skip this node's own records: after a restore from a backup, it may have the id of a removed node.
             && node != self.terms.node
@@ -188,6 +194,26 @@ impl Audit {
                     Remedy::DropNote(note.to_owned()),
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Reports the record of an upload's first attempt as obsolete, unless its image can still receive an upload.
+    fn check_upload_attempt(&mut self, note: &str, id: ImageId) -> Result<(), Fault> {
+        let row = self.find_image_row_number_uncached(id)?;
+        let image = row
+            .map(|row| tables::record(&self.state, row))
+            .transpose()?;
+        let status = image.map(|image| image.status);
+        if !matches!(
+            status,
+            Some(Status::Queued | Status::Saving | Status::Uploading)
+        ) {
+            self.add_finding(
+                &format!("internal record {note}"),
+                "its image has data or was deleted",
+                Remedy::DropNote(note.to_owned()),
+            );
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ pub(crate) mod plugins;
 pub(crate) mod prepared_reads;
 mod quotas;
 mod resumable;
+mod retries;
 mod signatures;
 pub(crate) mod sparse;
 mod stage;

@@ -4,3 +4,4 @@ pub(crate) mod cache_status;
 pub(crate) mod chunks;
 pub mod image_data;
 pub(crate) mod resumable;
+pub(crate) mod retries;

@@ -1,5 +1,5 @@
-//! Rejects connections over the limit with a short 503. The request is not parsed, and the number of tasks is limited
-//! so that they cannot pile up.
+//! Rejects connections over the limit with a short 503, or with a 500 if a 503 would make the client repeat an upload
+//! without its start. The number of tasks is limited so that they cannot pile up.
 
 use std::{
     sync::Arc,
@@ -7,6 +7,7 @@ use std::{
 };
 
 use glimpse_concurrency::log_throttle::LogThrottle;
+use http::{HeaderName, Method, StatusCode};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -14,7 +15,7 @@ use tokio::{
 };
 
 use super::LOG_INTERVAL;
-use crate::error::RETRY_AFTER_SECONDS;
+use crate::{error::RETRY_AFTER_SECONDS, upload_retries::UnsizedUpload};
 
 /// Maximum number of rejected connections that are kept open to drain their requests. Further ones are closed
 /// immediately.
@@ -28,24 +29,19 @@ const MAX_DISCARD_BYTES: u64 = 64 << 10;
 
 const TEXT: &str = "Too many connections. Try again shortly.";
 
+/// How long a rejected connection is given to send the head of its request, and how much of the head is examined.
+const HEAD_TIMEOUT: Duration = Duration::from_millis(250);
+const MAX_HEAD_BYTES: usize = 8 << 10;
+
 /// Rejects one listener's excess connections, and throttles the log messages about them.
 pub(super) struct ConnectionRejector {
-    response: String,
     lingering: Arc<Semaphore>,
     log_throttle: LogThrottle,
 }
 
 impl Default for ConnectionRejector {
     fn default() -> Self {
-        let length = TEXT.len();
         Self {
-            response: format!(
-                "HTTP/1.1 503 Service Unavailable\r\n\
-                 content-type: text/plain\r\n\
-                 content-length: {length}\r\n\
-                 retry-after: {RETRY_AFTER_SECONDS}\r\n\
-                 connection: close\r\n\r\n{TEXT}"
-            ),
             lingering: Arc::new(Semaphore::new(MAX_LINGERING)),
             log_throttle: LogThrottle::new(LOG_INTERVAL),
         }
@@ -58,17 +54,27 @@ impl ConnectionRejector {
         self.log_throttle.record(now)
     }
 
-    /// Sends a 503 and closes the connection. The response fits in a new socket's empty buffer, so the write never
-    /// waits. Unless `MAX_LINGERING` rejected connections are still open, the request is read and discarded before the
-    /// close, because closing a socket with unread data resets it and the client might lose the response.
+    /// Responds and closes the connection. Unless `MAX_LINGERING` rejected connections are still open, the request is read
+    /// and discarded before the close, because closing a socket with unread data resets it and the client might lose
+    /// the response.
     pub(super) fn reject_connection(&mut self, mut stream: TcpStream) {
-        // Ignore errors, because a peer that has disconnected needs no response.
-        let _ = socket2::SockRef::from(&stream).send(self.response.as_bytes());
+        let mut head = vec![0; MAX_HEAD_BYTES];
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
+            // Decide by what has already arrived. The socket does not block, and the response fits in its empty buffer.
+            // Ignore errors, because a peer that has disconnected needs no response.
+            let socket = socket2::SockRef::from(&stream);
+            let length = std::io::Read::read(&mut &*socket, &mut head).unwrap_or(0);
+            let _ = socket.send(build_response(&head[..length]).as_bytes());
             return;
         };
+
         glimpse_concurrency::spawn(async move {
             let rest = async {
+                let read = tokio::time::timeout(HEAD_TIMEOUT, stream.read(&mut head)).await;
+                let length = read.unwrap_or(Ok(0))?;
+                stream
+                    .write_all(build_response(&head[..length]).as_bytes())
+                    .await?;
                 stream.shutdown().await?;
                 let mut request = (&mut stream).take(MAX_DISCARD_BYTES);
                 tokio::io::copy(&mut request, &mut tokio::io::sink()).await
@@ -78,6 +84,36 @@ impl ConnectionRejector {
             drop(permit);
         });
     }
+}
+
+/// Returns the response to a request that begins with `head`.
+fn build_response(head: &[u8]) -> String {
+    let mut status = StatusCode::SERVICE_UNAVAILABLE;
+    if let Some(upload) = parse_upload(&String::from_utf8_lossy(head)) {
+        status = upload.final_status(status);
+    }
+    let length = TEXT.len();
+    format!(
+        "HTTP/1.1 {status}\r\n\
+         content-type: text/plain\r\n\
+         content-length: {length}\r\n\
+         retry-after: {RETRY_AFTER_SECONDS}\r\n\
+         connection: close\r\n\r\n{TEXT}"
+    )
+}
+
+/// Reads the head of a request leniently, since it only chooses between two refusals.
+fn parse_upload(head: &str) -> Option<UnsizedUpload> {
+    let mut lines = head.lines();
+    let target = lines.next()?.strip_prefix("PUT ")?;
+    let path = target.split([' ', '?']).next()?;
+    let fields = lines
+        .take_while(|line| !line.is_empty())
+        .filter_map(|line| {
+            let (name, value) = line.split_once(':')?;
+            Some((name.parse::<HeaderName>().ok()?, value.trim().parse().ok()?))
+        });
+    UnsizedUpload::from_any_request(&Method::PUT, path, &fields.collect())
 }
 
 #[cfg(test)]

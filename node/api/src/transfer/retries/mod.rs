@@ -1,0 +1,250 @@
+//! Keeps the repetition of an upload from storing only the end of a file. `glimpse_http::upload_retries` says which
+//! clients repeat uploads in that way.
+//!
+//! The first attempt of a request is recorded in the registry before its handler runs, so the record exists however that
+//! attempt ends, and every node sees it. It is completed while the body is read, also if the body is only drained. A
+//! later attempt of the same request must match it. The registry auditor removes the records of abandoned images.
+
+mod attempt;
+
+use std::{sync::Arc, time::Duration};
+
+use axum::body::Body;
+use futures_util::{StreamExt as _, stream};
+use glimpse_auth::Context;
+use glimpse_http::{error::ApiError, upload_retries::UnsizedUpload};
+use glimpse_registry::{Registry, image::ImageId, status::Status, upload_attempts::record_key};
+use http::{Request, header};
+use tokio::sync::{oneshot, watch};
+
+use self::attempt::{Attempt, LostStart, Recorder, Verifier};
+use crate::{
+    ApiResult, authorize,
+    resource::{Flag, Resource},
+    router::route_request,
+    service::Api,
+    transfer::{image_data, resumable},
+};
+
+/// How long the response to a failed attempt waits for its record to be completed from the rest of the body.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An upload to `/file` or `/stage` whose repetition could lack the start of the file.
+pub(crate) struct GuardedUpload {
+    image: ImageId,
+    /// The policy rule that allows the upload.
+    rule: &'static str,
+    upload: UnsizedUpload,
+}
+
+impl GuardedUpload {
+    /// Returns `None` for any other request. A resumable upload needs no guard, because each part states its offset.
+    pub(crate) fn from_request(resource: &Resource<'_>, request: &Request<Body>) -> Option<Self> {
+        let (method, headers) = (request.method(), request.headers());
+        let upload = UnsizedUpload::from_request(method, headers)?;
+        let is_file = resource.has_flag(Flag::ImageFile);
+        if !(is_file || resource.has_flag(Flag::Stage))
+            || (is_file && resumable::starts_resumable_upload(headers))
+        {
+            return None;
+        }
+        Some(Self {
+            image: resource.image_id()?,
+            rule: if is_file {
+                "upload_image"
+            } else {
+                "modify_image"
+            },
+            upload,
+        })
+    }
+
+    /// Adapts the error of an attempt that has not been recorded, so that the client does not repeat it.
+    pub(crate) fn unrecorded_error(&self, mut error: ApiError) -> ApiError {
+        let status = self.upload.final_status(error.status);
+        if status != error.status {
+            error.status = status;
+            error.retry_after = None;
+        }
+        error
+    }
+
+    /// Passes the request to its handler, and records it or checks it against the record of its first attempt.
+    pub(crate) async fn route(
+        &self,
+        api: &Api,
+        context: &Arc<Context>,
+        resource: &Resource<'_>,
+        request: Request<Body>,
+    ) -> ApiResult {
+        let registry = &api.app.registry;
+        let (head, body) = request.into_parts();
+        let expects_continue = head.headers.contains_key(header::EXPECT);
+        let length = image_data::parse_byte_count_header(&head.headers, "content-length");
+        let reject = |error, body| {
+            image_data::drain_body_and_reject(&api.app, context, error, body, expects_continue)
+        };
+        let run_handler = async |body| {
+            let request = Request::from_parts(head, body);
+            route_request(api, context, Some(resource), request, &mut None).await
+        };
+
+        match self.begin(api, context, length.ok().flatten()).await {
+            Ok(Plan::Record(attempt)) => {
+                let (sender, updates) = watch::channel(attempt.clone());
+                let saving = save_updates(registry.clone(), self.image, updates);
+                let mut saving = glimpse_concurrency::spawn(saving);
+                let result = run_handler(Recorder::new(attempt, sender).observe(body)).await;
+
+                if result.is_ok() {
+                    let removal = remove(registry.clone(), self.image);
+                    glimpse_concurrency::spawn(async move {
+                        // The last update must not come after the removal.
+                        drop(saving.await);
+                        removal.await;
+                    });
+                } else if !expects_continue {
+                    // An honest retry may follow at once, and is accepted only if the record can tell it apart.
+                    drop(tokio::time::timeout(RECORD_TIMEOUT, &mut saving).await);
+                }
+                result
+            }
+            Ok(Plan::Verify(verifier)) => {
+                let (sender, mut verdict) = oneshot::channel();
+                let result = run_handler(verified_body(body, verifier, sender)).await;
+
+                if result.is_ok() {
+                    glimpse_concurrency::spawn(remove(registry.clone(), self.image));
+                } else if verdict.try_recv().is_ok() {
+                    // The handler has seen only a broken body.
+                    return reject(self.lost_start_error(), Body::empty());
+                }
+                result
+            }
+            Ok(Plan::Refuse) => reject(self.lost_start_error(), body),
+            Ok(Plan::Pass) => {
+                let result = run_handler(body).await;
+                result.map_err(|error| self.unrecorded_error(error))
+            }
+            Err(error) => reject(self.unrecorded_error(error), body),
+        }
+    }
+
+    /// Looks for an earlier attempt of this request, and records this one if there is none.
+    async fn begin(&self, api: &Api, context: &Context, length: Option<u64>) -> ApiResult<Plan> {
+        let Some(request_id) = self.upload.request_id() else {
+            return Ok(Plan::Pass);
+        };
+
+        // Only a caller who may upload can replace the record. The handler repeats the checks and reports their errors
+        // in its own order. This read is linearizable, so the record below is up to date too.
+        let id = self.image.to_string();
+        let image = match authorize::find_allowed_image(&api.app, context, &id, self.rule).await {
+            Ok(image) => image,
+            Err(error) if error.status.is_server_error() => return Err(error),
+            Err(_) => return Ok(Plan::Pass),
+        };
+
+        let registry = &api.app.registry;
+        let earlier = load(registry, self.image)?;
+        if let Some(first) = earlier.filter(|first| first.request_id == request_id) {
+            return Ok(match Verifier::new(first, length) {
+                Ok(verifier) => Plan::Verify(verifier),
+                Err(LostStart) => Plan::Refuse,
+            });
+        }
+
+        // The record of an upload that is running must stay.
+        if image.status != Status::Queued {
+            return Ok(Plan::Pass);
+        }
+        let attempt = Attempt::new(request_id.to_owned(), length);
+        save(registry, self.image, &attempt).await?;
+        Ok(Plan::Record(attempt))
+    }
+
+    fn lost_start_error(&self) -> ApiError {
+        tracing::warn!(
+            image.id = %self.image,
+            request.id = self.upload.request_id(),
+            "refused the repetition of an upload that may lack the start of its file"
+        );
+        ApiError::conflict(LostStart.to_string())
+    }
+}
+
+/// What to do with an attempt.
+enum Plan {
+    /// It is the first, and has been recorded.
+    Record(Attempt),
+    /// It is a repetition, whose body shows whether it is whole.
+    Verify(Verifier),
+    /// It is a repetition that cannot be shown to be whole.
+    Refuse,
+    /// It has no request ID, or the handler is going to refuse it.
+    Pass,
+}
+
+fn load(registry: &Registry, image: ImageId) -> glimpse_registry::Result<Option<Attempt>> {
+    let note = registry.read_local().note(&record_key(image))?;
+    Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
+}
+
+async fn save(
+    registry: &Registry,
+    image: ImageId,
+    attempt: &Attempt,
+) -> glimpse_registry::Result<()> {
+    let note = serde_json::to_string(attempt).ok();
+    registry.put_note(&record_key(image), note).await
+}
+
+async fn remove(registry: Registry, image: ImageId) {
+    // The auditor removes the record if this fails.
+    drop(registry.put_note(&record_key(image), None).await);
+}
+
+/// Saves what the body reveals about the first attempt, until the body has been dropped.
+async fn save_updates(registry: Registry, image: ImageId, mut updates: watch::Receiver<Attempt>) {
+    while updates.changed().await.is_ok() {
+        let attempt = updates.borrow_and_update().clone();
+
+        // A body can be drained long after its response, when another request may have replaced the record.
+        let Ok(Some(stored)) = load(&registry, image) else {
+            return;
+        };
+        if stored.request_id != attempt.request_id {
+            return;
+        }
+        // Without the update, the record only accepts fewer repetitions.
+        if let Err(error) = save(&registry, image, &attempt).await {
+            tracing::debug!(image.id = %image, %error, "cannot update the record of an upload");
+        }
+    }
+}
+
+/// Returns a body that fails, at the latest in place of its end, unless `verifier` accepts it. It then also sends to
+/// `refused`. The rest of the body stays readable, so that it can be drained.
+fn verified_body(body: Body, verifier: Verifier, refused: oneshot::Sender<()>) -> Body {
+    let state = (body.into_data_stream().fuse(), Some((verifier, refused)));
+    let pieces = stream::unfold(state, |(mut pieces, check)| async move {
+        let next = pieces.next().await;
+        let Some((mut verifier, refused)) = check else {
+            return next.map(|piece| (piece, (pieces, None)));
+        };
+        let verdict = match &next {
+            Some(Ok(piece)) => verifier.update(piece),
+            Some(Err(_)) => Ok(()),
+            None => verifier.finish(),
+        };
+        match verdict {
+            Ok(()) => next.map(|piece| (piece, (pieces, Some((verifier, refused))))),
+            Err(error) => {
+                let _ = refused.send(());
+                Some((Err(axum::Error::new(error)), (pieces, None)))
+            }
+        }
+    });
+    // A drain reads the body again after its end.
+    Body::from_stream(pieces.fuse())
+}
