@@ -53,7 +53,7 @@ impl Random {
         // Use BLAKE3's output stream because it is compiled with optimizations; rand's generic `fill` would not be.
         let key: [u8; 32] = self.source.random();
         (blake3::Hasher::new_keyed(&key).finalize_xof()).fill(&mut bytes);
-        // Avoid the MBR signature, which would make the node reject the data as an unsafe partition table.
+        // Avoid the MBR signature, with which the data could count as a truncated disk.
         if let Some([first @ 0x55, 0xaa]) = bytes.get_mut(510..512) {
             *first = 0;
         }

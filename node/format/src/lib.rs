@@ -12,6 +12,9 @@
 //! Data that enters an image must also be as long as its own tables say (`length`). Stored data is not held to that, so
 //! that it stays readable.
 //!
+//! A guest may write anything to a raw disk. [`Inspector::allow_guest_data`] therefore limits the checks of such a disk
+//! to those that keep a reader from opening another file.
+//!
 //! [`qemu_img`] converts images between formats.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
@@ -80,7 +83,8 @@ const MATCH_SETTING: &str = "image_format.require_image_format_match";
 /// Ends the message of a check that [`Inspector::with_waivers`] turns off.
 const NEW_DATA_WAIVER_HINT: &str = "; image_format.require_image_format_match = false together with \
      image_format.gpt_safety_checks_nonfatal = [\"mbr\"] waives this check";
-/// The formats whose safety checks can be waived in a container, because they cannot refer to another file.
+/// The formats that cannot refer to another file. A raw disk may fail their safety checks, and in a container the checks
+/// can be waived.
 const SELF_CONTAINED: [&str; 2] = ["gpt", "luks"];
 /// The format of data that no detector matches.
 const RAW: &str = "raw";
@@ -92,6 +96,16 @@ const INSPECTABLE: [&str; 10] = [
 const RAW_LAYOUTS: [&str; 3] = ["gpt", "iso", "luks"];
 /// The disk formats of kernels and ramdisks. A kernel starts with what looks like a boot sector.
 const BOOT_FILES: [&str; 2] = ["aki", "ari"];
+
+/// Returns true if raw data of this length is taken for a guest's whole disk, and not for a file that is mislabeled or
+/// has lost its end. `is_saved_disk` says that the image's record shows a snapshot or a volume.
+///
+/// Cinder leaves no mark in most records. Its volumes are whole GiB, which a file or a cut hardly ever is by chance.
+#[doc(hidden)]
+pub fn is_whole_disk(length: u64, is_saved_disk: bool) -> bool {
+    let unit = if is_saved_disk { 512 } else { 1 << 30 };
+    length > 0 && length.is_multiple_of(unit)
+}
 
 /// Returns which of [`VIRTUAL_DISK_FORMATS`] a file is in, judging by its first 512 bytes or more.
 #[doc(hidden)]
@@ -179,11 +193,22 @@ enum VirtualSize {
 struct Violation {
     check: &'static str,
     reason: &'static str,
+    /// True if the data is certain to refer to no other file, although it failed this check.
+    is_harmless: bool,
 }
 
 impl Violation {
     const fn new(check: &'static str, reason: &'static str) -> Self {
-        Self { check, reason }
+        Self {
+            check,
+            reason,
+            is_harmless: false,
+        }
+    }
+
+    const fn harmless_if(mut self, is_harmless: bool) -> Self {
+        self.is_harmless = is_harmless;
+        self
     }
 }
 
@@ -234,6 +259,10 @@ pub struct Inspector {
     head: Option<Vec<u8>>,
     allows_empty: bool,
     has_waivers: bool,
+    allows_guest_data: bool,
+    /// True if the image's record shows a snapshot or a volume.
+    is_saved_disk: bool,
+    has_ended: bool,
 }
 
 impl Inspector {
@@ -278,6 +307,16 @@ impl Inspector {
         self
     }
 
+    /// Accepts what a guest may have written, if the data is declared as raw. Any partition table and any LUKS header
+    /// pass. If [`is_whole_disk`] holds, the data may also look truncated or be in several formats. A disk that could
+    /// refer to another file is still rejected.
+    #[doc(hidden)]
+    pub fn allow_guest_data(mut self, is_saved_disk: bool) -> Self {
+        self.allows_guest_data = self.rules.disk_format == RAW;
+        self.is_saved_disk = is_saved_disk;
+        self
+    }
+
     fn for_any_container(mut rules: InspectionRules) -> Self {
         // The disk format of a container describes what is inside it.
         rules.require_match &= rules.container_format == "bare";
@@ -295,6 +334,9 @@ impl Inspector {
             head: None,
             allows_empty: true,
             has_waivers: false,
+            allows_guest_data: false,
+            is_saved_disk: false,
+            has_ended: false,
         }
     }
 
@@ -360,6 +402,7 @@ impl Inspector {
             )));
         }
 
+        self.has_ended = true;
         for mut format in std::mem::take(&mut self.undecided) {
             if let Some(what) = format.finish() {
                 self.detections.push((format.name(), what));
@@ -369,7 +412,9 @@ impl Inspector {
             self.detections.push((RAW, Detection::from_stream_size(0)));
         }
 
-        if let Some(length) = &self.length {
+        if let Some(length) = &self.length
+            && !self.may_be_whole_disk()
+        {
             let is_partitioned =
                 matches!(&*self.detections, [("gpt", found)] if found.violation.is_none());
             length.finish(
@@ -418,15 +463,23 @@ impl Inspector {
             let is_waivable =
                 self.rules.container_format != "bare" && SELF_CONTAINED.contains(name);
             let tolerated = (is_waivable && self.has_waivers)
+                || (self.allows_guest_data && SELF_CONTAINED.contains(name))
+                || (violation.is_harmless && self.may_be_whole_disk())
                 || (*name == "gpt" && (boot_sector_of_iso || self.waives_check(violation.check)));
             (!tolerated).then(|| {
-                let Violation { check, reason } = violation;
+                let Violation { check, reason, .. } = violation;
                 let setting = safety_check_waiver_hint(name, is_waivable);
                 FormatError(format!(
                     "Image failed safety checks: as {name}, {reason} ({check}){setting}"
                 ))
             })
         })
+    }
+
+    /// Returns true if the data is a guest's whole disk, or can still turn out to be one because its length is unknown.
+    fn may_be_whole_disk(&self) -> bool {
+        self.allows_guest_data
+            && (!self.has_ended || is_whole_disk(self.position, self.is_saved_disk))
     }
 
     /// Returns true if the partition table may fail `check`.
@@ -438,11 +491,12 @@ impl Inspector {
 
     /// Returns an error if the data is certain not to match the declared format.
     fn find_format_mismatch(&self) -> Option<FormatError> {
-        if !self.rules.require_match {
+        if !self.rules.require_match || self.may_be_whole_disk() {
             return None;
         }
+        let may_mix_layouts = self.allows_guest_data || self.is_undecided(vhd::FIXED_NAME);
         let mut detected = self.detections.iter().map(|(name, _)| name);
-        if self.is_undecided(vhd::FIXED_NAME) && detected.all(|name| RAW_LAYOUTS.contains(name)) {
+        if may_mix_layouts && detected.all(|name| RAW_LAYOUTS.contains(name)) {
             return None;
         }
 

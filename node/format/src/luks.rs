@@ -1,5 +1,5 @@
-//! Detects LUKS, which is a big-endian header followed by an encrypted disk. Version 2 is rejected, because neither
-//! this code nor QEMU understands what its header refers to.
+//! Detects LUKS, which is a big-endian header followed by an encrypted disk. Only version 1 passes the check, because
+//! QEMU reads no other. No version names another file: a detached header or payload is given by whoever opens the disk.
 
 use crate::{Detection, Detector, Violation, capture::bytes_at, header::HeaderDetector};
 

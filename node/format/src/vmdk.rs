@@ -34,6 +34,7 @@ const FOOTER_LENGTH: usize = 3 * 512;
 const MARKER_FOOTER: u32 = 3;
 const MARKER_END: u32 = 0;
 const STANDALONE: &str = "a descriptor without its data is not allowed";
+const NO_FOOTER: &str = "it is truncated: at least the end of its footer is missing";
 
 enum Vmdk {
     /// Capturing the first sector, which decides the next state.
@@ -235,7 +236,10 @@ impl SparseVmdk {
             Some(Some(_)) if !self.length.is_multiple_of(SECTOR) => Detection::truncated(),
             Some(Some(tail)) => {
                 let checked = validate_vmdk_footer(&self.header, tail);
-                let checked = checked.map_err(|reason| Violation::new("footer", reason));
+                // Without a footer, a reader has only the header and the descriptor, which have passed their checks.
+                let checked = checked.map_err(|reason| {
+                    Violation::new("footer", reason).harmless_if(reason == NO_FOOTER)
+                });
                 self.detection().with_safety_check_result(checked)
             }
         }
@@ -249,7 +253,7 @@ fn validate_vmdk_footer(header: &SparseHeader, tail: &[u8]) -> Result<(), &'stat
     let (sector, end) = rest.split_at_checked(512).ok_or(invalid)?;
     let found = SparseHeader::parse(sector).ok_or(invalid)?;
     if !sector.starts_with(MAGIC) && !is_vmdk_marker_sector(marker, MARKER_FOOTER) {
-        return Err("it is truncated: at least the end of its footer is missing");
+        return Err(NO_FOOTER);
     }
     if found.grain_directory == AT_END {
         return Err("it points to another footer");

@@ -308,11 +308,12 @@ async fn deletion_aborts_upload_immediately() {
 async fn upload_checks_latest_image_record() {
     let quota = 10;
     let rig = TestNode::with_config(|config| config.limits.user_storage_quota = Some(quota));
-    // An empty partition table is refused in a bare image, but not in the container that the stale record has.
-    let mut no_partitions = vec![0; 1024];
-    no_partitions[510..512].copy_from_slice(&[0x55, 0xaa]);
+    // Data in two formats is refused in a bare image, but not in the container that the stale record has.
+    let mut vdi_and_partition_table = vec![0; 1024];
+    vdi_and_partition_table[64..68].copy_from_slice(&0xbeda_107f_u32.to_le_bytes());
+    vdi_and_partition_table[510..512].copy_from_slice(&[0x55, 0xaa]);
     for (owner, data, status) in [
-        (None, Bytes::from(no_partitions), 415),
+        (None, Bytes::from(vdi_and_partition_table), 415),
         (Some("p"), Bytes::from_static(b"eleven byte"), 413),
     ] {
         for declared in [None, Some(data.len() as u64)] {

@@ -160,7 +160,7 @@ impl Step {
             13..=15 => {
                 let length = random.below(30_000);
                 let mut data = random.bytes(length).to_vec();
-                // Avoid the MBR signature, or one upload in 65,536 would be rejected as a partition table.
+                // Avoid the MBR signature, with which the data could count as a truncated disk.
                 if let Some(byte) = data.get_mut(510) {
                     *byte = 0;
                 }

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     download::locations::{Locations, ReadLocation},
     plane::DataPlane,
+    upload,
 };
 
 /// Why the hashes and manifest could not be recorded.
@@ -75,13 +76,16 @@ impl HashBackfill {
                 continue;
             };
             let algorithm = choose_hash_algorithm(&image, plane.config.api.hashing_algorithm);
-            let inspector = || Inspector::new(external_inspection_rules(&image, plane));
+            let inspector = image.manifest.is_none().then(|| {
+                let rules = external_inspection_rules(&image, plane);
+                upload::allow_guest_data(Inspector::new(rules), &image)
+            });
             return Ok(Self {
                 location: candidate.clone(),
                 pieces,
                 algorithm,
                 hashers: Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?,
-                inspector: image.manifest.is_none().then(inspector),
+                inspector,
                 image,
             });
         }

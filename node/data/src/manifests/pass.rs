@@ -250,11 +250,12 @@ impl ManifestPass {
         let mut inspector = is_new.then(|| {
             let rules = external_inspection_rules(image, &self.plane);
             // The stricter checks apply only before an image is active, so that stored images stay readable.
-            if image.status == Status::Importing {
+            let inspector = if image.status == Status::Importing {
                 upload::inspector_with_rules(rules, &self.plane.config)
             } else {
                 Inspector::new(rules)
-            }
+            };
+            upload::allow_guest_data(inspector, image)
         });
 
         // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.

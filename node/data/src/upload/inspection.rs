@@ -35,10 +35,32 @@ pub(crate) fn inspector_with_rules(rules: InspectionRules, config: &Config) -> I
     }
 }
 
+/// Returns true if the record shows a snapshot, backup or shelved server from Nova, or an encrypted volume from Cinder.
+/// Any user can set these properties, so no check that protects a host may depend on them.
+fn is_saved_disk(image: &Image) -> bool {
+    let properties = &image.attributes.properties;
+    properties.contains_key("instance_uuid") || properties.contains_key("cinder_encryption_key_id")
+}
+
+/// Returns true if `length` bytes of data for `image` are a guest's whole raw disk, whatever they look like.
+#[doc(hidden)]
+pub fn is_whole_disk(image: &Image, length: u64) -> bool {
+    image.attributes.disk_format.as_deref() == Some("raw")
+        && glimpse_format::is_whole_disk(length, is_saved_disk(image))
+}
+
+/// Makes `inspector` accept what a guest may have written, if `image` is raw.
+#[doc(hidden)]
+pub fn allow_guest_data(inspector: Inspector, image: &Image) -> Inspector {
+    inspector.allow_guest_data(is_saved_disk(image))
+}
+
 /// Returns the inspector for data that is uploaded or imported into `image`.
 #[doc(hidden)]
 pub fn inspector(image: &Image, config: &Config) -> Inspector {
     let inspector = inspector_with_rules(rules(image, config), config);
+    let inspector = allow_guest_data(inspector, image);
+
     // Nova's snapshot of a volume-backed server only refers to volume snapshots, yet older Nova declares it as qcow2.
     let properties = &image.attributes.properties;
     if properties.contains_key("block_device_mapping") {

@@ -30,7 +30,9 @@ mod warm;
 pub(crate) use inspection::inspector_with_rules;
 pub use inspection::rules;
 #[doc(hidden)]
-pub use inspection::{inspector, waives_new_data_checks, warn_if_mislabeled};
+pub use inspection::{
+    allow_guest_data, inspector, is_whole_disk, waives_new_data_checks, warn_if_mislabeled,
+};
 
 use std::sync::Arc;
 

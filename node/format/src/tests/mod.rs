@@ -3,6 +3,7 @@
 
 mod declared;
 mod formats;
+mod guest_data;
 mod length;
 mod qemu;
 mod random;

@@ -27,7 +27,7 @@ use super::{
     checksums::{BodyDigests, compare, mark_as_verified, requested_checksums},
     decompress::{self, Body, Codec, Content},
     job_failure,
-    plugins::{is_disk_image, reject_compressed_or_archived},
+    plugins::{must_not_be_compressed, reject_compressed_or_archived},
     put::{WriteSpec, staging_error_to_job_failure, transfer_error_to_job_failure},
     work::{expected_image_signature, staged_file_key},
 };
@@ -152,7 +152,7 @@ impl ImportJob {
         let signature = expected_image_signature(task)?;
         let image = self.image()?;
         let (mut body, size) = self.decode_body(fetch, None)?;
-        if is_disk_image(&image) {
+        if must_not_be_compressed(&image, size) {
             let (content, whole) = self
                 .unless_cancelled(Content::classify_body(body))
                 .await??;

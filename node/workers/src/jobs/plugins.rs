@@ -27,12 +27,18 @@ use super::{
 };
 
 /// Returns false for images whose formats say that the data is not a disk, or is meant to stay in its archive.
-pub(super) fn is_disk_image(image: &Image) -> bool {
+fn is_disk_image(image: &Image) -> bool {
     let attributes = &image.attributes;
     glimpse_format::is_plain_disk(
         attributes.disk_format.as_deref().unwrap_or_default(),
         attributes.container_format.as_deref().unwrap_or_default(),
     )
+}
+
+/// Returns true if data that begins like a compressed file or an archive cannot be stored as it is. A guest's whole disk
+/// can, because its guest may have written such a file to it. `length` is that of the data, if it is known.
+pub(super) fn must_not_be_compressed(image: &Image, length: Option<u64>) -> bool {
+    is_disk_image(image) && !length.is_some_and(|length| upload::is_whole_disk(image, length))
 }
 
 /// Fails if the content is compressed or an archive.
@@ -92,7 +98,7 @@ impl ImportJob {
             }
         }
 
-        if is_disk_image(&*self.image()?) {
+        if must_not_be_compressed(&*self.image()?, Some(staged.manifest.length)) {
             reject_compressed_or_archived(self.classify_staged_data(&staged).await?)?;
         }
         Ok((task, staged))
@@ -115,7 +121,11 @@ impl ImportJob {
         number: usize,
         quota: &QuotaCheck<'_>,
     ) -> Result<Option<UploadedData>, JobFailure> {
-        if !is_disk_image(image) {
+        // An archive of a snapshot may come with the snapshot's properties, and a tar file is always whole sectors. It
+        // must still be expanded, so the length has to be rounder here.
+        let length = staged.manifest.length;
+        let is_whole_disk = upload::is_whole_disk(image, length) && length.is_multiple_of(1 << 20);
+        if is_whole_disk || !is_disk_image(image) {
             return Ok(None);
         }
         match self.classify_staged_data(staged).await? {
@@ -170,8 +180,8 @@ impl ImportJob {
 
     /// Returns the disk format to convert from, and fails if the data is not in the format that the image declares.
     /// Returns `None` for data that is not converted: an ISO, a kernel, a ramdisk, a container, a bare file system
-    /// (`ami`), or no data. Unless declared as an ISO, all data must pass the safety checks, whatever its container
-    /// format.
+    /// (`ami`), an encrypted raw disk, a guest's disk that begins like another format, or no data. Unless declared as
+    /// an ISO, all data must pass the safety checks, whatever its container format.
     async fn validate_conversion_source_format(
         &self,
         image: &Image,
@@ -187,16 +197,22 @@ impl ImportJob {
         if !rules.require_match {
             // Let the partition table checks fail, because kernels and file systems can look like a broken one.
             rules.gpt_nonfatal = GPT_CHECKS.map(str::to_owned).to_vec();
-            self.detect_format(staged, rules).await?;
+            self.detect_format(image, staged, rules).await?;
             return Ok(None);
         }
+
         let content = self.classify_staged_data(staged).await?;
-        reject_compressed_or_archived(content)?;
-        let found = self.detect_format(staged, rules).await?;
+        let is_whole_disk = upload::is_whole_disk(image, staged.manifest.length);
+        if !is_whole_disk {
+            reject_compressed_or_archived(content)?;
+        }
+
+        let found = self.detect_format(image, staged, rules).await?;
         match (declared.as_str(), found) {
-            ("raw", "iso") => Ok(None),
+            ("raw", "iso" | "luks") => Ok(None),
             ("raw", "raw" | "gpt") if content == Content::BootFile => Ok(None),
             ("raw", "raw" | "gpt") => Ok(Some("raw".to_owned())),
+            _ if is_whole_disk => Ok(None),
             (declared, found) if declared == found => Ok(Some(declared.to_owned())),
             (declared, found) => Err(JobFailure::Failed(format!(
                 "The image is {found}, not {declared} as declared, and is not converted."
@@ -207,11 +223,12 @@ impl ImportJob {
     /// Runs the format inspector on the staged data and returns the format that it detects.
     async fn detect_format(
         &self,
+        image: &Image,
         staged: &Staged,
         rules: InspectionRules,
     ) -> Result<&'static str, JobFailure> {
         // No waiver applies, because `qemu-img` would fill the gaps of a truncated file with zeros.
-        let mut inspector = Inspector::for_new_data(rules);
+        let mut inspector = upload::allow_guest_data(Inspector::for_new_data(rules), image);
         let mut pieces = decompress::stream_file(self.staged_path(staged));
         while let Some(piece) = pieces.recv().await {
             inspector.update(&piece?).map_err(job_failure)?;

@@ -275,7 +275,7 @@ async fn images_of_earlier_releases_move_with_both_waivers() {
     for (disk, container, data) in [
         ("qcow2", "bare", Vec::new()),
         ("iso", "bare", samples::iso()[..60_000].to_vec()),
-        ("raw", "ovf", samples::luks(2)),
+        ("qcow2", "ovf", samples::luks(2)),
     ] {
         let formats = json!({"disk_format": disk, "container_format": container});
         let id = source.client().create_active(formats, data.clone()).await;

@@ -157,11 +157,12 @@ async fn gpt_checks_can_be_waived_by_name() {
     let checks = vec![toml::Value::from("mbr")];
     let node = Setup::new()
         .set("image_format.gpt_safety_checks_nonfatal", checks)
+        .set("image_format.disk_formats", vec!["raw", "gpt"])
         .start()
         .await;
     let client = node.client();
     assert_eq!(
-        upload_as(&client, "raw", samples::gpt(0x13, 1)).await.1,
+        upload_as(&client, "gpt", samples::gpt(0x13, 1)).await.1,
         204
     );
     assert_eq!(
@@ -225,23 +226,22 @@ async fn unsafe_images_are_rejected_even_as_raw() {
 }
 
 #[tokio::test]
-async fn raw_upload_with_invalid_partition_table_is_rejected() {
-    let node = Node::start().await;
+async fn invalid_partition_table_is_rejected_if_declared_as_gpt() {
+    let formats = vec!["raw", "gpt", "aki"];
+    let setup = Setup::new().set("image_format.disk_formats", formats);
+    let node = setup.start().await;
     let client = node.client();
-    assert_eq!(upload_as(&client, "raw", samples::gpt(0, 1)).await.1, 204);
-    assert_eq!(
-        upload_as(&client, "raw", samples::gpt(0x80, 1)).await.1,
-        204
-    );
-    assert_eq!(
-        upload_as(&client, "raw", samples::gpt(0x13, 1)).await.1,
-        415
-    );
-    assert_eq!(upload_as(&client, "raw", samples::gpt(0, 9)).await.1, 415);
-    assert_eq!(
-        upload_as(&client, "aki", samples::gpt(0x13, 1)).await.1,
-        204
-    );
+    for (declared, boot_flag, start, expected) in [
+        ("gpt", 0, 1, 204),
+        ("gpt", 0x80, 1, 204),
+        ("gpt", 0x13, 1, 415),
+        ("gpt", 0, 9, 415),
+        ("raw", 0x13, 1, 204),
+        ("aki", 0x13, 1, 204),
+    ] {
+        let (_, status) = upload_as(&client, declared, samples::gpt(boot_flag, start)).await;
+        assert_eq!(status, expected, "{declared} {boot_flag} {start}");
+    }
 }
 
 #[tokio::test]

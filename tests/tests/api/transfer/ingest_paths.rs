@@ -1,5 +1,6 @@
 //! Tests that the security checks on image data apply to every way in which data can enter an image.
 
+mod guest_data;
 mod with_tools;
 
 use bytes::Bytes;
@@ -39,14 +40,24 @@ const INGEST_PATHS: [IngestPath; 6] = [
 impl IngestPath {
     /// Sends data with the given disk format. Returns the image's ID, its final status and any error message.
     async fn send(self, client: &Client, format: &str, data: Bytes) -> (String, String, String) {
-        let mut message = String::new();
         let attributes = json!({"disk_format": format, "container_format": "bare"});
+        self.send_to_new_image(client, attributes, data).await
+    }
+
+    /// Like [`Self::send`], for an image with these attributes, which must include both formats.
+    async fn send_to_new_image(
+        self,
+        client: &Client,
+        attributes: Value,
+        data: Bytes,
+    ) -> (String, String, String) {
+        let mut message = String::new();
         let web = WebServer::serve(WebPage::new(data.clone())).await;
         let id = match self {
             Self::Task => {
                 let input = json!({
                     "import_from": web.url(),
-                    "import_from_format": format,
+                    "import_from_format": attributes["disk_format"],
                     "image_properties": attributes,
                 });
                 let body = json!({"type": "import", "input": input});
@@ -287,7 +298,7 @@ async fn one_waiver_keeps_checks_of_length_and_containers() {
         let client = node.client();
         for data in [samples::iso()[..60_000].to_vec(), samples::luks(2)] {
             let id = client
-                .create_queued(json!({"container_format": "ovf"}))
+                .create_queued(json!({"disk_format": "qcow2", "container_format": "ovf"}))
                 .await;
             let message = client.upload(&id, data).await.expect(415).text();
             for key in ["require_image_format_match", "gpt_safety_checks_nonfatal"] {
