@@ -4,6 +4,7 @@
 //! disconnects.
 
 mod coverage;
+mod sizes;
 
 use std::sync::Arc;
 
@@ -77,6 +78,9 @@ const CHECKS: &[(&str, CheckFn)] = &[
         let found = super::catalog::diagnose(&admin.app.registry).map_err(StepError::from);
         Box::pin(async { found })
     }),
+    (sizes::NAME, |admin| {
+        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry).await?) })
+    }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),
@@ -132,9 +136,9 @@ fn build_doctor_report(
 ) -> CheckReport<NamedFinding> {
     let mut findings = coverage::unavailable_store_findings(admin, check);
     findings.extend(found);
-    let mut kind = check;
+    // Like advice, warnings do not fail the check.
+    let mut kind = if check == sizes::NAME { ADVICE } else { check };
     if findings.is_empty() {
-        // Like advice, warnings do not fail the check.
         kind = ADVICE;
         findings = coverage::incomplete_check_warnings(admin, check);
     }

@@ -9,7 +9,7 @@ import { badge, heading, muted, panel, table } from "../widgets.js";
 /** @typedef {{ time: number, report?: CheckReport, error?: string }} Result */
 
 /** The checks that read all images, whole stores or other sites. */
-const SLOW_CHECKS = ["sites", "registry", "objects", "copies", "orphans"];
+const SLOW_CHECKS = ["sites", "registry", "sizes", "objects", "copies", "orphans"];
 const QUICK_TIMEOUT_MS = 30_000;
 const SLOW_TIMEOUT_MS = 3_600_000;
 

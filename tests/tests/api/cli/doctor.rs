@@ -180,3 +180,86 @@ async fn status_reports_outdated_counts_as_unknown() {
     let line = text.lines().find(|line| line.starts_with("lost images"));
     assert!(line.is_some_and(|line| line.contains("unknown")), "{text}");
 }
+
+#[tokio::test]
+async fn doctor_warns_of_incomplete_snapshots_until_they_are_handled() {
+    let node = Node::start().await;
+    let client = node.client();
+    for (attributes, size) in [
+        (json!({"min_disk": 10}), 1 << 20),
+        (json!({}), 1000),
+        (json!({"visibility": "public"}), 1 << 20),
+        (
+            json!({"owner_specified.openstack.object": "images/image"}),
+            1 << 20,
+        ),
+        (json!({"block_device_mapping": "[]"}), 0),
+        (json!({"disk_format": "ami"}), 0),
+        (
+            json!({"signature_verified": "False", "container_format": "compressed"}),
+            512,
+        ),
+    ] {
+        client.create_active(attributes, vec![0_u8; size]).await;
+    }
+    client
+        .create_queued(json!({"instance_uuid": "a-server", "min_disk": 1}))
+        .await;
+    assert!(
+        node.command_ok(&["doctor", "sizes"])
+            .await
+            .starts_with("sizes: OK")
+    );
+
+    let mut damaged = Vec::new();
+    for (attributes, size, reason) in [
+        (
+            json!({"owner_specified.openstack.object": "images/base"}),
+            1 << 20,
+            "if it was made from a volume",
+        ),
+        (json!({}), 0, "is empty"),
+        (
+            json!({"instance_uuid": "a-server", "min_disk": 1}),
+            1 << 20,
+            "less than its min_disk of 1 GiB",
+        ),
+        (
+            json!({"signature_verified": "False"}),
+            1 << 20,
+            "not a whole number of GiB",
+        ),
+    ] {
+        damaged.push((
+            client.create_active(attributes, vec![0_u8; size]).await,
+            reason,
+        ));
+    }
+
+    // The weakest doubt is listed last, although its image is the oldest.
+    damaged.rotate_left(1);
+    let report = node.command_ok(&["doctor", "sizes"]).await;
+    assert!(report.starts_with("sizes: 4 warnings"), "{report}");
+    for (line, (id, reason)) in report.lines().skip(1).zip(&damaged) {
+        assert!(
+            line.contains(id.as_str()) && line.contains(*reason),
+            "{report}"
+        );
+    }
+
+    let steps = [
+        ("PUT", "/tags/size-verified"),
+        ("PUT", "/tags/size-verified"),
+        ("POST", "/actions/deactivate"),
+        ("DELETE", ""),
+    ];
+    for ((id, _), (method, path)) in damaged.iter().zip(steps) {
+        let path = format!("/v2/images/{id}{path}");
+        client.call(method, &path).send().await.expect(204);
+    }
+    assert!(
+        node.command_ok(&["doctor", "sizes"])
+            .await
+            .starts_with("sizes: OK")
+    );
+}
