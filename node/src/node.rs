@@ -211,6 +211,7 @@ impl Node {
                 certificate.watch(app.config.api.tls.reload_interval, stopping.clone()),
             );
         }
+        let api = api.with_uploads(app.data.incoming.clone());
         let api = service.spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {

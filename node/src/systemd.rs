@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use glimpse_http::serve::RunningUploads;
 use glimpse_registry::Registry;
 use sd_notify::NotifyState;
 
@@ -13,6 +14,9 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often a node checks whether its status has changed.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time that systemd is asked to allow beyond the longest shutdown.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
 
 /// Sets the line that `systemctl status` shows.
 pub(crate) async fn notify_systemd_status(status: &'static str) {
@@ -52,6 +56,27 @@ pub(crate) async fn report_availability_to_systemd(registry: &Registry) {
             notify_systemd_status(current).await;
             reported = current;
         }
+    }
+}
+
+/// Extends the unit's `TimeoutStopSec` for as long as a shutdown waits for uploads. `drain_timeout` is the time that
+/// the rest of the shutdown may take. Never returns if systemd listens.
+pub(crate) async fn extend_stop_for_uploads(uploads: &RunningUploads, drain_timeout: Duration) {
+    let mut was_waiting = false;
+    while has_systemd_socket() {
+        let time_left = uploads.time_left();
+        let is_waiting = uploads.count() > 0 && !time_left.is_zero();
+        if is_waiting {
+            // The extension counts from now and is repeated, so systemd still kills a process that hangs.
+            let needed = time_left + drain_timeout + STOP_MARGIN;
+            let micros = u32::try_from(needed.as_micros()).unwrap_or(u32::MAX);
+            let status = NotifyState::Status("Stopping: waiting for uploads to finish");
+            send_to_systemd(vec![NotifyState::ExtendTimeoutUsec(micros), status]).await;
+        } else if was_waiting {
+            notify_systemd_status("Stopping").await;
+        }
+        was_waiting = is_waiting;
+        tokio::time::sleep(STATUS_INTERVAL).await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
 use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_config::CacheConfig;
 use glimpse_host::faults::Faults;
+use glimpse_http::serve::RunningUploads;
 use glimpse_registry::image::{ImageId, UploadId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -92,6 +93,9 @@ pub struct DataState {
     pub(crate) copy_locks: Arc<CopyLocks>,
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
+    /// The uploads from clients and the copies from peers that a shutdown waits for.
+    #[doc(hidden)]
+    pub incoming: RunningUploads,
 }
 
 impl DataState {
@@ -124,6 +128,7 @@ impl DataState {
             cleanup_locks: KeyedLocks::default(),
             copy_locks: Arc::default(),
             tasks: TaskTracker::default(),
+            incoming: RunningUploads::default(),
         }
     }
 

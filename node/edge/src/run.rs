@@ -20,7 +20,9 @@ use glimpse_host::{
     tls::{Certificate, TlsError},
 };
 use glimpse_http::{
-    serve::{Counters, ListenError, RunningListener, Server, Settings, bind, bind_api},
+    serve::{
+        Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind, bind_api,
+    },
     slots::Slots,
 };
 use glimpse_protocol::batch::Encoder;
@@ -60,6 +62,7 @@ pub struct RunningEdge {
     stopping: CancellationToken,
     /// The HTTP listeners for clients and other edges, which are drained at shutdown.
     listeners: Vec<RunningListener>,
+    uploads: RunningUploads,
     admin: Option<RunningListener>,
     /// The background tasks and NBD listeners, which are aborted after the HTTP listeners have drained.
     tasks: JoinSet<()>,
@@ -86,7 +89,8 @@ impl RunningEdge {
 
         let metrics = Arc::new(Metrics::new());
         metrics.node_start.set(clock::unix_seconds().cast_signed());
-        let mut api = bind_api(&config, &metrics)?;
+        let uploads = RunningUploads::default();
+        let mut api = bind_api(&config, &metrics)?.with_uploads(uploads.clone());
         let site = &config.edge.site;
         let keys = (!site.listen.is_empty())
             .then(|| SiteTls::open(site, data_dir.root()))
@@ -169,6 +173,7 @@ impl RunningEdge {
                 .into_iter()
                 .map(RunningListener::abort_on_drop)
                 .collect(),
+            uploads,
             admin: admin.map(RunningListener::abort_on_drop),
             tasks,
             _data_dir: data_dir,
@@ -181,11 +186,29 @@ impl RunningEdge {
         move || drop(reload::reload_config_and_tls(&edge))
     }
 
-    /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish.
+    /// Returns the uploads that pass through this edge.
+    #[doc(hidden)]
+    pub fn uploads(&self) -> &RunningUploads {
+        &self.uploads
+    }
+
+    /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish, and uploads
+    /// that make progress `limits.upload_shutdown_timeout`.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
         shutdown.await;
         tracing::info!("stopping; waiting up to limits.drain_timeout for running transfers");
+        self.uploads.begin_shutdown(self.edge.config.settings());
         self.stopping.cancel();
+
+        // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too. The
+        // listeners drain meanwhile.
+        if self.uploads.count() > 0 {
+            let edge = Arc::clone(&self.edge);
+            // The second save repeats whatever this one could not write, and reports the failure.
+            drop(glimpse_concurrency::spawn_blocking(move || edge.cache.checkpoint()).await);
+        }
+        self.uploads.wait_until_finished().await;
+
         // A listener that has panicked must not keep the state from being saved.
         for listener in self.listeners {
             drop(listener.drain().await);

@@ -93,7 +93,8 @@ const SIGNALS: Section = (
         (
             "SIGTERM, SIGINT",
             "Shut down gracefully: accept no new connections, and give running transfers limits.drain_timeout to \
-             finish. A second signal exits immediately with status 1. Acknowledged writes are kept.",
+             finish. Uploads that make progress get limits.upload_shutdown_timeout. A second signal exits immediately \
+             with status 1. Acknowledged writes are kept.",
         ),
         (
             "SIGHUP",

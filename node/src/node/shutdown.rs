@@ -3,6 +3,8 @@
 use std::{fmt::Display, sync::Arc, time::Duration};
 
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
+use glimpse_concurrency::BlockingTask;
+use glimpse_registry::Registry;
 use glimpse_replication::Peer;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -31,36 +33,24 @@ impl Node {
         fault.map_or(stopped, |cause| Err(RunError::Faulted(cause)))
     }
 
-    /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
-    /// served, so that none has to wait for an election.
-    async fn transfer_leadership(&self) {
-        let registry = &self.app.registry;
-        let election = registry.election();
-        let status = registry.status();
-        let can_lead = |peer: &Peer| {
-            let heard = peer.silent.is_some_and(|silent| silent <= election);
-            peer.votes && heard && peer.raft_id != registry.node()
-        };
-        if status.leads
-            && status.members.iter().any(can_lead)
-            && !registry.hand_over(None, election).await
-        {
-            tracing::warn!("no other node took over as leader; the remaining nodes must elect one");
-        }
-    }
-
     /// Stops the components in reverse order: new connections, running transfers, workers, the registry and the cache.
     /// Every component is stopped even if another fails, and the first error is returned.
     ///
-    /// Transfers get `limits.drain_timeout` to finish. The remaining steps share a second period of the same length, of
-    /// which the registry gets at least half.
+    /// Transfers get `limits.drain_timeout` to finish, and uploads that make progress get
+    /// `limits.upload_shutdown_timeout`. The remaining steps share another `limits.drain_timeout`, of which the
+    /// registry gets at least half.
     pub(super) async fn stop(self) -> Result<(), RunError> {
         let max_wait = self.app.config.limits.drain_timeout;
         let has_failed = self.app.registry.status().stopped.is_some();
+        let uploads = &self.app.data.incoming;
+        // No upload can finish without the registry.
+        if !has_failed {
+            uploads.begin_shutdown(self.app.config.settings());
+        }
         self.stopping.cancel();
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
-        self.transfer_leadership().await;
+        transfer_leadership(&self.app.registry).await;
         let leaderless = AbortOnDropHandle::new(glimpse_concurrency::spawn(
             stop_registry_if_leaderless(self.app.clone()),
         ));
@@ -72,9 +62,19 @@ impl Node {
             first_error.get_or_insert(RunError::Stop { part, cause });
         };
 
-        if let Err(cause) = self.api.drain().await {
+        // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too.
+        let has_uploads = uploads.count() > 0;
+        let early_save = has_uploads.then(|| spawn_cache_save(&self.app));
+        // The listener does not wait for the copies that peers send.
+        let (drained, ()) = tokio::join!(self.api.drain(), uploads.wait_until_finished());
+        if let Err(cause) = drained {
             record("the API listener", &cause);
         }
+        // This node may have been elected again during a long wait.
+        if has_uploads {
+            transfer_leadership(&self.app.registry).await;
+        }
+
         let deadline = Instant::now() + max_wait;
         let half = max_wait / 2;
         let workers_deadline = deadline - half;
@@ -106,17 +106,13 @@ impl Node {
             Err(late) => record("the registry", &late),
         }
 
-        let app = Arc::clone(&self.app);
-        let checkpoint = glimpse_concurrency::spawn_blocking(move || {
-            app.data.last_use.save();
-            app.data.cached.save().unwrap_or_else(|cause| {
-                tracing::warn!(
-                    cause,
-                    "cannot save the cache statistics; the latest counts are lost"
-                )
-            });
-            app.cache.checkpoint()
-        });
+        let checkpoint = async {
+            // The second save repeats whatever the first could not write, and reports the failure.
+            if let Some(early_save) = early_save {
+                drop(early_save.await);
+            }
+            spawn_cache_save(&self.app).await
+        };
         match timeout_at(deadline, checkpoint).await {
             Ok(Ok(Ok(()))) => {}
             Ok(Ok(Err(cause))) => record("the cache", &cause),
@@ -138,13 +134,45 @@ impl Node {
     }
 }
 
+/// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
+/// served, so that none has to wait for an election.
+async fn transfer_leadership(registry: &Registry) {
+    let election = registry.election();
+    let status = registry.status();
+    let can_lead = |peer: &Peer| {
+        let heard = peer.silent.is_some_and(|silent| silent <= election);
+        peer.votes && heard && peer.raft_id != registry.node()
+    };
+    if status.leads
+        && status.members.iter().any(can_lead)
+        && !registry.hand_over(None, election).await
+    {
+        tracing::warn!("no other node took over as leader; the remaining nodes must elect one");
+    }
+}
+
+/// Saves the usage records and the state of the cache on a blocking thread.
+fn spawn_cache_save(app: &Arc<App>) -> BlockingTask<Result<(), glimpse_cache::Error>> {
+    let app = Arc::clone(app);
+    glimpse_concurrency::spawn_blocking(move || {
+        app.data.last_use.save();
+        app.data.cached.save().unwrap_or_else(|cause| {
+            tracing::warn!(
+                cause,
+                "cannot save the cache statistics; the latest counts are lost"
+            )
+        });
+        app.cache.checkpoint()
+    })
+}
+
 /// During shutdown, stops the registry if there is no sign of a leader for about two election timeouts, or for half of
 /// `limits.drain_timeout` while an upload might still finish. Otherwise requests and workers would wait for a leader
 /// and time out one after another.
 async fn stop_registry_if_leaderless(app: Arc<App>) {
     let config = &app.config;
     let max_wait = || {
-        if app.data.is_busy() {
+        if app.data.is_busy() || app.data.incoming.count() > 0 {
             config.limits.drain_timeout / 2
         } else {
             app.registry.election() * 2 + FRESHNESS_INTERVAL
@@ -156,6 +184,10 @@ async fn stop_registry_if_leaderless(app: Arc<App>) {
             heard = Instant::now();
         } else if let Some(read) = app.registry.last_read() {
             heard = heard.max(read);
+        }
+        // An upload that makes progress needs a leader only at its end.
+        if let Some(progress) = app.data.incoming.last_progress() {
+            heard = heard.max(progress);
         }
         tokio::time::sleep(config.registry.tick).await;
     }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::{Config, Settings};
 use glimpse_host::telemetry;
-use glimpse_http::serve::open_files;
+use glimpse_http::serve::{RunningUploads, open_files};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -52,12 +52,14 @@ pub(crate) async fn serve_with_settings(
         }
     });
 
+    let drain_timeout = settings.limits.drain_timeout;
     if settings.edge.is_on() {
         let edge = glimpse_edge::RunningEdge::start_with_settings(settings)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
         let _hangups = spawn_sighup_reload_task(hangup, edge.reloader());
+        let _extensions = spawn_stop_extension_task(&stop, edge.uploads(), drain_timeout);
         stop.run_until_cancelled(systemd::notify_systemd_ready("Serving"))
             .await;
         let part = "the cache";
@@ -84,9 +86,24 @@ pub(crate) async fn serve_with_settings(
             .run_until_cancelled(systemd::report_availability_to_systemd(&registry))
             .await;
     }));
+    let _extensions = spawn_stop_extension_task(&stop, &node.app.data.incoming, drain_timeout);
     let app = Arc::clone(&node.app);
     let _hangups = spawn_sighup_reload_task(hangup, move || drop(reload::reload(&app)));
     Ok(node.run(stop.cancelled()).await?)
+}
+
+/// After `stop`, asks systemd for the time that uploads need, until the returned handle is dropped.
+fn spawn_stop_extension_task(
+    stop: &CancellationToken,
+    uploads: &RunningUploads,
+    drain_timeout: Duration,
+) -> AbortOnDropHandle<()> {
+    let stop = stop.clone();
+    let uploads = uploads.clone();
+    AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
+        stop.cancelled().await;
+        systemd::extend_stop_for_uploads(&uploads, drain_timeout).await;
+    }))
 }
 
 /// Calls `reload` on a blocking thread after each SIGHUP, until the returned handle is dropped. The reload logs its own

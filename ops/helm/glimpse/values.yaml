@@ -64,6 +64,7 @@ edges:
   tolerations: []
 
 # Twice limits.drain_timeout, plus a margin. The chart adds the 10 seconds for which a terminating pod keeps serving.
+# Uploads that are still running then fail. Set 3700 to give them all of limits.upload_shutdown_timeout.
 terminationGracePeriodSeconds: 100
 
 podAnnotations: {}

@@ -11,6 +11,7 @@ mod renamed_keys;
 mod reports;
 mod restore_drill;
 mod restore_image;
+mod stop_during_upload;
 mod systemd;
 pub(crate) mod traces;
 pub(crate) mod usage;

@@ -122,10 +122,15 @@ glimpse_text::section! {
         pub header_timeout: Duration = Duration::from_secs(15), with "values::duration";
         /// A client that reads nothing for this long is disconnected.
         pub slow_client_timeout: Duration = Duration::from_secs(60), with "values::duration";
-        /// How long running requests have to finish at shutdown.
+        /// How long running requests have to finish at shutdown, and how long uploads may then make no progress.
         pub drain_timeout: Duration = Duration::from_secs(30), with "values::duration";
         /// How long idle connections accept one last request, possibly in transit, at shutdown.
         pub idle_grace: Duration = Duration::from_secs(1), with "values::duration";
+    }
+    extension {
+        /// How long uploads that make progress have to finish at shutdown. Empty means 1h, or `drain_timeout` if that
+        /// is below 30s.
+        pub upload_shutdown_timeout: Option<Duration>, with "values::optional_duration" => node_reloads, edge_reloads;
     }
 }
 

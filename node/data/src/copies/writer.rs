@@ -151,6 +151,10 @@ pub(crate) async fn handle_peer_copy_request(
     mut body: Body,
 ) -> Response {
     let refusal = || CopyFailure::Failed.http_status().into_response();
+    // New copies would prolong a shutdown, and the sender can still choose another node.
+    if plane.data.incoming.is_shutting_down() {
+        return refusal();
+    }
     let store = plane.stores.get(&request.store);
     let Some(store) = store.filter(|store| store.elsewhere.is_some()).cloned() else {
         tracing::warn!(
@@ -175,13 +179,17 @@ pub(crate) async fn handle_peer_copy_request(
         quarantine: plane.config.workers.reaper.orphan_quarantine,
         request,
     };
+    let (body, guard) = plane.data.incoming.track(body);
     let plane = Arc::clone(plane);
     let (respond, response) = oneshot::channel();
-    glimpse_concurrency::spawn(glimpse_trace::propagate(
-        incoming.run(respond, move |writer, ended| {
+    glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+        // A shutdown also waits until the copy is recorded, for which the sender may need this node's vote.
+        let _guard = guard;
+        let copying = incoming.run(respond, move |writer, ended| {
             store_copy_from_peer(plane, store, body, size, writer, ended)
-        }),
-    ));
+        });
+        copying.await;
+    }));
 
     let mut response = response.await.unwrap_or_else(|_| refusal());
     if is_sparse {

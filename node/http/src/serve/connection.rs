@@ -40,6 +40,7 @@ use super::{
     proxy::{self, HeaderError},
     reject::ConnectionRejector,
     socket::{CountedStream, Stream},
+    uploads::{RunningUploads, is_upload},
 };
 
 /// Maximum number of bytes that a connection reads at once. It is below hyper's default of 408 KiB because every
@@ -106,6 +107,7 @@ pub(super) struct ListenerState<S> {
     mappings: Mappings,
     tls: Option<Tls>,
     settings: Settings,
+    uploads: RunningUploads,
     draining: Arc<AtomicBool>,
     drain: Notify,
     aborted: Arc<AtomicBool>,
@@ -132,6 +134,7 @@ impl<S: Service> ListenerState<S> {
             mappings,
             tls: server.tls.clone(),
             settings: settings.clone(),
+            uploads: server.uploads.clone(),
             draining: Arc::default(),
             drain: Notify::new(),
             aborted: Arc::default(),
@@ -144,9 +147,9 @@ impl<S: Service> ListenerState<S> {
         self.drain.notify_waiters();
     }
 
-    /// Marks the remaining connections as aborted, so that the access log attributes their end to the shutdown.
-    pub(super) fn mark_connections_aborted(&self) {
-        self.aborted.store(true, Ordering::Relaxed);
+    /// Sets whether the access log attributes the end of a connection to the shutdown.
+    pub(super) fn set_aborting(&self, is_aborting: bool) {
+        self.aborted.store(is_aborting, Ordering::Relaxed);
     }
 
     /// Admits a connection from `peer`, or returns `None` if that client is at its limit.
@@ -303,7 +306,16 @@ impl<S: Service> ListenerState<S> {
         mut request: Request<Incoming>,
     ) -> Result<Response, Infallible> {
         request.extensions_mut().insert(client.clone());
-        let mut response = self.service.answer(request.map(Body::new)).await;
+        let mut request = request.map(Body::new);
+        let _upload = if is_upload(&request) {
+            let (body, guard) = self.uploads.track(std::mem::take(request.body_mut()));
+            *request.body_mut() = body;
+            Some(guard)
+        } else {
+            None
+        };
+
+        let mut response = self.service.answer(request).await;
         if self.draining.load(Ordering::Relaxed) {
             client.handover().cancel();
             let close = HeaderValue::from_static("close");

@@ -22,8 +22,10 @@ mod service;
 mod socket;
 mod socket_file;
 mod splice;
+mod tasks;
 #[cfg(test)]
 mod tests;
+mod uploads;
 
 use std::{
     io,
@@ -35,17 +37,18 @@ use std::{
 };
 
 use glimpse_cache::Mappings;
-use glimpse_concurrency::log_throttle::LogThrottle;
 use glimpse_config::{AdminConfig, Config, Limits, Network};
 use glimpse_host::{metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
-    task::{JoinSet, unconstrained, yield_now},
+    task::{unconstrained, yield_now},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 
-use connection::{ConnectionError, ListenerState};
+use connection::ListenerState;
+use tasks::ConnectionTasks;
 
 pub use client::Client;
 #[cfg(test)]
@@ -57,6 +60,8 @@ pub use send::TLS_WRITE_BYTES;
 pub use service::Service;
 pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};
+#[doc(hidden)]
+pub use uploads::{RunningUploads, UploadGuard};
 
 /// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
 const BACKLOG: u32 = 1024;
@@ -155,7 +160,7 @@ impl Counters {
 /// The result of draining a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DrainOutcome {
-    /// Number of connections that were aborted because the drain timeout expired.
+    /// Number of connections that were aborted because their time to finish had ended.
     pub cut: usize,
 }
 
@@ -169,6 +174,7 @@ pub struct Server {
     tls: Option<Tls>,
     /// The networks whose connections begin with a PROXY protocol header.
     proxies: Vec<Network>,
+    uploads: RunningUploads,
 }
 
 /// A listener's TLS settings.
@@ -197,6 +203,7 @@ impl Server {
             counters,
             tls: None,
             proxies: Vec::new(),
+            uploads: RunningUploads::default(),
         })
     }
 
@@ -206,6 +213,13 @@ impl Server {
             certificate,
             handshake_timeout,
         });
+        self
+    }
+
+    /// Counts this listener's uploads in `uploads`, which then decides how far they may outlast the drain timeout.
+    #[doc(hidden)]
+    pub fn with_uploads(mut self, uploads: RunningUploads) -> Self {
+        self.uploads = uploads;
         self
     }
 
@@ -226,6 +240,7 @@ impl Server {
             counters: Counters::default(),
             tls: self.tls.clone(),
             proxies: self.proxies.clone(),
+            uploads: RunningUploads::default(),
         })
     }
 
@@ -256,9 +271,7 @@ impl Server {
     ) -> DrainOutcome {
         let serving = Arc::new(ListenerState::new(&self, service, mappings));
         let settings = self.settings;
-        let counters = self.counters;
-        let mut connections = JoinSet::new();
-        let mut bad_request_log = LogThrottle::new(BAD_REQUEST_LOG_INTERVAL);
+        let mut connections = ConnectionTasks::new(self.counters);
         let mut closing = false;
         let mut accepted_while_closing = 0;
         let mut since_yield = 0;
@@ -272,14 +285,12 @@ impl Server {
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !closing => closing = true,
-                Some(ended) = connections.join_next() => {
-                    record_connection_end(&counters, &mut bad_request_log, ended);
-                }
+                Some(_) = connections.join_next() => {}
                 accepted = accept_connection(&self.listener, self.socket.as_ref(), closing),
                     if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         accepted_while_closing += u32::from(closing);
-                        let admission = (connections.len() < settings.connections)
+                        let admission = (connections.count() < settings.connections)
                             .then(|| serving.admit_connection(peer))
                             .flatten();
                         let Some(admission) = admission else {
@@ -290,8 +301,6 @@ impl Server {
                         if set_options(&stream, peer, settings.slow_client_timeout).is_err() {
                             continue;
                         }
-                        counters.accepted.inc();
-                        counters.open.inc();
                         connections.spawn(Arc::clone(&serving).serve_connection(stream, peer, admission));
                     }
                     Err(cause) if closing && cause.kind() == io::ErrorKind::WouldBlock => break,
@@ -309,31 +318,43 @@ impl Server {
 
         drop((self.listener, self.socket));
         serving.start_draining();
-        let deadline = Instant::now() + settings.drain_timeout;
-        while !connections.is_empty() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
-            match tokio::time::timeout(left.min(DRAIN_LOG_INTERVAL), connections.join_next()).await
-            {
-                Ok(Some(ended)) => record_connection_end(&counters, &mut bad_request_log, ended),
-                Ok(None) => break,
-                Err(_) => tracing::info!(
-                    open = connections.len(),
-                    seconds_left = deadline.saturating_duration_since(Instant::now()).as_secs(),
-                    "draining"
-                ),
-            }
+        wait_for_connections(&mut connections, settings.drain_timeout).await;
+
+        // Close the other connections first, so that only uploads get more time.
+        let uploads = self.uploads;
+        let mut cut = 0;
+        if !uploads.time_left().is_zero() {
+            serving.set_aborting(true);
+            cut += connections.abort_except(&uploads.connection_tasks()).await;
+            serving.set_aborting(false);
+        }
+        while connections.count() > 0 && !uploads.time_left().is_zero() {
+            // After a timeout, check again whether the uploads have made progress.
+            let _ = timeout(uploads.time_left(), connections.join_next()).await;
         }
 
-        let cut = connections.len();
-        serving.mark_connections_aborted();
-        connections.abort_all();
-        while let Some(ended) = connections.join_next().await {
-            record_connection_end(&counters, &mut bad_request_log, ended);
-        }
+        serving.set_aborting(true);
+        cut += connections.abort_except(&[]).await;
         DrainOutcome { cut }
+    }
+}
+
+/// Waits until all connections have ended, but at most for `max_wait`.
+async fn wait_for_connections(connections: &mut ConnectionTasks, max_wait: Duration) {
+    let deadline = Instant::now() + max_wait;
+    while connections.count() > 0 {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            break;
+        }
+        let ended = timeout(left.min(DRAIN_LOG_INTERVAL), connections.join_next()).await;
+        if ended.is_err() {
+            tracing::info!(
+                open = connections.count(),
+                seconds_left = deadline.saturating_duration_since(Instant::now()).as_secs(),
+                "draining"
+            );
+        }
     }
 }
 
@@ -357,39 +378,6 @@ async fn accept_connection(
     let (stream, peer) = listener.accept()?;
     stream.set_nonblocking(true)?;
     Ok((TcpStream::from_std(stream)?, peer))
-}
-
-fn record_connection_end(
-    counters: &Counters,
-    bad_request_log: &mut LogThrottle,
-    ended: Result<Result<(), ConnectionError>, tokio::task::JoinError>,
-) {
-    counters.open.dec();
-    match ended {
-        Ok(Ok(())) => {}
-        Ok(Err(ConnectionError { client, cause })) => {
-            counters.failed.inc();
-            // Log a request in the wrong protocol here, because it never reaches the API and has no access log line.
-            if cause.is_wrong_protocol()
-                && let Some(count) = bad_request_log.record(Instant::now())
-            {
-                tracing::info!(
-                    client.address = %client,
-                    %cause,
-                    count,
-                    "a request that is not HTTP was refused, and its connection closed"
-                );
-            } else {
-                tracing::debug!(client.address = %client, %cause, "connection ended");
-            }
-        }
-        Err(cause) => {
-            counters.failed.inc();
-            if cause.is_panic() {
-                tracing::error!(%cause, "a handler panicked; its connection is closed");
-            }
-        }
-    }
 }
 
 /// Sets `TCP_NODELAY` and `TCP_USER_TIMEOUT` on a connection. Does nothing for a Unix socket.

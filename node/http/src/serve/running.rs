@@ -54,12 +54,12 @@ impl RunningListener {
         (&mut self.task).await
     }
 
-    /// Stops a listener that serves transfers, and warns if `limits.drain_timeout` cut any of them short.
+    /// Stops a listener that serves transfers, and warns if it had to cut any of them short.
     pub async fn drain(self) -> Result<(), JoinError> {
         if let DrainOutcome { cut: cut @ 1.. } = self.stop().await? {
             tracing::warn!(
                 cut,
-                "closed active connections because limits.drain_timeout expired"
+                "closed active connections because limits.drain_timeout or limits.upload_shutdown_timeout expired"
             );
         }
         Ok(())

@@ -50,6 +50,34 @@ async fn node_reports_its_lifecycle_to_systemd() {
 }
 
 #[tokio::test]
+async fn node_and_edge_ask_systemd_for_time_while_an_upload_runs() {
+    let upstream = Setup::new().start().await;
+    let edge = Setup::new().set("edge.upstream", crate::edge::url(&upstream));
+    for setup in [Setup::new(), edge] {
+        let (systemd, setup) = Systemd::supervise(setup);
+        let mut node = setup.start().await;
+        let id = node.client().create_queued(json!({})).await;
+        let mut upload = node.stalled_upload(&id, 4).await;
+        node.terminate();
+
+        let message = systemd.wait_for("EXTEND_TIMEOUT_USEC=").await;
+        assert!(message.contains("waiting for uploads"), "{message}");
+        let (_, micros) = message.lines().next().unwrap().split_once('=').unwrap();
+        assert!(micros.parse::<u64>().unwrap() > 60_000_000, "{message}");
+
+        upload.send("d").await;
+        let head = upload.read_head().await.unwrap();
+        assert!(head.starts_with("HTTP/1.1 204"), "{head}");
+        // A full socket would block the process's further messages.
+        eventually("the process exits", || {
+            while systemd.receive().is_some() {}
+            std::future::ready((!node.is_running()).then_some(()))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
 async fn edge_reports_ready_while_its_upstream_is_down() {
     let upstream = format!("http://127.0.0.1:{}", free_port());
     let (systemd, setup) = Systemd::supervise(Setup::new().set("edge.upstream", upstream));

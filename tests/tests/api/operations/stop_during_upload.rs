@@ -1,0 +1,238 @@
+//! Tests that a node or an edge that is told to stop lets uploads finish while they make progress.
+
+use std::time::Duration;
+
+use glimpse_tests::{Database, Node, RawConnection, Setup, eventually, random_bytes};
+use serde_json::json;
+
+use crate::{
+    cluster::durable_uploads::{nodes_with_copy, start_two},
+    edge::url,
+};
+
+/// The size of an upload. A test that sends a piece for each poll fails before the data runs out.
+const SIZE: usize = 4 << 20;
+const PIECE: usize = 1 << 10;
+
+/// The message with which a process begins to wait.
+const WAITING: &str = "waiting for uploads";
+
+/// Shortens the time for downloads and for pauses, but leaves uploads more time than a test may take.
+fn with_short_drain(setup: Setup) -> Setup {
+    setup
+        .set("limits.drain_timeout", "6s")
+        .set("limits.upload_shutdown_timeout", "10m")
+}
+
+/// An upload in chunks without a length, as Nova and Cinder send it.
+struct Upload {
+    connection: RawConnection,
+    id: String,
+    data: bytes::Bytes,
+    sent: usize,
+}
+
+impl Upload {
+    async fn begin(node: &Node, target: &str, size: usize) -> Self {
+        let client = node.client();
+        let data = random_bytes(size, 1);
+        let id = client.create_queued(json!({})).await;
+        let mut connection = RawConnection::connect(&node.address()).await;
+        let head = format!(
+            "PUT /v2/images/{id}/{target} HTTP/1.1\r\nhost: a\r\n\
+             content-type: application/octet-stream\r\ntransfer-encoding: chunked\r\n\r\n"
+        );
+        assert!(connection.send(head).await);
+        let mut upload = Self {
+            connection,
+            id,
+            data,
+            sent: 0,
+        };
+        assert!(upload.send(64 << 10).await);
+        let status = if target == "file" {
+            "saving"
+        } else {
+            "uploading"
+        };
+        client.wait_for_status(&upload.id, status).await;
+        upload
+    }
+
+    /// Sends the next `length` bytes. Returns false if the connection is closed.
+    async fn send(&mut self, length: usize) -> bool {
+        let piece = &self.data[self.sent..self.sent + length];
+        self.sent += length;
+        let chunk = [format!("{length:x}\r\n").as_bytes(), piece, &b"\r\n"[..]].concat();
+        self.connection.send(chunk).await
+    }
+
+    /// Sends a piece of `length` bytes after each `interval`, until `condition` is met.
+    async fn send_until(&mut self, length: usize, interval: Duration, condition: impl Future) {
+        let sending = async {
+            let mut ticks = tokio::time::interval(interval);
+            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            let mut condition = std::pin::pin!(condition);
+            loop {
+                tokio::select! {
+                    _ = &mut condition => return,
+                    _ = ticks.tick() => {}
+                }
+                // The condition or the response shows whether the connection was closed.
+                self.send(length).await;
+            }
+        };
+        let sent = tokio::time::timeout(Duration::from_secs(50), sending).await;
+        sent.expect("the condition is met");
+    }
+
+    async fn trickle_until(&mut self, condition: impl Future) {
+        self.send_until(PIECE, Duration::from_millis(50), condition)
+            .await;
+    }
+
+    async fn finish(&mut self) {
+        assert!(self.send(self.data.len() - self.sent).await);
+        assert!(self.connection.send("0\r\n\r\n").await);
+        let head = self.connection.read_head().await.expect("a response");
+        assert!(head.starts_with("HTTP/1.1 204"), "{head}");
+    }
+}
+
+/// Stops `node`, and continues the upload until the node has closed another request at `limits.drain_timeout`.
+async fn stop_and_outlast_drain(node: &Node, upload: &mut Upload) {
+    let mut other = RawConnection::connect(&node.address()).await;
+    let head = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
+                content-length: 100\r\nexpect: 100-continue\r\n\r\n";
+    assert!(other.send(head).await);
+    let mut response = None;
+    upload
+        .trickle_until(async { response = other.read_head().await })
+        .await;
+    assert!(response.unwrap().starts_with("HTTP/1.1 100"));
+
+    node.terminate();
+    let mut rest = Vec::new();
+    upload
+        .trickle_until(async { rest = other.read_to_end().await })
+        .await;
+    assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
+}
+
+#[tokio::test]
+async fn upload_finishes_on_a_stopping_node() {
+    let database = Database::sqlite().migrated();
+    for setup in [Setup::new(), Setup::new().with_database(&database)] {
+        let mut node = with_short_drain(setup).start().await;
+        let mut upload = Upload::begin(&node, "file", SIZE).await;
+        stop_and_outlast_drain(&node, &mut upload).await;
+        upload.finish().await;
+        assert!(node.wait_for_exit().await.success());
+        assert!(node.log().contains(WAITING));
+
+        node.restart().await;
+        assert!(node.client().download(&upload.id).await.expect(200).body == upload.data);
+    }
+}
+
+#[tokio::test]
+async fn staging_finishes_on_a_stopping_node() {
+    let mut node = with_short_drain(Setup::new()).start().await;
+    let mut upload = Upload::begin(&node, "stage", SIZE).await;
+    stop_and_outlast_drain(&node, &mut upload).await;
+    upload.finish().await;
+    assert!(node.wait_for_exit().await.success());
+}
+
+#[tokio::test]
+async fn upload_finishes_through_a_stopping_edge() {
+    let node = Node::start().await;
+    let setup = Setup::new()
+        .set("edge.upstream", url(&node))
+        .set("edge.health_timeout", "1m");
+    let mut edge = with_short_drain(setup).start().await;
+    let mut upload = Upload::begin(&edge, "file", SIZE).await;
+    edge.terminate();
+    upload.trickle_until(wait_for_second_message(&edge)).await;
+    upload.finish().await;
+    assert!(edge.wait_for_exit().await.success());
+    assert!(node.client().download(&upload.id).await.expect(200).body == upload.data);
+}
+
+/// Waits until the process has waited for uploads for ten seconds, which is beyond its drain timeout.
+async fn wait_for_second_message(node: &Node) {
+    eventually("a second message about the wait", async || {
+        (node.log().matches(WAITING).count() > 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_members_keep_both_copies_of_an_upload() {
+    let mut nodes = start_two(|_| with_short_drain(Setup::new())).await;
+    let mut upload = Upload::begin(&nodes[0], "file", 32 << 20).await;
+    // The peer gets the data in pieces of 1 MiB.
+    let (length, interval) = (64 << 10, Duration::from_millis(60));
+    let is_receiving = eventually("the peer has a file", async || {
+        nodes[1].stored_files().pop()
+    });
+    upload.send_until(length, interval, is_receiving).await;
+
+    nodes[1].terminate();
+    upload
+        .send_until(length, interval, nodes[1].wait_for_log(WAITING))
+        .await;
+    // Another upload would prolong the peer's stop.
+    let client = nodes[0].client();
+    let refused = async {
+        let id = client.create_queued(json!({})).await;
+        client.upload(&id, "data").await.expect(503);
+    };
+    upload.send_until(length, interval, refused).await;
+
+    nodes[0].terminate();
+    upload
+        .send_until(length, interval, wait_for_second_message(&nodes[1]))
+        .await;
+    upload.finish().await;
+    for node in &mut nodes {
+        node.wait_for_exit().await;
+    }
+    assert_eq!(nodes_with_copy(&nodes, &upload.id, &upload.data), [0, 1]);
+}
+
+#[tokio::test]
+async fn upload_that_never_ends_is_cut_at_the_limit() {
+    let setup = Setup::new().set("limits.drain_timeout", "1s");
+    let with_limit = with_short_drain(Setup::new()).set("limits.upload_shutdown_timeout", "8s");
+    for setup in [setup, with_limit] {
+        let mut node = setup.start().await;
+        let mut upload = Upload::begin(&node, "file", SIZE).await;
+        node.terminate();
+        upload.trickle_until(node.wait_for_exit()).await;
+        node.restart().await;
+        node.client().wait_for_status(&upload.id, "queued").await;
+    }
+}
+
+#[tokio::test]
+async fn stalled_upload_does_not_prolong_a_stop() {
+    let setup = with_short_drain(Setup::new()).set("limits.upload_idle_timeout", "10m");
+    let mut node = setup.start().await;
+    let _upload = Upload::begin(&node, "file", SIZE).await;
+    assert!(node.stop().await.code().is_some());
+}
+
+#[tokio::test]
+async fn second_signal_ends_the_wait_and_loses_no_image() {
+    let mut node = Node::start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    let mut upload = Upload::begin(&node, "file", SIZE).await;
+    node.terminate();
+    node.wait_for_log(WAITING).await;
+    node.terminate();
+    let exit = async { assert_eq!(node.wait_for_exit().await.code(), Some(1)) };
+    upload.trickle_until(exit).await;
+    node.restart().await;
+    assert_eq!(node.client().download(&id).await.expect(200).text(), "data");
+}
