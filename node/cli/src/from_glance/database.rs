@@ -14,6 +14,7 @@ use super::{
     draft::{Draft, format_group_and_option},
     ini::DEFAULT,
     options::Options,
+    timeouts::{Wait, convert_timeout},
 };
 
 /// Fills `[registry]` with the settings that the flags enable, and reports those left out.
@@ -55,7 +56,7 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/migrate.md)";
         return draft.report_lost_option(source, why);
     }
-    let url = strip_mysql_option_file_params(&Target::encode_login(url), &source, draft);
+    let url = strip_pymysql_params(&Target::encode_login(url), &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
@@ -69,8 +70,8 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
     }
 }
 
-/// Removes and reports the parameters that make PyMySQL read a MySQL option file.
-fn strip_mysql_option_file_params(url: &str, source: &str, draft: &mut Draft) -> String {
+/// Removes PyMySQL's timeouts, which it converts, and the parameters for a MySQL option file, which it reports.
+fn strip_pymysql_params(url: &str, source: &str, draft: &mut Draft) -> String {
     let Some((base, query)) = url.split_once('?') else {
         return url.to_owned();
     };
@@ -83,6 +84,9 @@ fn strip_mysql_option_file_params(url: &str, source: &str, draft: &mut Draft) ->
                      registry.url"
                 );
                 draft.report_lost_option(source, why);
+            }
+            Some(("connect_timeout" | "read_timeout" | "write_timeout", value)) => {
+                convert_timeout(value, Wait::Database, 0, source, draft);
             }
             _ => kept.push(parameter),
         }

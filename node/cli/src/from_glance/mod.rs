@@ -20,6 +20,7 @@ mod swift;
 mod table;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod types;
 mod unsupported_stores;
 mod uwsgi;
@@ -134,6 +135,7 @@ fn convert_glance_options(
 ) {
     let pipeline = paste::read_paste_pipeline(options, files, draft);
     uwsgi::convert_uwsgi_file(options, files, draft);
+    timeouts::convert_glance_timeouts(options, draft);
     stores::move_legacy_store_options(options, draft);
     let stores = stores::list_glance_stores(options).unwrap_or_else(|why| {
         draft.report_lost_option(

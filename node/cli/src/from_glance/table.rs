@@ -202,7 +202,7 @@ const LOG_OPTIONS: &str = "log_config_append log_config logfile logdir use_stder
     log_format logging_* default_log_levels instance_* rate_limit_*";
 
 /// The options that older releases of Glance had in `[DEFAULT]`.
-const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle client_socket_timeout http_keepalive max_header_line enable_* \
+const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle http_keepalive max_header_line enable_* \
     owner_is_tenant admin_role data_api location_strategy registry_* use_user_token \
     send_identity_headers allow_additional_image_properties default_store";
 
@@ -251,6 +251,8 @@ const TABLE: &[OptionRow] = &[
     row("DEFAULT", "enabled_backends", "", Combined),
     row("DEFAULT", "enabled_import_methods", NON_EMPTY_DEFAULT, Key("import.methods", convert_bracketed_list)),
     row("DEFAULT", "node_staging_uri", "file:///tmp/staging/", Combined),
+    row("DEFAULT", "client_socket_timeout", "900", Combined),
+    row("DEFAULT", "graceful_shutdown_timeout", "60", Combined),
     // Limits.
     row("DEFAULT", "image_member_quota", "128", Key("limits.image_member_quota", convert_count_quota)),
     row("DEFAULT", "image_property_quota", "128", Key("limits.image_property_quota", convert_count_quota)),

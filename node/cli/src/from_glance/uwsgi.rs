@@ -1,4 +1,5 @@
-//! Reads the address and the certificate from uWSGI's file. Under uWSGI, Glance ignores its own options for them.
+//! Reads the address, the certificate and the timeouts from uWSGI's file. Under uWSGI, Glance ignores its own options
+//! for the first two.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -13,6 +14,7 @@ use super::{
     files::{FileLocator, MAX_FILE_BYTES},
     ini::DEFAULT,
     options::Options,
+    timeouts::convert_uwsgi_timeout,
 };
 
 const FILE: &str = "glance-api-uwsgi.ini";
@@ -56,6 +58,7 @@ fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> an
     let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
     let entries = parse(&text);
     for (name, value) in &entries {
+        convert_uwsgi_timeout(name, value, &format_group_and_option(GROUP, name), draft);
         let is_rule = name.starts_with("route") && !value.ends_with("donotlog:");
         let variable = value.split('=').next().unwrap_or_default();
         let sets_option = *name == "env" && variable.starts_with("OS_") && variable.contains("__");

@@ -532,6 +532,158 @@ async fn uwsgi_listener_replaces_bind_address() {
 }
 
 #[tokio::test]
+async fn raised_timeouts_carry_over() {
+    let folder = tempfile::tempdir().unwrap();
+    let pause = |time: &str| {
+        format!(
+            "limits = {{ upload_idle_timeout = '{time}', slow_client_timeout = '{time}', upload_min_rate = '0B' }}"
+        )
+    };
+    for (uwsgi, glance, keys, report) in [
+        (
+            "socket-timeout = 900",
+            "",
+            pause("900s"),
+            "note     [uwsgi] socket-timeout",
+        ),
+        (
+            "http-timeout = 900\nsocket-timeout = 120",
+            "",
+            pause("900s"),
+            "",
+        ),
+        ("chunked-input-timeout = 61", "", pause("61s"), ""),
+        ("socket-timeout = 99999999", "", pause("86400s"), ""),
+        (
+            "socket-timeout = 120",
+            "[DEFAULT]\nclient_socket_timeout = 900",
+            pause("900s"),
+            "",
+        ),
+        (
+            "",
+            "[DEFAULT]\nclient_socket_timeout = 0",
+            pause("86400s"),
+            "",
+        ),
+        (
+            "http-keepalive = 75",
+            "",
+            "limits.header_timeout = '75s'".into(),
+            "",
+        ),
+        (
+            "worker-reload-mercy = 600",
+            "",
+            "limits.drain_timeout = '600s'".into(),
+            "",
+        ),
+        (
+            "",
+            "[DEFAULT]\ngraceful_shutdown_timeout = 300",
+            "limits.drain_timeout = '300s'".into(),
+            "",
+        ),
+        (
+            "",
+            "[keystone_authtoken]\nhttp_connect_timeout = 40",
+            "auth.keystone.timeout = '40s'".into(),
+            "",
+        ),
+        (
+            "",
+            "[barbican]\ntimeout = 45.0",
+            "key_manager.timeout = '45s'".into(),
+            "",
+        ),
+        (
+            "",
+            "[database]\npool_timeout = 120",
+            "registry.timeout = '120s'".into(),
+            "",
+        ),
+        // What the deployment tools write changes nothing, and neither does a lower value.
+        (
+            "socket-timeout = 30\nworker-reload-mercy = 80",
+            "",
+            String::new(),
+            "dropped  [uwsgi] worker-reload-mercy",
+        ),
+        (
+            "socket-timeout = 10\nhttp-keepalive = true",
+            "[DEFAULT]\nclient_socket_timeout = 5",
+            String::new(),
+            "",
+        ),
+        (
+            "harakiri = 3600",
+            "",
+            String::new(),
+            "dropped  [uwsgi] harakiri",
+        ),
+        (
+            "socket-timeout = $(TIMEOUT)",
+            "",
+            String::new(),
+            "dropped  [uwsgi] socket-timeout",
+        ),
+    ] {
+        let glance = format!("{SMALL}{glance}\n");
+        let uwsgi = format!("[uwsgi]\nhttp = 127.0.0.1:1\n{uwsgi}\n");
+        let files = [
+            ("glance-api.conf", glance.as_str()),
+            ("glance-api-uwsgi.ini", uwsgi.as_str()),
+        ];
+        let output = convert(folder.path(), &files, &[]).await;
+        assert!(output.stderr.contains(report), "{uwsgi}: {}", output.stderr);
+        assert!(
+            !output.stderr.contains("lost     [uwsgi]"),
+            "{}",
+            output.stderr
+        );
+
+        let found = toml::Value::Table(output.stdout.parse().unwrap());
+        let expected = toml::Value::Table(keys.parse().unwrap());
+        for key in [
+            "limits.upload_idle_timeout",
+            "limits.slow_client_timeout",
+            "limits.upload_min_rate",
+            "limits.header_timeout",
+            "limits.drain_timeout",
+            "auth.keystone.timeout",
+            "key_manager.timeout",
+            "registry.timeout",
+        ] {
+            let [found, expected] = [&found, &expected].map(|table| {
+                key.split('.')
+                    .try_fold(table, |value, name| value.get(name))
+            });
+            assert_eq!(found, expected, "{key} for {uwsgi}{glance}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn timeouts_in_the_database_url_carry_over() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = "mysql+pymysql://glance:secret@127.0.0.1/glance";
+    let text =
+        format!("{SMALL}[database]\nconnection = {url}?connect_timeout=20&read_timeout=90\n");
+    std::fs::write(folder.path().join("glance-api.conf"), text).unwrap();
+    let args = [
+        "config",
+        "from-glance",
+        "--with-database",
+        "glance-api.conf",
+    ];
+    let output = glimpse(folder.path(), &args, &[]).await;
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let table: Table = output.stdout.parse().unwrap();
+    assert_eq!(table["registry"]["url"].as_str(), Some(url));
+    assert_eq!(table["registry"]["timeout"].as_str(), Some("90s"));
+}
+
+#[tokio::test]
 async fn references_to_missing_groups_and_files_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     for (lines, report) in [

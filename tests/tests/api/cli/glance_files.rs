@@ -168,6 +168,31 @@ async fn node_serves_and_reloads_glance_files() {
 }
 
 #[tokio::test]
+async fn node_uses_the_timeouts_in_the_uwsgi_file() {
+    let host = Host::new();
+    let uwsgi = fs::read_to_string(host.path("glance-api-uwsgi.ini")).unwrap();
+    host.sync().await;
+    let _node = host.start().await;
+
+    let raised = format!("{uwsgi}http-timeout = 900\nsocket-timeout = 900\nharakiri = 3600\n");
+    host.write("glance-api-uwsgi.ini", &raised);
+    host.expect("check", 0, "[uwsgi] harakiri").await;
+    host.expect("reload", 0, "limits.upload_idle_timeout").await;
+    for (overrides, idle_timeout) in [
+        ("", "15m"),
+        ("[glimpse]\nlimits.upload_idle_timeout = 2m\n", "2m"),
+    ] {
+        host.set_overrides(overrides);
+        let output = glimpse(host.folder.path(), &["check", "-o", "json"], &CONFIG).await;
+        let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap();
+        let limits = &report["config"]["limits"];
+        assert_eq!(limits["upload_idle_timeout"], idle_timeout);
+        assert_eq!(limits["slow_client_timeout"], "15m");
+        assert_eq!(limits["upload_min_rate"], "0B");
+    }
+}
+
+#[tokio::test]
 async fn first_read_of_another_nodes_upload_logs_no_warning() {
     let host = Host::new();
     let id = host.add_glance_image().await;
