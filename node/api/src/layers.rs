@@ -304,15 +304,8 @@ async fn authenticate_and_route_request(
         Negotiated::Resource(_) => {}
     }
 
-    if has_flag(Flag::Download) && request.method() == Method::GET {
-        // Shed load before doing any expensive work.
-        let max_delay = app.config.limits.max_lateness;
-        if app.overload.should_reject(max_delay)
-            && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
-        {
-            app.metrics.refuse_download("overload");
-            return Err(ApiError::busy("requests"));
-        }
+    let is_download = has_flag(Flag::Download) && request.method() == Method::GET;
+    if is_download {
         let chunks = Arc::new(ChunkUse::new(entry.id.clone()));
         request.extensions_mut().insert(Arc::clone(&chunks));
         entry.chunks = Some(chunks);
@@ -343,6 +336,22 @@ async fn authenticate_and_route_request(
 
     if let Some((upload, resource)) = guarded_upload.zip(resource) {
         return Box::pin(upload.route(api, &context, resource, request)).await;
+    }
+
+    // This follows authentication, so that projects can take turns. It precedes authorization, which must be current.
+    let max_delay = app.config.limits.max_lateness;
+    if is_download
+        && app.overload.should_reject(max_delay)
+        && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))
+    {
+        let project = context.project_id.as_deref();
+        let turn = app
+            .data
+            .overload_queue
+            .wait(&app.overload, max_delay, project);
+        Box::pin(turn)
+            .await
+            .inspect_err(|_| app.metrics.refuse_download("overload"))?;
     }
 
     let mut grant = None;

@@ -77,7 +77,7 @@ pub(crate) enum Flag {
     HoldApi,
     /// Exists only with `cache.legacy_api`, and is governed by that API's policy rule.
     LegacyCacheApi,
-    /// A GET sends image data. Its chunks are logged, and an overloaded node refuses it.
+    /// A GET sends image data. Its chunks are logged, and an overloaded node delays it.
     Download,
     /// Offers ranges, resumable uploads, tickets and continuation tokens.
     ImageFile,

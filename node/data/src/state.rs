@@ -9,6 +9,7 @@ use std::{
 use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_config::CacheConfig;
 use glimpse_host::faults::Faults;
+use glimpse_http::overload_queue::OverloadQueue;
 use glimpse_http::serve::RunningUploads;
 use glimpse_registry::image::{ImageId, UploadId};
 use parking_lot::Mutex;
@@ -53,6 +54,9 @@ pub struct DataState {
     pub copy_test: OnceLock<CopyTestBuilder>,
     /// Limits concurrent verifications of cached chunks.
     pub checks: Arc<ReadLimiter>,
+    /// The downloads that wait because the node is overloaded.
+    #[doc(hidden)]
+    pub overload_queue: OverloadQueue,
     /// The most recent downloads.
     pub recents: RecentDownloads,
     /// The store files that are served in place.
@@ -109,6 +113,7 @@ impl DataState {
             last_use: Arc::new(UseTracker::open(dir, now)),
             copy_test: OnceLock::new(),
             checks: ReadLimiter::new(config.max_fills),
+            overload_queue: OverloadQueue::default(),
             recents: RecentDownloads::new(config.explained_downloads),
             local_files: LocalFiles::new(),
             outages: Outages::new(config.outage_pause),

@@ -70,6 +70,7 @@ async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {
         metrics
             .download_transfers
             .set(edge.downloads.running() as i64);
+        metrics.set_waiting_transfers(0, edge.downloads.waiting(), edge.overload_queue.waiting());
         let peers = edge.site.iter().flat_map(|site| site.other_peers());
         metrics
             .edge_peers

@@ -60,6 +60,15 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// Returns the name under which the client's downloads are limited and take turns. A client whose project is
+    /// unknown counts as a project of its own.
+    pub(crate) fn project_for_limits(&self) -> String {
+        match self.project.get() {
+            Some(project) => project.to_string(),
+            None => hex::encode(&self.key[..8]),
+        }
+    }
+
     /// Identifies the client that sent `headers` from `address`. `salt` keys the hash.
     pub(crate) fn from_headers(salt: &[u8; 32], headers: &HeaderMap, address: IpAddr) -> Arc<Self> {
         let mut hash = blake3::Hasher::new_keyed(salt);

@@ -27,7 +27,7 @@ use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body::{Frame, SizeHint};
 
 use crate::{
-    authorization::Authorization,
+    authorization::{Authorization, Authorizer},
     caller::Caller,
     data::{ChunkStream, DownloadVerifier, EdgePlane, Reader, VerifiedBy},
     error::EdgeError,
@@ -46,6 +46,7 @@ const MAX_INTERACTIVE_READ_BYTES: u64 = 64 << 20;
 /// Handles `GET` and `HEAD /v2/images/{id}/file`.
 pub(crate) async fn serve_image_data(
     plane: &Arc<EdgePlane>,
+    authorizer: &Arc<Authorizer>,
     caller: &Arc<Caller>,
     granted: Authorization,
     head: &Parts,
@@ -91,7 +92,7 @@ pub(crate) async fn serve_image_data(
             }
             let (body, status) = match read_range_if_cached(&reader, &part) {
                 Some(bytes) => (bytes.into(), "edge; hit"),
-                None => Box::pin(build_range_stream_body(reader, part)).await?,
+                None => Box::pin(build_range_stream_body(reader, authorizer, part)).await?,
             };
             let mut response = delivery.build_response(&range, body);
             let status = HeaderValue::from_static(status);
@@ -160,17 +161,26 @@ impl Reader {
         }
     }
 
-    /// Takes a download slot without waiting. Each project may use only a share of the slots. A client whose project
-    /// is unknown counts as a project of its own.
-    pub(crate) fn acquire_download_slot(&self) -> Result<Slot, EdgeError> {
-        let project = match self.caller.project.get() {
-            Some(project) => project.to_string(),
-            None => hex::encode(&self.caller.key[..8]),
-        };
-        self.plane.downloads.take(Some(&project)).map_err(|_| {
+    /// Waits for a download slot, and authorizes the client again if it had to wait. Each project may use only a share
+    /// of the slots.
+    pub(crate) async fn acquire_download_slot(
+        &self,
+        authorizer: &Arc<Authorizer>,
+    ) -> Result<Slot, EdgeError> {
+        let project = self.caller.project_for_limits();
+        let Ok(slot) = self.plane.downloads.wait(Some(&project)).await else {
             self.plane.metrics.refuse_download("slots");
-            EdgeError::Busy
-        })
+            return Err(EdgeError::Busy);
+        };
+        if slot.has_waited() {
+            let current = Box::pin(authorizer.authorize(&self.caller, self.image.id)).await?;
+            if !Arc::ptr_eq(&current.image, &self.image) {
+                return Err(EdgeError::Uncacheable(
+                    "it changed while the request waited",
+                ));
+            }
+        }
+        Ok(slot)
     }
 }
 
@@ -178,9 +188,10 @@ impl Reader {
 /// are available.
 async fn build_range_stream_body(
     reader: Reader,
+    authorizer: &Arc<Authorizer>,
     part: Range<u64>,
 ) -> Result<(Body, &'static str), EdgeError> {
-    let slot = reader.acquire_download_slot()?;
+    let slot = reader.acquire_download_slot(authorizer).await?;
     let indexes = overlapping_chunks(&part);
     let cached = reader.count_cached_chunks(indexes.clone());
     let status = match cached {
@@ -291,7 +302,11 @@ pub(crate) fn serve_manifest(granted: &Authorization) -> Result<Response, EdgeEr
 }
 
 /// Handles `GET .../glimpse/v1/chunks`. The request decides the reader's priority.
-pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
+pub(crate) async fn serve_chunks(
+    mut reader: Reader,
+    authorizer: &Arc<Authorizer>,
+    head: &Parts,
+) -> Result<Response, EdgeError> {
     // An edge sends no block deltas, so it declines a base image instead of making its upstream index it.
     if head.uri.query().is_some_and(delta_base::is_inquiry) {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -312,8 +327,9 @@ pub(crate) async fn serve_chunks(mut reader: Reader, head: &Parts) -> Result<Res
     if image_use::counts_as_image_use(&head.method, &head.headers) {
         reader.record_image_use();
     }
+    let slot = reader.acquire_download_slot(authorizer).await?;
     let chunks = ChunkStream::new(reader.clone(), indexes);
-    let state = (reader.acquire_download_slot()?, chunks, reader);
+    let state = (slot, chunks, reader);
     let frames = stream::try_unfold(state, |(slot, mut chunks, reader)| async move {
         let Some(chunk) = chunks.next_with_retry_timeout(Duration::ZERO).await? else {
             return Ok(None);

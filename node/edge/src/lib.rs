@@ -64,6 +64,7 @@ mod upstream;
 use std::{ops::Deref, sync::Arc};
 
 use glimpse_host::{cache_audit::CacheAudit, overload::OverloadDetector, tls::Certificate};
+use glimpse_http::overload_queue::OverloadQueue;
 use parking_lot::Mutex;
 
 #[doc(hidden)]
@@ -80,6 +81,7 @@ pub(crate) struct Edge {
     /// This edge's name in `Via` headers, which is unique to this process.
     pseudonym: String,
     overload: OverloadDetector,
+    overload_queue: OverloadQueue,
     /// Held while the configuration is reloaded.
     reloading: Mutex<()>,
     /// The certificate of the API listener, if it uses TLS.

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
+    authorization::Authorizer,
     clock,
     data::{ChunkStream, Reader},
     error::EdgeError,
@@ -33,7 +34,11 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts a prefetch and returns a response that streams its progress.
-pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Response, EdgeError> {
+pub(crate) async fn serve_prefetch(
+    reader: Reader,
+    authorizer: &Arc<Authorizer>,
+    head: &Parts,
+) -> Result<Response, EdgeError> {
     let mut only_set = false;
     let mut rate = 0;
     let query = head.uri.query().unwrap_or_default();
@@ -50,7 +55,7 @@ pub(crate) async fn serve_prefetch(reader: Reader, head: &Parts) -> Result<Respo
         }
     }
 
-    let slot = reader.acquire_download_slot()?;
+    let slot = reader.acquire_download_slot(authorizer).await?;
     reader.request_continuation_token().await?;
     reader.image.touch();
     let indexes = if only_set {

@@ -20,6 +20,7 @@ use glimpse_host::{
     tls::{Certificate, TlsError},
 };
 use glimpse_http::{
+    overload_queue::OverloadQueue,
     serve::{
         Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind, bind_api,
     },
@@ -272,6 +273,13 @@ fn spawn_background_tasks(
         tasks.spawn(Arc::clone(nova).run(stopping.clone()).boxed());
     }
     tasks.spawn(watch_load(Arc::clone(edge), stopping.clone()).boxed());
+    tasks.spawn(close_queue_at_stop(Arc::clone(edge), stopping.clone()).boxed());
+}
+
+/// Refuses the downloads that are still waiting when the edge stops, so that they do not prolong the stop.
+async fn close_queue_at_stop(edge: Arc<Edge>, stopping: CancellationToken) {
+    stopping.cancelled().await;
+    edge.downloads.close_queue();
 }
 
 async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
@@ -329,6 +337,7 @@ fn build_edge(
         plane,
         pseudonym,
         overload: OverloadDetector::default(),
+        overload_queue: OverloadQueue::default(),
         reloading: Mutex::new(()),
         certificate,
         audit: audit.map(Mutex::new),

@@ -166,7 +166,7 @@ async fn handle_request(
         line.route = temp_urls::ROUTE;
         line.image = Some(id);
         temp_urls::verify_and_rewrite_temp_url(temp_url_config, id, &mut head)?;
-        check_overload(edge, LocalRoute::File, &head)?;
+        wait_if_overloaded(edge, LocalRoute::File, &head, None).await?;
         let response = match Box::pin(serve_temp_url(edge, id, &head, address)).await? {
             Download::Local(response) => response,
             Download::Proxied(response) => {
@@ -184,8 +184,8 @@ async fn handle_request(
     };
 
     line.image = Some(id);
-    check_overload(edge, local, &head)?;
     let caller = edge.identify_caller(&head.headers, address);
+    wait_if_overloaded(edge, local, &head, Some(&*caller)).await?;
     match serve_local_route(edge, &caller, local, id, &head).await {
         Err(failure) if failure.should_proxy() && local != LocalRoute::Prefetch => {}
         served => return Ok(served?),
@@ -202,13 +202,25 @@ async fn handle_request(
     mark_or_reject_unverified_download(edge, &head, response)
 }
 
-/// Fails with 503 if the edge is overloaded, unless the request is for a small range.
-fn check_overload(edge: &Edge, local: LocalRoute, head: &Parts) -> Result<(), ApiError> {
-    if edge.overload.should_reject(edge.config.limits.max_lateness)
+/// Delays a request while the edge is overloaded, unless it is for a small range. The wait precedes authorization, so
+/// the project is unknown and callers take turns by their credentials. Temporary URLs have no caller.
+async fn wait_if_overloaded(
+    edge: &Edge,
+    local: LocalRoute,
+    head: &Parts,
+    caller: Option<&Caller>,
+) -> Result<(), ApiError> {
+    let max_delay = edge.config.limits.max_lateness;
+    if edge.overload.should_reject(max_delay)
         && !(local == LocalRoute::File && range::is_small(&head.headers))
     {
-        edge.metrics.refuse_download("overload");
-        return Err(ApiError::busy("requests"));
+        let name = caller.map(Caller::project_for_limits);
+        let turn = edge
+            .overload_queue
+            .wait(&edge.overload, max_delay, name.as_deref());
+        Box::pin(turn)
+            .await
+            .inspect_err(|_| edge.metrics.refuse_download("overload"))?;
     }
     Ok(())
 }
@@ -280,14 +292,29 @@ async fn serve_local_route(
     id: ImageId,
     head: &Parts,
 ) -> Result<Response, EdgeError> {
-    let (plane, granted) = (&edge.plane, edge.authorizer.authorize(caller, id).await?);
+    let (plane, authorizer) = (&edge.plane, &edge.authorizer);
+    let granted = authorizer.authorize(caller, id).await?;
     let reader = |image| Reader::new(plane, caller, image, Priority::Prefetch);
     match local {
-        LocalRoute::File => download::serve_image_data(plane, caller, granted, head).await,
+        LocalRoute::File => {
+            download::serve_image_data(plane, authorizer, caller, granted, head).await
+        }
         LocalRoute::Manifest => download::serve_manifest(&granted),
-        LocalRoute::Chunks => Box::pin(download::serve_chunks(reader(granted.image), head)).await,
+        LocalRoute::Chunks => {
+            Box::pin(download::serve_chunks(
+                reader(granted.image),
+                authorizer,
+                head,
+            ))
+            .await
+        }
         LocalRoute::Prefetch => {
-            Box::pin(prefetch::serve_prefetch(reader(granted.image), head)).await
+            Box::pin(prefetch::serve_prefetch(
+                reader(granted.image),
+                authorizer,
+                head,
+            ))
+            .await
         }
     }
 }

@@ -84,7 +84,9 @@ async fn start_temp_url_download(
 ) -> Result<Download, EdgeError> {
     let caller = session.caller.for_temp_url();
     let served = match edge.authorizer.authorize(&caller, id).await {
-        Ok(granted) => download::serve_image_data(&edge.plane, &caller, granted, head).await,
+        Ok(granted) => {
+            download::serve_image_data(&edge.plane, &edge.authorizer, &caller, granted, head).await
+        }
         Err(failure) => Err(failure),
     };
     match served {

@@ -57,7 +57,7 @@ metrics! {
     pub process_open_files: Gauge = "process_open_files",
         "Open file descriptors";
     pub process_lateness: Gauge = "process_lateness_milliseconds",
-        "Latest scheduling delay: how long work waited for a CPU. New downloads are rejected above \
+        "Latest scheduling delay: how long work waited for a CPU. New downloads wait above \
          limits.max_scheduling_delay";
     pub trace_exported_spans: Counter = "trace_exported_spans_total",
         "Spans that the OpenTelemetry collector has accepted";
@@ -121,6 +121,10 @@ metrics! {
         "List and PATCH requests that got 503 after waiting for limits.queue_timeout";
     pub http_refused_creates: Counter = "http_refused_creates_total",
         "Image creation requests that got 429 because the project exceeded limits.create_rate";
+    #[doc(hidden)]
+    pub http_waiting_transfers: Family<ReasonLabel, Gauge> = "http_waiting_transfers",
+        "Transfers that wait for their turn, by reason: upload_limit or download_limit (of the node or the project), \
+         or overload (limits.max_scheduling_delay)";
     pub http_event_streams: Gauge = "http_event_streams",
         "Open event streams that notify edges of image changes (api.events.max_streams)";
     pub http_received_bytes: Counter = "http_received_bytes_total",
@@ -150,7 +154,8 @@ metrics! {
         "Uploads with valid request headers that failed because the registry rejected them, or because of the data, \
          the store or the client";
     pub upload_refused: Family<ReasonLabel, Counter> = "upload_refused_total",
-        "Uploads rejected by a limit of this node, by reason: slots (concurrency limit)";
+        "Uploads rejected by a limit of this node, by reason: slots (the queue for the concurrency limit is full, or \
+         the node is stopping)";
     pub upload_bytes: Counter = "upload_bytes_total",
         "Bytes of image data from uploads that were received completely";
     pub download_transfers: Gauge = "download_transfers",
@@ -158,8 +163,9 @@ metrics! {
     pub download_begun: Counter = "download_begun_total",
         "Downloads started, counted when the first chunk is available";
     pub download_refused: Family<ReasonLabel, Counter> = "download_refused_total",
-        "Downloads that got 503, by reason: slots (concurrency limit), overload (limits.max_scheduling_delay \
-         exceeded), unreadable (the first chunk could not be read), cache (no space for the first chunk) or manifest \
+        "Downloads that got 503, by reason: slots (the queue for the concurrency limit is full, or the node is \
+         stopping), overload (the queue for limits.max_scheduling_delay is full), \
+         unreadable (the first chunk could not be read), cache (no space for the first chunk) or manifest \
          (it is lost, and no store has the data to rebuild it)";
     pub download_left: Counter = "download_left_total",
         "Started downloads that the client aborted";
@@ -515,6 +521,7 @@ impl Metrics {
                 drop(family.get_or_create(&OutcomeLabel { outcome }));
             }
         }
+        metrics.set_waiting_transfers(0, 0, 0);
         for state in ["waiting", "refused", "lost"] {
             let labels = vec![("state", state.to_owned())];
             drop(metrics.nova_affected_instances.get_or_create(&labels));

@@ -1,7 +1,7 @@
 //! Detects overload by measuring scheduling delay.
 //!
 //! A periodic probe task that does no work measures how long tasks wait for a CPU. While that delay is too long, new
-//! downloads are rejected immediately, so that running ones finish in time instead of all being late. The probe also
+//! downloads are delayed, so that running ones finish in time instead of all being late. The probe also
 //! estimates client load, so that background workers yield long before the node is overloaded.
 
 use std::{
@@ -58,8 +58,8 @@ impl Default for OverloadDetector {
 }
 
 impl OverloadDetector {
-    /// Returns true if a new download must be rejected, given the limit on scheduling delay. A limit of zero never
-    /// rejects.
+    /// Returns true if a new download must not start at once, given the limit on scheduling delay. With a limit of zero
+    /// it never does.
     pub fn should_reject(&self, limit: Duration) -> bool {
         self.should_reject_at(self.origin.elapsed(), limit)
     }
@@ -143,7 +143,7 @@ impl OverloadDetector {
     }
 }
 
-/// Measures the scheduling delay periodically until `stopping` is cancelled, after which no download is rejected. `now`
+/// Measures the scheduling delay periodically until `stopping` is cancelled, after which no download is delayed. `now`
 /// returns the current `limits.max_scheduling_delay` and the number of running transfers.
 pub async fn watch(
     overload: &OverloadDetector,
@@ -171,7 +171,7 @@ pub async fn watch(
             tracing::warn!(
                 late_ms,
                 count,
-                "the node is overloaded: new downloads get 503 (limits.max_scheduling_delay)"
+                "the node is overloaded: new downloads wait (limits.max_scheduling_delay)"
             );
         }
         let probe = async {

@@ -15,6 +15,8 @@ pub mod error;
 pub mod fields;
 pub mod framing;
 pub mod outbound;
+#[doc(hidden)]
+pub mod overload_queue;
 pub mod range;
 pub mod request_id;
 pub mod serve;

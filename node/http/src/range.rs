@@ -54,8 +54,8 @@ pub fn requested_range(headers: &HeaderMap, length: u64) -> Result<RequestedRang
 /// Returns true if the request asks for a small range, whatever the length of the image. `If-Range` rules that out,
 /// because it can turn the response into the whole image.
 ///
-/// An overloaded server does not reject such a request. A 503 would take nearly as much CPU time as the data, and its
-/// client would send the request again, so rejections would use up the time that they are meant to save.
+/// An overloaded server does not delay such a request. It takes little CPU time, and a running machine may be waiting
+/// for it.
 pub fn is_small(headers: &HeaderMap) -> bool {
     let Ok(RequestedRange::Part(part)) = requested_range(headers, u64::MAX) else {
         return false;

@@ -120,6 +120,11 @@ impl MetricsSource for App {
 
         metrics.observe_cache(&self.cache);
         metrics.observe_process(&self.overload);
+        metrics.set_waiting_transfers(
+            self.upload_slots.waiting(),
+            self.download_slots.waiting(),
+            self.data.overload_queue.waiting(),
+        );
         update_store_metrics(metrics, &self.stores);
         super::cluster::update_cluster_metrics(self);
         glimpse_workers::notifier::observe_backlog(self);

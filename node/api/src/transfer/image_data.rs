@@ -9,18 +9,12 @@ use glimpse_auth::{
     signatures::{self, Signature},
 };
 use glimpse_data::{
-    download::open::DownloadOptions,
+    download::open::{DownloadOptions, has_data, wait_for_download_slot},
     stores::{location_repair, named::NamedStore, projects::ensure_trust},
     upload::{self, UploadJob, pipeline::TransferError},
     usage::last_use,
 };
-use glimpse_http::{
-    conditional,
-    delivery::Delivery,
-    error::ApiError,
-    serve::Client,
-    slots::{Slot, SlotsExhausted},
-};
+use glimpse_http::{conditional, delivery::Delivery, error::ApiError, serve::Client, slots::Slot};
 use glimpse_protocol::{
     chunk_use::ChunkUse,
     image_use,
@@ -198,7 +192,7 @@ pub(crate) async fn check_upload_before_body(
         UploadTarget::Staging => None,
     };
 
-    let slot = take_upload_permit(app, context)?;
+    let slot = take_upload_permit(app, context).await?;
     let stores = std::slice::from_ref(&store.name);
     ensure_trust(app, context, headers, &image, stores).await;
     Ok(AcceptedUpload {
@@ -211,15 +205,12 @@ pub(crate) async fn check_upload_before_body(
     })
 }
 
-/// Takes an upload permit, or fails with 503 if the node or the project is at its limit.
-pub(crate) fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
-    let slot = app.upload_slots.take(context.project_id.as_deref());
-    slot.map_err(|exhausted| {
+/// Waits for an upload permit. Fails with 503 if the queue is full or the node is stopping.
+pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
+    let slot = app.upload_slots.wait(context.project_id.as_deref());
+    slot.await.map_err(|error| {
         app.metrics.refuse_upload("slots");
-        ApiError::busy(match exhausted {
-            SlotsExhausted::Node => "uploads",
-            SlotsExhausted::Project => "uploads of this project",
-        })
+        ApiError::from(error)
     })
 }
 
@@ -244,8 +235,21 @@ pub(crate) async fn serve_image_download(
     // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
     let prefer = parse_preferred_stores(request.uri.query().unwrap_or_default());
-    let (image, age, edge_headers) =
-        authorize_download(app, context, id, &request.headers, &prefer, grant).await?;
+    let headers = &request.headers;
+    let (mut image, mut age, mut edge_headers) =
+        authorize_download(app, context, id, headers, &prefer, grant).await?;
+    if !has_data(&image) {
+        return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
+    }
+
+    // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
+    let slot = wait_for_download_slot(app, context).await?;
+    if slot.has_waited() {
+        (image, age, edge_headers) = Box::pin(authorize_download(
+            app, context, id, headers, &prefer, grant,
+        ))
+        .await?;
+    }
 
     let options = DownloadOptions {
         context,
@@ -254,7 +258,7 @@ pub(crate) async fn serve_image_download(
         is_plain_get: request.method == Method::GET
             && conditional::is_unconditional(&request.headers),
     };
-    let Some(download) = app.open_download(&image, options).await? else {
+    let Some(download) = app.open_download_with_slot(&image, options, slot).await? else {
         return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     };
     // Without the chunk API, edges report no uses, so their authorization checks count instead.

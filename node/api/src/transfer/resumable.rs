@@ -214,12 +214,19 @@ async fn append_resumable_upload_part(
             return Err(ApiError::bad_request("Upload-Complete must be ?0 or ?1"));
         }
 
-        let (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
+        let (mut image, mut found) =
+            find_authorized_resumable_upload(app, context, id, name).await?;
         precondition::check_subresource_if_match(&head.headers, &image)?;
         if part.length.clone()?.is_none() && part.is_delta {
             return Err(ApiError::bad_request("A delta requires Upload-Length."));
         }
         part.validate_part(&app.config)?;
+
+        let slot = image_data::take_upload_permit(app, context).await?;
+        if slot.has_waited() {
+            (image, found) = find_authorized_resumable_upload(app, context, id, name).await?;
+            precondition::check_subresource_if_match(&head.headers, &image)?;
+        }
 
         // An image's signature covers all its data, so fetch the certificate only for the last part, with its token.
         let signature = match &found {
@@ -230,7 +237,6 @@ async fn append_resumable_upload_part(
             FoundUpload::Open(_) | FoundUpload::Ended(_) => None,
         };
 
-        let slot = image_data::take_upload_permit(app, context)?;
         let signature = signature.map(|(_, signature)| signature);
         Ok((offset, found, signature, slot))
     };

@@ -74,16 +74,17 @@ glimpse_text::section! {
         /// Cap on `Cache-Control: max-stale=SECONDS`, which reads local data even without quorum. Deactivations,
         /// deletions and revoked access can go unseen this long. "0s" disables it.
         pub max_staleness: Duration = Duration::from_secs(600), with "values::duration_or_zero" => node_reloads;
-        /// Maximum concurrent uploads (503).
+        /// Maximum concurrent uploads. Others wait.
         pub concurrent_uploads: usize = 64 => common, min(1);
-        /// Maximum concurrent uploads per project (503). Ignored if 0 or with `auth.mode` "none".
+        /// Maximum concurrent uploads per project. Others wait. Ignored if 0 or with `auth.mode` "none".
         pub concurrent_uploads_per_project: usize = 32;
-        /// Maximum concurrent downloads (503).
+        /// Maximum concurrent downloads. Others wait.
         pub concurrent_downloads: usize = 1024 => common, min(1);
-        /// Maximum concurrent downloads per project (503). Ignored if 0 or on a node with `auth.mode` "none". An edge
-        /// counts per caller if the project is unknown.
+        /// Maximum concurrent downloads per project. Others wait. Ignored if 0 or on a node with `auth.mode` "none".
+        /// An edge counts per caller if the project is unknown.
         pub concurrent_downloads_per_project: usize = 512;
-        /// While work waits longer for a CPU, new downloads get 503, except ranges up to 256KiB. "0s" disables it.
+        /// While work waits longer for a CPU, ten new downloads start per second and the others wait, except ranges up
+        /// to 256KiB. "0s" disables it.
         pub max_lateness: Duration = Duration::from_secs(1),
             key "max_scheduling_delay", was "max_lateness", with "values::duration_or_zero"
             => node_reloads, edge_reloads;
@@ -110,7 +111,7 @@ glimpse_text::section! {
         pub resumable_min_append: u64 = 0, with "values::size" => node_reloads;
         /// Maximum size of one request of a resumable upload (413).
         pub resumable_max_append: u64 = 1 << 40, with "values::size" => node_reloads;
-        /// Maximum concurrent API connections (503).
+        /// Maximum concurrent API connections (503), including those of waiting transfers.
         pub connections: usize = 4096 => common, min(1);
         /// Maximum connections per client address or IPv6 /64 (503). Disable with 0 behind a single proxy.
         pub connections_per_peer: usize = 2048 => common;

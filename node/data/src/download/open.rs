@@ -52,12 +52,24 @@ impl Services {
         image: &'a Arc<Image>,
         options: DownloadOptions<'a>,
     ) -> Result<Option<Download<'a>>, ApiError> {
-        // A queued image has no data to serve even if it has a location, because that location's data was rejected.
-        if image.locations.is_empty() || image.status == Status::Queued {
+        if !has_data(image) {
             return Ok(None);
         }
-        // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
         let slot = download_slot(self, options.context)?;
+        self.open_download_with_slot(image, options, slot).await
+    }
+
+    /// Like [`Self::open_download`], for a caller that has a permit from [`wait_for_download_slot`].
+    #[doc(hidden)]
+    pub async fn open_download_with_slot<'a>(
+        &'a self,
+        image: &'a Arc<Image>,
+        options: DownloadOptions<'a>,
+        slot: Slot,
+    ) -> Result<Option<Download<'a>>, ApiError> {
+        if !has_data(image) {
+            return Ok(None);
+        }
 
         // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
@@ -216,7 +228,27 @@ where
     }
 }
 
-/// Takes a download permit, or fails with 503 if the node or the project is at its limit.
+/// Returns true if the image has data to serve. A queued image has none even if it has a location, because that
+/// location's data was rejected.
+#[doc(hidden)]
+pub fn has_data(image: &Image) -> bool {
+    !image.locations.is_empty() && image.status != Status::Queued
+}
+
+/// Waits for a download permit. Fails with 503 if the queue is full or the node is stopping.
+#[doc(hidden)]
+pub async fn wait_for_download_slot(
+    services: &Services,
+    context: &Context,
+) -> Result<Slot, ApiError> {
+    let slot = services.download_slots.wait(context.project_id.as_deref());
+    slot.await.map_err(|error| {
+        services.metrics.refuse_download("slots");
+        ApiError::from(error)
+    })
+}
+
+/// Takes a download permit without waiting, or fails with 503 if the node or the project is at its limit.
 pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, ApiError> {
     let slot = services.download_slots.take(context.project_id.as_deref());
     slot.map_err(|exhausted| {

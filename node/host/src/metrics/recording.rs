@@ -127,6 +127,20 @@ impl Metrics {
             .inc();
     }
 
+    /// Sets the number of transfers that wait for an upload slot, for a download slot, and because of overload.
+    #[doc(hidden)]
+    pub fn set_waiting_transfers(&self, uploads: usize, downloads: usize, overload: usize) {
+        for (reason, count) in [
+            ("upload_limit", uploads),
+            ("download_limit", downloads),
+            ("overload", overload),
+        ] {
+            self.http_waiting_transfers
+                .get_or_create(&ReasonLabel { reason })
+                .set(count as i64);
+        }
+    }
+
     /// Counts one refused download.
     pub fn refuse_download(&self, reason: &'static str) {
         self.download_refused

@@ -16,13 +16,13 @@ use glimpse_data::{
     base_indexes::BaseStatus,
     download::{
         ChunkStream, ImageReader,
-        open::{SMALL_PART, download_slot, unreadable},
+        open::{SMALL_PART, unreadable},
     },
     manifests::LoadedManifest,
     stores::read_limiter::{ReadPriority, Reader},
     usage::last_use,
 };
-use glimpse_http::{error::ApiError, serve::Client};
+use glimpse_http::{error::ApiError, serve::Client, slots::Slot};
 use glimpse_protocol::{
     batch,
     blocks::BlockIndex,
@@ -34,7 +34,10 @@ use glimpse_protocol::{
 use glimpse_registry::image::Image;
 use http::{header, request::Parts};
 
-use super::{continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image};
+use super::{
+    continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image,
+    wait_to_download,
+};
 use crate::{ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
@@ -52,10 +55,13 @@ pub(crate) async fn serve_chunk_batch(
     let query = request.uri.query().unwrap_or_default();
     let offer =
         BaseOffer::from_query(query).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let Some((image, slot)) = wait_to_download(app, context, id, image).await? else {
+        return Ok(responses::no_content());
+    };
+
     if let Some(offer) = &offer
         && delta_base::is_inquiry(query)
     {
-        let _slot = download_slot(app, context)?;
         let status =
             delta_base_status(app, context, &image, offer, delta_base::MAX_INDEX_WAIT).await;
         if matches!(status, BaseStatus::Unused) {
@@ -63,7 +69,7 @@ pub(crate) async fn serve_chunk_batch(
         }
         return Ok(deltas_accepted_response());
     }
-    stream_requested_chunks(app, edges, context, &image, request, offer).await
+    stream_requested_chunks(app, edges, context, &image, request, offer, slot).await
 }
 
 /// Responds with the chunks that `request` lists. The caller must have authorized the request.
@@ -74,8 +80,8 @@ pub(super) async fn stream_requested_chunks(
     image: &Arc<Image>,
     request: &Parts,
     offer: Option<BaseOffer>,
+    slot: Slot,
 ) -> ApiResult {
-    let slot = download_slot(app, context)?;
     let known = app.data.manifests.get_or_build(image, app).await?;
     let count = known.manifest.chunk_count();
     let indexes = batch::indexes(request.uri.query(), count).ok_or_else(|| {

@@ -10,7 +10,7 @@ use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
 use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
-    download::{ImageReader, open::download_slot},
+    download::{ImageReader, open::wait_for_download_slot},
     stores::{
         projects::ensure_location_trusts,
         read_limiter::{ReadPriority, Reader},
@@ -252,7 +252,10 @@ impl Expansion {
         let ChunkAddress { image, index } = at;
         // Use the same error whether the image is missing, is forbidden to the caller, or has different content.
         let not_held = || ApiError::conflict(format!("image {image} has no such chunk {index}"));
-        if !matches!(&self.last_source, Some(reader) if reader.locations.image == image) {
+        let slot = wait_for_download_slot(&self.app, &self.context).await?;
+        if slot.has_waited()
+            || !matches!(&self.last_source, Some(reader) if reader.locations.image == image)
+        {
             self.last_source =
                 open_delta_source_image(&self.app, &self.context, &self.headers, image).await?;
         }
@@ -264,7 +267,6 @@ impl Expansion {
         {
             return Err(not_held());
         }
-        let slot = download_slot(&self.app, &self.context)?;
         let chunk = reader.chunk(index, slot).await;
         chunk.map_err(|error| unreadable_source_image_error(image, error))
     }

@@ -7,7 +7,10 @@
 use std::sync::Arc;
 
 use glimpse_auth::Context;
-use glimpse_data::holds::{self, Hold};
+use glimpse_data::{
+    download::open::wait_for_download_slot,
+    holds::{self, Hold},
+};
 use glimpse_http::error::ApiError;
 use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
 use glimpse_registry::image::{Image, Visibility};
@@ -66,14 +69,22 @@ pub(crate) async fn serve_chunks_by_hold_token(
     id: &str,
     request: &Parts,
 ) -> ApiResult {
-    let held = find_image_by_hold_token(app, id, request).await?;
-    let (hold, image) =
-        held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))?;
+    let (hold, mut image) = require_hold(app, id, request).await?;
     let context = Context {
         project_id: hold.project().map(str::to_owned),
         ..Context::default()
     };
-    batch::stream_requested_chunks(app, edges, &context, &image, request, None).await
+    let slot = wait_for_download_slot(app, &context).await?;
+    if slot.has_waited() {
+        (_, image) = require_hold(app, id, request).await?;
+    }
+    batch::stream_requested_chunks(app, edges, &context, &image, request, None, slot).await
+}
+
+/// Returns the hold that the request's token names and its image, or fails with 403.
+async fn require_hold(app: &ApiState, id: &str, request: &Parts) -> ApiResult<(Hold, Arc<Image>)> {
+    let held = find_image_by_hold_token(app, id, request).await?;
+    held.ok_or_else(|| ApiError::forbidden("The hold is unknown or has expired."))
 }
 
 /// Fails with a 404 that has the header [`GONE`] if the image is deleted for good and no hold keeps its data. An image

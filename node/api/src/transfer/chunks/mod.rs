@@ -22,10 +22,13 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_data::{download::open::download_slot, stores::location_repair};
-use glimpse_http::error::ApiError;
+use glimpse_data::{
+    download::open::{has_data, wait_for_download_slot},
+    stores::location_repair,
+};
+use glimpse_http::{error::ApiError, slots::Slot};
 use glimpse_protocol::delta_base;
-use glimpse_registry::{image::Image, status::Status};
+use glimpse_registry::image::Image;
 use http::{HeaderValue, Request, header};
 
 use crate::{
@@ -52,7 +55,9 @@ pub(crate) async fn serve_image_manifest(
     let Some(image) = image.filter(|image| waits || image.manifest.is_some()) else {
         return Ok(deltas_accepted_response());
     };
-    let _slot = download_slot(app, context)?;
+    let Some((image, _slot)) = wait_to_download(app, context, id, image).await? else {
+        return Ok(deltas_accepted_response());
+    };
     let known = app.data.manifests.get_or_build(&image, app).await?;
     let mut response =
         responses::budgeted_json_response(app.memory.reservation(), known.manifest.encode().1)?;
@@ -107,5 +112,21 @@ async fn find_downloadable_image(
     let image = authorize::find_current_visible_image(app, context, id).await?;
     image_data::check_download_access(app, context, &image, &[])?;
     let image = location_repair::repair_and_save(app, image).await;
-    Ok(Some(image).filter(|image| !image.locations.is_empty() && image.status != Status::Queued))
+    Ok(Some(image).filter(|image| has_data(image)))
+}
+
+/// Waits for a permit to download `image`, which [`find_downloadable_image`] has returned. After a wait, it looks the
+/// image up again, and returns `None` if that has no data any more.
+async fn wait_to_download(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    image: Arc<Image>,
+) -> ApiResult<Option<(Arc<Image>, Slot)>> {
+    let slot = wait_for_download_slot(app, context).await?;
+    if !slot.has_waited() {
+        return Ok(Some((image, slot)));
+    }
+    let current = find_downloadable_image(app, context, id).await?;
+    Ok(current.map(|image| (image, slot)))
 }
