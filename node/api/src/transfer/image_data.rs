@@ -136,8 +136,7 @@ pub(crate) struct AcceptedUpload {
     pub(crate) slot: Slot,
 }
 
-/// Runs all upload checks that do not need the body. Their order matters, because it decides which error the client
-/// sees.
+/// Runs all upload checks that do not need the body, and waits for a permit.
 pub(crate) async fn check_upload_before_body(
     app: &Arc<ApiState>,
     context: &Context,
@@ -145,6 +144,26 @@ pub(crate) async fn check_upload_before_body(
     headers: &HeaderMap,
     declared: ApiResult<Option<u64>>,
     target: UploadTarget,
+) -> ApiResult<AcceptedUpload> {
+    let accepted = check_upload(app, context, id, headers, declared, target, None).await?;
+    if !accepted.slot.has_waited() {
+        return Ok(accepted);
+    }
+    // The image's owner, formats or signature may have changed during the wait.
+    let (declared, slot) = (Ok(accepted.declared), Some(accepted.slot));
+    check_upload(app, context, id, headers, declared, target, slot).await
+}
+
+/// Runs the checks once, and takes a permit unless `slot` is one. Their order matters, because it decides which error
+/// the client sees.
+async fn check_upload(
+    app: &Arc<ApiState>,
+    context: &Context,
+    id: &str,
+    headers: &HeaderMap,
+    declared: ApiResult<Option<u64>>,
+    target: UploadTarget,
+    slot: Option<Slot>,
 ) -> ApiResult<AcceptedUpload> {
     let staging = target == UploadTarget::Staging;
     if staging && !app.config.import.offers("glance-direct") {
@@ -192,7 +211,10 @@ pub(crate) async fn check_upload_before_body(
         UploadTarget::Staging => None,
     };
 
-    let slot = take_upload_permit(app, context).await?;
+    let slot = match slot {
+        Some(slot) => slot,
+        None => take_upload_permit(app, context).await?,
+    };
     let stores = std::slice::from_ref(&store.name);
     ensure_trust(app, context, headers, &image, stores).await;
     Ok(AcceptedUpload {
