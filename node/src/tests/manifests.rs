@@ -138,15 +138,20 @@ async fn lost_manifest_is_rebuilt_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_download_builds_no_manifest() {
+async fn waiting_download_builds_no_manifest() {
     let (rig, id, data, whole) = restart_with_read_counter().await;
     std::fs::remove_file(manifest_path(&rig)).unwrap();
     let take = |_| rig.app.download_slots.take(Some("q")).unwrap();
     let slots: Vec<_> = (0..8).map(take).collect();
-    assert_eq!(expect_error(rig.get(id, &[]).await).0, 503);
-    assert_eq!(*whole.lock(), 0);
-    drop(slots);
-    assert!(read_body(rig.get(id, &[]).await.unwrap()).await == data);
+    let (waited, ()) = tokio::join!(rig.get(id, &[]), async {
+        rig.wait_until("a waiting download", async || {
+            rig.app.download_slots.waiting() == 1
+        })
+        .await;
+        assert_eq!(*whole.lock(), 0);
+        drop(slots);
+    });
+    assert!(read_body(waited.unwrap()).await == data);
     assert_eq!(*whole.lock(), 1);
 }
 

@@ -439,20 +439,27 @@ async fn slots_limit_concurrent_transfers() {
     let id = rig.image().await;
     let take = |_| rig.app.upload_slots.take(Some("p")).unwrap();
     let held: Vec<_> = (0..8).map(take).collect();
-    let error = rig.put(id, "x").await.unwrap_err();
-    assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(error.retry_after.is_some());
-    drop(held);
-    rig.put(id, random_bytes(1, 2 * MIB)).await.unwrap();
+    let (put, ()) = tokio::join!(rig.put(id, random_bytes(1, 2 * MIB)), async {
+        rig.wait_until("a waiting upload", async || {
+            rig.app.upload_slots.waiting() == 1
+        })
+        .await;
+        drop(held);
+    });
+    assert_eq!(put.unwrap().status(), 204);
+
     let mut open = Vec::new();
     for _ in 0..8 {
         open.push(rig.get(id, &[]).await.unwrap());
     }
-    let error = rig.get(id, &[]).await.unwrap_err();
-    assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(error.retry_after.is_some());
-    open.pop();
-    rig.get(id, &[("range", "bytes=0-9")]).await.unwrap();
+    let (part, ()) = tokio::join!(rig.get(id, &[("range", "bytes=0-9")]), async {
+        rig.wait_until("a waiting download", async || {
+            rig.app.download_slots.waiting() == 1
+        })
+        .await;
+        open.pop();
+    });
+    assert_eq!(part.unwrap().status(), 206);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -463,37 +470,35 @@ async fn one_project_cannot_take_every_slot() {
     });
     let id = rig.image().await;
     let of_q = rig.create_owned_image("q", Visibility::Private).await;
-    let refused = |result: Result<axum::response::Response, ApiError>| {
-        let error = result.unwrap_err();
-        assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert!(error.retry_after.is_some());
-        assert!(error.message.contains("project"), "{}", error.message);
-    };
     let take = |_| rig.app.upload_slots.take(Some("p")).unwrap();
     let held: Vec<_> = (0..2).map(take).collect();
-    refused(rig.put(id, "x").await);
-    let put = rig.put_as(&member_context("q"), of_q, &[], "x").await;
-    assert_eq!(put.unwrap().status(), 204);
-    drop(held);
-    assert_eq!(
-        rig.put(id, random_bytes(1, 2 * MIB))
-            .await
-            .unwrap()
-            .status(),
-        204
-    );
+    let (waited, ()) = tokio::join!(rig.put(id, random_bytes(1, 2 * MIB)), async {
+        rig.wait_until("a waiting upload", async || {
+            rig.app.upload_slots.waiting() == 1
+        })
+        .await;
+        let put = rig.put_as(&member_context("q"), of_q, &[], "x").await;
+        assert_eq!(put.unwrap().status(), 204);
+        drop(held);
+    });
+    assert_eq!(waited.unwrap().status(), 204);
 
     let open = [
         rig.get(id, &[]).await.unwrap(),
         rig.get(id, &[]).await.unwrap(),
     ];
-    refused(rig.get(id, &[]).await);
-    let read = rig
-        .read_as(&member_context("q"), Method::GET, of_q, "/", &[])
+    let (waited, ()) = tokio::join!(rig.get(id, &[]), async {
+        rig.wait_until("a waiting download", async || {
+            rig.app.download_slots.waiting() == 1
+        })
         .await;
-    assert_eq!(read.unwrap().status(), 200);
-    drop(open);
-    assert_eq!(rig.get(id, &[]).await.unwrap().status(), 200);
+        let read = rig
+            .read_as(&member_context("q"), Method::GET, of_q, "/", &[])
+            .await;
+        assert_eq!(read.unwrap().status(), 200);
+        drop(open);
+    });
+    assert_eq!(waited.unwrap().status(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! Sends requests to a running node: creates clients, opens stalled transfers and reads metrics.
 
 use super::Node;
-use crate::{Client, Persona, RawConnection};
+use crate::{Client, Persona, RawConnection, eventually};
 
 impl Node {
     /// `host:port` of the Image API.
@@ -44,6 +44,21 @@ impl Node {
         let head = connection.read_head().await.unwrap_or_default();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
         connection
+    }
+
+    /// Returns the number of transfers that wait for `reason`: `upload_limit`, `download_limit` or `overload`.
+    pub async fn waiting_transfers(&self, reason: &str) -> usize {
+        self.metric_with_labels("http_waiting_transfers", &[reason])
+            .await as usize
+    }
+
+    /// Waits until exactly `count` transfers wait for `reason`.
+    pub async fn wait_for_queue(&self, reason: &str, count: usize) {
+        eventually(
+            &format!("{count} transfers wait for {reason}"),
+            || async move { (self.waiting_transfers(reason).await == count).then_some(()) },
+        )
+        .await;
     }
 
     /// `host:port` of the admin listener.

@@ -10,5 +10,6 @@ mod overload;
 mod project_limits;
 mod protocol;
 mod proxy_protocol;
+mod queues;
 mod tls;
 mod versions;

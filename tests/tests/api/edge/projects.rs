@@ -42,20 +42,23 @@ async fn all_tokens_of_project_share_its_download_slots() {
         };
         let edge = edge.set("limits.concurrent_downloads_per_project", 1);
         let edge = edge.start().await;
-        let _running = start_download(&client_with_new_token(&edge), &id).await;
-        client_with_new_token(&edge)
-            .range(&id, TWO_CHUNKS)
-            .await
-            .expect(503);
-        let project = json!({"id": "q", "name": "q", "domain": {"id": "default"}});
-        keystone.respond_with(
-            "200 OK",
-            &token_body(json!({"project": project})).to_string(),
-        );
-        client_with_new_token(&edge)
-            .range(&id, TWO_CHUNKS)
-            .await
-            .expect(206);
+        let running = start_download(&client_with_new_token(&edge), &id).await;
+        let second = client_with_new_token(&edge);
+        let (waited, ()) = tokio::join!(second.range(&id, TWO_CHUNKS), async {
+            edge.wait_for_queue("download_limit", 1).await;
+            let project = json!({"id": "q", "name": "q", "domain": {"id": "default"}});
+            keystone.respond_with(
+                "200 OK",
+                &token_body(json!({"project": project})).to_string(),
+            );
+            client_with_new_token(&edge)
+                .range(&id, TWO_CHUNKS)
+                .await
+                .expect(206);
+            assert_eq!(edge.waiting_transfers("download_limit").await, 1);
+            drop(running);
+        });
+        waited.expect(206);
     }
 }
 

@@ -1,13 +1,10 @@
 //! Tests for overload and slow clients. Exceeding a limit must produce a response, and metadata requests must keep
 //! working.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_tests::{
-    Node, Persona, RawConnection, Setup, Signal, WebPage, WebServer, eventually, exchange,
-    random_bytes,
+    Node, Persona, RawConnection, Setup, WebPage, WebServer, eventually, exchange, random_bytes,
 };
 use serde_json::json;
 
@@ -164,95 +161,6 @@ async fn stalled_json_body_returns_408() {
 }
 
 #[tokio::test]
-async fn upload_limit_returns_503() {
-    let node = Setup::new()
-        .set("limits.concurrent_uploads", 1)
-        .start()
-        .await;
-    let client = node.client();
-    let other = client.create_queued(json!({})).await;
-    let connection = node.stalled_upload(&other, MIB).await;
-    let id = client.create_queued(json!({})).await;
-    let refused = client.upload(&id, "data").await.expect(503);
-    assert!(
-        refused
-            .header("retry-after")
-            .unwrap()
-            .parse::<u32>()
-            .unwrap()
-            > 0
-    );
-    assert_eq!(client.show(&id).await.expect(200).field("status"), "queued");
-    client.list("").await.expect(200);
-    client.replace(&id, "name", json!("x")).await.expect(200);
-    drop(connection);
-    eventually("a free slot", async || {
-        (client.upload(&id, "data").await.status == 204).then_some(())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn download_limit_returns_503() {
-    let node = Setup::new()
-        .set("limits.concurrent_downloads", 1)
-        .start()
-        .await;
-    let client = node.client();
-    let id = client
-        .create_active(json!({}), random_bytes(32 * MIB, 1))
-        .await;
-    // The image is larger than the socket buffers, so the transfer stalls while the client does not read.
-    let held = node.stalled_download(&id).await;
-    let refused = client.download(&id).await.expect(503);
-    assert!(refused.header("retry-after").is_some());
-    client.show(&id).await.expect(200);
-    client.list("").await.expect(200);
-    client.create_queued(json!({})).await;
-    drop(held);
-    eventually("a free slot", async || {
-        (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cpu_starved_node_sheds_new_downloads() {
-    let node = Setup::new()
-        .set("limits.max_lateness", "100ms")
-        .start()
-        .await;
-    let client = node.client();
-    let id = client.create_active(json!({}), random_bytes(1000, 1)).await;
-    let slowed = async {
-        loop {
-            node.signal(Signal::STOP);
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            node.signal(Signal::CONT);
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let refused = eventually("a refusal", async || {
-        let response = client.download(&id).await;
-        (response.status == 503).then_some(response)
-    });
-    let refused = tokio::select! {
-        refused = refused => refused,
-        () = slowed => unreachable!(),
-    };
-    node.signal(Signal::CONT);
-    assert!(refused.header("retry-after").is_some());
-    eventually("a download", async || {
-        (client.download(&id).await.status == 200).then_some(())
-    })
-    .await;
-    let text = node.admin().get("/metrics").await.expect(200).text();
-    assert!(text.contains("download_refused_total{reason=\"overload\"}"));
-    assert!(!text.contains("download_refused_total{reason=\"overload\"} 0"));
-    node.wait_for_log("limits.max_scheduling_delay").await;
-}
-
-#[tokio::test]
 async fn stalled_download_client_is_disconnected() {
     let node = Setup::new()
         .set("limits.slow_client_timeout", "1s")
@@ -264,10 +172,8 @@ async fn stalled_download_client_is_disconnected() {
         .create_active(json!({}), random_bytes(32 * MIB, 1))
         .await;
     let mut held = node.stalled_download(&id).await;
-    eventually("its slot to be free", async || {
-        (client.range(&id, "bytes=0-0").await.status == 206).then_some(())
-    })
-    .await;
+    // This request waits for the stalled client's slot.
+    client.range(&id, "bytes=0-0").await.expect(206);
     let received = held.read_to_end().await.len();
     assert!(received < 32 * MIB, "the stalled client got everything");
 }
@@ -292,35 +198,32 @@ async fn metadata_works_while_transfer_slots_are_full() {
         let download = node.stalled_download(&id).await;
         held.push(download);
     }
-    for round in 0..20 {
-        for refused in [
-            client.upload(&queued, "data").await.expect(503),
-            client.download(&id).await.expect(503),
-            client.range(&id, "bytes=0-0").await.expect(503),
-        ] {
-            let after = refused.header("retry-after").expect("Retry-After");
-            assert!(after.parse::<u32>().unwrap() > 0, "{after}");
+    let meanwhile = async {
+        node.wait_for_queue("upload_limit", 1).await;
+        node.wait_for_queue("download_limit", 2).await;
+        for round in 0..20 {
+            let new = client.create_queued(json!({"name": "new"})).await;
+            client.show(&new).await.expect(200);
+            client.show(&id).await.expect(200);
+            let name = json!(format!("name-{round}"));
+            client.replace(&queued, "name", name).await.expect(200);
+            client.tag(&queued, "tag").await.expect(204);
+            client.list("").await.expect(200);
+            client.remove(&new).await.expect(204);
         }
-        let new = client.create_queued(json!({"name": "new"})).await;
-        client.show(&new).await.expect(200);
-        client.show(&id).await.expect(200);
-        let name = json!(format!("name-{round}"));
-        client.replace(&queued, "name", name).await.expect(200);
-        client.tag(&queued, "tag").await.expect(204);
-        client.list("").await.expect(200);
-        client.remove(&new).await.expect(204);
-    }
-    let image = client.show(&queued).await.expect(200);
-    assert_eq!(image.field("status"), "queued");
-    drop(held);
-    eventually("a free slot for an upload", async || {
-        (client.upload(&queued, "data").await.status == 204).then_some(())
-    })
-    .await;
-    eventually("a free slot for a download", async || {
-        (client.download(&queued).await.status == 200).then_some(())
-    })
-    .await;
+        let image = client.show(&queued).await.expect(200);
+        assert_eq!(image.field("status"), "queued");
+        drop(held);
+    };
+    let path = format!("/v2/images/{id}/file");
+    let (upload, head, range, ()) = tokio::join!(
+        client.upload(&queued, "data"),
+        client.call("HEAD", &path).send(),
+        client.range(&id, "bytes=0-0"),
+        meanwhile
+    );
+    assert_eq!([upload.status, head.status, range.status], [204, 200, 206]);
+    assert_eq!(client.download(&queued).await.expect(200).text(), "data");
 }
 
 #[tokio::test]
@@ -409,16 +312,15 @@ async fn downloads_are_limited_per_project() {
     .await;
     assert!(held.read_head().await.unwrap().starts_with("HTTP/1.1 200"));
     let alpha = node.client_of(&Persona::member("alpha"));
-    let refused = alpha.download(&id).await.expect(503);
-    assert!(refused.header("retry-after").is_some());
-    alpha.show(&id).await.expect(200);
-    let beta = node.client_of(&Persona::member("beta"));
-    beta.range(&id, "bytes=0-0").await.expect(206);
-    drop(held);
-    eventually("its slot to be free", async || {
-        (alpha.range(&id, "bytes=0-0").await.status == 206).then_some(())
-    })
-    .await;
+    let (waited, ()) = tokio::join!(alpha.range(&id, "bytes=0-0"), async {
+        node.wait_for_queue("download_limit", 1).await;
+        alpha.show(&id).await.expect(200);
+        let beta = node.client_of(&Persona::member("beta"));
+        beta.range(&id, "bytes=0-0").await.expect(206);
+        assert_eq!(node.waiting_transfers("download_limit").await, 1);
+        drop(held);
+    });
+    waited.expect(206);
 }
 
 #[tokio::test]

@@ -1,7 +1,8 @@
-//! Tests of which downloads a node or an edge still serves while it is short of CPU time.
+//! Tests of which downloads a node or an edge delays while it is short of CPU time.
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use glimpse_tests::{Node, Persona, Setup, Signal, eventually, random_bytes};
 use serde_json::json;
 
@@ -21,46 +22,79 @@ async fn starve_of_cpu(server: &Node) {
     }
 }
 
-/// Uploads an image to `origin`, and checks which requests for it `server` rejects under overload.
-async fn check_only_small_ranges_are_served(origin: &Node, server: &Node) {
+/// Uploads an image to `origin`, and checks which requests for it `server` delays under overload.
+async fn check_all_but_small_ranges_wait(origin: &Node, server: &Node) {
     let owner = Persona::member("owner");
     let data = random_bytes(300 << 10, 1);
     let uploader = origin.client_of(&owner);
     let id = uploader.create_active(json!({}), data.clone()).await;
     let client = server.client_of(&owner);
     let path = format!("/v2/images/{id}/file");
-    eventually("a first download", async || {
-        (client.download(&id).await.status == 200).then_some(())
-    })
-    .await;
+    client.download(&id).await.expect(200);
+
+    let download = async |range: &str, is_conditional: bool| {
+        let request = client.call("GET", &path).header("range", range);
+        if is_conditional {
+            // The response is the whole image, because the ETag does not match.
+            request
+                .header("if-range", "\"other\"")
+                .send()
+                .await
+                .expect(200)
+        } else {
+            request.send().await.expect(206)
+        }
+    };
+    let keep_downloading = async |range: &str, is_conditional: bool| {
+        loop {
+            join_all((0..6).map(|_| download(range, is_conditional))).await;
+        }
+    };
     let small = format!("bytes=1-{SMALL_RANGE_BYTES}");
     let large = format!("bytes=0-{SMALL_RANGE_BYTES}");
-    let checked = eventually("rejections around a small range", async || {
-        let too_large = client.range(&id, &large).await;
-        let served = client.range(&id, &small).await.expect(206);
-        assert!(served.body == data.slice(1..=SMALL_RANGE_BYTES));
-        let open_ended = client.range(&id, "bytes=1-").await;
-        // The response to this request would be the whole image, because the ETag does not match.
-        let request = client.call("GET", &path).header("range", "bytes=0-0");
-        let conditional = request.header("if-range", "\"other\"").send().await;
-        let others = [too_large, open_ended, conditional];
-        others.iter().all(|other| other.status == 503).then_some(())
-    });
+    let checked = async {
+        server.wait_for_log("limits.max_scheduling_delay").await;
+        let (served, waiting) = tokio::join!(
+            join_all((0..6).map(|_| download(&small, false))),
+            server.waiting_transfers("overload")
+        );
+        assert!(served[0].body == data.slice(1..=SMALL_RANGE_BYTES));
+        assert_eq!(waiting, 0);
+
+        for (range, is_conditional) in [
+            (large.as_str(), false),
+            ("bytes=1-", false),
+            ("bytes=0-0", true),
+        ] {
+            let delayed = eventually("a delayed download", async || {
+                (server.waiting_transfers("overload").await > 0).then_some(())
+            });
+            tokio::select! {
+                () = delayed => {}
+                () = keep_downloading(range, is_conditional) => unreachable!(),
+            }
+            server.wait_for_queue("overload", 0).await;
+        }
+
+        // Downloads finish even though the overload lasts.
+        assert!(client.download(&id).await.expect(200).body == data);
+    };
     tokio::select! {
         () = checked => {}
         () = starve_of_cpu(server) => unreachable!(),
     }
     server.signal(Signal::CONT);
+    assert_eq!(server.metric("download_refused_total").await, 0.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn overloaded_node_serves_only_small_ranges() {
+async fn overloaded_node_delays_all_but_small_ranges() {
     let node = sensitive_setup().start().await;
-    check_only_small_ranges_are_served(&node, &node).await;
+    check_all_but_small_ranges_wait(&node, &node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn overloaded_edge_serves_only_small_ranges() {
+async fn overloaded_edge_delays_all_but_small_ranges() {
     let upstream = Setup::trusted().start().await;
     let url = format!("http://{}", upstream.address());
     let edge = sensitive_setup()
@@ -70,5 +104,5 @@ async fn overloaded_edge_serves_only_small_ranges() {
         .set("cache.memory", "32MiB")
         .start()
         .await;
-    check_only_small_ranges_are_served(&upstream, &edge).await;
+    check_all_but_small_ranges_wait(&upstream, &edge).await;
 }

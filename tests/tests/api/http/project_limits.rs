@@ -54,13 +54,18 @@ async fn one_project_cannot_exhaust_upload_slots() {
     let client = greedy_client(&node);
     let id = client.create_queued(json!({})).await;
     let headers = "content-type: application/octet-stream\r\ncontent-length: 100\r\n";
-    let _stalled = begin_request(&node, &format!("PUT /v2/images/{id}/file"), headers).await;
+    let stalled = begin_request(&node, &format!("PUT /v2/images/{id}/file"), headers).await;
     client.wait_for_status(&id, "saving").await;
-    let refused = client.create_queued(json!({})).await;
-    client.upload(&refused, "data").await.expect(503);
-    for other in other_clients(&node) {
-        other.create_active(json!({}), "data").await;
-    }
+    let second = client.create_queued(json!({})).await;
+    let (waited, ()) = tokio::join!(client.upload(&second, "data"), async {
+        node.wait_for_queue("upload_limit", 1).await;
+        for other in other_clients(&node) {
+            other.create_active(json!({}), "data").await;
+        }
+        assert_eq!(node.waiting_transfers("upload_limit").await, 1);
+        drop(stalled);
+    });
+    waited.expect(204);
 }
 
 #[tokio::test]
@@ -83,19 +88,22 @@ async fn one_project_cannot_exhaust_download_slots() {
             .unwrap()
             .starts_with("HTTP/1.1 200")
     );
-    greedy_client(&node).download(&id).await.expect(503);
-    crate::edge::holds::held_chunk(&node, &id, &token, 0)
-        .await
-        .expect(503);
-    for other in other_clients(&node) {
-        other.download(&id).await.expect(200);
-        let token = crate::edge::holds::acquire_hold(&other, &id).await;
-        eventually("a read with the hold", async || {
-            let read = crate::edge::holds::held_chunk(&node, &id, &token, 0).await;
-            (read.status == 200).then_some(())
-        })
-        .await;
-    }
+    let meanwhile = async {
+        node.wait_for_queue("download_limit", 2).await;
+        for other in other_clients(&node) {
+            other.download(&id).await.expect(200);
+            let token = crate::edge::holds::acquire_hold(&other, &id).await;
+            crate::edge::holds::held_chunk(&node, &id, &token, 0)
+                .await
+                .expect(200);
+        }
+        assert_eq!(node.waiting_transfers("download_limit").await, 2);
+        drop(stalled);
+    };
+    let client = greedy_client(&node);
+    let held_chunk = crate::edge::holds::held_chunk(&node, &id, &token, 0);
+    let (download, chunk, ()) = tokio::join!(client.download(&id), held_chunk, meanwhile);
+    assert_eq!([download.status, chunk.status], [200, 200]);
 }
 
 #[tokio::test]

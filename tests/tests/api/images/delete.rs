@@ -152,11 +152,7 @@ async fn delete_aborts_running_upload() {
         let next = client.create_queued(json!({})).await;
         eventually("room for as much as the quota has", async || {
             let response = client.upload(&next, random_bytes(4 << 20, 2)).await;
-            assert!(
-                matches!(response.status, 204 | 413 | 503),
-                "{}",
-                response.text()
-            );
+            assert!(matches!(response.status, 204 | 413), "{}", response.text());
             (response.status == 204).then_some(())
         })
         .await;

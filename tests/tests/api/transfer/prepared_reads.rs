@@ -253,9 +253,12 @@ async fn prepared_range_needs_download_permit() {
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
     reader.prepare(&node).await;
-    let _stalled = node.stalled_download(&large).await;
-    assert_eq!(reader.get().await.status, 503);
-    assert_eq!(node.metric("download_refused_total").await, 1.0);
+    let stalled = node.stalled_download(&large).await;
+    let (waited, ()) = tokio::join!(reader.get(), async {
+        node.wait_for_queue("download_limit", 1).await;
+        drop(stalled);
+    });
+    assert_eq!(waited.status, 206);
 }
 
 #[tokio::test]
@@ -281,11 +284,12 @@ async fn prepared_range_counts_against_project_limit() {
     assert!(stalled.connection.send(request).await);
     let head = stalled.connection.read_head().await.unwrap();
     assert!(head.starts_with("HTTP/1.1 206"), "{head}");
-    let refused = limited.get().await;
-    assert_eq!(refused.status, 503);
-    assert!(refused.header("retry-after").is_some());
-    assert_eq!(node.metric("download_refused_total").await, 1.0);
-    assert!(unaffected.probe(&node).await.1);
+    let (waited, ()) = tokio::join!(limited.get(), async {
+        node.wait_for_queue("download_limit", 1).await;
+        assert!(unaffected.probe(&node).await.1);
+        drop(stalled);
+    });
+    assert_eq!(waited.status, 206);
 }
 
 #[tokio::test]

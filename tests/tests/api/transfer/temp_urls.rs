@@ -277,9 +277,14 @@ async fn temp_urls_use_project_rights_and_limits() {
             .unwrap()
             .starts_with("HTTP/1.1 200")
     );
-    node.client().get(&path).await.expect(503);
-    owner.download(&id).await.expect(503);
-    admin.download(&public).await.expect(200);
+    let anonymous = node.client();
+    let (by_url, by_owner, ()) =
+        tokio::join!(anonymous.get(&path), owner.range(&id, "bytes=0-0"), async {
+            node.wait_for_queue("download_limit", 2).await;
+            admin.download(&public).await.expect(200);
+            drop(stalled);
+        });
+    assert_eq!([by_url.status, by_owner.status], [200, 206]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,323 @@
+//! Tests that a transfer over a concurrency limit waits for its turn.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use glimpse_tests::{Node, Persona, RawConnection, Setup, Signal, eventually, random_bytes};
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde_json::json;
+
+use crate::edge::{edge_setup, url};
+
+const UPLOADS: &str = "upload_limit";
+const DOWNLOADS: &str = "download_limit";
+
+/// An image of this size stalls a download that is not read, because it exceeds the socket buffers.
+const LARGE: usize = 32 << 20;
+
+const BURST: usize = 2000;
+
+async fn node_with_single_slots() -> Node {
+    let setup = Setup::trusted().set("limits.concurrent_uploads", 1);
+    setup.set("limits.concurrent_downloads", 1).start().await
+}
+
+fn allow_many_connections() {
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).unwrap();
+}
+
+fn request_head(project: &str, line: &str, headers: &str) -> String {
+    let mut head = format!("{line} HTTP/1.1\r\nhost: a\r\n");
+    for (name, value) in Persona::member(project).headers() {
+        head += &format!("{name}: {value}\r\n");
+    }
+    format!("{head}{headers}\r\n")
+}
+
+async fn send_head(node: &Node, head: &str) -> RawConnection {
+    let mut connection = RawConnection::connect(&node.address()).await;
+    assert!(connection.send(head).await);
+    connection
+}
+
+async fn next_status(connection: &mut RawConnection) -> u16 {
+    connection.read_head().await.unwrap()[9..12]
+        .parse()
+        .unwrap()
+}
+
+async fn create_image(node: &Node, project: &str) -> String {
+    let client = node.client_of(&Persona::member(project));
+    client.create_queued(json!({})).await
+}
+
+/// Announces an upload of four bytes. The node responds with 100 when it begins to read them.
+async fn announce_upload(node: &Node, project: &str, id: &str) -> RawConnection {
+    let line = format!("PUT /v2/images/{id}/file");
+    let headers =
+        "content-type: application/octet-stream\r\ncontent-length: 4\r\nexpect: 100-continue\r\n";
+    send_head(node, &request_head(project, &line, headers)).await
+}
+
+async fn hold_upload_slot(node: &Node, project: &str) -> RawConnection {
+    let id = create_image(node, project).await;
+    let mut upload = announce_upload(node, project, &id).await;
+    assert_eq!(next_status(&mut upload).await, 100);
+    upload
+}
+
+async fn finish_upload(upload: &mut RawConnection) {
+    assert!(upload.send("data").await);
+    assert_eq!(next_status(upload).await, 204);
+}
+
+/// Sends a GET for `rest`, which is a path below `/v2/images/`.
+async fn begin_get(server: &Node, project: &str, rest: &str) -> RawConnection {
+    let line = format!("GET /v2/images/{rest}");
+    send_head(server, &request_head(project, &line, "")).await
+}
+
+/// Uploads a large image to `origin`, and stalls a download of it from `server`.
+async fn hold_download_slot(origin: &Node, server: &Node) -> (String, RawConnection) {
+    let client = origin.client_of(&Persona::member("a"));
+    let id = client.create_active(json!({}), vec![0_u8; LARGE]).await;
+    let mut download = begin_get(server, "a", &format!("{id}/file")).await;
+    assert_eq!(next_status(&mut download).await, 200);
+    (id, download)
+}
+
+#[tokio::test]
+async fn forty_uploads_of_one_project_all_succeed() {
+    let setup = Setup::trusted().set("limits.concurrent_uploads_per_project", 1);
+    let node = setup.start().await;
+    let client = node.client_of(&Persona::member("a"));
+    let mut images = Vec::new();
+    for seed in 0..40 {
+        images.push((create_image(&node, "a").await, random_bytes(200_000, seed)));
+    }
+
+    let mut first = hold_upload_slot(&node, "a").await;
+    let uploads = images
+        .iter()
+        .map(|(id, data)| client.upload(id, data.clone()));
+    let (responses, ()) = tokio::join!(join_all(uploads), async {
+        node.wait_for_queue(UPLOADS, 40).await;
+        finish_upload(&mut first).await;
+    });
+
+    assert!(responses.iter().all(|response| response.status == 204));
+    for (id, data) in &images {
+        assert!(client.download(id).await.expect(200).body == *data);
+    }
+}
+
+#[tokio::test]
+async fn projects_take_turns() {
+    let node = node_with_single_slots().await;
+    let mut first = hold_upload_slot(&node, "a").await;
+    let mut uploads = Vec::new();
+    for project in ["a", "a", "a", "b", "b"] {
+        let id = create_image(&node, project).await;
+        uploads.push(announce_upload(&node, project, &id).await);
+        node.wait_for_queue(UPLOADS, uploads.len()).await;
+    }
+
+    finish_upload(&mut first).await;
+    for next in [0, 3, 1, 4, 2] {
+        assert_eq!(next_status(&mut uploads[next]).await, 100);
+        finish_upload(&mut uploads[next]).await;
+    }
+}
+
+#[tokio::test]
+async fn waiting_upload_is_not_read_and_is_checked_again() {
+    let node = node_with_single_slots().await;
+    let admin = node.client_of(&Persona::admin());
+    let mut first = hold_upload_slot(&node, "a").await;
+    let id = create_image(&node, "a").await;
+    let mut upload = announce_upload(&node, "a", &id).await;
+    node.wait_for_queue(UPLOADS, 1).await;
+
+    assert_eq!(admin.show(&id).await.field("status"), "queued");
+    admin.replace(&id, "owner", json!("b")).await.expect(200);
+    finish_upload(&mut first).await;
+    // No 100 precedes the refusal, so the node has never asked for the body.
+    assert_eq!(next_status(&mut upload).await, 404);
+}
+
+#[tokio::test]
+async fn waiting_download_loses_withdrawn_access() {
+    let node = node_with_single_slots().await;
+    let owner = node.client_of(&Persona::member("a"));
+    let deleted = owner.create_active(json!({}), "data").await;
+    let deactivated = owner.create_active(json!({}), "data").await;
+    let unshared = owner.create_active(json!({}), "data").await;
+    owner.share(&unshared, "b").await.expect(200);
+    let (_, held) = hold_download_slot(&node, &node).await;
+    let mut downloads = Vec::new();
+    for (project, id, status) in [
+        ("a", &deleted, 404),
+        ("a", &deactivated, 403),
+        ("b", &unshared, 404),
+    ] {
+        for route in ["file", "glimpse/v1/manifest", "glimpse/v1/chunks?at=0"] {
+            downloads.push((
+                begin_get(&node, project, &format!("{id}/{route}")).await,
+                status,
+            ));
+        }
+    }
+    node.wait_for_queue(DOWNLOADS, downloads.len()).await;
+
+    owner.remove(&deleted).await.expect(204);
+    owner
+        .post_action(&deactivated, "deactivate")
+        .await
+        .expect(204);
+    let member = format!("/v2/images/{unshared}/members/b");
+    owner.call("DELETE", &member).send().await.expect(204);
+    drop(held);
+    for (mut download, status) in downloads {
+        assert_eq!(next_status(&mut download).await, status);
+    }
+}
+
+#[tokio::test]
+async fn waiting_download_on_edge_loses_withdrawn_access() {
+    let upstream = Setup::trusted().start().await;
+    let edge = edge_setup(&url(&upstream)).set("limits.concurrent_downloads", 1);
+    let edge = edge.start().await;
+    let (id, held) = hold_download_slot(&upstream, &edge).await;
+    let mut download = begin_get(&edge, "a", &format!("{id}/file")).await;
+    edge.wait_for_queue(DOWNLOADS, 1).await;
+
+    let owner = edge.client_of(&Persona::member("a"));
+    owner.post_action(&id, "deactivate").await.expect(204);
+    drop(held);
+    assert_eq!(next_status(&mut download).await, 403);
+}
+
+#[tokio::test]
+async fn disconnected_clients_do_not_block_queue() {
+    let node = node_with_single_slots().await;
+    let client = node.client_of(&Persona::member("a"));
+    let (large, _held) = hold_download_slot(&node, &node).await;
+    let download = begin_get(&node, "a", &format!("{large}/file")).await;
+    node.wait_for_queue(DOWNLOADS, 1).await;
+    drop(download);
+    node.wait_for_queue(DOWNLOADS, 0).await;
+
+    // The node does not read from a waiting upload, so it notices the disconnect only at the upload's turn.
+    let mut first = hold_upload_slot(&node, "a").await;
+    let id = create_image(&node, "a").await;
+    let abandoned = announce_upload(&node, "a", &id).await;
+    node.wait_for_queue(UPLOADS, 1).await;
+    drop(abandoned);
+    finish_upload(&mut first).await;
+    client.create_active(json!({}), "data").await;
+    client.wait_for_status(&id, "queued").await;
+    eventually("another upload to the image", async || {
+        (client.upload(&id, "data").await.status == 204).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn full_queue_refuses_only_its_project() {
+    allow_many_connections();
+    let node = node_with_single_slots().await;
+    let _first = hold_upload_slot(&node, "a").await;
+    let id = create_image(&node, "a").await;
+    let mut uploads = Vec::new();
+    for _ in 0..1024 {
+        uploads.push(announce_upload(&node, "a", &id).await);
+    }
+    node.wait_for_queue(UPLOADS, 1024).await;
+
+    let client = node.client_of(&Persona::member("a"));
+    let refused = client.upload(&id, "data").await.expect(503);
+    assert!(refused.header("retry-after").is_some());
+    let other = create_image(&node, "b").await;
+    let _waiting = announce_upload(&node, "b", &other).await;
+    node.wait_for_queue(UPLOADS, 1025).await;
+    assert_eq!(node.metric("upload_refused_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn stop_refuses_waiting_transfers() {
+    let mut node = node_with_single_slots().await;
+    let (large, held) = hold_download_slot(&node, &node).await;
+    let mut running = hold_upload_slot(&node, "a").await;
+    let id = create_image(&node, "a").await;
+    let mut upload = announce_upload(&node, "a", &id).await;
+    let mut download = begin_get(&node, "a", &format!("{large}/file")).await;
+    node.wait_for_queue(UPLOADS, 1).await;
+    node.wait_for_queue(DOWNLOADS, 1).await;
+
+    node.terminate();
+    assert_eq!(next_status(&mut upload).await, 503);
+    assert_eq!(next_status(&mut download).await, 503);
+    finish_upload(&mut running).await;
+    drop((held, upload, download, running));
+    assert!(node.wait_for_exit().await.success());
+}
+
+/// Restores the default of the one limit that [`Setup`] turns off.
+fn with_default_limits(setup: Setup) -> Setup {
+    setup.set("limits.max_lateness", "1s")
+}
+
+/// Connects first and then sends all requests, so that they arrive together.
+async fn begin_burst(server: &Node, id: &str) -> Vec<RawConnection> {
+    allow_many_connections();
+    let mut connections = Vec::new();
+    for _ in 0..BURST {
+        connections.push(RawConnection::connect(&server.address()).await);
+    }
+    let head = request_head("a", &format!("GET /v2/images/{id}/file"), "");
+    for connection in &mut connections {
+        assert!(connection.send(&head).await);
+    }
+    connections
+}
+
+async fn assert_all_receive(connections: Vec<RawConnection>, data: &Bytes) {
+    let downloads = connections.into_iter().map(|mut connection| async move {
+        assert_eq!(next_status(&mut connection).await, 200);
+        assert!(connection.read_body(data.len()).await == data[..]);
+    });
+    join_all(downloads).await;
+}
+
+#[tokio::test]
+async fn burst_of_downloads_succeeds_with_default_limits() {
+    let node = with_default_limits(Setup::trusted()).start().await;
+    let data = random_bytes(20_000, 1);
+    let client = node.client_of(&Persona::member("a"));
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert_all_receive(begin_burst(&node, &id).await, &data).await;
+}
+
+#[tokio::test]
+async fn burst_of_downloads_succeeds_on_edge_with_default_limits() {
+    let upstream = Setup::trusted().start().await;
+    let edge = with_default_limits(edge_setup(&url(&upstream)))
+        .start()
+        .await;
+    let (owner, data) = (Persona::member("a"), random_bytes(20_000, 1));
+    let id = upstream
+        .client_of(&owner)
+        .create_active(json!({}), data.clone())
+        .await;
+    let line = format!("HEAD /v2/images/{id}/file");
+    let mut authorized = send_head(&edge, &request_head("a", &line, "")).await;
+    assert_eq!(next_status(&mut authorized).await, 200);
+
+    // While the upstream is suspended no download can finish, so all beyond the project's 512 must wait.
+    upstream.signal(Signal::STOP);
+    let connections = begin_burst(&edge, &id).await;
+    edge.wait_for_queue(DOWNLOADS, BURST - 512).await;
+    upstream.signal(Signal::CONT);
+    assert_all_receive(connections, &data).await;
+}
