@@ -109,13 +109,20 @@ def expect_original_files(results, host, originals):
         results.expect(f"image {name} keeps its file", True, is_entry)
 
 
-def expect_removal_when_unused(results, host, image_id, old_files):
+def expect_removal_when_unused(results, host, upstream, image_id, old_files):
     """Deletes the instance of a completed lazy image, and lets a month pass for `old_files` while the edge is down."""
     host.edge.stop()
     host.remove_disk(image_id)
     for file in old_files:
         make_old(file)
+
+    upstream.stop()
     host.start()
+    host.edge.wait_for("the edge reports its failed listing", lambda: "cannot list" in str(host.report()["problems"]))
+    state = host.states().get(image_id)
+    results.expect(f"the old, unused image {image_id} stays without the upstream", "complete", state)
+
+    upstream.start()
     is_removed = poll(lambda: not host.has_data(image_id))
     results.expect(f"the old, unused image {image_id} gives its space back", True, is_removed)
 
@@ -136,14 +143,14 @@ def check_host(results, sandbox, boot_id):
         host.edge.start()
         expect_offline_reads(results, host)
 
-    upstream_node(sandbox).start()
+    upstream = upstream_node(sandbox).start()
     host.read_chunks(ID["offered"], [4])
     poll(lambda: all(host.has_file(ID[name]) for name in NAMES))
     expect_original_files(results, host, originals)
 
     # `offered` is unused too, but was completed only now.
     old_files = [original for name, original in originals.items() if name != "offered"]
-    expect_removal_when_unused(results, host, ID["completed"], old_files)
+    expect_removal_when_unused(results, host, upstream, ID["completed"], old_files)
     del originals["completed"]
     expect_original_files(results, host, originals)
     is_fresh = poll(lambda: time.time() - originals["seeded"].stat().st_mtime < OLD_AGE_SECONDS / 2)

@@ -70,7 +70,7 @@ def check_qcow2(results, sandbox, fixture):
         for image_id, disk in DISKS.items():
             expect_present_chunks(results, host, image_id, disk)
 
-    upstream_node(sandbox).start()
+    upstream = upstream_node(sandbox).start()
     poll(lambda: all(map(host.has_file, DISKS)))
     for image_id, disk in DISKS.items():
         original = sandbox.root / image_id
@@ -78,5 +78,5 @@ def check_qcow2(results, sandbox, fixture):
         is_entry = host.has_file(image_id) and original.samefile(host.entry(image_id))
         results.expect(f"that disk is the file of image {image_id} in Nova's cache", True, is_entry)
 
-    expect_removal_when_unused(results, host, UNCOMPRESSED, [sandbox.root / image_id for image_id in DISKS])
+    expect_removal_when_unused(results, host, upstream, UNCOMPRESSED, [sandbox.root / image_id for image_id in DISKS])
     results.expect("the old image that a disk still uses stays", True, host.has_file(COMPRESSED))

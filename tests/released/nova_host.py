@@ -42,8 +42,11 @@ class NovaHost:
         self.edge.start()
         return self
 
+    def report(self):
+        return self.edge.admin("/status").body["edge"]["nova"]
+
     def states(self):
-        return {image["id"]: image["state"] for image in self.edge.admin("/status").body["edge"]["nova"]["images"]}
+        return {image["id"]: image["state"] for image in self.report()["images"]}
 
     def entry(self, image_id):
         """Returns the path at which Nova looks for an image."""

@@ -187,7 +187,9 @@ impl NovaCache {
             lazy.lookups.catalog.send_replace(findable);
 
             let has_lookups = mount.has_lookups;
-            let max_unused_age = listed.max_unused_age;
+            // An image that ages out turns back into a link, which is of no use while nothing can be fetched.
+            let lacks_upstream = cannot_fetch || listed.failure.is_some();
+            let max_unused_age = listed.max_unused_age.filter(|_| !lacks_upstream);
             let shared = Arc::clone(&updater);
             let updated = blocking(move || {
                 shared.lock().update_nova_cache(
