@@ -6,8 +6,6 @@ import log_triggers_peers as peers
 
 # The crates whose lines the target glimpse_node selects.
 NODE_CRATES = {f"glimpse_{name}" for name in "api auth cluster config data edge host http node workers".split()}
-# The target glimpse_node of ea5db749 does not select this module, so no release promises that it does.
-OUTSIDE_NODE_TARGET = {"glimpse_host::faults"}
 # None means that no cheap activity makes the target log.
 TRIGGERS = {
     "glimpse::access": basic.send_anonymous_request,

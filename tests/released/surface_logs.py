@@ -6,7 +6,7 @@ module, as long as the old target still selects its lines.
 
 import json
 
-from log_targets import NODE_CRATES, OUTSIDE_NODE_TARGET, TRIGGERS
+from log_targets import NODE_CRATES, TRIGGERS
 from log_triggers import send_anonymous_request
 from nodes import Node, poll
 from results import StepError
@@ -73,7 +73,7 @@ def collect_selected_targets(trigger, sandbox, inventory):
     for target in targets_by_trigger()[trigger]:
         selected = select_lines(trigger, sandbox, target)
         inventory.add(f"log target {target}", ["selects lines"])
-        if target not in ("glimpse_node", *OUTSIDE_NODE_TARGET) and target.partition("::")[0] in NODE_CRATES:
+        if target != "glimpse_node" and target.partition("::")[0] in NODE_CRATES:
             modules[target] = selected
     if not modules:
         return

@@ -63,6 +63,7 @@ const MOVED: &[(&str, &str)] = &[
     ("glimpse_host::cache_audit", "glimpse_node::workers::cache_auditor"),
     ("glimpse_host::clock", "glimpse_node::clock"),
     ("glimpse_host::data_dir", "glimpse_node::data_dir"),
+    ("glimpse_host::faults", "glimpse_node::faults"),
     ("glimpse_host::overload", "glimpse_node::overload"),
     ("glimpse_host::qemu_img", "glimpse_node::jobs::convert"),
     ("glimpse_host::telemetry", "glimpse_node::telemetry"),
