@@ -4,8 +4,6 @@
 //! itself is beyond a tenant's control. The login's project always counts. Another project counts only if the catalog
 //! takes the entry over from it. The history remembers both.
 
-use std::collections::BTreeSet;
-
 use glimpse_client::Client;
 use glimpse_protocol::checksum::Checksum;
 use reqwest::Method;
@@ -14,9 +12,7 @@ use serde_json::Value;
 use super::{
     import::image_data_matches_checksum,
     records::delete_image_if_unchanged,
-    versions::{
-        CHECKSUM, HAS_HISTORY, PENDING, SETTINGS, Versions, candidate_record, serial_number,
-    },
+    versions::{CHECKSUM, HAS_HISTORY, PENDING, SETTINGS, Versions, candidate_record},
 };
 use crate::{
     image::id,
@@ -41,7 +37,7 @@ pub(super) async fn add_trusted_images(
             .published
             .iter()
             .all(|image| image[HAS_HISTORY].is_null() && image[SETTINGS].is_null());
-    for project in find_other_publishers(client, versions, &images, is_first_run).await? {
+    if let Some(project) = find_other_publisher(client, versions, &images, is_first_run).await? {
         print_message(&format!(
             "project {project} has published versions of {}; the catalog now manages them",
             versions.name
@@ -89,15 +85,14 @@ pub(super) async fn find_own_project(client: &Client, name: &str) -> Result<Stri
     Ok(text(&created["owner"]).to_owned())
 }
 
-/// Returns the owners of `foreign` images that have published the entry without recording it in the history.
-async fn find_other_publishers(
+/// Returns the owner of the entry's listed image, if that project has published it without recording it in the history.
+/// Hidden images never bring in a project, because a tenant could plant one unseen.
+async fn find_other_publisher(
     client: &Client,
     versions: &Versions,
     foreign: &[Value],
     is_first_run: bool,
-) -> Result<BTreeSet<String>, CommandError> {
-    let mut projects = BTreeSet::new();
-
+) -> Result<Option<String>, CommandError> {
     // Everything depends on the image that users already get by the entry's name. An admin has made it public, and it
     // is in everyone's list, so nobody can plant it unseen.
     let mut listed = versions.published.iter().chain(foreign).filter(|image| {
@@ -106,35 +101,14 @@ async fn find_other_publishers(
             && image["name"] == versions.name
     });
     let (Some(listed), None) = (listed.next(), listed.next()) else {
-        return Ok(projects);
+        return Ok(None);
     };
-    let owner = text(&listed["owner"]);
-    if !versions.history.owners.contains(owner) {
-        if !may_take_over(versions, is_first_run) || !has_stated_checksum(client, listed).await? {
-            return Ok(projects);
-        }
-        projects.insert(owner.to_owned());
-    }
 
-    // Before there were histories, any admin's version could replace another's. A project whose public versions have
-    // all been replaced is accepted only on the first run, so that a tenant cannot slip one in later.
-    if is_first_run {
-        let mut replaced = BTreeSet::new();
-        let mut rivals = BTreeSet::new();
-        for image in foreign
-            .iter()
-            .filter(|image| image["visibility"] == "public")
-        {
-            let project = text(&image["owner"]).to_owned();
-            if versions.is_retired(image) && serial_number(image) < serial_number(listed) {
-                replaced.insert(project);
-            } else {
-                rivals.insert(project);
-            }
-        }
-        projects.extend(replaced.difference(&rivals).cloned());
-    }
-    Ok(projects)
+    let owner = text(&listed["owner"]);
+    let is_taken_over = !versions.history.owners.contains(owner)
+        && may_take_over(versions, is_first_run)
+        && has_stated_checksum(client, listed).await?;
+    Ok(is_taken_over.then(|| owner.to_owned()))
 }
 
 /// Returns whether another project's version may take the entry's place. It never displaces a current version, and

@@ -51,20 +51,14 @@ async fn versions_of_another_admin_are_replaced_restored_and_pruned() {
 }
 
 #[tokio::test]
-async fn first_run_finds_the_versions_of_projects_that_took_turns() {
-    for owners in [
-        [Some("operators"), Some("operators"), None],
-        [None, None, Some("operators")],
-        [Some("operators"), Some("installers"), Some("operators")],
-    ] {
-        let fixture = CatalogFixture::start("").await;
-        store(&fixture, owners[0], 1, retired()).await;
-        store(&fixture, owners[1], 2, retired()).await;
-        store(&fixture, owners[2], 3, json!({})).await;
-        for version in [2, 1] {
-            fixture.run(&["rollback", NAME], 0, "restore").await;
-            fixture.assert_current(version).await;
-        }
+async fn first_run_finds_own_versions_that_another_project_has_replaced() {
+    let fixture = CatalogFixture::start("").await;
+    store(&fixture, None, 1, retired()).await;
+    store(&fixture, None, 2, retired()).await;
+    store(&fixture, Some("operators"), 3, json!({})).await;
+    for version in [2, 1] {
+        fixture.run(&["rollback", NAME], 0, "restore").await;
+        fixture.assert_current(version).await;
     }
 }
 
@@ -94,6 +88,7 @@ async fn unlisted_images_of_a_tenant_are_left_alone() {
     let pending = json!({"os_hidden": true, "glimpse_catalog_pending": "import"});
     forged.push(store(&fixture, Some("tenant"), 3, pending).await);
     forged.push(store(&fixture, Some("tenant"), 1, retired()).await);
+    forged.push(store(&fixture, Some("another-tenant"), 1, retired()).await);
 
     fixture.run(&["rollback", NAME], 1, "no earlier").await;
     fixture.publish(3).await;
