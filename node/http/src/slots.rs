@@ -213,8 +213,8 @@ impl Slots {
         }
     }
 
-    /// Refuses the transfers that wait, and all that would have to from now on. Call this at shutdown, so that their
-    /// clients can turn to another server.
+    /// Refuses the transfers that wait, and all that would have to from now on. Call this at shutdown, which would
+    /// otherwise last until the whole queue has been served.
     #[doc(hidden)]
     pub fn close_queue(&self) {
         self.stopping.cancel();

@@ -19,27 +19,30 @@ pub struct UnsizedUpload {
 
 impl UnsizedUpload {
     /// Examines a request to `/file` or `/stage`. Returns `None` if it declares the image's size, which a client
-    /// computes only once, unlike `Content-Length`.
+    /// computes only once, unlike `Content-Length`. Also returns `None` for a resumable upload, which states its offsets.
     pub fn from_request(method: &Method, headers: &HeaderMap) -> Option<Self> {
-        if method != Method::PUT || headers.contains_key("x-openstack-image-size") {
+        if method != Method::PUT
+            || headers.contains_key("x-openstack-image-size")
+            || headers.contains_key("upload-complete")
+        {
             return None;
         }
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let request_id = text(REQUEST_ID).map(str::trim).filter(|id| !id.is_empty());
+        let agent = text(header::USER_AGENT).unwrap_or_default();
+        let is_openstack_client = request_id.is_some()
+            || agent.contains("keystoneauth")
+            || agent.contains("glanceclient");
 
         // A client that waits for `100 Continue` has read none of its file when it is refused.
         let has_sent_data = !headers.contains_key(header::EXPECT);
         let is_stream = headers.contains_key(header::TRANSFER_ENCODING);
-        let renews_token = headers.contains_key("x-auth-token")
-            && (request_id.is_some()
-                || text(header::USER_AGENT).is_some_and(|agent| {
-                    agent.contains("keystoneauth") || agent.contains("glanceclient")
-                }));
-        let is_at_risk = has_sent_data && (request_id.is_some() || is_stream);
         Some(Self {
             request_id: request_id.map(str::to_owned),
-            retries_after_503: is_at_risk,
-            retries_after_401: is_at_risk && renews_token,
+            retries_after_503: has_sent_data && (is_openstack_client || is_stream),
+            retries_after_401: has_sent_data
+                && is_openstack_client
+                && headers.contains_key("x-auth-token"),
         })
     }
 

@@ -78,6 +78,16 @@ pub(crate) enum UploadTarget {
     Staging,
 }
 
+impl UploadTarget {
+    /// Returns the policy rule that allows such an upload, and the status that the image has during it.
+    pub(crate) const fn rule_and_status(self) -> (&'static str, Status) {
+        match self {
+            Self::Store => ("upload_image", Status::Saving),
+            Self::Staging => ("modify_image", Status::Uploading),
+        }
+    }
+}
+
 /// Receives an upload that is not resumable. `PUT /v2/images/{id}/stage` sends it to the staging area.
 pub(crate) async fn receive_upload(
     app: &Arc<ApiState>,
@@ -178,10 +188,7 @@ async fn check_upload(
         ));
     }
 
-    let (rule, to) = match target {
-        UploadTarget::Store => ("upload_image", Status::Saving),
-        UploadTarget::Staging => ("modify_image", Status::Uploading),
-    };
+    let (rule, to) = target.rule_and_status();
     let image = authorize::find_allowed_image(app, context, id, rule).await?;
     let registry = precondition::registry_with_if_match(&app.registry, headers, &image)?;
     let store = match target {

@@ -8,6 +8,7 @@ use std::{
 
 use glimpse_concurrency::log_throttle::LogThrottle;
 use http::{HeaderName, Method, StatusCode};
+use rustix::process::{Resource, getrlimit};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -21,8 +22,13 @@ use crate::{error::RETRY_AFTER_SECONDS, upload_retries::UnsizedUpload};
 /// immediately.
 const MAX_LINGERING: usize = 64;
 
+/// The same for a process that may open at least `MANY_FILES` files. The more connections can wait for their request,
+/// the fewer uploads get a 503 only because it has not arrived yet.
+const MAX_LINGERING_WITH_MANY_FILES: usize = 1024;
+const MANY_FILES: u64 = 16 << 10;
+
 /// How long a rejected connection is kept open at most.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes of a rejected request that are read and discarded.
 const MAX_DISCARD_BYTES: u64 = 64 << 10;
@@ -30,7 +36,7 @@ const MAX_DISCARD_BYTES: u64 = 64 << 10;
 const TEXT: &str = "Too many connections. Try again shortly.";
 
 /// How long a rejected connection is given to send the head of its request, and how much of the head is examined.
-const HEAD_TIMEOUT: Duration = Duration::from_millis(250);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_HEAD_BYTES: usize = 8 << 10;
 
 /// Rejects one listener's excess connections, and throttles the log messages about them.
@@ -41,8 +47,12 @@ pub(super) struct ConnectionRejector {
 
 impl Default for ConnectionRejector {
     fn default() -> Self {
+        let lingering = match getrlimit(Resource::Nofile).current {
+            Some(files) if files < MANY_FILES => MAX_LINGERING,
+            Some(_) | None => MAX_LINGERING_WITH_MANY_FILES,
+        };
         Self {
-            lingering: Arc::new(Semaphore::new(MAX_LINGERING)),
+            lingering: Arc::new(Semaphore::new(lingering)),
             log_throttle: LogThrottle::new(LOG_INTERVAL),
         }
     }
@@ -54,7 +64,7 @@ impl ConnectionRejector {
         self.log_throttle.record(now)
     }
 
-    /// Responds and closes the connection. Unless `MAX_LINGERING` rejected connections are still open, the request is read
+    /// Responds and closes the connection. Unless too many rejected connections are still open, the request is read
     /// and discarded before the close, because closing a socket with unread data resets it and the client might lose
     /// the response.
     pub(super) fn reject_connection(&mut self, mut stream: TcpStream) {

@@ -1,7 +1,7 @@
 //! Tracks the uploads that a process receives, so that a shutdown can wait for those that make progress.
 //!
 //! A client can repeat a download, but often not an upload: Nova and Cinder cannot send a disk again from its start.
-//! Progress is measured for all uploads together, because one that waits for a permit depends on the others.
+//! Progress is measured for all uploads together, so one that pauses is not cut while the process waits for another.
 
 use std::{
     pin::Pin,

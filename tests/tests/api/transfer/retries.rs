@@ -149,6 +149,45 @@ async fn attempt_that_was_refused_before_its_body_counts_too() {
 }
 
 #[tokio::test]
+async fn attempt_that_got_no_100_continue_has_lost_nothing() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+    let head = format!(
+        "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\nx-openstack-request-id: {REQUEST}\r\n\
+         content-type: text/plain\r\nexpect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n"
+    );
+    assert_eq!(exchange(&node.address(), &head).await.0, 415);
+    assert_accepted(&client, &id, &random_bytes(KIB, 1)).await;
+}
+
+#[tokio::test]
+async fn upload_that_a_stop_cuts_or_turns_away_cannot_lose_its_start() {
+    let setup = Setup::new().set("limits.concurrent_uploads", 1);
+    let mut node = setup.set("limits.drain_timeout", "2s").start().await;
+    let client = node.client();
+    let disk = random_bytes(64 * KIB, 1);
+    let running = client.create_queued(json!({})).await;
+    let waiting = client.create_queued(json!({})).await;
+    let _stalled = begin_attempt(&node, &running, "file", &disk[..32 * KIB]).await;
+    let stop = async {
+        node.wait_for_queue("upload_limit", 1).await;
+        node.terminate();
+    };
+    let (status, ()) = tokio::join!(attempt(&client, &waiting, "file", disk.clone()), stop);
+    assert_eq!(status, 503);
+    node.wait_for_exit().await;
+    node.restart().await;
+
+    let client = node.client();
+    for id in [running, waiting] {
+        client.wait_for_status(&id, "queued").await;
+        assert_refused(&client, &id, "file", disk.slice(32 * KIB..)).await;
+        assert_refused(&client, &id, "file", Bytes::new()).await;
+    }
+}
+
+#[tokio::test]
 async fn another_project_cannot_replace_the_record() {
     let node = Setup::trusted().start().await;
     let owner = node.client_of(&Persona::member("owner"));
@@ -243,9 +282,10 @@ async fn unrecorded_attempt_gets_a_status_that_clients_do_not_retry() {
             for target in ["file", "stage"] {
                 assert_eq!(attempt(&client, id, target, data.clone()).await, safe);
             }
-            // openstacksdk sends no request ID, and no size if it reads from a pipe.
+            // openstacksdk sends no request ID. It sends no size from a pipe, and older versions never do.
             let sdk = client.with_header("user-agent", "openstacksdk/4 keystoneauth1/5");
             assert_eq!(send_chunked(&sdk, id, "file", data.clone()).await, safe);
+            sdk.upload(id, data.clone()).await.expect(safe);
 
             let sized = client.with_header("x-openstack-image-size", "1024");
             assert_eq!(attempt(&sized, id, "file", data.clone()).await, usual);

@@ -7,13 +7,21 @@
 
 mod attempt;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::Context;
 use glimpse_http::{error::ApiError, upload_retries::UnsizedUpload};
-use glimpse_registry::{Registry, image::ImageId, status::Status, upload_attempts::record_key};
+use glimpse_registry::{
+    Registry, image::ImageId, outcome::Rejection, status::Status, upload_attempts::record_key,
+};
 use http::{Request, header};
 use tokio::sync::{oneshot, watch};
 
@@ -23,7 +31,7 @@ use crate::{
     resource::{Flag, Resource},
     router::route_request,
     service::Api,
-    transfer::{image_data, resumable},
+    transfer::image_data::{self, UploadTarget},
 };
 
 /// How long the response to a failed attempt waits for its record to be completed from the rest of the body.
@@ -32,30 +40,25 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 /// An upload to `/file` or `/stage` whose repetition could lack the start of the file.
 pub(crate) struct GuardedUpload {
     image: ImageId,
-    /// The policy rule that allows the upload.
-    rule: &'static str,
+    target: UploadTarget,
     upload: UnsizedUpload,
 }
 
 impl GuardedUpload {
-    /// Returns `None` for any other request. A resumable upload needs no guard, because each part states its offset.
+    /// Returns `None` for any other request.
     pub(crate) fn from_request(resource: &Resource<'_>, request: &Request<Body>) -> Option<Self> {
-        let (method, headers) = (request.method(), request.headers());
-        let upload = UnsizedUpload::from_request(method, headers)?;
         let is_file = resource.has_flag(Flag::ImageFile);
-        if !(is_file || resource.has_flag(Flag::Stage))
-            || (is_file && resumable::starts_resumable_upload(headers))
-        {
+        if !is_file && !resource.has_flag(Flag::Stage) {
             return None;
         }
         Some(Self {
             image: resource.image_id()?,
-            rule: if is_file {
-                "upload_image"
+            target: if is_file {
+                UploadTarget::Store
             } else {
-                "modify_image"
+                UploadTarget::Staging
             },
-            upload,
+            upload: UnsizedUpload::from_request(request.method(), request.headers())?,
         })
     }
 
@@ -94,7 +97,9 @@ impl GuardedUpload {
                 let (sender, updates) = watch::channel(attempt.clone());
                 let saving = save_updates(registry.clone(), self.image, updates);
                 let mut saving = glimpse_concurrency::spawn(saving);
-                let result = run_handler(Recorder::new(attempt, sender).observe(body)).await;
+                let (body, is_requested) =
+                    note_first_read(Recorder::new(attempt, sender).observe(body));
+                let result = run_handler(body).await;
 
                 if result.is_ok() {
                     let removal = remove(registry.clone(), self.image);
@@ -103,7 +108,10 @@ impl GuardedUpload {
                         drop(saving.await);
                         removal.await;
                     });
-                } else if !expects_continue {
+                } else if expects_continue && !is_requested.load(Ordering::Relaxed) {
+                    // The client got no `100 Continue`, so it has lost nothing.
+                    remove(registry.clone(), self.image).await;
+                } else {
                     // An honest retry may follow at once, and is accepted only if the record can tell it apart.
                     drop(tokio::time::timeout(RECORD_TIMEOUT, &mut saving).await);
                 }
@@ -138,8 +146,9 @@ impl GuardedUpload {
 
         // Only a caller who may upload can replace the record. The handler repeats the checks and reports their errors
         // in its own order. This read is linearizable, so the record below is up to date too.
+        let (rule, to) = self.target.rule_and_status();
         let id = self.image.to_string();
-        let image = match authorize::find_allowed_image(&api.app, context, &id, self.rule).await {
+        let image = match authorize::find_allowed_image(&api.app, context, &id, rule).await {
             Ok(image) => image,
             Err(error) if error.status.is_server_error() => return Err(error),
             Err(_) => return Ok(Plan::Pass),
@@ -154,9 +163,11 @@ impl GuardedUpload {
             });
         }
 
-        // The record of an upload that is running must stay.
+        // The record of a running upload must stay. The handler must not get this attempt either, because it would
+        // accept it without a record if that upload failed in the meantime.
         if image.status != Status::Queued {
-            return Ok(Plan::Pass);
+            let from = image.status;
+            return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         let attempt = Attempt::new(request_id.to_owned(), length);
         save(registry, self.image, &attempt).await?;
@@ -221,6 +232,18 @@ async fn save_updates(registry: Registry, image: ImageId, mut updates: watch::Re
             tracing::debug!(image.id = %image, %error, "cannot update the record of an upload");
         }
     }
+}
+
+/// Returns a body with the same data, and a flag that is set once something tries to read it.
+fn note_first_read(body: Body) -> (Body, Arc<AtomicBool>) {
+    let is_requested = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&is_requested);
+    let mut pieces = body.into_data_stream();
+    let pieces = stream::poll_fn(move |context| {
+        flag.store(true, Ordering::Relaxed);
+        pieces.poll_next_unpin(context)
+    });
+    (Body::from_stream(pieces), is_requested)
 }
 
 /// Returns a body that fails, at the latest in place of its end, unless `verifier` accepts it. It then also sends to
