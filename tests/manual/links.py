@@ -18,7 +18,8 @@ from markdown import ROOT, Page, read_page
 
 # In these pages, code spans that begin with a top-level directory must also exist.
 PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
-UPGRADE_PAGES = ("docs/upgrade.md", "docs/reference/releases.md")
+MANUAL = ("docs/", "README.md", "CHANGELOG.md")
+RELEASES_PAGE = "docs/reference/releases.md"
 
 CODE_SPAN = re.compile(r"(?<!`)(`+)(?!`)((?:[^\n]|\n(?!\n))+?)(?<!`)\1(?!`)")
 # An inline link or image, a link definition, or an HTML attribute.
@@ -80,13 +81,13 @@ def missing_pages(paths: set[str]) -> Iterator[str]:
 
 
 def named_releases(manual: dict[str, str], paths: set[str]) -> Iterator[str]:
-    """Only the upgrade pages and the line under the benchmark tables may name the commit of a release."""
+    """Only the page of releases and the line under the benchmark tables may name the commit of a release."""
     commits = [found[1] for path in paths if (found := re.fullmatch(r"tests/released/([0-9a-f]{7})[0-9a-f]*", path))]
     for path, text in manual.items():
         for number, line in enumerate(text.splitlines(), 1):
-            is_allowed = path in UPGRADE_PAGES or (path == "docs/performance.md" and line.startswith("Builds:"))
+            is_allowed = path == RELEASES_PAGE or (path == "docs/performance.md" and line.startswith("Builds:"))
             if not is_allowed and any(commit in line for commit in commits):
-                yield f"{path}:{number}: what concerns an older release belongs in docs/upgrade.md"
+                yield f"{path}:{number}: call a release by its version, which {RELEASES_PAGE} lists"
 
 
 def main() -> int:
@@ -97,7 +98,7 @@ def main() -> int:
     for page, offset, problem in problems:
         line = page.prose.count("\n", 0, offset) + 1
         print(f"{page.path}:{line}: {problem}", file=sys.stderr)
-    manual = {path: (ROOT / path).read_text("utf-8") for path in pages if path.startswith(("docs/", "README.md"))}
+    manual = {path: (ROOT / path).read_text("utf-8") for path in pages if path.startswith(MANUAL)}
     others = [*missing_pages(paths), *named_releases(manual, paths)]
     for problem in others:
         print(problem, file=sys.stderr)
