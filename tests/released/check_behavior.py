@@ -20,7 +20,7 @@ from results import Results, StepError
 from sandbox import Sandbox, die_with_parent
 
 RELEASES_WITHOUT_FILES = ("8c8fe7e", "a56125f0")
-# Defaults that were changed on purpose, with their new values. docs/upgrade.md describes each.
+# Defaults that were changed on purpose, with their new values. CHANGELOG.md describes each.
 CHANGED_DEFAULTS = {"node: stores[0].thin_provisioning": True, "edge: stores[0].thin_provisioning": True}
 RECORDING_RUNS = 3
 CONCURRENT_SCENARIOS = 4

@@ -129,8 +129,8 @@ glimpse_text::section! {
         pub idle_grace: Duration = Duration::from_secs(1), with "values::duration";
     }
     extension {
-        /// How long uploads that make progress have to finish at shutdown. Empty means 1h, or `drain_timeout` if that
-        /// is below 30s.
+        /// How long uploads that make progress have to finish at shutdown, but at least `drain_timeout`. Empty means
+        /// 1h, or `drain_timeout` if that is below 30s.
         pub upload_shutdown_timeout: Option<Duration>, with "values::optional_duration" => node_reloads, edge_reloads;
     }
 }

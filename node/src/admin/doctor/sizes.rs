@@ -15,7 +15,7 @@ pub(super) const NAME: &str = "sizes";
 
 /// The tag with which an operator or owner says that an image is intact.
 const VERIFIED_TAG: &str = "size-verified";
-const REMEDY: &str = "save the disk again and delete the image, or tag it size-verified if it is intact; see \
+const REMEDY: &str = "save the disk again and deactivate the image, or tag it size-verified if it is intact; see \
     \"Incomplete snapshots\" in docs/monitoring.md";
 
 /// The number of records that are read before other tasks get their turn.
