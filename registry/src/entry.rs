@@ -33,6 +33,7 @@ const REWIND_FORMAT: u8 = 0x81;
 
 /// An operation with its ID, time and preconditions. [`Envelope`] describes the fields, whose order is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
 pub struct Entry {
     pub(crate) id: CommandId,
     pub(crate) proposer: u64,

@@ -16,6 +16,7 @@ use crate::{Config, Problem, glance::Report};
 
 /// The whole configuration. It dereferences to [`Config`], so a released function can take a reference to it.
 #[derive(Debug, Clone, Default)]
+#[doc(hidden)]
 #[non_exhaustive]
 pub struct Settings {
     /// The keys of release 0.1.2.
