@@ -27,6 +27,12 @@ def run(*command, **options):
     return done.stdout
 
 
+def login_section(section, account):
+    """Returns a section of an oslo.config file with the credentials of an account."""
+    lines = [f"{key} = {value}\n" for key, value in account.items()]
+    return f"[{section}]\nauth_type = password\n{''.join(lines)}"
+
+
 class Cloud:
     """The description that `deployment.start` has returned."""
 
@@ -54,9 +60,7 @@ class Cloud:
         return parent["pool"], parent["image"], parent["snapshot"]
 
     def login_section(self, section, account):
-        """Returns a section of an oslo.config file with the credentials of an account."""
-        lines = [f"{key} = {value}\n" for key, value in self.accounts[account].items()]
-        return f"[{section}]\nauth_type = password\n{''.join(lines)}"
+        return login_section(section, self.accounts[account])
 
 
 class User:

@@ -1,4 +1,5 @@
-//! Stage `consumers`: real programs that use the Image API run against nodes behind a real HAProxy and Keystone.
+//! Stages `consumers` and `retries`: real programs that use the Image API run against nodes behind a real HAProxy and
+//! Keystone.
 //!
 //! This module installs the programs. `tests/consumers` starts the servers and contains the tests.
 
@@ -87,6 +88,33 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
             .envs(stores.variables.clone());
         command::run(&mut script)?;
     }
+    Ok(Outcome::Passed)
+}
+
+/// Interrupts Nova's and Cinder's uploads with each kind of fault, on the replicated registry and on MariaDB.
+pub(crate) fn run_retries_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
+    if !tools::is_root() {
+        return Ok(Outcome::gap("consumers", "its namespaces need root"));
+    }
+    workspace.build()?;
+    tools::ensure_program("ip", "iproute2")?;
+    tools::ensure_program("haproxy", "haproxy")?;
+    tools::ensure_program("mariadb-install-db", "mariadb-server-core")?;
+    tools::ensure_program("mariadb", "mariadb-client")?;
+    let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;
+    let keystone = tools::ensure_keystone(workspace)?;
+
+    // pytest would take a path in a word of its own for a directory of tests.
+    let mut script = Command::new(workspace.path("tests/consumers/retries/run.sh"));
+    script
+        .arg(services.join("bin/python"))
+        .arg(format!("--node={}", workspace.binary().display()))
+        .arg(format!("--keystone={}", keystone.display()))
+        .arg(format!(
+            "--basetemp={}",
+            workspace.folder("retries")?.display()
+        ));
+    command::run(&mut script)?;
     Ok(Outcome::Passed)
 }
 

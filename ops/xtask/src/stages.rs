@@ -258,6 +258,12 @@ const JOBS: &[Job] = &[
                 needs_servers: true,
                 run: consumers::run,
             },
+            Stage {
+                name: "retries",
+                description: "Nova and Cinder retry uploads that a fault has ended: each image is whole or not active",
+                needs_servers: true,
+                run: consumers::run_retries_stage,
+            },
         ],
     },
     Job {

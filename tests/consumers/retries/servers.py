@@ -1,0 +1,182 @@
+"""Three nodes and an edge with the guide's HAProxy, on the replicated registry or on MariaDB.
+
+The addresses are fixed, because `run.sh` gives the tests a network of their own.
+"""
+
+import contextlib
+import csv
+import socket
+import subprocess
+from pathlib import Path
+
+import requests
+from cloud import User, run, until
+from deployment import identities
+from uploads import MIB, write_disk
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs/openstack.md"
+BALANCER, EDGE = "http://127.0.0.10:9292", "http://127.0.0.20:9292"
+HAPROXY_CONTROL = ("127.0.0.10", 9999)
+HAPROXY = """
+global
+    log stderr format short local0
+    stats socket ipv4@127.0.0.10:9999 level admin
+{guide}
+    log global
+    option httplog
+"""
+
+COMMON = """
+[node]
+name = "{name}"
+data_dir = "{work}/{name}"
+[admin]
+listen = "{address}:9293"
+[auth]
+mode = "keystone"
+[auth.keystone]
+auth_url = "{keystone}"
+password = "{password}"
+[cache]
+size = "128MiB"
+memory = "64MiB"
+[api]
+listen = "{address}:9292"
+"""
+NODE = """
+enable_proxy_headers_parsing = true
+[limits]
+drain_timeout = "2s"
+upload_lease = "30s"
+[[stores]]
+name = "local"
+type = "file"
+path = "{store}/{name}"
+[cluster]
+listen = "{address}:9294"
+"""
+BACKENDS = {
+    "raft": f"bootstrap = {[f'node-{number}@127.0.0.{number}:9294' for number in (1, 2, 3)]}",
+    "mariadb": '[registry]\ntype = "mysql"\nurl = "mysql+pymysql://glance:glance@127.0.0.1/glance"',
+}
+
+
+def answers(url):
+    try:
+        return requests.get(url, timeout=10).ok
+    except requests.RequestException:
+        return False
+
+
+def accepts(address):
+    with socket.socket() as client:
+        return client.connect_ex(address) == 0
+
+
+class Server:
+    def __init__(self, work, name, command, is_ready):
+        self.name, self.command, self.is_ready = name, command, is_ready
+        self.log, self.process = work / f"{name}.log", None
+
+    def start(self):
+        if not self.process or self.process.poll() is not None:
+            with self.log.open("a") as log:
+                self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def wait_until_ready(self):
+        until(lambda: self.process.poll() is not None or self.is_ready(), 120)
+        assert self.process.poll() is None, self.log.read_text()[-3000:]
+
+    def kill(self):
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+
+
+def create_database(work):
+    options = ["--no-defaults", "--user=root", f"--datadir={work}/mariadb"]
+    run("mariadb-install-db", *options, "--skip-test-db")
+    setup = work / "mariadb.sql"
+    setup.write_text(
+        "CREATE DATABASE IF NOT EXISTS glance;\nGRANT ALL ON glance.* TO glance@'127.0.0.1' IDENTIFIED BY 'glance';\n"
+    )
+    # The socket's path is relative to the data directory, because an absolute one can be too long.
+    command = ["mariadbd", *options, "--socket=mariadb.sock", f"--init-file={setup}"]
+    return Server(work, "mariadb", command, lambda: accepts(("127.0.0.1", 3306)))
+
+
+def create_balancer(work):
+    section = GUIDE.read_text().partition("## Add a load balancer")[2]
+    block = section.partition("```haproxy\n")[2].partition("```")[0]
+    (work / "haproxy.cfg").write_text(HAPROXY.format(guide=block.replace("10.0.0.", "127.0.0.")))
+    return Server(work, "haproxy", ["haproxy", "-f", work / "haproxy.cfg"], lambda: accepts(HAPROXY_CONTROL))
+
+
+def tell_haproxy(command):
+    with socket.create_connection(HAPROXY_CONTROL, timeout=30) as control:
+        control.sendall(f"{command}\n".encode())
+        return control.makefile().read()
+
+
+def haproxy_statistics(node):
+    return next(row for row in csv.DictReader(tell_haproxy("show stat").splitlines()) if row["svname"] == node.name)
+
+
+class Site:
+    """The servers, and a user who calls them through HAProxy."""
+
+    def __init__(self, work, binary, accounts, backend):
+        self.work, self.binary, self.accounts, self.endpoint = work, binary, accounts, BALANCER
+        self.user = User(self, "alice")
+        self.disk, self.other_disk = write_disk(work / "disk.raw"), write_disk(work / "other.raw")
+
+        # The stores of all nodes are on one small file system, so that they fill up and fail together.
+        self.store = work / "stores"
+        run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=1g,mode=0700", "tmpfs", self.store)
+        self.nodes = [self.configure(f"node-{number}", number, NODE + BACKENDS[backend]) for number in (1, 2, 3)]
+        self.edge = self.configure("edge", 20, f'[edge]\nupstream = "{BALANCER}"')
+        self.balancer = create_balancer(work)
+        self.database = create_database(work) if backend == "mariadb" else None
+
+    def configure(self, name, number, settings):
+        address, path = f"127.0.0.{number}", self.work / f"{name}.toml"
+        login = {"keystone": self.accounts["alice"]["auth_url"], "password": identities.SERVICE_PASSWORD}
+        text = (COMMON + settings).format(name=name, address=address, work=self.work, store=self.store, **login)
+        path.write_text(text)
+        command = [self.binary, "serve", "--config", path]
+        return Server(self.work, name, command, lambda: answers(f"http://{address}:9293/ready?faults=all"))
+
+    def create_tables(self):
+        self.database.start()
+        self.database.wait_until_ready()
+        run(self.binary, "registry", "migrate", "--config", self.work / "node-1.toml")
+
+    def start(self):
+        """Starts the servers that are not running, and waits until all are in service."""
+        for group in ([self.database] if self.database else [], self.nodes, [self.balancer], [self.edge]):
+            for server in group:
+                server.start()
+            for server in group:
+                server.wait_until_ready()
+        self.send_requests_to(self.nodes)
+
+    def send_requests_to(self, chosen):
+        """Has HAProxy send new requests only to these nodes. Running requests continue."""
+        for node in self.nodes:
+            tell_haproxy(f"set server glance_api/{node.name} state {'ready' if node in chosen else 'drain'}")
+        until(lambda: all(haproxy_statistics(node)["status"].startswith("UP") for node in chosen))
+
+    def count_growing_files(self, node):
+        """Counts the node's open files in its store that have at least one MiB."""
+        files = set()
+        for descriptor in Path(f"/proc/{node.process.pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                if descriptor.readlink().is_relative_to(self.store) and descriptor.stat().st_size >= MIB:
+                    files.add(descriptor.stat().st_ino)
+        return len(files)
+
+    def stop(self):
+        for server in (self.edge, self.balancer, *self.nodes, self.database):
+            if server:
+                server.kill()
+        run("umount", self.store)
