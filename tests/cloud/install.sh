@@ -13,7 +13,7 @@ apt=(apt-get -qq -o DPkg::Lock::Timeout=600 -o APT::Sandbox::User=root)
 # RUNLEVEL=1 keeps the packages from starting their services. The last two lines are QEMU's libraries.
 DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 "${apt[@]}" install -y --no-install-recommends --no-remove --no-upgrade \
     mariadb-server rabbitmq-server libvirt-daemon libvirt-daemon-driver-qemu libvirt-clients libvirt-dev \
-    qemu-utils fuse3 sudo iproute2 openssh-client rsync gcc pkg-config python3-dev python3-venv \
+    qemu-utils fuse3 haproxy sudo iproute2 openssh-client rsync gcc pkg-config python3-dev python3-venv \
     debootstrap syslinux syslinux-common mtools dosfstools fdisk e2fsprogs libwrap0 \
     libaio1 libbpf1 libcapstone4 libfdt1 libibverbs1 libjpeg62-turbo libnuma1 libpixman-1-0 libpmem1 \
     libpng16-16 librdmacm1 libslirp0 liburing2 libvdeplug2 >"$tools/apt.log"
