@@ -11,7 +11,7 @@ from ironic_python_agent import config
 
 config.populate_config()
 config.CONF([], default_config_files=[], default_config_dirs=[])
-config.CONF.set_override("image_download_connection_retries", 0)
+config.CONF.set_override("image_download_connection_retry_interval", 0)
 
 from ironic_python_agent.extensions import standby  # noqa: E402
 

@@ -84,7 +84,7 @@ listen glance_api
     option httpchk GET /healthcheck
     http-request set-header X-Forwarded-Proto http
     http-response set-header X-Served-By %s
-    default-server check inter 200ms rise 1 fall 2
+    default-server check inter 2s rise 1 fall 2
 {nodes}
 listen mysql
     bind 127.0.0.1:{database}

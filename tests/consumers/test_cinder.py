@@ -21,7 +21,6 @@ def service(cloud):
     path.write_text(f"""
 [DEFAULT]
 state_path = {cloud.work}/cinder
-glance_num_retries = 0
 [ceph]
 rbd_pool = {cloud.ceph["disks"]}
 rbd_ceph_conf = {cloud.ceph["conf"]}

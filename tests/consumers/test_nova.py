@@ -23,14 +23,10 @@ def configuration(cloud):
     path.write_text(f"""
 [DEFAULT]
 state_path = {cloud.work}/nova
-[glance]
-num_retries = 0
 [libvirt]
 images_type = rbd
 images_rbd_pool = {cloud.ceph["disks"]}
 images_rbd_ceph_conf = {cloud.ceph["conf"]}
-images_rbd_glance_copy_poll_interval = 1
-images_rbd_glance_copy_timeout = 60
 rbd_user = {cloud.ceph["user"]}
 {cloud.login_section("service_user", "service")}
 send_service_user_token = true

@@ -43,7 +43,7 @@ fact_caching_connection = {STATE}/facts
 """
 PLAYS = "Gather facts|Group hosts .*|Apply role (logs|kolla_toolbox|loadbalancer|glance)"
 SHARED_FILES = {"glance_file_datadir_volume": f"{SHARED}/glance"}
-# Kolla's defaults, without its chroot and syslog.
+# Kolla's defaults, without its chroot and syslog, and with fewer connections.
 HAPROXY = f"""
 global
     maxconn 200
@@ -52,6 +52,9 @@ defaults
     log stdout format raw daemon
     option redispatch
     retries 3
+    timeout http-request 10s
+    timeout http-keep-alive 10s
+    timeout queue 1m
     timeout connect 10s
     timeout client 1m
     timeout server 1m

@@ -63,7 +63,6 @@ def configure(instances: Path) -> None:
 def make_disk(arguments: argparse.Namespace) -> dict[str, Any]:
     CONF.set_override("force_raw_images", arguments.force_raw_images)
     CONF.set_override("endpoint_override", arguments.endpoint, "glance")
-    CONF.set_override("num_retries", 0, "glance")
     login = token_endpoint.Token(arguments.endpoint, arguments.token) if arguments.token else noauth.NoAuth()
     request = context.RequestContext("user", "project", is_admin=False, user_auth_plugin=login)
     instance = objects.Instance(uuid=str(uuid.uuid4()))
