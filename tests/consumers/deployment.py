@@ -79,6 +79,8 @@ listen glance_api
     bind 127.0.0.1:{api}
     mode http
     balance roundrobin
+    timeout client 6h
+    timeout server 6h
     option httplog
     option forwardfor
     option httpchk GET /healthcheck

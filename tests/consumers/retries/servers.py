@@ -5,6 +5,7 @@ The addresses are fixed, because `run.sh` gives the tests a network of their own
 
 import contextlib
 import csv
+import re
 import socket
 import subprocess
 from pathlib import Path
@@ -108,6 +109,9 @@ def create_database(work):
 def create_balancer(work):
     section = GUIDE.read_text().partition("## Add a load balancer")[2]
     block = section.partition("```haproxy\n")[2].partition("```")[0]
+
+    # The guide turns every 503 of an upload into a 500, which would hide the nodes' own statuses from these tests.
+    block = re.sub("http-after-response set-status .*", r"\g<0> !{ res.hdr(x-openstack-request-id) -m found }", block)
     (work / "haproxy.cfg").write_text(HAPROXY.format(guide=block.replace("10.0.0.", "127.0.0.")))
     return Server(work, "haproxy", ["haproxy", "-f", work / "haproxy.cfg"], lambda: accepts(HAPROXY_CONTROL))
 
