@@ -24,6 +24,7 @@ const NODE_UNITS: [&str; 3] = [
     "/lib/systemd/system/glimpse.service",
     "/etc/systemd/system/glimpse.service",
 ];
+const NODE_DROP_INS: &str = "/etc/systemd/system/glimpse.service.d";
 const PACKAGE_USER: &str = "glimpse";
 
 /// The group that every packaged unit runs with, whichever user it has.
@@ -136,6 +137,9 @@ impl ServiceUser {
         if !has_unit || config.file.as_deref() != Some(Path::new(NODE_FILE)) {
             return None;
         }
+        if is_unit_set_to_root(&NODE_UNITS.map(Path::new), Path::new(NODE_DROP_INS)) {
+            return None;
+        }
         let mut accounts = read_entries::<7>("/etc/passwd").into_iter();
         let [name, _, uid, gid, ..] = accounts.find(|entry| entry[0] == PACKAGE_USER)?;
         Self::from_account(&name, uid.parse().ok()?, &gid)
@@ -177,6 +181,34 @@ impl ServiceUser {
     }
 }
 
+/// Returns true if the operator has made the unit run as root. As for systemd, the last `User=` counts, and drop-ins
+/// follow the unit in the order of their names.
+fn is_unit_set_to_root(units: &[&Path], drop_ins: &Path) -> bool {
+    let entries = fs::read_dir(drop_ins).into_iter().flatten().flatten();
+    let mut drop_ins = Vec::from_iter(entries.map(|entry| entry.path()));
+    drop_ins.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "conf")
+    });
+    drop_ins.sort();
+
+    let mut is_root = false;
+    for file in units
+        .iter()
+        .copied()
+        .chain(drop_ins.iter().map(AsRef::as_ref))
+    {
+        for line in fs::read_to_string(file).unwrap_or_default().lines() {
+            if let Some((key, user)) = line.split_once('=')
+                && key.trim() == "User"
+            {
+                is_root = matches!(user.trim(), "" | "root" | "0");
+            }
+        }
+    }
+    is_root
+}
+
 fn passwd_entry(uid: u32) -> Option<[String; 7]> {
     let uid = uid.to_string();
     read_entries::<7>("/etc/passwd")
@@ -194,4 +226,29 @@ fn read_entries<const N: usize>(path: &str) -> Vec<[String; N]> {
                 .ok()
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_drop_in_decides_whether_the_unit_runs_as_root() {
+        let folder = tempfile::tempdir().unwrap();
+        let unit = folder.path().join("glimpse.service");
+        for (file, text, is_root) in [
+            ("glimpse.service", "[Service]\nUser=glimpse\n", false),
+            ("10.conf.disabled", "User=root\n", false),
+            ("10.conf", "[Service]\r\nUser = root\r\n", true),
+            ("20.conf", "User=glimpse\n#User=root\n", false),
+            ("30.conf", "User=\n", true),
+        ] {
+            fs::write(folder.path().join(file), text).unwrap();
+            assert_eq!(
+                is_unit_set_to_root(&[&unit], folder.path()),
+                is_root,
+                "{file}"
+            );
+        }
+    }
 }
