@@ -50,7 +50,7 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
     }
     checks.retain(|name| command.checks.is_empty() || command.checks.contains(name));
 
-    let responses = run_doctor_checks(&admin, &checks, command.timeout);
+    let responses = run_doctor_checks(&admin, &checks, command);
     let mut results = BTreeMap::<&str, Outcome>::new();
     for (&name, response) in &responses {
         let error = reports::error_message(response);
@@ -76,7 +76,7 @@ pub fn run(command: &DoctorCommand) -> CommandResult {
 fn run_doctor_checks<'a>(
     admin: &AdminListener,
     checks: &'a [String],
-    timeout: Duration,
+    command: &DoctorCommand,
 ) -> BTreeMap<&'a str, Value> {
     let bar = progress::spinner("the checks");
     let mut results = BTreeMap::new();
@@ -85,7 +85,7 @@ fn run_doctor_checks<'a>(
         for name in checks {
             let sender = sender.clone();
             threads.spawn(move || {
-                sender.send((name.as_str(), run_doctor_check(admin, name, timeout)))
+                sender.send((name.as_str(), run_doctor_check(admin, name, command)))
             });
         }
         drop(sender);
@@ -101,8 +101,13 @@ fn run_doctor_checks<'a>(
     results
 }
 
-fn run_doctor_check(admin: &AdminListener, check: &str, timeout: Duration) -> Value {
-    let error = match admin.call_node_or_edge(&format!("POST /doctor/{check}"), timeout) {
+fn run_doctor_check(admin: &AdminListener, check: &str, command: &DoctorCommand) -> Value {
+    let mut request = format!("POST /doctor/{check}");
+    if !command.checks.is_empty() {
+        // Someone who names a check is looking for that fault, and also wants the findings that are often false alarms.
+        request += "?uncertain";
+    }
+    let error = match admin.call_node_or_edge(&request, command.timeout) {
         Ok((200, result)) => return result,
         Ok((status, refusal)) => reports::describe_error(status, &refusal),
         Err(cause) => cause.to_string(),

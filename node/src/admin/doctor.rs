@@ -79,7 +79,7 @@ const CHECKS: &[(&str, CheckFn)] = &[
         Box::pin(async { found })
     }),
     (sizes::NAME, |admin| {
-        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry).await?) })
+        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, false).await?) })
     }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
@@ -118,7 +118,12 @@ pub(super) async fn run_doctor_check(
     let Ok(_permit) = admin.examining.try_acquire() else {
         return service_unavailable_response("too many checks are running");
     };
-    match admin.stopping.run_until_cancelled(examine(&admin)).await {
+    let check = if name == sizes::NAME && request.uri().query() == Some("uncertain") {
+        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, true).await?) })
+    } else {
+        examine(&admin)
+    };
+    match admin.stopping.run_until_cancelled(check).await {
         Some(Ok(findings)) => {
             let body = build_doctor_report(&admin, &name, findings);
             json(StatusCode::OK, &body)

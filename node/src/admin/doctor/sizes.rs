@@ -36,8 +36,9 @@ enum Doubt {
     Weak(String),
 }
 
-/// Reads each record at most once. Weak doubts come last, so that they cannot push the others out of the report.
-pub(super) async fn diagnose(registry: &Registry) -> Result<Vec<Finding>> {
+/// Reads each record at most once. Weak doubts also fit many ordinary images, so they are listed only with
+/// `include_weak`, and last, so that they cannot push the others out of the report.
+pub(super) async fn diagnose(registry: &Registry, include_weak: bool) -> Result<Vec<Finding>> {
     let mut strong = Vec::new();
     let mut weak = Vec::new();
     let mut next_row = Some(0);
@@ -50,8 +51,8 @@ pub(super) async fn diagnose(registry: &Registry) -> Result<Vec<Finding>> {
         for image in page {
             let (list, problem) = match find_doubt(&image) {
                 Some(Doubt::Strong(problem)) => (&mut strong, problem),
-                Some(Doubt::Weak(problem)) => (&mut weak, problem),
-                None => continue,
+                Some(Doubt::Weak(problem)) if include_weak => (&mut weak, problem),
+                Some(Doubt::Weak(_)) | None => continue,
             };
             if list.len() < Report::MOST_FINDINGS {
                 list.push(Finding::for_image(image.id, problem, REMEDY));

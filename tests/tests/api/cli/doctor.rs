@@ -247,6 +247,11 @@ async fn doctor_warns_of_incomplete_snapshots_until_they_are_handled() {
         );
     }
 
+    // A routine run of all checks leaves it out, because it also fits ordinary images.
+    let routine = node.command(&["doctor"]).await.stdout;
+    assert!(routine.contains("sizes: 3 warnings"), "{routine}");
+    assert!(!routine.contains(damaged[3].0.as_str()), "{routine}");
+
     let steps = [
         ("PUT", "/tags/size-verified"),
         ("PUT", "/tags/size-verified"),
