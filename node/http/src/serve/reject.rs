@@ -2,6 +2,7 @@
 //! without its start. The number of tasks is limited so that they cannot pile up.
 
 use std::{
+    io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -10,7 +11,7 @@ use glimpse_concurrency::log_throttle::LogThrottle;
 use http::{HeaderName, Method, StatusCode};
 use rustix::process::{Resource, getrlimit};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     sync::Semaphore,
 };
@@ -68,23 +69,22 @@ impl ConnectionRejector {
     /// and discarded before the close, because closing a socket with unread data resets it and the client might lose
     /// the response.
     pub(super) fn reject_connection(&mut self, mut stream: TcpStream) {
-        let mut head = vec![0; MAX_HEAD_BYTES];
         let Ok(permit) = Arc::clone(&self.lingering).try_acquire_owned() else {
             // Decide by what has already arrived. The socket does not block, and the response fits in its empty buffer.
             // Ignore errors, because a peer that has disconnected needs no response.
+            let mut head = vec![0; MAX_HEAD_BYTES];
             let socket = socket2::SockRef::from(&stream);
-            let length = std::io::Read::read(&mut &*socket, &mut head).unwrap_or(0);
+            let length = io::Read::read(&mut &*socket, &mut head).unwrap_or(0);
             let _ = socket.send(build_response(&head[..length]).as_bytes());
             return;
         };
 
         glimpse_concurrency::spawn(async move {
             let rest = async {
-                let read = tokio::time::timeout(HEAD_TIMEOUT, stream.read(&mut head)).await;
-                let length = read.unwrap_or(Ok(0))?;
-                stream
-                    .write_all(build_response(&head[..length]).as_bytes())
-                    .await?;
+                let mut head = Vec::with_capacity(MAX_HEAD_BYTES);
+                let read = tokio::time::timeout(HEAD_TIMEOUT, read_head(&mut stream, &mut head));
+                read.await.unwrap_or(Ok(()))?;
+                stream.write_all(build_response(&head).as_bytes()).await?;
                 stream.shutdown().await?;
                 let mut request = (&mut stream).take(MAX_DISCARD_BYTES);
                 tokio::io::copy(&mut request, &mut tokio::io::sink()).await
@@ -96,18 +96,34 @@ impl ConnectionRejector {
     }
 }
 
+/// Reads up to the end of a request's head, which can arrive in several packets. A cancelled call leaves what has
+/// arrived in `head`.
+async fn read_head(stream: &mut (impl AsyncRead + Unpin), head: &mut Vec<u8>) -> io::Result<()> {
+    let mut limited = stream.take(MAX_HEAD_BYTES as u64);
+    while !head.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
+        if limited.read_buf(head).await? == 0 {
+            break;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the response to a request that begins with `head`.
 fn build_response(head: &[u8]) -> String {
     let mut status = StatusCode::SERVICE_UNAVAILABLE;
     if let Some(upload) = parse_upload(&String::from_utf8_lossy(head)) {
         status = upload.final_status(status);
     }
+    let mut retry_after = String::new();
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        retry_after = format!("retry-after: {RETRY_AFTER_SECONDS}\r\n");
+    }
     let length = TEXT.len();
     format!(
         "HTTP/1.1 {status}\r\n\
          content-type: text/plain\r\n\
          content-length: {length}\r\n\
-         retry-after: {RETRY_AFTER_SECONDS}\r\n\
+         {retry_after}\
          connection: close\r\n\r\n{TEXT}"
     )
 }
@@ -129,6 +145,23 @@ fn parse_upload(head: &str) -> Option<UnsizedUpload> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn upload_whose_head_arrives_in_pieces_is_not_told_to_retry() {
+        let first = &b"PUT /v2/images/1/file HTTP/1.1\r\nhost: node\r\n"[..];
+        let second = &b"transfer-encoding: chunked\r\n\r\n"[..];
+        let mut head = Vec::new();
+        read_head(&mut first.chain(second), &mut head)
+            .await
+            .unwrap();
+        let response = build_response(&head);
+        assert!(response.starts_with("HTTP/1.1 500 "), "{response}");
+        assert!(!response.contains("retry-after"), "{response}");
+
+        let response = build_response(b"GET /v2/images HTTP/1.1\r\n\r\n");
+        assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
+        assert!(response.contains("\r\nretry-after: "), "{response}");
+    }
 
     #[test]
     fn rejection_logs_are_throttled() {
