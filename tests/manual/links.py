@@ -19,6 +19,7 @@ from markdown import ROOT, Page, read_page
 # In these pages, code spans that begin with a top-level directory must also exist.
 PAGES_WITH_PATHS = ("ARCHITECTURE.md", "CONTRIBUTING.md", "EXTENDING.md", "tests/STAGES.md")
 MANUAL = ("docs/", "README.md", "CHANGELOG.md")
+INDEX = "docs/README.md"
 RELEASES_PAGE = "docs/reference/releases.md"
 
 CODE_SPAN = re.compile(r"(?<!`)(`+)(?!`)((?:[^\n]|\n(?!\n))+?)(?<!`)\1(?!`)")
@@ -90,6 +91,14 @@ def named_releases(manual: dict[str, str], paths: set[str]) -> Iterator[str]:
                 yield f"{path}:{number}: call a release by its version, which {RELEASES_PAGE} lists"
 
 
+def unlisted_pages(pages: dict[str, Page]) -> Iterator[str]:
+    """The index must lead to every page of the manual."""
+    listed = {f"docs/{urlsplit(link[1]).path}" for link in LINK.finditer(pages[INDEX].prose)}
+    for path in pages:
+        if path.startswith("docs/") and path != INDEX and path not in listed:
+            yield f"{INDEX}: add a link to {path}"
+
+
 def main() -> int:
     paths = repository_paths()
     pages = {path: read_page(path) for path in sorted(paths) if path.endswith(".md")}
@@ -99,7 +108,7 @@ def main() -> int:
         line = page.prose.count("\n", 0, offset) + 1
         print(f"{page.path}:{line}: {problem}", file=sys.stderr)
     manual = {path: (ROOT / path).read_text("utf-8") for path in pages if path.startswith(MANUAL)}
-    others = [*missing_pages(paths), *named_releases(manual, paths)]
+    others = [*missing_pages(paths), *named_releases(manual, paths), *unlisted_pages(pages)]
     for problem in others:
         print(problem, file=sys.stderr)
     print(f"checked {len(pages)} pages: {len(problems) + len(others)} problems")
