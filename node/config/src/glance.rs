@@ -14,6 +14,9 @@ use crate::{ConfigError, Problem, Settings, load::read_toml_file, schema};
 /// The name by which Glance's configuration is recognized.
 pub const FILE_NAME: &str = "glance-api.conf";
 
+/// The value of `workers.reaper.keep_deleted` if Glance delays deletions and its files do not say for how long.
+pub const UNKNOWN_RETENTION_DAYS: u64 = 36_500;
+
 static READER: OnceLock<&'static dyn Reader> = OnceLock::new();
 
 /// Reads Glance's files, starting from the path of `glance-api.conf`.

@@ -12,8 +12,8 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Problem, Problems, Settings, StoreCache, load_site_cloud,
-    peer_tls::certificate_warning,
+    AuthMode, Config, KeystoneConfig, Problem, Problems, Settings, StoreCache,
+    glance::UNKNOWN_RETENTION_DAYS, load_site_cloud, peer_tls::certificate_warning,
 };
 
 /// The known log targets. Each one also covers its submodules.
@@ -124,6 +124,13 @@ impl Config {
         if self.api.cors.allow_credentials && origins.iter().any(|origin| origin == "*") {
             let message = "has no effect for origins that only \"*\" allows: browsers reject that combination";
             found.add("api.cors.allow_credentials", message);
+        }
+
+        if self.workers.reaper.keep_deleted.as_secs() == UNKNOWN_RETENTION_DAYS * 86_400 {
+            let message = "the data of deleted images is never removed, because Glance has delayed_delete and its \
+                           scrub_time is unknown; set this key to a period such as 30d (in [glimpse], if the node \
+                           starts from Glance's files)";
+            found.add("workers.reaper.keep_deleted", message);
         }
 
         self.warn_admin_auth(&mut found);

@@ -14,7 +14,7 @@ use super::{
     ini::DEFAULT,
     options::Options,
     paste::Pipeline,
-    types,
+    scrubber, types,
 };
 
 /// The path of the health check's disable file in Glance's stock paste file.
@@ -31,7 +31,7 @@ pub(super) fn convert_interdependent_options(
     convert_auth_mode(options, pipeline, address, draft);
     convert_cache_options(options, pipeline, draft);
     convert_staging_dir(options, draft);
-    convert_delayed_delete(options, draft);
+    scrubber::convert_delayed_delete(options, files, draft);
     convert_logging(options, draft);
     convert_policy_options(options, files, draft);
     convert_cors(options, draft);
@@ -135,18 +135,6 @@ fn convert_staging_dir(options: &Options, draft: &mut Draft) {
             &source,
         );
     }
-}
-
-/// Converts delayed deletion. Glance keeps the data until the scrubber's first run after `scrub_time`.
-fn convert_delayed_delete(options: &Options, draft: &mut Draft) {
-    if !options.is_true(DEFAULT, "delayed_delete") {
-        return;
-    }
-    let set = ["scrub_time", "wakeup_time"].map(|name| options.get_non_empty(DEFAULT, name));
-    let seconds = set.into_iter().flatten().find(|seconds| seconds != "0");
-    let source = format_group_and_option(DEFAULT, "scrub_time");
-    let keep = converters::seconds(seconds.as_deref().unwrap_or("300"));
-    draft.set_converted("workers.reaper.keep_deleted", keep, &source);
 }
 
 fn convert_logging(options: &Options, draft: &mut Draft) {

@@ -57,6 +57,11 @@ impl FileLocator {
         Some(found)
     }
 
+    /// Returns the directories that contain Glance's configuration files.
+    pub(super) fn folders(&self) -> &[PathBuf] {
+        &self.folders
+    }
+
     /// Reports files on the command line that no option refers to.
     pub(super) fn report_unused(&self, draft: &mut Draft) {
         let used = self.used.borrow();
@@ -205,7 +210,7 @@ fn report_unread_config_files(paths: &[PathBuf], draft: &mut Draft) {
 }
 
 /// Lists the `*.conf` files in a directory, sorted by name. Stops early once the file limit is exceeded.
-fn sorted_conf_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn sorted_conf_files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     ini::list_conf_files(folder, MAX_FILES + 1).with_context(|| folder.display().to_string())
 }
 

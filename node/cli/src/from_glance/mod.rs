@@ -13,6 +13,7 @@ mod files;
 mod notifications;
 mod options;
 mod paste;
+mod scrubber;
 mod store_table;
 mod stores;
 mod substitute;

@@ -159,10 +159,13 @@ fn conversion_silently_skips_options_with_default_values() {
 #[test]
 fn glance_scrub_time_converts_to_deleted_image_retention() {
     for (text, keep) in [
-        ("delayed_delete = true", "300s"),
+        ("delayed_delete = true", "36500d"),
+        ("delayed_delete = true\nwakeup_time = 60", "36500d"),
+        ("delayed_delete = true\nscrub_time = -1", "36500d"),
+        ("delayed_delete = true\ndaemon = true", "300s"),
         ("delayed_delete = true\nscrub_time = 86400", "86400s"),
         (
-            "delayed_delete = true\nscrub_time = 0\nwakeup_time = 60",
+            "delayed_delete = true\nscrub_time = 0\ndaemon = true\nwakeup_time = 60",
             "60s",
         ),
     ] {
