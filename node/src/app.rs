@@ -6,7 +6,7 @@ use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::{faults::FaultKind, tls::Certificate};
 use glimpse_registry::restoring::{UNCONFIRMED, UNCONFIRMED_REASON};
-use glimpse_workers::{notifier, replicator};
+use glimpse_workers::{notifier, reaper, replicator};
 use parking_lot::Mutex;
 
 pub use glimpse_data::stores::named::{NamedStore, Stores};
@@ -99,6 +99,7 @@ impl App {
     pub fn advice(&self) -> Vec<Problem> {
         let mut found = self.config.settings().warnings();
         found.extend(self.policy.warnings());
+        found.extend(reaper::unknown_retention_warning(self));
         found
     }
 

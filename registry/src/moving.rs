@@ -29,6 +29,11 @@ use crate::{
     task::TaskId,
 };
 
+/// Key of the internal key-value record that names the import that closed a database. The imported registry keeps the
+/// record, and uses it to recognize its original database.
+#[doc(hidden)]
+pub const IMPORTED_BY: &str = "imported-by";
+
 /// Key prefix of the internal records that keep the soft-deleted rows of a Glance database, so that a migration back to
 /// a database can restore them. The rest of the key is a [`Key`].
 pub const REMAINS: &str = "remains/";

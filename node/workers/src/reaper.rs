@@ -60,6 +60,8 @@ use crate::{
     framework::pass_schedule::PassSchedule,
 };
 
+#[doc(hidden)]
+pub use self::retained::unknown_retention_warning;
 pub use self::sweep::diagnose_stores;
 pub(crate) use self::{collector::Collector, last_copy::REDUNDANT, sweep::SweepScope};
 
@@ -124,11 +126,10 @@ impl Reaper {
 
     /// Searches for soft-deleted images whose retention period has ended, if that is due.
     async fn purge_soft_deleted(&mut self) -> Result<(), StepError> {
-        // On a database without `keep_deleted`, soft-deleted images belong to Glance, whose scrubber decides how long
-        // they stay.
-        let belong_to_glance =
-            self.config.keep_deleted.is_zero() && self.services.config.registry.is_database();
-        if belong_to_glance || self.store().is_some() || !self.purges.is_interval_over() {
+        if self.store().is_some()
+            || !self.purges.is_interval_over()
+            || retained::has_unknown_retention(&self.services, &self.config)?
+        {
             return Ok(());
         }
 

@@ -13,7 +13,7 @@ use std::{
 use glimpse_registry::{
     View,
     mirror::{FLAW, Mark},
-    moving::{CLOSED, REMAINS, Records},
+    moving::{CLOSED, IMPORTED_BY, REMAINS, Records},
     record::{Key, Record},
 };
 use glimpse_replication::Clock;
@@ -27,7 +27,6 @@ use crate::{
     fence,
     glance::{RecordChange, cache},
     id_range::IdRange,
-    import::IMPORTED_BY,
     ledger,
     migrate::{
         connect_and_retry_on_conflict, connect_existing_database, key_fingerprint, migrate,

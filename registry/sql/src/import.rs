@@ -10,7 +10,7 @@ use glimpse_registry::{
     cluster::{ClusterCommand, Node},
     command::{Bounds, Command, CommandId, Envelope},
     mirror::{Mark, Mirror},
-    moving::CLOSED,
+    moving::{CLOSED, IMPORTED_BY},
     outcome::{Outcome, Rejection},
 };
 use glimpse_replication::Clock;
@@ -31,10 +31,6 @@ use crate::{
     target::Dialect,
     writes::retry_transaction,
 };
-
-/// Key of the internal key-value record that names the import that closed a database. The imported registry keeps the
-/// record, and uses it to recognize its original database.
-pub(crate) const IMPORTED_BY: &str = "imported-by";
 
 /// Key under which the mirror saves how far the import has copied soft-deleted rows. The value is the first database
 /// version whose rows may not have been copied yet. This record is never written to the database.

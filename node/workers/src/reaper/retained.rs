@@ -1,7 +1,43 @@
 //! Ends the retention of soft-deleted images.
 
+use glimpse_config::{Problem, ReaperConfig};
+use glimpse_data::services::Services;
+use glimpse_registry::{Error, image::Timestamp, moving::IMPORTED_BY};
+
 use super::Collector;
 use crate::StepError;
+
+/// Returns true if soft-deleted images must stay, because Glance may have deleted them and `keep_deleted` does not say
+/// how long its scrubber would have kept them.
+pub(super) fn has_unknown_retention(
+    services: &Services,
+    config: &ReaperConfig,
+) -> Result<bool, Error> {
+    if !config.keep_deleted.is_zero() {
+        return Ok(false);
+    }
+    Ok(services.config.registry.is_database()
+        || services.registry.read_local().note(IMPORTED_BY)?.is_some())
+}
+
+/// Returns a warning if there are soft-deleted images whose data no node will remove.
+#[doc(hidden)]
+pub fn unknown_retention_warning(services: &Services) -> Option<Problem> {
+    if !has_unknown_retention(services, &services.config.workers.reaper).ok()? {
+        return None;
+    }
+    let view = services.registry.read_local();
+    let image = view
+        .pending_delete_images(Timestamp(u64::MAX), 1)
+        .ok()?
+        .pop()?;
+    let message = format!(
+        "is 0s, so nodes never remove the data of images in pending_delete, such as {}; unless glance-scrubber does \
+         that, set this key to a period such as 30d",
+        image.id
+    );
+    Some(Problem::new("workers.reaper.keep_deleted", message))
+}
 
 impl Collector {
     /// Permanently deletes the images whose retention period has ended. Returns false if it had to stop before the last.
