@@ -10,7 +10,8 @@
 //!   process. A resumable upload survives the end of its process, but not the deletion of its image.
 //! - **Orphans**: objects and unfinished uploads under the ID of an image that is deleted or has no data. They are
 //!   removed only after being seen twice, with the grace period in between. If suspiciously many objects look orphaned,
-//!   none is removed until an operator confirms it.
+//!   none is removed until an operator confirms it. A node that starts from Glance's files only reports complete
+//!   objects.
 //! - **Leftovers**: orphans that an upload found under the key of an image without data. They are removed immediately,
 //!   because they block every upload to that image.
 //! - **Manifests** that no image refers to and that are older than the grace period.

@@ -57,6 +57,9 @@ pub struct StorageContext {
     pub upload_lease: Duration,
     /// The value of `api.hold_ttl`.
     pub(crate) hold_ttl: Duration,
+    /// Whether the node starts from Glance's files. Glance never deletes an object that no location refers to, so such
+    /// a node only reports complete orphans.
+    pub(crate) keeps_complete_orphans: bool,
     /// The data plane's counters.
     pub counters: Counters,
     /// The node's metrics.

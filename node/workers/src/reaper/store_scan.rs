@@ -150,6 +150,8 @@ pub(super) struct StoreScan {
     unknown_images: Vec<(String, String)>,
     /// Up to `max_suspects` quarantined objects. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
+    /// See [`StorageContext::keeps_complete_orphans`].
+    keeps_complete_orphans: bool,
     /// Up to `max_suspects` suspected orphans.
     pub(super) suspects: BTreeMap<StoreItem, SuspectedOrphan>,
 }
@@ -178,7 +180,10 @@ impl StoreScan {
         let failed = |error| StepError::store(&named.name, error);
         let roster = storage.roster(&storage.registry.read_local())?;
 
-        let mut scan = Self::default();
+        let mut scan = Self {
+            keeps_complete_orphans: storage.keeps_complete_orphans,
+            ..Self::default()
+        };
         let attempts = named.own().attempts(None).await.unwrap_or_else(|error| {
             // Do not fail the scan, because the permission to list unfinished uploads may be missing permanently.
             tracing::warn!(store = named.name, %error, "unfinished uploads cannot be listed");
@@ -266,9 +271,11 @@ impl StoreScan {
                     StoreItem::Attempt(attempt) => !self.attempted.insert(attempt.key.clone()),
                     StoreItem::Object { key, .. } => self.attempted.contains(key),
                 });
+                let is_kept =
+                    self.keeps_complete_orphans && matches!(item, StoreItem::Object { .. });
                 let suspect = SuspectedOrphan {
                     since: since.unwrap_or_else(Instant::now),
-                    is_removable: action == OrphanAction::Remove,
+                    is_removable: action == OrphanAction::Remove && !is_kept,
                     is_surplus: class == ObjectClass::Stray,
                 };
                 let has_capacity = self.suspects.len() < config.max_suspects;
@@ -331,6 +338,13 @@ impl StoreScan {
             surplus_remedy = remedy;
         }
 
+        let mut object_remedy = remedy;
+        if self.keeps_complete_orphans {
+            object_remedy =
+                "it is kept, as Glance would keep it; remove it manually if nobody needs it";
+            surplus_remedy = object_remedy;
+        }
+
         if let ObjectCount(count @ 1.., key) = &self.unrecorded {
             findings.push(Finding::new(
                 &subject,
@@ -370,7 +384,7 @@ impl StoreScan {
                 StoreItem::Object { key, url } => (
                     "object",
                     format!(
-                        "{remedy}. To recover it, unless its image was deleted: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
+                        "{object_remedy}. To recover it, unless its image was deleted: `glimpse store get {url} FILE`, move the object out of the store, then `glimpse image upload FILE --image {key}`"
                     ),
                 ),
                 StoreItem::Attempt(_) => ("unfinished upload", remedy.to_owned()),

@@ -147,6 +147,7 @@ impl CopyNode {
             deployment: DeploymentKind::Cluster,
             upload_lease: LEASE,
             hold_ttl: Duration::ZERO,
+            keeps_complete_orphans: false,
             counters: Default::default(),
             metrics: Arc::default(),
             worker_state: Arc::default(),

@@ -218,6 +218,7 @@ impl Node {
             deployment,
             upload_lease: DAY,
             hold_ttl: HOLD_TTL,
+            keeps_complete_orphans: false,
             counters: Default::default(),
             metrics: Arc::clone(&site.metrics),
             worker_state: Arc::default(),

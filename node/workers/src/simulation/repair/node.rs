@@ -88,6 +88,7 @@ pub(crate) fn start(
         deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
         upload_lease: LEASE,
         hold_ttl: Duration::ZERO,
+        keeps_complete_orphans: false,
         counters: Default::default(),
         metrics: Arc::default(),
         worker_state: Arc::default(),
