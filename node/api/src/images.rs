@@ -459,6 +459,7 @@ pub(crate) async fn delete_image(
         precondition::check_write_preconditions(headers, image.version)?;
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
+            deleted::refuse_deletion_without_retention(app, context, &image)?;
             glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
         }
 

@@ -5,7 +5,10 @@ use glimpse_auth::Context;
 use glimpse_host::timestamp;
 use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query::{self, BadQuery};
-use glimpse_registry::image::{Image, Timestamp};
+use glimpse_registry::{
+    image::{Image, Timestamp},
+    status::Status,
+};
 use serde_json::{Value, json};
 
 use crate::{ApiResult, responses, state::ApiState};
@@ -43,6 +46,23 @@ pub(crate) async fn list_restorable_deleted_images(
         body["next"] = format!("/v2/deleted_images?limit={limit}&marker={marker}").into();
     }
     responses::budgeted_json_value(app, &body)
+}
+
+/// Refuses an admin's deletion of a deactivated image where Glance does, which is with `delayed_delete`. Only an active
+/// image can be retained, so the admin would destroy data while expecting that it can be restored.
+pub(super) fn refuse_deletion_without_retention(
+    app: &ApiState,
+    context: &Context,
+    image: &Image,
+) -> ApiResult<()> {
+    let glance = app.config.settings().glance.as_ref();
+    let has_delayed_delete = glance.is_some_and(|report| report.has_delayed_delete);
+    if has_delayed_delete && context.is_admin && image.status == Status::Deactivated {
+        return Err(ApiError::bad_request(
+            "Image status transition from deactivated to pending_delete is not allowed. Reactivate the image first.",
+        ));
+    }
+    Ok(())
 }
 
 fn render_deleted_image(app: &ApiState, image: &Image) -> Value {

@@ -107,6 +107,7 @@ impl Reader for GlanceFiles {
 
         let mut converted = Converted::default();
         converted.report.staging_dir = draft.get_string("import.staging_dir").map(PathBuf::from);
+        converted.report.has_delayed_delete = options.is_true(DEFAULT, "delayed_delete");
         converted.report.default_data_dir = choose_name_and_data_dir(&mut draft)?;
         fill_report(&mut converted.report, &options, &draft);
         converted.own_keys = own_keys(&options);
