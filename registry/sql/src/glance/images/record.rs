@@ -1,6 +1,6 @@
 //! Converts the rows of an image into its registry record.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use glimpse_registry::{
     copies::is_internal,
@@ -23,6 +23,9 @@ use crate::{
 /// MySQL's column limits: characters in a name, and bytes in a value. SQLite accepts more.
 const MAX_NAME_CHARS: usize = 255;
 const MAX_VALUE_BYTES: usize = 65_535;
+
+/// How far apart Glance's own writes of `updated_at` and `deleted_at` can be during one deletion.
+const MAX_DELETION_TIME: Duration = Duration::from_secs(60);
 
 /// Builds an image's record from its rows, and adds any inconsistencies to `flaws`. `before` is the previous record for
 /// that ID. `rows` is `None` if the image was purged.
@@ -61,6 +64,9 @@ pub(in crate::glance) fn image_record_from_rows(
         let mut record = before.clone();
         if let Some(image) = &mut record.image {
             image.locations = build_locations_from_rows(rows, known, flaws);
+            if let Some(deleted_at) = rows.postponed_deletion_time() {
+                image.updated_at = image.updated_at.max(deleted_at);
+            }
         }
         return record;
     }
@@ -83,6 +89,16 @@ pub(in crate::glance) fn image_record_from_rows(
 }
 
 impl ImageRows {
+    /// Returns `deleted_at` if the image is pending deletion and that column was set to a later time than `updated_at`.
+    /// Glance's scrubber counts the retention from the former, and the reaper from the record's `updated_at`.
+    fn postponed_deletion_time(&self) -> Option<Timestamp> {
+        let updated_at = self.updated_at.or(self.created_at).unwrap_or_default();
+        self.deleted_at.filter(|deleted_at| {
+            self.status == Status::PendingDelete.as_str()
+                && deleted_at.since(updated_at) > MAX_DELETION_TIME
+        })
+    }
+
     /// Returns the property, tag or member rows that are not soft-deleted. After a delayed delete, also returns those
     /// that were soft-deleted together with the image.
     fn undeleted_child_rows<'r>(
@@ -117,6 +133,7 @@ fn build_image_from_rows(
         Timestamp::default()
     });
 
+    let updated_at = rows.postponed_deletion_time().or(rows.updated_at);
     let mut attributes = build_attributes_from_rows(rows, flaws);
     let mut image = Image {
         id,
@@ -132,7 +149,7 @@ fn build_image_from_rows(
         os_hash_value: rows.os_hash_value.clone(),
         created_at: restore_subsecond_precision(created_at, known.map(|known| known.created_at)),
         updated_at: restore_subsecond_precision(
-            rows.updated_at.unwrap_or(created_at),
+            updated_at.unwrap_or(created_at),
             known.map(|known| known.updated_at),
         ),
         locations: build_locations_from_rows(rows, known, flaws),
