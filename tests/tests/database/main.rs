@@ -13,6 +13,7 @@ mod migration;
 mod migration_under_load;
 mod nodes;
 mod proxies;
+mod retention;
 mod rows;
 mod schema;
 mod shared_files;

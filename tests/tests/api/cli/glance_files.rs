@@ -1,5 +1,7 @@
 //! Tests for a node that starts directly from Glance's files, and for `glimpse glance-manage`.
 
+mod retention;
+
 use std::{fs, path::PathBuf};
 
 use glimpse_tests::{Client, MARKER, TestCertificate, command, eventually, free_port, glimpse};
