@@ -27,6 +27,8 @@ const COPY_DEFECT_PREFIX: &str = "os_glance_defect@";
 /// Metadata key that makes a location refer only to the copy on the node it names, even if other nodes have a copy at
 /// the same URL.
 const EXACT_KEY: &str = "os_glance_exact";
+/// Metadata key that marks a location that a client has added through Glimpse. Glance's locations do not have it.
+const ADDED_KEY: &str = "os_glance_added";
 
 /// Key of an internal record that changes whenever the copies of a deleted image change. It is needed because such
 /// changes do not advance `updated_at`.
@@ -66,6 +68,19 @@ impl Location {
     /// Restricts the location to the copy on the node that it names, so that no other node's copy may be used instead.
     pub fn exact(mut self) -> Self {
         self.metadata.insert(EXACT_KEY.to_owned(), String::new());
+        self
+    }
+
+    /// Returns true if a client has added the location through Glimpse, so that its data needs the checks for new data.
+    #[doc(hidden)]
+    pub fn is_added_by_client(&self) -> bool {
+        self.metadata.contains_key(ADDED_KEY)
+    }
+
+    /// Marks the location as one that a client adds through Glimpse.
+    #[doc(hidden)]
+    pub fn added_by_client(mut self) -> Self {
+        self.metadata.insert(ADDED_KEY.to_owned(), String::new());
         self
     }
 

@@ -386,11 +386,12 @@ impl<'a> LocationPatcher<'a> {
         }
         data.size = Some(size);
 
-        Ok(Location {
+        let location = Location {
             url: url.clone(),
             store: store.name.clone(),
             metadata: wanted.metadata_for_store(&store.name),
-        })
+        };
+        Ok(location.added_by_client())
     }
 }
 
