@@ -73,6 +73,7 @@ impl Delivery<'_> {
         // Image API clients expect `Content-MD5` to be the hex MD5 of the whole image, even in a 206 response.
         let md5 = self
             .checksum
+            .filter(|md5| !md5.is_empty())
             .and_then(|md5| HeaderValue::from_str(md5).ok());
         out.extend(md5.map(|md5| (HeaderName::from_static("content-md5"), md5)));
         let mut response = Response::new(body);
