@@ -96,7 +96,8 @@ impl ChunkRef {
     }
 
     /// Computes the manifest entry for the chunk made of `pieces`.
-    pub(crate) fn from_pieces(pieces: &[Bytes]) -> Self {
+    #[doc(hidden)]
+    pub fn from_pieces(pieces: &[Bytes]) -> Self {
         if pieces.iter().all(|piece| is_zero(piece)) {
             Self::Zero
         } else {

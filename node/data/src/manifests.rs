@@ -2,6 +2,8 @@
 //! manifest again. `[cache] manifest_memory` limits its size in bytes.
 
 pub mod backfill;
+pub(crate) mod checks;
+mod early;
 pub mod external;
 mod loaded;
 pub(crate) mod pass;
@@ -17,6 +19,8 @@ use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::ManifestRef;
 
+#[doc(hidden)]
+pub use self::checks::{recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
 use self::rebuild_table::Rebuilds;
 

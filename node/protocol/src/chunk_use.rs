@@ -96,7 +96,7 @@ impl ChunkUse {
         origins.hits.add(chunk, way, None);
     }
 
-    /// Records that `chunks` are served directly from a trusted store, bypassing the cache.
+    /// Records that `chunks` are served directly from a store, bypassing the cache.
     pub fn record_bypass(&self, chunks: Range<u32>, store: &str) {
         self.origins.lock().misses.0.push(ChunkRun {
             first: chunks.start,

@@ -218,11 +218,16 @@ async fn updater_continues_past_unusable_data() {
     let other = upload_with_edited_record(&rig, b"data", |data| data.manifest = None).await;
     let mut qcow2 = vec![0; 1024];
     qcow2[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-    let hostile = upload_with_edited_record_as(&rig, "bare", &qcow2, clear_derived_fields).await;
+    let hostile = upload_with_edited_record_as(&rig, "bare", &qcow2, |data| {
+        clear_derived_fields(data);
+        data.locations[0] = data.locations[0].clone().added_by_client();
+    })
+    .await;
+    let accepted = upload_with_edited_record_as(&rig, "bare", &qcow2, clear_derived_fields).await;
     let sound = upload_with_edited_record(&rig, b"data", clear_derived_fields).await;
-    // A backing file makes the image unsafe.
+    // A backing file makes the image unsafe, which matters only if a client has added its location.
     qcow2[14] = 2;
-    for (id, data) in [(other, &b"date"[..]), (hostile, &qcow2)] {
+    for (id, data) in [(other, &b"date"[..]), (hostile, &qcow2), (accepted, &qcow2)] {
         let mut files = rig.store_files().into_iter();
         let file = files.find(|file| file.ends_with(id.to_string()));
         std::fs::write(file.unwrap(), data).unwrap();
@@ -230,15 +235,19 @@ async fn updater_continues_past_unusable_data() {
     faults.plan(Operation::Get, [Fault::Fails(StoreError::NotFound)]);
     rig.jump.store(2 * DAY, SeqCst);
     let mut updater = Updater::from_services(Arc::clone(&rig.app));
-    assert_eq!(run(&mut updater).await.found, 4);
+    assert_eq!(run(&mut updater).await.found, 5);
     let report = run(&mut updater).await;
     let told = format!("{:?}", report.findings);
     assert!(
         told.contains("unsafe") && told.contains("inconsistent with the image record"),
         "{told}"
     );
-    let described = [away, other, hostile, sound].map(|id| rig.record(id).manifest.is_some());
-    assert_eq!((described, report.backlog), ([true, false, false, true], 2));
+    let described =
+        [away, other, hostile, accepted, sound].map(|id| rig.record(id).manifest.is_some());
+    assert_eq!(
+        (described, report.backlog),
+        ([true, false, false, true, true], 2)
+    );
     rig.app.registry.delete_image(other, None).await.unwrap();
     updater.step().await.unwrap();
     assert_eq!(updater.report().backlog, 1);

@@ -10,6 +10,7 @@ mod lost;
 mod maintenance;
 mod manifests;
 mod multi_store;
+mod old_images;
 mod power_cut;
 mod quarantine;
 mod read_only;

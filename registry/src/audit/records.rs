@@ -20,9 +20,10 @@ const RECREATE_IMAGE: Remedy = manual_remedy("save its data if it has any, and d
 /// Describes the problem if the image is in a state that no command can produce.
 fn invalid_image_state_reason(image: &Image, has_upload: bool) -> Option<&'static str> {
     let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
-    let has_wrong_manifest = image
-        .manifest
-        .is_some_and(|it| Some(it.length) != image.size);
+    // Glance records no size, or 0, if it does not know the size.
+    let size = image.size.filter(|size| *size > 0);
+    let lengths = image.manifest.map(|manifest| manifest.length).zip(size);
+    let has_wrong_manifest = lengths.is_some_and(|(length, size)| length != size);
     match image.status {
         status if has_upload && !status.has_upload() => Some("but has an upload"),
         Status::Saving if !has_upload => Some("without an upload"),

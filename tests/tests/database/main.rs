@@ -12,6 +12,7 @@ mod kills;
 mod migration;
 mod migration_under_load;
 mod nodes;
+mod old_images;
 mod proxies;
 mod retention;
 mod rows;

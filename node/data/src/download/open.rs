@@ -7,23 +7,24 @@ use std::{net::IpAddr, ops::Range, sync::Arc};
 use axum::{BoxError, body::Body};
 use bytes::Bytes;
 use glimpse_auth::Context;
+use glimpse_cache::{CHUNK_SIZE, ManifestName};
 use glimpse_http::{
     error::ApiError,
     range::RequestedRange,
     slots::{Slot, SlotsExhausted},
 };
-use glimpse_protocol::chunk_use::ChunkUse;
+use glimpse_protocol::{chunk_use::ChunkUse, etag::etag};
 use glimpse_registry::{events::IMAGE_SEND, image::Image, status::Status};
 use http::HeaderValue;
 
 use super::{
-    locations::Locations,
+    locations::{Locations, ReadLocation},
     reader::ImageReader,
     reported::{DownloadEvent, ReportedBody},
     trusted::TrustedBody,
 };
 use crate::{
-    manifests::{ManifestError, pass_progress::ChunkDigests},
+    manifests::{ManifestError, checks::find_length, pass_progress::ChunkDigests},
     services::Services,
     stores::read_limiter::{ReadPriority, Reader},
 };
@@ -40,7 +41,8 @@ pub struct DownloadOptions<'a> {
     pub client: Option<IpAddr>,
     /// The names of the stores to try first.
     pub prefer: &'a [String],
-    /// Whether the request is a GET without a range or conditions. Only such a download can start without a manifest.
+    /// Whether the request is a GET without a range or conditions. If a client has added the image's location, only such
+    /// a download can start without a manifest.
     pub is_plain_get: bool,
 }
 
@@ -71,37 +73,66 @@ impl Services {
             return Ok(None);
         }
 
-        // Range requests and responses that depend on the `ETag` must wait for a manifest.
         let manifests = &self.data.manifests;
-        let plane = &self.plane;
-        let names = if options.is_plain_get {
-            manifests.digests_for_full_download(image, plane).await
-        } else {
-            let known = manifests.get_or_build(image, plane).await;
-            known.map(ChunkDigests::Known)
+        let found = match manifests.get_stored(image, &self.plane).await {
+            Some(stored) => stored.map(|known| (ChunkDigests::Known(known), false)),
+            // The future is boxed, so that it does not enlarge the future of every download.
+            None => Box::pin(self.digests_without_manifest(image, options.is_plain_get)).await,
         };
-        let names = names.inspect_err(|error| {
-            if matches!(error, ManifestError::Away) {
-                self.metrics.refuse_download("unreadable");
-                if self.data.said.should_log(image.id, "unreachable") {
-                    tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
-                }
-                return;
-            }
-            self.metrics.refuse_download("manifest");
-            if self.data.said.should_log(image.id, "no manifest") {
-                tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
-            }
-        })?;
+        let (names, is_early) = found.map_err(|error| no_manifest(self, image, error))?;
 
         Ok(Some(Download {
             services: self,
             image,
             options,
             names,
+            is_early,
             slot,
         }))
     }
+
+    /// Returns the digests of an image whose manifest this node lacks, and whether it is served early. Its pass then
+    /// starts only with the body, because the range decides what kind of pass is needed, and `HEAD` needs none.
+    async fn digests_without_manifest(
+        &self,
+        image: &Arc<Image>,
+        is_plain_get: bool,
+    ) -> Result<(ChunkDigests, bool), ManifestError> {
+        let manifests = &self.data.manifests;
+        let plane = &self.plane;
+        let may_serve_early = manifests.may_serve_early(image, plane);
+        if may_serve_early {
+            // A single chunk is verified about as quickly as it is read.
+            let length = find_length(plane, image).await?;
+            if length > u64::from(CHUNK_SIZE) {
+                return Ok((ChunkDigests::not_started(length), true));
+            }
+        }
+
+        let names = if is_plain_get || may_serve_early {
+            manifests.digests_for_full_download(image, plane).await?
+        } else {
+            ChunkDigests::Known(manifests.get_or_build(image, plane).await?)
+        };
+        Ok((names, false))
+    }
+}
+
+/// Returns the error for a download whose manifest is unavailable, and logs and counts it.
+fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> ApiError {
+    let throttle = &services.data.said;
+    if matches!(error, ManifestError::Away) {
+        services.metrics.refuse_download("unreadable");
+        if throttle.should_log(image.id, "unreachable") {
+            tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
+        }
+    } else {
+        services.metrics.refuse_download("manifest");
+        if throttle.should_log(image.id, "no manifest") {
+            tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
+        }
+    }
+    error.into()
 }
 
 /// An open download, whose length and `ETag` are known. It holds a download permit.
@@ -110,6 +141,8 @@ pub struct Download<'a> {
     image: &'a Arc<Image>,
     options: DownloadOptions<'a>,
     names: ChunkDigests,
+    /// Whether the data is served before it is verified (`manifests::early`). `names` then has only the length.
+    is_early: bool,
     slot: Slot,
 }
 
@@ -121,7 +154,10 @@ impl<'a> Download<'a> {
 
     /// Returns the data's `ETag`, or `None` if the image has no manifest yet.
     pub fn etag(&self) -> Option<HeaderValue> {
-        self.names.etag()
+        // The record has the manifest's digest even while this node lacks the manifest.
+        let recorded = self.image.manifest.map(|manifest| manifest.name);
+        let known = self.names.etag();
+        known.or_else(|| recorded.map(|name| etag(ManifestName(name))))
     }
 
     /// Selects the bytes to send and orders the locations to read them from. Nothing is read yet.
@@ -146,6 +182,7 @@ impl<'a> Download<'a> {
             locations: Arc::new(locations.wanted_by(reader)),
             bytes,
             is_part,
+            is_early: self.is_early,
             may_use_local_file: false,
             slot: self.slot,
         }
@@ -165,6 +202,7 @@ pub struct DownloadRange<'a> {
     pub bytes: Range<u64>,
     /// Whether the client sent a range request.
     is_part: bool,
+    is_early: bool,
     may_use_local_file: bool,
     slot: Slot,
 }
@@ -179,7 +217,7 @@ impl DownloadRange<'_> {
 
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
     /// that an immediate failure can still be reported with an HTTP status.
-    pub async fn body(self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
+    pub async fn body(mut self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
         let services = self.services;
         let event = services
             .registry
@@ -192,11 +230,18 @@ impl DownloadRange<'_> {
                 requested: self.bytes.end - self.bytes.start,
                 sent: 0,
             });
-        if let Some(body) =
-            stream_from_trusted_store(services, &self.locations, &self.bytes, &chunks).await
-        {
+        let mut direct = match self.locations.trusted() {
+            Some(location) => self.stream_from_store(location, &chunks).await,
+            None => None,
+        };
+        if direct.is_none() && self.is_early {
+            // The future is boxed, so that it does not enlarge the future of every download.
+            direct = Box::pin(self.start_early(&chunks)).await?;
+        }
+        if let Some(body) = direct {
             return Ok(box_download_body(body.holding(self.slot), event));
         }
+
         let reader = ImageReader {
             plane: Arc::clone(&services.plane),
             digests: self.names,
@@ -213,6 +258,57 @@ impl DownloadRange<'_> {
             .await
             .map_err(|error| unreadable(services, &error))?;
         Ok(box_download_body(body, event))
+    }
+
+    /// Starts the pass that verifies an image that is served early. Returns a body if the bytes come straight from a
+    /// store. Otherwise they must be read with `names`, which then follows the pass.
+    async fn start_early(
+        &mut self,
+        chunks: &Arc<ChunkUse>,
+    ) -> Result<Option<TrustedBody>, ApiError> {
+        let (services, image) = (self.services, self.image);
+        let manifests = &services.data.manifests;
+        let length = self.names.length();
+
+        // A part cannot be compared with the image's hash, so waiting for the pass to reach it would prove nothing.
+        if self.bytes != (0..length) {
+            for location in &self.locations.list {
+                if let Some(body) = self.stream_from_store(location, chunks).await {
+                    manifests.verify_in_background(image, &services.plane, length);
+                    return Ok(Some(body));
+                }
+            }
+        }
+
+        let names = manifests.digests_for_full_download(image, &services.plane);
+        let names = names.await.and_then(|names| {
+            // Without a size in the record, the length is that of the object, which may have changed.
+            let is_same_length = names.length() == length;
+            is_same_length
+                .then_some(names)
+                .ok_or(ManifestError::Mismatch)
+        });
+        self.names = names.map_err(|error| no_manifest(services, image, error))?;
+        Ok(None)
+    }
+
+    /// Starts streaming the bytes directly from a store, without verifying or caching them. Returns `None` if the read
+    /// fails, so that the caller can try other locations.
+    async fn stream_from_store(
+        &self,
+        location: &ReadLocation,
+        chunks: &Arc<ChunkUse>,
+    ) -> Option<TrustedBody> {
+        let (services, image) = (self.services, self.image.id);
+        let plane = Arc::clone(&services.plane);
+        let bytes = self.bytes.clone();
+        let body = TrustedBody::open(plane, image, location, bytes, Arc::clone(chunks)).await;
+        let opened = body.inspect_err(|error| {
+            if services.data.said.should_log(image, "reading failed") {
+                tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image directly from a store");
+            }
+        });
+        opened.ok()
     }
 }
 
@@ -267,23 +363,4 @@ pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError
         .metrics
         .refuse_download(if no_room { "cache" } else { "unreadable" });
     ApiError::unavailable(format!("the image data cannot be read now: {error}"))
-}
-
-/// Starts streaming a range directly from a trusted store. Returns `None` if the first location is not trusted or the
-/// read fails, so that the caller can try other locations.
-async fn stream_from_trusted_store(
-    services: &Services,
-    locations: &Locations,
-    part: &Range<u64>,
-    chunks: &Arc<ChunkUse>,
-) -> Option<TrustedBody> {
-    let (location, image) = (locations.trusted()?, locations.image());
-    let plane = Arc::clone(&services.plane);
-    let body = TrustedBody::open(plane, image, location, part.clone(), Arc::clone(chunks)).await;
-    let opened = body.inspect_err(|error| {
-        if services.data.said.should_log(image, "reading failed") {
-            tracing::warn!(image.id = %image, store = location.name, %error, "cannot read an image from a trusted store");
-        }
-    });
-    opened.ok()
 }

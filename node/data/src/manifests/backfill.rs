@@ -1,7 +1,7 @@
 //! Reads a whole image in the background to compute the hashes or manifest that its record lacks.
 //!
-//! The data is read in slices and bypasses the cache, since no client has asked for it. It must pass the same checks as
-//! in the `pass` module before anything is recorded.
+//! The data is read in slices and bypasses the cache, since no client has asked for it. Before anything is recorded, it
+//! must match every value in the record, and new data (`checks`) must pass the format inspection.
 
 use std::sync::Arc;
 
@@ -16,6 +16,7 @@ use glimpse_registry::{command::ImageData, image::Image};
 use glimpse_store::StoreError;
 
 use super::{
+    checks::is_new_data,
     loaded::compute_manifest_reference,
     pass::{choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest},
 };
@@ -53,7 +54,7 @@ pub struct HashBackfill {
     pieces: BoxStream<'static, Result<Bytes, StoreError>>,
     algorithm: Algorithm,
     hashers: Hashers,
-    /// Checks the disk format for safety. `None` if the image has a manifest, because such data was already inspected.
+    /// Checks the disk format for safety. `None` if the image has a manifest or Glance has accepted the data.
     inspector: Option<Inspector>,
 }
 
@@ -76,7 +77,9 @@ impl HashBackfill {
                 continue;
             };
             let algorithm = choose_hash_algorithm(&image, plane.config.api.hashing_algorithm);
-            let inspector = image.manifest.is_none().then(|| {
+            let needs_inspection =
+                image.manifest.is_none() && is_new_data(plane, &image, &candidate.url);
+            let inspector = needs_inspection.then(|| {
                 let rules = external_inspection_rules(&image, plane);
                 upload::allow_guest_data(Inspector::new(rules), &image)
             });

@@ -1,16 +1,17 @@
-//! Computes an image's manifest in one pass over its data. The chunks are cached along the way, so the client that
-//! needed the manifest does not cause a second read.
+//! Computes an image's manifest in one pass over its data. If a client will read the data, the chunks are cached along
+//! the way, so that it does not cause a second read.
 //!
-//! The data is accepted only if it matches everything in the record: the length, the MD5, the configured hash and the
-//! manifest digest, which by itself verifies every chunk. Data that never had a manifest is also inspected for safety
-//! like an upload, and `external` records the result.
+//! New data (`checks`) must match the length and all hashes in the record, and is inspected for safety like an upload.
+//! Any other data must match the strongest digest in the record: the manifest's, or else the secure hash, or else MD5.
+//! `external` records the result.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{io, mem, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::{
-    StreamExt as _,
+    FutureExt as _, StreamExt as _,
+    future::BoxFuture,
     stream::{self, BoxStream, FuturesOrdered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
@@ -22,9 +23,14 @@ use glimpse_registry::{
     status::Status,
 };
 use glimpse_store::{Stat, StoreError};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{LoadedManifest, ManifestError, external, pass_progress::PassProgress};
+use super::{
+    LoadedManifest, ManifestError,
+    checks::{is_new_data, strongest_hash},
+    external,
+    pass_progress::{Demand, PassProgress},
+};
 use crate::{
     download::{
         locations::{Locations, ReadLocation},
@@ -40,6 +46,12 @@ const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Number of chunks that are hashed and written to the cache concurrently.
 const MAX_CONCURRENT_WRITES: usize = 4;
+
+/// Number of pieces that may wait for a single hash. That hash is the slowest step, so it must not wait for a slow read.
+const HASH_QUEUE_PIECES: usize = 16;
+
+/// The pause after each chunk of a pass for which nobody waits. It limits the pass to 100 MiB/s.
+const BACKGROUND_PAUSE: Duration = Duration::from_millis(10);
 
 /// One read of an image's whole data to compute its manifest.
 pub(crate) struct ManifestPass {
@@ -61,7 +73,9 @@ impl ManifestPass {
             progress,
         } = self;
         let locations = Locations::of(image, &plane.stores, &[]);
+        // The owner caches what it reads, which is of use only if a client will read the data.
         if reference.is_none()
+            && progress.demand() >= Demand::Data
             && !locations.is_first_local()
             && let Some(known) =
                 peers::digest_stream::fetch_manifest_from_owner(plane, image, progress).await
@@ -75,15 +89,27 @@ impl ManifestPass {
             Some(_) => &manifests.rebuilds.permits,
             None => &manifests.rebuilds.first_read_permits,
         };
-        let _share =
-            if reference.is_none() && plane.config.auth.enables_per_project_resource_limits() {
-                let owner = image.attributes.owner.as_deref();
-                let share = manifests.rebuilds.first_read_shares.for_project(owner);
-                share.acquire_owned().await.ok()
-            } else {
-                None
-            };
-        let permit = permits.acquire().await;
+        let acquire = async {
+            let share =
+                if reference.is_none() && plane.config.auth.enables_per_project_resource_limits() {
+                    let owner = image.attributes.owner.as_deref();
+                    let share = manifests.rebuilds.first_read_shares.for_project(owner);
+                    share.acquire_owned().await.ok()
+                } else {
+                    None
+                };
+            (share, permits.acquire().await)
+        };
+        // Background passes have their own limit, and are too slow to hold a permit that others wait for.
+        let permit = if progress.demand() == Demand::Background {
+            None
+        } else {
+            tokio::select! {
+                biased;
+                () = progress.wait_for_download() => None,
+                permit = acquire => Some(permit),
+            }
+        };
 
         // While this task waited for the permit, the manifest may have been computed for an image with identical data.
         if let Some(known) = reference.and_then(|reference| manifests.get_from_memory(&reference)) {
@@ -107,12 +133,15 @@ impl ManifestPass {
             let stat = location.store.stat(url).await;
             let mut is_unreachable = matches!(stat, Err(StoreError::Unavailable(_)));
             let read = match stat {
-                Ok(stat) if stat.size == length => {
+                Ok(stat) if self.is_size_acceptable(location, stat.size) => {
                     self.log_start();
                     self.hash_data_at_location(&locations, location, &stat, algorithm)
                         .await
                 }
-                Ok(Stat { size, .. }) => Err(anyhow!("{size} bytes instead of {length}")),
+                Ok(Stat { size, .. }) => {
+                    manifests.rebuilds.rejected.insert(image.id, ());
+                    Err(anyhow!("{size} bytes instead of {length}"))
+                }
                 Err(error) => Err(error.into()),
             };
             // The peer that has the file may have failed during the read.
@@ -122,22 +151,20 @@ impl ManifestPass {
             }
 
             let failure = match read.map_err(|error| error.to_string()) {
-                Ok(Ok(digests))
-                    if digests_match_record(image, *reference, length, &digests, algorithm) =>
-                {
+                Ok(Ok(digests)) if self.is_expected_data(location, &digests, algorithm) => {
                     // Save the manifest to disk before adding it to the image record. A peer that sees it in the record
                     // asks this node for it, and would read all the data again if it were missing.
                     save_manifest(plane, image, &digests.manifest).await;
                     if reference.is_none() {
-                        external::add_manifest_to_image_record(
-                            plane, image, url, &digests, algorithm,
-                        )
-                        .await?;
+                        self.record_manifest(url, &digests, algorithm).await?;
                     }
                     let (name, _) = digests.manifest.encode();
                     return Ok(manifests.insert(name, digests.manifest));
                 }
-                Ok(Ok(_)) => "the data does not match the image record".to_owned(),
+                Ok(Ok(_)) => {
+                    manifests.rebuilds.rejected.insert(image.id, ());
+                    "the data does not match the image record".to_owned()
+                }
                 Ok(Err(refused)) if image.status == Status::Importing => {
                     return Err(ManifestError::Refused(refused));
                 }
@@ -180,6 +207,90 @@ impl ManifestPass {
         })
     }
 
+    /// Returns whether the data at `location` needs the checks for new data, which data with a manifest has passed.
+    fn needs_new_data_checks(&self, location: &ReadLocation) -> bool {
+        self.reference.is_none() && is_new_data(&self.plane, &self.image, &location.url)
+    }
+
+    /// Returns whether an object of `size` bytes can hold the image. Glance's clients get only as many bytes as the
+    /// record states, so an object that Glance has accepted may be longer.
+    fn is_size_acceptable(&self, location: &ReadLocation, size: u64) -> bool {
+        let length = self.progress.length();
+        size == length || size > length && length > 0 && !self.needs_new_data_checks(location)
+    }
+
+    /// Starts computing the whole-image hashes that must be compared with the record or added to it, if there are any.
+    fn start_hashes(
+        &self,
+        location: &ReadLocation,
+        algorithm: Algorithm,
+    ) -> io::Result<Option<ImageHashers>> {
+        let image = &self.image;
+        // The digest of the manifest verifies every byte.
+        if self.reference.is_some() {
+            return Ok(None);
+        }
+        let has_hashes = image.checksum.is_some() || image.os_hash_value.is_some();
+        let has_task = image
+            .import
+            .as_ref()
+            .is_some_and(|import| import.task.is_some());
+        if has_task || has_hashes && self.needs_new_data_checks(location) {
+            return ImageHashers::start(algorithm).map(Some);
+        }
+        strongest_hash(image)
+            .map(|(strongest, _)| ImageHashers::start_without_md5(strongest, HASH_QUEUE_PIECES))
+            .transpose()
+    }
+
+    /// Returns whether the digests of the data at `location` are those that the record demands.
+    fn is_expected_data(
+        &self,
+        location: &ReadLocation,
+        digests: &Digests,
+        algorithm: Algorithm,
+    ) -> bool {
+        let length = self.progress.length();
+        if self.needs_new_data_checks(location) {
+            return digests_match_record(&self.image, None, length, digests, algorithm);
+        }
+        if digests.manifest.length() != length {
+            return false;
+        }
+        if let Some(reference) = self.reference {
+            return digests.manifest.encode().0 == ManifestName(reference.name);
+        }
+        match strongest_hash(&self.image) {
+            // During an import, MD5 is computed beside another hash.
+            Some((Algorithm::Md5, md5)) if !digests.md5.is_empty() => {
+                md5.eq_ignore_ascii_case(&digests.md5)
+            }
+            Some((_, hash)) => hash.eq_ignore_ascii_case(&digests.hash),
+            None => true,
+        }
+    }
+
+    /// Adds the manifest to the image's record. If that fails, a download that has followed the pass still ends well,
+    /// because its data is right.
+    async fn record_manifest(
+        &self,
+        url: &str,
+        digests: &Digests,
+        algorithm: Algorithm,
+    ) -> Result<(), ManifestError> {
+        let (plane, image) = (&self.plane, &self.image);
+        let recorded =
+            external::add_manifest_to_image_record(plane, image, url, digests, algorithm).await;
+        if let Err(error) = &recorded
+            && !matches!(error, ManifestError::Differs)
+            && self.progress.demand() == Demand::Download
+        {
+            tracing::warn!(image.id = %image.id, %error, "cannot add the manifest to the image's record");
+            return Ok(());
+        }
+        recorded
+    }
+
     fn log_start(&self) {
         let id = self.image.id;
         let bytes = self.progress.length();
@@ -216,7 +327,7 @@ impl ManifestPass {
         let length = self.progress.length();
         if let Some(data) = &stat.parts {
             let parts = ranges::read_object_in_parallel_ranges(locations, location, length, data);
-            let failure = match self.hash_and_cache_stream(location, parts, algorithm).await {
+            let failure = match self.hash_stream(location, parts, algorithm).await {
                 Err(failure) if self.is_manifest_needed() => failure.to_string(),
                 read => return read,
             };
@@ -233,21 +344,19 @@ impl ManifestPass {
             0 => stream::empty().boxed(),
             _ => location.store.get(&location.url, 0..length).await?,
         };
-        self.hash_and_cache_stream(location, whole, algorithm).await
+        self.hash_stream(location, whole, algorithm).await
     }
 
-    /// Consumes a whole object, caching each chunk and publishing its digest to concurrent readers. The inner error
-    /// is the inspector's.
-    async fn hash_and_cache_stream(
+    /// Consumes a whole object, and publishes each chunk's digest to concurrent readers. The inner error is the
+    /// inspector's.
+    async fn hash_stream(
         &self,
         location: &ReadLocation,
         mut stream: BoxStream<'_, Result<Bytes, StoreError>>,
         algorithm: Algorithm,
     ) -> anyhow::Result<Result<Digests, FormatError>> {
         let image = &self.image;
-        // Data that never had a manifest was added by URL and has never had a safety inspection, so inspect it now.
-        let is_new = self.reference.is_none();
-        let mut inspector = is_new.then(|| {
+        let mut inspector = self.needs_new_data_checks(location).then(|| {
             let rules = external_inspection_rules(image, &self.plane);
             // The stricter checks apply only before an image is active, so that stored images stay readable.
             let inspector = if image.status == Status::Importing {
@@ -258,12 +367,7 @@ impl ManifestPass {
             upload::allow_guest_data(inspector, image)
         });
 
-        // Skip the whole-image hashes if there is nothing to compare them with and no import to record them for.
-        let needs_hashes =
-            image.checksum.is_some() || image.os_hash_value.is_some() || image.import.is_some();
-        let hashes = needs_hashes
-            .then(|| ImageHashers::start(algorithm))
-            .transpose()?;
+        let hashes = self.start_hashes(location, algorithm)?;
 
         let mut manifest = Manifest::default();
         let mut writes = FuturesOrdered::new();
@@ -282,7 +386,7 @@ impl ManifestPass {
                     let Some(piece) = piece else {
                         ended = true;
                         if !buffer.is_empty() {
-                            writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
+                            writes.push_back(self.hash_chunk(mem::take(&mut buffer), location.keep));
                         }
                         continue;
                     };
@@ -295,7 +399,10 @@ impl ManifestPass {
                         hashes.update(&piece).await?;
                     }
                     while buffer.fill_from(&mut piece, CHUNK_SIZE) {
-                        writes.push_back(self.cache_chunk(mem::take(&mut buffer), location.keep));
+                        writes.push_back(self.hash_chunk(mem::take(&mut buffer), location.keep));
+                        if self.progress.demand() == Demand::Background {
+                            sleep(BACKGROUND_PAUSE).await;
+                        }
                     }
                     if last_log.elapsed() >= PROGRESS_LOG_INTERVAL {
                         self.log_progress_or_abort(manifest.length())?;
@@ -323,15 +430,21 @@ impl ManifestPass {
         }))
     }
 
-    /// Starts adding a chunk to the cache immediately. The future yields its digest and length.
-    fn cache_chunk(
+    /// Starts hashing a chunk immediately, and caches it if a client will read it. The future yields its digest and
+    /// length.
+    fn hash_chunk(
         &self,
         chunk: ChunkBuffer,
         keep: Keep,
-    ) -> impl Future<Output = Result<(ChunkRef, u32), glimpse_cache::Error>> + use<> {
+    ) -> BoxFuture<'static, anyhow::Result<(ChunkRef, u32)>> {
         let len = chunk.len() as u32;
-        let write = self.plane.cache.keep(chunk.into_pieces(), keep);
-        async move { Ok((write.await?, len)) }
+        let pieces = chunk.into_pieces();
+        if self.progress.demand() >= Demand::Data {
+            let write = self.plane.cache.keep(pieces, keep);
+            return async move { anyhow::Ok((write.await?, len)) }.boxed();
+        }
+        let hashing = glimpse_concurrency::spawn_blocking(move || ChunkRef::from_pieces(&pieces));
+        async move { anyhow::Ok((hashing.await?, len)) }.boxed()
     }
 
     /// Logs progress. Fails if the image no longer needs a manifest.
@@ -386,7 +499,7 @@ pub(crate) fn digests_match_record(
     let same = |recorded: &Option<String>, actual: &str| {
         recorded
             .as_deref()
-            .is_none_or(|recorded| recorded.eq_ignore_ascii_case(actual))
+            .is_none_or(|recorded| recorded.is_empty() || recorded.eq_ignore_ascii_case(actual))
     };
     let hash_known = image.os_hash_algo.as_deref() == Some(algorithm.as_str());
     reference.is_none_or(|reference| digests.manifest.encode().0 == ManifestName(reference.name))

@@ -16,6 +16,21 @@ use super::loaded::{LoadedManifest, ManifestError};
 pub struct PassProgress {
     length: u64,
     state: watch::Sender<PassState>,
+    demand: watch::Sender<Demand>,
+}
+
+/// What the callers want from a pass. The highest demand so far applies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Demand {
+    /// Nobody waits, so the pass reads slowly and leaves the CPUs and the store to requests.
+    #[default]
+    Background,
+    /// A caller waits for the manifest or the hashes, and will not read the data through the cache.
+    Hashes,
+    /// A caller will read the data, so the pass caches it.
+    Data,
+    /// A download that Glance would start at once follows the pass, which therefore does not wait for a permit.
+    Download,
 }
 
 #[derive(Default)]
@@ -32,7 +47,24 @@ impl PassProgress {
         Self {
             length,
             state: watch::Sender::default(),
+            demand: watch::Sender::default(),
         }
+    }
+
+    pub(crate) fn demand(&self) -> Demand {
+        *self.demand.borrow()
+    }
+
+    pub(crate) fn raise_demand(&self, demand: Demand) {
+        self.demand
+            .send_modify(|current| *current = demand.max(*current));
+    }
+
+    /// Waits until a download follows the pass.
+    pub(crate) async fn wait_for_download(&self) {
+        let mut demand = self.demand.subscribe();
+        // The wait cannot fail, because `self` keeps the sender alive.
+        drop(demand.wait_for(|demand| *demand == Demand::Download).await);
     }
 
     /// Returns the image size in bytes.
@@ -108,6 +140,13 @@ pub enum ChunkDigests {
 }
 
 impl ChunkDigests {
+    /// Stands in for the digests of an image of `length` bytes whose pass has not been started. It yields no chunk.
+    pub(crate) fn not_started(length: u64) -> Self {
+        let progress = PassProgress::new(length);
+        progress.publish_outcome(Err(ManifestError::Missing));
+        Self::Coming(Arc::new(progress))
+    }
+
     /// Returns the image size in bytes.
     pub fn length(&self) -> u64 {
         match self {

@@ -1,5 +1,5 @@
 //! Computes a manifest from the image's data when no node has it, either because it was lost or corrupted or because
-//! the data was added by location and never had one.
+//! the data comes from Glance or was added by location, and never had one.
 //!
 //! One read of the data (`pass`) serves all clients waiting for the manifest, and continues if they disconnect. In
 //! `[cache]`, `manifest_rebuilds` limits the concurrent reads, `manifest_rebuild_queue` limits the queue, and
@@ -12,24 +12,28 @@ use tokio::time::Instant;
 
 use super::{
     LoadedManifest, ManifestCache, ManifestError,
+    checks::find_length,
     pass::ManifestPass,
-    pass_progress::{ChunkDigests, PassProgress},
+    pass_progress::{ChunkDigests, Demand, PassProgress},
     rebuild_table::{Rebuild, RebuildKey, Rebuilds},
 };
 use crate::plane::DataPlane;
 
+/// Maximum number of concurrent passes for which nobody waits.
+const MAX_BACKGROUND_PASSES: usize = 2;
+
 impl Rebuilds {
     /// Starts computing the image's manifest, unless that is under way or in backoff, and returns the progress.
-    fn join_or_start_manifest_rebuild(
+    pub(super) fn join_or_start_manifest_rebuild(
         &self,
         plane: &Arc<DataPlane>,
         image: &Arc<Image>,
+        length: u64,
+        demand: Demand,
     ) -> Result<Arc<PassProgress>, ManifestError> {
         let reference = image.manifest;
         let max_queued = plane.config.cache.manifest_rebuild_queue;
         let pause = plane.config.cache.manifest_rebuild_pause;
-        let length = reference.map(|reference| reference.length).or(image.size);
-        let length = length.ok_or(ManifestError::Lost)?;
         let key = (reference.map(|reference| reference.name), image.id);
         let cluster = plane.cluster.as_ref();
         let peers = cluster.map_or_else(Vec::new, |cluster| cluster.others(None));
@@ -47,7 +51,16 @@ impl Rebuilds {
                 .is_none_or(|failed| is_in_backoff(failed) && knew_all_peers(rebuild))
             && same(&rebuild.image)
         {
+            rebuild.progress.raise_demand(demand);
             return Ok(Arc::clone(&rebuild.progress));
+        }
+
+        // Background passes are slow, so they must not fill the table.
+        let in_background = table.values().filter(|rebuild| {
+            rebuild.failed_at.is_none() && rebuild.progress.demand() == Demand::Background
+        });
+        if demand == Demand::Background && in_background.count() >= MAX_BACKGROUND_PASSES {
+            return Err(ManifestError::Busy);
         }
 
         table.retain(|_, rebuild| rebuild.failed_at.is_none_or(is_in_backoff));
@@ -59,13 +72,14 @@ impl Rebuilds {
             }
         }
 
-        // A first read usually goes to a user's URL, which can be as slow as the user likes.
+        // The first read of new data usually goes to a user's URL, which can be as slow as the user likes.
         let is_own_first_read = |rebuild: &&Rebuild| {
             rebuild.failed_at.is_none()
                 && rebuild.image.manifest.is_none()
                 && rebuild.image.attributes.owner == image.attributes.owner
         };
         if reference.is_none()
+            && demand != Demand::Download
             && plane.config.auth.enables_per_project_resource_limits()
             && table.values().filter(is_own_first_read).count() >= max_queued.div_ceil(2)
         {
@@ -73,6 +87,7 @@ impl Rebuilds {
         }
 
         let reading = Arc::new(PassProgress::new(length));
+        reading.raise_demand(demand);
         let rebuild = Rebuild {
             progress: Arc::clone(&reading),
             image: Arc::clone(image),
@@ -147,20 +162,50 @@ impl ManifestCache {
         table.retain(|(_, image), _| *image != id);
     }
 
-    /// Returns the image's manifest from memory or disk, or else computes it from the data.
+    /// Returns the image's manifest from memory or disk, or else computes it from the data, which it caches.
     pub async fn get_or_build(
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
     ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        if let Some(reference) = &image.manifest {
-            match self.get(reference, &plane.manifests).await {
-                Err(ManifestError::Missing | ManifestError::Damaged) => {}
-                other => return other,
-            }
+        self.get_or_build_for(Demand::Data, image, plane).await
+    }
+
+    /// Like [`Self::get_or_build`], for a caller that will not read the data through the cache.
+    #[doc(hidden)]
+    pub async fn get_or_build_uncached(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
+        self.get_or_build_for(Demand::Hashes, image, plane).await
+    }
+
+    async fn get_or_build_for(
+        &self,
+        demand: Demand,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+    ) -> Result<Arc<LoadedManifest>, ManifestError> {
+        if let Some(stored) = self.get_stored(image, plane).await {
+            return stored;
         }
-        let reading = self.rebuilds.join_or_start_manifest_rebuild(plane, image)?;
+        let length = find_length(plane, image).await?;
+        let rebuilds = &self.rebuilds;
+        let reading = rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand)?;
         reading.outcome().await
+    }
+
+    /// Returns the image's manifest from memory or disk, or `None` if it has to be computed.
+    pub(crate) async fn get_stored(
+        &self,
+        image: &Image,
+        plane: &DataPlane,
+    ) -> Option<Result<Arc<LoadedManifest>, ManifestError>> {
+        match self.get(image.manifest.as_ref()?, &plane.manifests).await {
+            Err(ManifestError::Missing | ManifestError::Damaged) => None,
+            other => Some(other),
+        }
     }
 
     /// The released name of [`Self::get_or_build`].
@@ -173,19 +218,32 @@ impl ManifestCache {
         self.get_or_build(image, plane).await
     }
 
-    /// Returns the image's chunk digests for a full download. If the image has neither manifest nor hash, the digests
-    /// are streamed during its first read, because there is no recorded hash that the data could fail to match at the
-    /// end.
+    /// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has
+    /// accepted the data, or if the image has neither a manifest nor a hash that the data could fail to match.
     pub async fn digests_for_full_download(
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,
     ) -> Result<ChunkDigests, ManifestError> {
-        let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
-        if image.manifest.is_some() || hashed {
-            return Ok(ChunkDigests::Known(self.get_or_build(image, plane).await?));
+        if let Some(stored) = self.get_stored(image, plane).await {
+            return stored.map(ChunkDigests::Known);
         }
-        let reading = self.rebuilds.join_or_start_manifest_rebuild(plane, image)?;
+
+        let is_early = self.may_serve_early(image, plane);
+        let demand = if is_early {
+            Demand::Download
+        } else {
+            Demand::Data
+        };
+        let length = find_length(plane, image).await?;
+        let rebuilds = &self.rebuilds;
+        let reading = rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand)?;
+
+        let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
+        if !is_early && (image.manifest.is_some() || hashed) {
+            return reading.outcome().await.map(ChunkDigests::Known);
+        }
+
         // Wait for the first chunk, so that an immediate failure can still be reported with an HTTP status.
         match reading.chunk(0).await {
             // Two locations returned different data, so stream nothing and wait for the final manifest.

@@ -11,6 +11,9 @@ use tokio::{sync::Semaphore, time::Instant};
 
 use super::pass_progress::PassProgress;
 
+/// Maximum number of images whose data is remembered as wrong.
+const MAX_REJECTED_IMAGES: u64 = 16_384;
+
 /// Identifies a manifest computation by the manifest's digest (`None` if not yet known) and the image. The image is
 /// included because identical images share a manifest, and one of them may have lost its object.
 pub(super) type RebuildKey = (Option<[u8; 32]>, ImageId);
@@ -23,6 +26,8 @@ pub(crate) struct Rebuilds {
     /// The permits that such a computation needs in addition: half as many for each owner.
     pub(super) first_read_shares: ProjectSemaphores,
     pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
+    /// The images for which a location has returned wrong data. They are no longer served before they are verified.
+    pub(super) rejected: moka::sync::Cache<ImageId, ()>,
 }
 
 /// One running, queued or failed computation of a manifest.
@@ -44,6 +49,7 @@ impl Rebuilds {
             first_read_permits: permits(config.manifest_learns),
             first_read_shares: ProjectSemaphores::new(config.manifest_learns.div_ceil(2)),
             table: Mutex::default(),
+            rejected: moka::sync::Cache::new(MAX_REJECTED_IMAGES),
         }
     }
 }

@@ -149,6 +149,16 @@ impl ImageHashers {
         Self::start_with_capacity(algorithm, QUEUE_CAPACITY)
     }
 
+    /// Starts a thread that computes only `algorithm`, and lets up to `capacity` buffers wait for it. The MD5 digest
+    /// that [`Self::finish`] returns is then empty.
+    #[doc(hidden)]
+    pub fn start_without_md5(algorithm: Algorithm, capacity: usize) -> io::Result<Self> {
+        HashThread::start("image-hash", capacity, move |pieces| {
+            Some((Vec::new(), make_hashing_closure(algorithm)(pieces)))
+        })
+        .map(Self)
+    }
+
     fn start_with_capacity(algorithm: Algorithm, capacity: usize) -> io::Result<Self> {
         HashThread::start("upload-hashes", capacity, move |pieces| {
             pair::compute_md5_and_hash(algorithm, pieces)

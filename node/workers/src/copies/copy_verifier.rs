@@ -6,7 +6,8 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::Fuse};
 use glimpse_cache::{CHUNK_SIZE, Manifest};
-use glimpse_protocol::hashes::{Algorithm, Hashers};
+use glimpse_data::manifests::{recorded_length, strongest_hash};
+use glimpse_protocol::hashes::Hashers;
 use glimpse_registry::image::{Image, Location};
 use glimpse_store::{Pieces, Stat, Store, StoreError};
 use serde::{Deserialize, Serialize};
@@ -138,7 +139,7 @@ impl CopyVerifier {
     }
 
     fn find_size_mismatch(&self, stat: &Stat) -> Option<VerifyOutcome> {
-        let size = self.image.size.filter(|size| *size != stat.size)?;
+        let size = recorded_length(&self.image).filter(|size| *size != stat.size)?;
         let cause = format!("{} bytes instead of {size}", stat.size);
         Some(VerifyOutcome::Defect(Defect::WrongSize, cause))
     }
@@ -204,13 +205,11 @@ impl RunningDigest {
         if image.manifest.is_some() {
             return Ok(Some(Self::Chunks(Manifest::default())));
         }
-        let algorithm = image.os_hash_algo.as_deref().and_then(Algorithm::parse);
-        let md5 = image.checksum.clone().map(|md5| (Algorithm::Md5, md5));
-        let Some((algorithm, hash)) = algorithm.zip(image.os_hash_value.clone()).or(md5) else {
+        let Some((algorithm, hash)) = strongest_hash(image) else {
             return Ok(None);
         };
         let hashers = Hashers::start(Some(algorithm), None).map_err(StoreError::unavailable)?;
-        Ok(Some(Self::Hash(hashers, hash)))
+        Ok(Some(Self::Hash(hashers, hash.to_owned())))
     }
 
     /// Hashes the next part of the data, which must start at a chunk boundary. Returns its length in bytes.

@@ -89,7 +89,7 @@ impl Machine for Arc<Services> {
         image: &'a Arc<Image>,
     ) -> BoxFuture<'a, Result<Manifest, ManifestError>> {
         Box::pin(async move {
-            let known = self.data.manifests.get_or_build(image, self).await;
+            let known = self.data.manifests.get_or_build_uncached(image, self).await;
             Ok(known?.manifest.clone())
         })
     }

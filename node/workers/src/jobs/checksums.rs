@@ -4,7 +4,9 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
-use glimpse_data::{download::locations::Locations, upload::pipeline::TransferError};
+use glimpse_data::{
+    download::locations::Locations, manifests::recorded_length, upload::pipeline::TransferError,
+};
 use glimpse_protocol::{
     checksum::{Checksum, TASK_CHECKSUMS, VERIFIED_CHECKSUM},
     hashes::{Algorithm, Hashers},
@@ -178,7 +180,7 @@ impl ImportJob {
             return Ok(());
         }
 
-        let size = image.size.unwrap_or(0);
+        let size = recorded_length(image).unwrap_or(0);
         let mut copies = Vec::new();
         for copy in Locations::of(image, &self.services.stores, &[]).iter() {
             copies.push(read_object(Arc::clone(&copy.store), copy.url.clone(), size));

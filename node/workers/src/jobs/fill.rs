@@ -7,6 +7,7 @@ use glimpse_auth::signatures::Signature;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest};
 use glimpse_data::{
     download::locations::Locations,
+    manifests::recorded_length,
     upload::{
         self,
         pipeline::{PreReservedQuota, Received, TransferError},
@@ -59,7 +60,7 @@ impl ImportJob {
                     .iter()
                     .map(|source| (Arc::clone(&source.store), source.url.clone()))
                     .collect();
-                (sources, image.size.unwrap_or(0), image.manifest)
+                (sources, recorded_length(image).unwrap_or(0), image.manifest)
             }
         };
 
@@ -113,7 +114,7 @@ impl ImportJob {
             return Vec::new();
         };
         let manifests = &self.services.data.manifests;
-        let read = manifests.get_or_build(image, &self.services);
+        let read = manifests.get_or_build_uncached(image, &self.services);
         let Ok(Ok(loaded)) = self.unless_cancelled(read).await else {
             return Vec::new();
         };
@@ -130,8 +131,9 @@ impl ImportJob {
         expected: Option<ManifestRef>,
         spec: WriteSpec<'_>,
     ) -> Result<UploadedData, TransferError> {
+        // As in a download, bytes beyond the image's size are ignored.
         let found = source.stat(url).await?.size;
-        if found != size {
+        if found < size {
             let cause = format!("found {found} bytes, expected {size}");
             return Err(TransferError::Fault(cause));
         }

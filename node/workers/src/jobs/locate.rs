@@ -76,7 +76,7 @@ impl ImportJob {
             checksum: None,
             os_hash_algo,
             os_hash_value,
-            locations: vec![location.clone()],
+            locations: vec![location.clone().added_by_client()],
             manifest: None,
         });
 
@@ -94,7 +94,10 @@ impl ImportJob {
         loop {
             let image = self.image()?;
             let manifests = &self.services.data.manifests;
-            let Err(error) = manifests.get_or_build(&image, &self.services).await else {
+            let Err(error) = manifests
+                .get_or_build_uncached(&image, &self.services)
+                .await
+            else {
                 return Ok("");
             };
             if let ManifestError::Refused(refused) = &error {

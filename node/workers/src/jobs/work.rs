@@ -7,7 +7,10 @@ use std::sync::{
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::signatures::Signature;
-use glimpse_data::stores::{named::NamedStore, objects};
+use glimpse_data::{
+    manifests::recorded_length,
+    stores::{named::NamedStore, objects},
+};
 use glimpse_registry::{
     Error as RegistryError,
     image::{Image, ImageId},
@@ -138,14 +141,14 @@ impl ImportJob {
         Ok((task, DataOrigin::Staged(self.image()?, staged)))
     }
 
-    /// Makes sure that the image's data has been read and inspected once, and returns the updated image. Data at an
-    /// externally added location may never have been read.
+    /// Makes sure that the image's data has been read and checked once, and returns the updated image. Data from Glance
+    /// or at an added location may never have been read.
     async fn ensure_manifest(&self, image: Arc<Image>) -> Result<Arc<Image>, JobFailure> {
         if image.manifest.is_some() {
             return Ok(image);
         }
         let manifests = &self.services.data.manifests;
-        let read = manifests.get_or_build(&image, &self.services);
+        let read = manifests.get_or_build_uncached(&image, &self.services);
         self.unless_cancelled(read).await?.map_err(job_failure)?;
         self.image()
     }
@@ -166,7 +169,7 @@ impl ImportJob {
         let signature = signature.as_ref();
         let stores: Vec<String> = task.remaining().cloned().collect();
         let size = match origin {
-            DataOrigin::Image(image) => image.size.unwrap_or(0),
+            DataOrigin::Image(image) => recorded_length(image).unwrap_or(0),
             DataOrigin::Staged(_, staged) => staged.manifest.length,
         };
         let expected = size.saturating_mul(stores.len() as u64);

@@ -210,6 +210,24 @@ async fn copying_unread_location_verifies_data() {
 }
 
 #[tokio::test]
+async fn hashing_a_location_fills_no_cache() {
+    let node = start_with_long_timeout(Setup::new()).await;
+    let origin = Origin::start().await;
+    let client = node.client();
+    let data = random_bytes(2 * MIB + 5, 18);
+    origin.put("image", &data);
+    let id = client.create_queued(json!({})).await;
+    let path = format!("/v2/images/{id}/locations");
+    let location = json!({"url": origin.url("image")});
+    client.post(&path, location).await.expect(202);
+    assert_eq!(client.wait_for_task(&id).await["status"], "success");
+    let image = client.show(&id).await;
+    assert_eq!(image.field("os_hash_value"), sha512_hex(&data));
+    assert_eq!(node.metric("cache_fill_bytes_total").await, 0.0);
+    assert!(client.download(&id).await.expect(200).body == data);
+}
+
+#[tokio::test]
 async fn origin_without_ranges_is_not_reread_repeatedly() {
     let node = start_with_long_timeout(Setup::new()).await;
     let origin = Origin::start().await;

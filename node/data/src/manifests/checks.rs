@@ -1,0 +1,74 @@
+//! Decides what the data of an image without a manifest must satisfy.
+//!
+//! A location that a client has added through Glimpse is new data, and gets all checks. Any other data was accepted by
+//! Glance, under the rules of its time. It is only compared with the record, which may lack hashes or even a size.
+
+use glimpse_protocol::hashes::Algorithm;
+use glimpse_registry::{
+    image::{Image, Location},
+    status::Status,
+};
+use glimpse_store::StoreError;
+
+use super::ManifestError;
+use crate::{download::locations::Locations, plane::DataPlane};
+
+/// Returns whether the data at `url`, which is one of the image's copies, is new.
+pub(super) fn is_new_data(plane: &DataPlane, image: &Image, url: &str) -> bool {
+    let mut copies = image.copies();
+    copies.any(|copy| copy.url == url && is_new_location(plane, image, &copy))
+}
+
+/// Returns whether any of the image's locations has new data.
+pub(super) fn has_new_data(plane: &DataPlane, image: &Image) -> bool {
+    let mut locations = image.locations.iter();
+    locations.any(|location| is_new_location(plane, image, location))
+}
+
+fn is_new_location(plane: &DataPlane, image: &Image, location: &Location) -> bool {
+    if image.status == Status::Importing || location.is_added_by_client() {
+        return true;
+    }
+    // Releases up to 0.1.2 do not mark the locations that they add. Glance never writes to a replicated registry, so
+    // a URL on an external server is most likely such a location there.
+    let store = plane.stores.get(&location.store);
+    !plane.config.registry.is_database()
+        && store.is_some_and(|named| !named.store.capabilities().writable)
+}
+
+/// Returns the strongest of the image's recorded hashes that can be computed, with its algorithm.
+#[doc(hidden)]
+pub fn strongest_hash(image: &Image) -> Option<(Algorithm, &str)> {
+    let algorithm = image.os_hash_algo.as_deref().and_then(Algorithm::parse);
+    let secure = algorithm.zip(image.os_hash_value.as_deref());
+    let md5 = image.checksum.as_deref().map(|md5| (Algorithm::Md5, md5));
+    [secure, md5]
+        .into_iter()
+        .flatten()
+        .find(|(_, value)| !value.is_empty())
+}
+
+/// Returns the length of the image's data, if the record has it. Glance records 0 for a size that it does not know.
+#[doc(hidden)]
+pub fn recorded_length(image: &Image) -> Option<u64> {
+    let length = image.manifest.map(|manifest| manifest.length);
+    length.or(image.size.filter(|size| *size > 0))
+}
+
+/// Returns the length of the image's data from the record, or else from the first store that has the object.
+pub(crate) async fn find_length(plane: &DataPlane, image: &Image) -> Result<u64, ManifestError> {
+    if let Some(length) = recorded_length(image) {
+        return Ok(length);
+    }
+
+    let mut failure = ManifestError::Lost;
+    let locations = Locations::of(image, &plane.stores, &[]);
+    for location in &locations.list {
+        match location.store.stat(&location.url).await {
+            Ok(stat) => return Ok(stat.size),
+            Err(StoreError::Unavailable(_)) => failure = ManifestError::Away,
+            Err(_) => {}
+        }
+    }
+    Err(failure)
+}

@@ -1,0 +1,36 @@
+//! Decides which images are served early, that is before this node has their manifest, so that their first byte comes
+//! as soon as from Glance.
+//!
+//! A whole download follows the pass that computes the manifest (`pass_progress`), and fails before its end if the data
+//! is wrong. A range comes straight from the store, bypasses the cache, and starts the pass in the background.
+
+use std::sync::Arc;
+
+use glimpse_registry::image::Image;
+
+use super::{ManifestCache, checks::has_new_data, pass_progress::Demand};
+use crate::plane::DataPlane;
+
+impl ManifestCache {
+    /// Returns whether an image whose manifest this node lacks may be served before its data is verified.
+    pub(crate) fn may_serve_early(&self, image: &Image, plane: &DataPlane) -> bool {
+        // Nodes that share only a database each compute their own manifest. Elsewhere, a manifest that is recorded but
+        // missing was lost, which suggests damage.
+        let computes_own = plane.config.registry.is_database() && plane.cluster.is_none();
+        let is_known_wrong = self.rebuilds.rejected.contains_key(&image.id)
+            || image.copies().any(|copy| copy.defect().is_some());
+        (image.manifest.is_none() || computes_own) && !is_known_wrong && !has_new_data(plane, image)
+    }
+
+    /// Starts a slow pass over the image's `length` bytes, unless one is running or there are too many.
+    pub(crate) fn verify_in_background(
+        &self,
+        image: &Arc<Image>,
+        plane: &Arc<DataPlane>,
+        length: u64,
+    ) {
+        let rebuilds = &self.rebuilds;
+        // If there is no room for the pass, a later request starts it.
+        drop(rebuilds.join_or_start_manifest_rebuild(plane, image, length, Demand::Background));
+    }
+}
