@@ -7,10 +7,10 @@ use std::{
 };
 
 use glimpse_host::values::Secret;
-use glimpse_sql::{Cipher, Dialect, Progress, Target};
+use glimpse_sql::{Cipher, Dialect, Progress, S3Keys, Target};
 use parking_lot::Mutex;
 
-use crate::{Config, Problem, Problems, RegistryConfig};
+use crate::{Config, Problem, Problems, RegistryConfig, Settings};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -104,6 +104,28 @@ impl RegistryConfig {
                 tracing::info!(count, "database progress: {what}")
             }),
         })
+    }
+}
+
+impl Settings {
+    /// Returns the keys of the S3 stores, and when a database's locations get them.
+    pub fn s3_keys(&self) -> S3Keys {
+        let choice = match self.extension.registry.s3_keys_in_locations.as_str() {
+            "always" => Some(true),
+            "never" => Some(false),
+            _ => None,
+        };
+        // Every release of Glance reads a location with keys. Glance 33 would not write them, so without a sign of an
+        // earlier release they are added only if it shows no locations to its users.
+        let shows_locations = self.api.show_image_direct_url || self.api.show_multiple_locations;
+        let mut keys = S3Keys::new(choice, self.glance.is_some() && !shows_locations);
+
+        for store in self.stores.iter().filter(|store| store.kind == "s3") {
+            let s3 = &store.s3;
+            let (access_key, secret_key) = (s3.access_key.reveal(), s3.secret_key.reveal());
+            keys.add_store(&s3.endpoint, &s3.bucket, access_key, secret_key);
+        }
+        keys
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
     sync::OnceLock,
 };
 
-use toml::Table;
+use toml::{Table, Value};
 
 use crate::{ConfigError, Problem, Settings, load::read_toml_file, schema};
 
@@ -64,6 +64,9 @@ pub struct Report {
     pub staging_dir: Option<PathBuf>,
     /// Whether `delayed_delete` is on.
     pub has_delayed_delete: bool,
+    /// The names of the stores that only Glimpse's own keys configure.
+    #[doc(hidden)]
+    pub own_stores: Vec<String>,
 }
 
 impl Report {
@@ -146,6 +149,13 @@ impl Settings {
         environment: Vec<(OsString, OsString)>,
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, ConfigError> {
+        let glance_stores = converted.table.get("stores").and_then(Value::as_array);
+        let glance_stores: Vec<String> = glance_stores
+            .into_iter()
+            .flatten()
+            .filter_map(|store| store.get("name")?.as_str().map(str::to_owned))
+            .collect();
+
         let known = schema::default_config_table();
         let mut problems = Vec::new();
         for (key, text) in &converted.own_keys {
@@ -166,6 +176,8 @@ impl Settings {
             problems.push(Problem::new("[database] connection", why));
             return Err(ConfigError::Invalid(problems));
         }
+        let names = settings.stores.iter().map(|store| store.name.clone());
+        converted.report.own_stores = names.filter(|name| !glance_stores.contains(name)).collect();
         settings.glance = Some(converted.report);
         Ok(settings)
     }

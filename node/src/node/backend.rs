@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use glimpse_cluster::Cluster;
-use glimpse_config::Config;
+use glimpse_config::{Config, Settings};
 use glimpse_host::{
     clock::SystemClock,
     data_dir::{DataDir, InitialIdentity, clock_file},
@@ -100,7 +100,7 @@ impl MetadataBackend {
     /// Opens the registry, creating it at the first start. Blocks.
     pub(super) fn open(
         &self,
-        config: &Config,
+        config: &Settings,
         data_dir: &DataDir,
         cluster: Option<&Arc<Cluster>>,
         clock: SystemClock,
@@ -122,7 +122,7 @@ impl MetadataBackend {
 
     fn open_with_clock(
         &self,
-        config: &Config,
+        config: &Settings,
         data_dir: &DataDir,
         cluster: Option<&Arc<Cluster>>,
         clock: Arc<TrustedClock>,
@@ -134,7 +134,9 @@ impl MetadataBackend {
         };
         let settings = build_registry_config(config, data_dir, beginning);
         if let Self::Database(database, cluster_id) = self {
-            let opened = glimpse_sql::open(database, cluster_id, &settings, clock);
+            let keys = config.s3_keys();
+            let opened =
+                glimpse_sql::open_with_s3_keys(database, cluster_id, &settings, clock, keys);
             return opened.map_err(map_database_start_error(database));
         }
         let registry = match cluster {
@@ -160,7 +162,11 @@ pub(crate) async fn open_database_registry(
     let clock = SystemClock::default();
     let backend = MetadataBackend::from_config(config).await?;
     let data_dir = DataDir::open_as(root, clock.wall(), backend.initial_identity(config)?)?;
-    backend.open(config, &data_dir, None, clock)
+
+    // A command stores no image data, and leaves the existing locations to the nodes.
+    let mut settings = Settings::from(config.clone());
+    settings.extension.registry.s3_keys_in_locations = "never".to_owned();
+    backend.open(&settings, &data_dir, None, clock)
 }
 
 pub(super) fn build_registry_config(

@@ -31,6 +31,7 @@ use crate::{
     Config,
     error::{Error, Result},
     reads::{self, PendingRead},
+    s3_keys::S3Keys,
     session::Session,
     writes::{self, PendingWrite, SessionRequest},
 };
@@ -120,6 +121,18 @@ pub fn open(
     registry: &glimpse_registry::Config,
     clock: Arc<dyn Clock>,
 ) -> Result<Registry> {
+    open_with_s3_keys(config, cluster_id, registry, clock, S3Keys::default())
+}
+
+/// Like [`open`], and gives S3 locations their keys if Glance needs them.
+#[doc(hidden)]
+pub fn open_with_s3_keys(
+    config: &Config,
+    cluster_id: &str,
+    registry: &glimpse_registry::Config,
+    clock: Arc<dyn Clock>,
+    s3_keys: S3Keys,
+) -> Result<Registry> {
     let limits = registry.replication.clone();
     let (requests, mut requests_out) = mpsc::channel(limits.queue);
     let (reads, mut reads_out) = mpsc::channel(limits.queue);
@@ -154,6 +167,10 @@ pub fn open(
         );
         let mut session = match opening.await {
             Ok(session) => session,
+            Err(error) => return opened.send(Err(error)).or(Ok(())),
+        };
+        session.db.s3_keys = match s3_keys.prepare(&config).await {
+            Ok(keys) => keys,
             Err(error) => return opened.send(Err(error)).or(Ok(())),
         };
         session.mirror.tolerate_full_disk();

@@ -18,6 +18,7 @@ use crate::{
     Config,
     cipher::Cipher,
     error::{Error, Result, STALE_TRIGGER_ERROR},
+    s3_keys::S3Keys,
     target::{Address, Dialect, Target},
     times,
     value::{Cell, Row, cells, sql_placeholders},
@@ -84,6 +85,8 @@ pub(crate) struct Connection {
     timeout: Duration,
     causal_reads: bool,
     cipher: Option<Cipher>,
+    /// The keys that the rows of new S3 locations get.
+    pub(crate) s3_keys: S3Keys,
     open: Option<RawConnection>,
     /// The server's `max_allowed_packet`, in bytes.
     max_packet: usize,
@@ -103,6 +106,7 @@ impl Connection {
             timeout: config.timeout,
             causal_reads: config.causal_reads,
             cipher: config.cipher.clone(),
+            s3_keys: S3Keys::default(),
             open: None,
             max_packet: MAX_SQLITE_VALUE_BYTES,
             is_galera: false,
@@ -118,6 +122,15 @@ impl Connection {
     /// Returns the cipher with which this database's locations and records are encrypted, if a key is configured.
     pub(crate) const fn cipher(&self) -> Option<&Cipher> {
         self.cipher.as_ref()
+    }
+
+    /// Returns what `image_locations.value` must hold for Glance to read the location at `url`.
+    pub(crate) fn location_column_value(&self, url: &str) -> String {
+        let url = self.s3_keys.add_to(url).unwrap_or_else(|| url.to_owned());
+        match &self.cipher {
+            Some(cipher) => cipher.encrypt_url(&url),
+            None => url,
+        }
     }
 
     /// Returns the maximum size of a statement in bytes.

@@ -39,7 +39,9 @@ mod ledger;
 mod migrate;
 mod put;
 mod reads;
+mod removal;
 mod running_nodes;
+mod s3_keys;
 mod schema;
 mod session;
 mod soft_deleted;
@@ -51,6 +53,12 @@ mod writes;
 
 #[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
+#[doc(hidden)]
+pub use crate::{
+    backend::open_with_s3_keys,
+    removal::{Settlement, require_stopped_nodes, require_trigger_removal, settle_and_remove},
+    s3_keys::{S3Keys, S3Locations},
+};
 pub use crate::{
     backend::{MIRROR, open},
     check::{check, stats},
@@ -60,9 +68,8 @@ pub use crate::{
     error::Error,
     export::{Export, Readiness},
     import::{Import, reopen},
-    migrate::{
-        Migrated, closed, identify, migrate, remove, require_glance, require_trigger_privilege,
-    },
+    migrate::{Migrated, closed, identify, migrate, require_glance, require_trigger_privilege},
+    removal::remove,
     soft_deleted::counts,
     target::{Dialect, Target},
 };

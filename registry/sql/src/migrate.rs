@@ -1,4 +1,4 @@
-//! Adds Glimpse's tables and triggers to a database, verifies that they are in place, and removes them again.
+//! Adds Glimpse's tables and triggers to a database, and verifies that they are in place.
 
 use std::{collections::BTreeSet, fs::OpenOptions, os::unix::fs::OpenOptionsExt as _};
 
@@ -11,13 +11,12 @@ use crate::{
     fence,
     id_scan::{IdScan, ScanOrder},
     ledger::{self, Head},
-    running_nodes,
     schema::{
         CACHE_TABLES, EARLIER_REVISIONS, GLANCE_REVISION, GLANCE_TABLES, GLIMPSE_TABLES, METADEFS,
         REVISION,
     },
     target::{Address, Dialect},
-    value::cells,
+    value::{Cell, cells},
 };
 
 /// Builds the error for a `problem` that a migration fixes.
@@ -110,6 +109,30 @@ pub(crate) async fn retry_on_conflict<T>(
     }
     db.connect().await?;
     work(db).await
+}
+
+/// Runs statements with their values in one transaction, and retries it after a conflict.
+pub(crate) async fn execute_atomically(
+    db: &mut Connection,
+    config: &Config,
+    statements: &[(&str, Vec<Cell>)],
+) -> Result<()> {
+    retry_on_conflict(db, config, async |db| {
+        let result = execute_and_commit(db, statements).await;
+        if result.is_err() {
+            db.roll_back().await;
+        }
+        result
+    })
+    .await
+}
+
+async fn execute_and_commit(db: &mut Connection, statements: &[(&str, Vec<Cell>)]) -> Result<()> {
+    db.begin(Isolation::ReadCommitted).await?;
+    for (sql, values) in statements {
+        db.execute(sql, values).await?;
+    }
+    db.commit().await
 }
 
 pub(crate) async fn connect_existing_database(config: &Config) -> Result<Connection> {
@@ -220,7 +243,7 @@ pub(crate) async fn verify_glance_schema(
 }
 
 /// Returns the name and the `CREATE TRIGGER` statement of every trigger on Glance's tables.
-fn all_trigger_definitions(dialect: Dialect) -> Vec<(String, String)> {
+pub(crate) fn all_trigger_definitions(dialect: Dialect) -> Vec<(String, String)> {
     let tables = GLANCE_TABLES.iter();
     tables.flat_map(|table| table.triggers(dialect)).collect()
 }
@@ -400,23 +423,4 @@ async fn insert_inbox_entries_atomically(
         db.roll_back().await;
     }
     result
-}
-
-/// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
-/// Fails if a node is still running on the database.
-pub async fn remove(config: &Config) -> Result<()> {
-    let mut db = connect_existing_database(config).await?;
-    running_nodes::require_none(&mut db).await?;
-
-    // Drop the triggers first: without the inbox table they would make Glance's writes fail.
-    for (name, _) in all_trigger_definitions(db.dialect()) {
-        let sql = format!("DROP TRIGGER IF EXISTS {name}");
-        retry_on_conflict(&mut db, config, async |db| db.execute_script(&sql).await).await?;
-    }
-    for table in GLIMPSE_TABLES {
-        db.execute_script(&format!("DROP TABLE IF EXISTS {}", table.name))
-            .await?;
-    }
-    db.close().await;
-    Ok(())
 }

@@ -7,6 +7,7 @@ mod alongside_glance;
 mod bulk_load;
 mod faults;
 mod galera;
+mod going_back;
 mod holds;
 mod kills;
 mod migration;

@@ -14,7 +14,7 @@ use crate::{
     migration::{Error, Result, ScratchDir},
 };
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     Timestamp(0).plus(SystemClock::default().wall())
 }
 

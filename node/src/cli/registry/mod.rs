@@ -3,6 +3,8 @@
 mod inspection;
 mod migrate;
 pub(super) mod restore;
+mod stranded;
+mod unmigrate;
 
 use std::{
     io::IsTerminal as _,
@@ -14,7 +16,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use glimpse_cli::{
-    arguments::{ConfigAndOutput, ConfigFile},
+    arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
     client::runtime,
     output::{CommandError, CommandResult, Output, print_message, show},
     progress,
@@ -79,14 +81,17 @@ enum Action {
         #[arg(long)]
         again: bool,
     },
-    /// Drop Glimpse's tables and triggers from the database
+    /// Report what going back to Glance would strand, or remove Glimpse from the database
     ///
-    /// Stop the nodes first. Manifests, queued deletions and uploads in progress are lost. Glance's tables are not
-    /// changed.
-    #[command(after_help = "Example:\n  glimpse registry unmigrate --yes -c glimpse.toml")]
+    /// Without --yes, the command only reports, and exits with code 2. Run it on each host while the nodes still serve.
+    /// With --yes, the nodes must be stopped. The command then leaves queued deletions to Glance's scrubber, resets
+    /// unfinished uploads, names what it cannot settle, and drops Glimpse's tables and triggers.
+    #[command(after_help = "Examples:
+  glimpse registry unmigrate -c glimpse.toml
+  glimpse registry unmigrate --yes -c glimpse.toml")]
     Unmigrate {
         /// Confirm the operation
-        #[arg(long, required = true)]
+        #[arg(long)]
         yes: bool,
     },
     /// Move the metadata from a database to a new replicated registry on this node
@@ -167,6 +172,8 @@ enum CommandOutput {
     Findings(Vec<Finding>, &'static str),
     /// A report as JSON and as text.
     Report(Value, String),
+    /// The report of a command that changed nothing, because `--yes` is missing.
+    Unconfirmed(Value, String),
 }
 
 impl CommandContext {
@@ -272,7 +279,7 @@ fn load_and_run_registry_action(
     };
     let result = runtime()
         .map_err(Error::from)
-        .and_then(|it| it.block_on(run_registry_action(action, &context, import_source)));
+        .and_then(|it| it.block_on(run_registry_action(action, &context, file, import_source)));
     context.bar.finish_and_clear();
 
     let output = options.common.output();
@@ -280,6 +287,9 @@ fn load_and_run_registry_action(
         Ok(CommandOutput::Record(record)) => return Ok(show(&record, output)),
         Ok(CommandOutput::Findings(all, noun)) => return Ok(print_findings(&all, noun, output)),
         Ok(CommandOutput::Report(report, text)) => return Ok(output.print(&report, 0, || text)),
+        Ok(CommandOutput::Unconfirmed(report, text)) => {
+            return Ok(output.print(&report, EXIT_USAGE, || text));
+        }
         Err(Error::Findings(findings, advice)) => {
             print_findings(&findings, "findings", output);
             advice.to_owned()
@@ -301,6 +311,7 @@ fn load_and_run_registry_action(
 async fn run_registry_action(
     action: &Action,
     context: &CommandContext,
+    config_file: &ConfigFile,
     import_source: Option<Database>,
 ) -> Result<CommandOutput> {
     let database = || {
@@ -313,10 +324,7 @@ async fn run_registry_action(
             let done = glimpse_sql::migrate(&database()?, *again).await?;
             Ok(CommandOutput::Record(migration_report(done)))
         }
-        Action::Unmigrate { .. } => {
-            glimpse_sql::remove(&database()?).await?;
-            Ok(CommandOutput::Record(json!({"removed": true})))
-        }
+        Action::Unmigrate { yes } => unmigrate::run(context, &database()?, config_file, *yes).await,
         Action::Import(args) => migrate::run_registry_import(context, args, import_source).await,
         Action::Export(args) => migrate::run_registry_export(context, args).await,
         Action::Reopen { .. } => migrate::reopen_registry(context).await,

@@ -303,6 +303,25 @@ async fn only_directory_with_the_databases_images_is_marked() {
 }
 
 #[tokio::test]
+async fn images_in_a_store_that_glance_lacks_are_reported() {
+    let host = Host::new();
+    let own = host.path("own");
+    host.set_overrides(&format!(
+        "[glimpse]\nstores = [{{name = \"own\", type = \"file\", path = \"{}\", default = true}}]",
+        own.display()
+    ));
+    host.sync().await;
+    let _node = host.start().await;
+    host.expect("registry unmigrate", 2, "Nothing would be stranded")
+        .await;
+
+    let id = host.client.create_active(json!({}), "data").await;
+
+    host.expect("registry unmigrate", 2, &format!("{id}: store own"))
+        .await;
+}
+
+#[tokio::test]
 async fn staged_data_survives_a_switch_in_both_directions() {
     let host = Host::new();
     let client = &host.client;
@@ -317,6 +336,8 @@ async fn staged_data_survives_a_switch_in_both_directions() {
         assert_eq!(fs::read(glance_file(id)).unwrap(), b"data");
     }
     let [linked, copied, partial] = &ids;
+    host.expect("registry unmigrate", 2, "Nothing would be stranded")
+        .await;
 
     // This leaves only the rows and the files that Glance would have written.
     node.kill().await.unwrap();

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::{
     glance::columns::{Inconsistencies, parse_json_object},
+    s3_keys::is_row_of_location,
     times::restore_subsecond_precision,
 };
 
@@ -302,7 +303,10 @@ fn build_locations_from_rows(
             ));
             BTreeMap::new()
         });
-        if let Some(index) = known.iter().position(|known| known.url == row.name) {
+        if let Some(index) = known
+            .iter()
+            .position(|known| is_row_of_location(&row.name, &known.url))
+        {
             let known = known.remove(index);
             if public_location_metadata(known) == metadata {
                 return known.clone();

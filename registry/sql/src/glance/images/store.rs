@@ -18,6 +18,7 @@ use crate::{
     connection::Connection,
     error::{Error, Result},
     glance::columns::escape_non_ascii,
+    s3_keys::is_row_of_location,
     value::{Cell, cells},
 };
 
@@ -402,13 +403,12 @@ impl<'c> Writer<'c> {
             let metadata = public_location_metadata(location);
             let json = escape_non_ascii(&serde_json::json!(metadata).to_string());
             let found = left.find(|row| {
-                removed.extend((row.name != location.url).then_some(*row));
-                row.name == location.url
+                let is_same = is_row_of_location(&row.name, &location.url);
+                removed.extend((!is_same).then_some(*row));
+                is_same
             });
             let Some(row) = found else {
-                let cipher = self.db.cipher();
-                let url = cipher.map(|cipher| cipher.encrypt_url(&location.url));
-                let values = cells![url.unwrap_or_else(|| location.url.clone()), json, "active"];
+                let values = cells![self.db.location_column_value(&location.url), json, "active"];
                 self.buffer_row(LOCATIONS, rows, self.new_row_timestamps(), values);
                 continue;
             };

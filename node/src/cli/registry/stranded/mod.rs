@@ -1,0 +1,202 @@
+//! Finds what only Glimpse can serve or finish, and decides which of it can be left to Glance.
+
+mod deletions;
+mod kind;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+use glimpse_config::Settings;
+use glimpse_data::{holds, key_deletion, stores::hung::find_hung_directories};
+use glimpse_registry::{
+    View,
+    image::{Image, Location, Timestamp},
+    status::Status,
+};
+use glimpse_sql::{S3Locations, Settlement};
+
+pub(super) use self::kind::Kind;
+use crate::migration::Result;
+
+/// Number of images that are read at once.
+const PAGE_IMAGES: usize = 1000;
+
+/// What a return to Glance would leave behind.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The affected images and other things, by kind. No entry contains a store's keys.
+    pub(super) subjects: BTreeMap<Kind, BTreeSet<String>>,
+    pub(super) settlement: Settlement,
+}
+
+/// What Glance would find on this host.
+struct Host<'s> {
+    settings: &'s Settings,
+    /// The node's data directory, with and without its symbolic links resolved.
+    data_dirs: Vec<PathBuf>,
+    hung_directories: Vec<PathBuf>,
+}
+
+impl<'s> Host<'s> {
+    fn new(settings: &'s Settings) -> Self {
+        let data_dir = &settings.node.data_dir;
+        let spellings = [std::path::absolute(data_dir), data_dir.canonicalize()];
+        Self {
+            settings,
+            data_dirs: spellings.into_iter().flatten().collect(),
+            hung_directories: find_hung_directories(settings),
+        }
+    }
+
+    fn has_file(&self, file: &Path) -> bool {
+        let mut hung = self.hung_directories.iter();
+        !hung.any(|directory| file.starts_with(directory)) && file.exists()
+    }
+
+    /// Returns whether Glance's files are known, and only Glimpse's own keys configure the store.
+    fn is_own_store(&self, name: &str) -> bool {
+        let report = self.settings.glance.as_ref();
+        report.is_some_and(|report| report.own_stores.iter().any(|own| own == name))
+    }
+
+    /// Returns why Glance cannot rely on a location, and where its data is.
+    fn location_problem(&self, location: &Location) -> Option<(Kind, String)> {
+        if self.is_own_store(&location.store) {
+            return Some((Kind::OwnStore, format!("store {}", location.store)));
+        }
+
+        let file = Path::new(location.url.strip_prefix("file://")?);
+        if !self.has_file(file) {
+            let copies = location.copies();
+            let places = Vec::from_iter(copies.iter().map(describe_place));
+            return Some((Kind::FilesElsewhere, places.join(", ")));
+        }
+        let is_in_data_dir = self.data_dirs.iter().any(|dir| file.starts_with(dir));
+        is_in_data_dir.then(|| (Kind::FilesInDataDir, file.display().to_string()))
+    }
+
+    /// Returns whether Glance can import the image's staged data without a node's data directory.
+    fn has_staged_file(&self, image: &Image) -> bool {
+        let report = self.settings.glance.as_ref();
+        let Some(directory) = report.and_then(|report| report.staging_dir.as_ref()) else {
+            return false;
+        };
+        let found = directory.join(image.id.to_string()).symlink_metadata();
+        found.is_ok_and(|found| found.is_file())
+    }
+}
+
+/// Returns a copy's URL without credentials, and the node that has the copy.
+fn describe_place(copy: &Location) -> String {
+    let url = glimpse_http::outbound::without_credentials(&copy.url);
+    match copy.holder() {
+        Some(node) => format!("{url} on node {node}"),
+        None => url.into_owned(),
+    }
+}
+
+impl Findings {
+    pub(super) fn add(&mut self, kind: Kind, subject: String) {
+        self.subjects.entry(kind).or_default().insert(subject);
+    }
+
+    /// Examines the records in `view`, and the files on this host. Blocks.
+    pub(super) fn collect(
+        settings: &Settings,
+        view: &View,
+        s3: S3Locations,
+        now: Timestamp,
+    ) -> Result<Self> {
+        let host = Host::new(settings);
+        let mut findings = Self::default();
+        for page in view.pages(PAGE_IMAGES) {
+            for image in page? {
+                findings.examine_image(&host, &image);
+            }
+        }
+        findings.examine_unfinished_work(view, now)?;
+        findings.examine_deletion_queue(&host, view)?;
+
+        for (kind, images) in [
+            (Kind::S3KeysMissing, &s3.incomplete_images()),
+            (Kind::S3KeysUnknown, &s3.without_keys),
+            (Kind::S3KeysOutdated, &s3.with_other_keys),
+        ] {
+            for id in images {
+                findings.add(kind, id.clone());
+            }
+        }
+        findings.settlement.s3 = s3;
+        Ok(findings)
+    }
+
+    fn examine_image(&mut self, host: &Host<'_>, image: &Image) {
+        let id = image.id;
+        let retention = host.settings.workers.reaper.keep_deleted;
+        if image.is_deleted() && !retention.is_zero() {
+            let seconds = retention.as_secs();
+            self.add(
+                Kind::RetainedImages,
+                format!("{id}: the retention is {seconds} s"),
+            );
+        }
+
+        let import = image.import.as_ref();
+        let is_staged = import.is_some_and(|import| import.staged.is_some());
+        if is_staged && image.status == Status::Uploading && !host.has_staged_file(image) {
+            self.add(Kind::StagedData, id.to_string());
+        }
+
+        if !matches!(image.status, Status::Active | Status::Deactivated) {
+            return;
+        }
+        // Glance tries each location in turn, so one that it can read is enough.
+        let problems: Option<Vec<(Kind, String)>> = image
+            .locations
+            .iter()
+            .map(|location| host.location_problem(location))
+            .collect();
+        for (kind, place) in problems.unwrap_or_default() {
+            self.add(kind, format!("{id}: {place}"));
+        }
+        for copy in image.copies().filter(|copy| copy.defect().is_some()) {
+            let place = describe_place(&copy);
+            self.add(Kind::DefectiveCopies, format!("{id}: {place}"));
+        }
+    }
+
+    fn examine_unfinished_work(&mut self, view: &View, now: Timestamp) -> Result<()> {
+        for task in view.open_tasks()? {
+            if task.is_ours_to_do() {
+                self.add(Kind::Imports, format!("{}: task {}", task.image, task.id));
+            }
+        }
+        for row in view.uploads(None, usize::MAX)? {
+            if row.image_exists {
+                self.add(Kind::Uploads, row.image_id.to_string());
+                self.settlement.uploads.push(row.image_id);
+            } else {
+                let (id, store) = (row.image_id, row.upload.store);
+                let subject = format!("{id}: a partial upload in store {store}");
+                self.add(Kind::Leftovers, subject);
+            }
+        }
+
+        for held in holds::held_images(view, now)? {
+            self.add(Kind::Holds, held.id.to_string());
+        }
+        for (id, pending) in key_deletion::pending_key_deletions(view)? {
+            let key = pending.secret;
+            self.add(Kind::EncryptionKeys, format!("{id}: key {key}"));
+        }
+        for destination in view.event_queue()?.destinations {
+            if destination.backlog > 0 {
+                let subject = format!("{} for {}", destination.backlog, destination.name);
+                self.add(Kind::Notifications, subject);
+            }
+        }
+        Ok(())
+    }
+}
