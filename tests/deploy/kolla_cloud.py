@@ -29,8 +29,9 @@ GLOBALS = {
     "default_extra_volumes": [f"{VENV}:{VENV}:ro"],
     "default_container_dimensions": {},
 }
-# Skips the role's slowest tasks, which run in the toolbox and do not involve Glance's image.
-REGISTERED = {"glance_ks_services": [], "glance_ks_users": [], "use_preconfigured_databases": True}
+# These two skip the role's slowest tasks, which run in the toolbox.
+REGISTERED = {"glance_ks_services": [], "glance_ks_users": []}
+PRECONFIGURED = {"use_preconfigured_databases": True}
 ANSIBLE_CFG = f"""
 [defaults]
 strategy_plugins = {Path(ansible_mitogen.__file__).parent}/plugins/strategy

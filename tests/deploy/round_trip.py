@@ -1,5 +1,6 @@
 """The steps from Glance to Glimpse and back. A subclass provides the fixture `kolla`."""
 
+import json
 import re
 
 import pytest
@@ -34,6 +35,18 @@ container_formats = bare,ami,ari,aki,ovf,ova
 build_timeout = 60
 """
 TEMPEST_TESTS = 50
+GUIDE = read_page("docs/deploy.md")
+TRUST = "select @@log_bin_trust_function_creators"
+
+
+def guide_command(heading, index=0):
+    text = GUIDE.block(heading, index).text
+    return re.sub(r"registry\.example\.org/\S+", GLIMPSE_IMAGE, text).replace("docker", "podman")
+
+
+def run_guide_sql(heading, index):
+    """Runs the statement that the guide gives to Kolla's container `mariadb`. The server here is in no container."""
+    services.sql(re.search(r" -e '(.+)'", guide_command(heading, index))[1])
 
 
 def run_tempest():
@@ -54,7 +67,8 @@ class RoundTrip:
         return Tenant()
 
     def test_glance_gets_images(self, kolla, tenant):
-        kolla.run("deploy")
+        # The role needs the toolbox to manage the database.
+        kolla.run("deploy", tags="common,glance")
         kolla.expect_serving("uwsgi")
         tenant.check_and_change()
         tenant.import_and_stage()
@@ -85,6 +99,13 @@ class RoundTrip:
         assert set(kolla.start_times()).isdisjoint(before)
         tenant.check_and_change()
 
+    def test_the_guides_report_finds_nothing_unreadable(self, kolla):
+        for host in kolla.hosts:
+            report = host.run(guide_command("Before going back").strip() + " -o json 2>/dev/null", code=2)
+            kinds = {finding["kind"] for finding in json.loads(report)["findings"]}
+            # The last step has just deleted an image, and Tempest can leave staged images and failed uploads.
+            assert kinds - {"queued_deletions", "leftovers", "staged_data"} == {"triggers"}, report
+
     def test_removing_the_line_leads_back(self, kolla, tenant):
         kolla.select_glance()
         kolla.run("reconfigure")
@@ -93,17 +114,25 @@ class RoundTrip:
         tenant.import_and_stage()
 
     def test_the_guide_removes_glimpses_tables(self, kolla, tenant):
-        command = read_page("docs/deploy.md").block("After going back").text
-        kolla.hosts[0].run(re.sub(r"registry\.example\.org/\S+", GLIMPSE_IMAGE, command).replace("docker", "podman"))
+        cleanup = guide_command("After going back", 1)
+        assert services.sql(TRUST) == "0"
+        assert "nothing was changed" in kolla.hosts[0].run(cleanup, code=1)
+
+        run_guide_sql("After going back", 0)
+        assert kolla.hosts[0].run(cleanup).endswith("removed  true")
+        run_guide_sql("After going back", 2)
+        assert services.sql(TRUST) == "0"
+        kolla.hosts[0].run(guide_command("After going back", 3))
+        assert services.sql("select id from glance.images where status = 'pending_delete'") == ""
         assert services.sql("show triggers from glance; show tables from glance like 'glimpse%'") == ""
         kolla.hosts[0].run("podman exec glance_api glance-manage db_sync")
         tenant.check_and_change()
 
     def test_the_guide_removes_the_data_directories(self, kolla, tenant):
-        command = read_page("docs/deploy.md").block("After going back", 1).text
+        command = guide_command("After going back", 4)
         find = "podman exec glance_api find /var/lib/glance -name FORMAT"
         assert kolla.hosts[0].run(find) != ""
         for host in kolla.hosts:
-            host.run(command.replace("docker", "podman"))
+            host.run(command)
             assert host.run(find) == ""
         tenant.check_and_change()

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import requests
 import services
-from kolla_cloud import REGISTERED, SHARED_FILES, Kolla
+from kolla_cloud import PRECONFIGURED, REGISTERED, SHARED_FILES, Kolla
 from tenant import Tenant
 
 # The pause in seconds before each request, which leaves CPU time for the playbook.
@@ -85,7 +85,7 @@ def reconfigure_under_load(kolla, program):
 
 def test_the_switch_disturbs_no_more_than_a_restart_of_glance(cloud):
     services.register_glance()
-    kolla = Kolla(REGISTERED | SHARED_FILES)
+    kolla = Kolla(REGISTERED | PRECONFIGURED | SHARED_FILES)
     kolla.run("deploy")
     kolla.expect_serving("uwsgi")
 
