@@ -55,8 +55,11 @@ pub(crate) enum PeerIdentity {
     Unauthenticated,
     /// The peer used TLS but presented no certificate. It could be anyone, and may only redeem a join token.
     Anonymous,
-    /// The peer holds this certificate, which is signed by the cluster's CA.
+    /// The peer holds this certificate, which is signed by the cluster's CA. If the nodes use keys instead, this is
+    /// any raw key, which `node_keys::identify_caller` has yet to check. A raw key is valid for no name.
     Certificate(CertificateDer<'static>),
+    /// The peer holds the key that the member with this name has published.
+    Member(String),
 }
 
 impl PeerIdentity {
@@ -66,6 +69,7 @@ impl PeerIdentity {
             Self::Unauthenticated => true,
             Self::Anonymous => false,
             Self::Certificate(certificate) => certificate_has_name(certificate, name),
+            Self::Member(member) => member == name,
         }
     }
 }

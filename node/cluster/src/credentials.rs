@@ -1,4 +1,5 @@
 //! The source of a node's cluster certificate: the operator's files in `cluster.tls`, or else the cluster's own CA.
+//! A node on a database that has neither uses a key without a certificate (`node_keys`).
 //!
 //! Every member keeps the CA, with its key, in one file of its data directory, and issues its own certificate from it.
 //! The file is created by `glimpse cluster init`, and sent to each node that joins with a token. It is never part of
@@ -21,7 +22,7 @@ use rustls::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::MembersError;
+use crate::{MembersError, node_keys::NodeKeys};
 
 /// The certificate and the private key of a cluster's CA, in PEM format.
 #[derive(Clone, Serialize, Deserialize)]
@@ -85,6 +86,8 @@ pub(crate) enum Credentials {
         certificate: Arc<RenewingCertificate>,
         configs: TlsConfigs,
     },
+    /// The keys that the nodes publish in their database.
+    Keys(NodeKeys),
 }
 
 impl Credentials {
@@ -92,6 +95,9 @@ impl Credentials {
     pub(crate) fn open(config: &Config) -> Result<Option<Self>, MembersError> {
         if let Some(files) = PeerTls::open(&config.cluster.tls)? {
             return Ok(Some(Self::Files(files)));
+        }
+        if config.uses_node_keys() {
+            return Ok(Some(Self::Keys(NodeKeys::open(config)?)));
         }
         let root = &config.node.data_dir;
         let Some(ca) = ClusterCa::read(root)? else {
@@ -130,6 +136,7 @@ impl Credentials {
         match self {
             Self::Files(files) => files.configs(),
             Self::Issued { configs, .. } => configs.clone(),
+            Self::Keys(keys) => keys.configs(),
         }
     }
 
@@ -138,13 +145,14 @@ impl Credentials {
         match self {
             Self::Files(files) => files.expires(),
             Self::Issued { certificate, .. } => Some(certificate.expires()),
+            Self::Keys(_) => None,
         }
     }
 
-    /// Returns the cluster's CA as it is stored and as it is parsed, or `None` if the operator issues the certificates.
+    /// Returns the cluster's CA as it is stored and as it is parsed, or `None` if the nodes issue no certificates.
     pub(crate) fn certificate_authority(&self) -> Option<(&ClusterCa, &Authority)> {
         match self {
-            Self::Files(_) => None,
+            Self::Files(_) | Self::Keys(_) => None,
             Self::Issued {
                 ca, certificate, ..
             } => Some((ca, certificate.authority())),

@@ -27,7 +27,7 @@ pub(crate) fn check_cluster_ca_config(config: &Config) -> Result<()> {
     } else if !cluster.bootstrap.is_empty() {
         "cluster.bootstrap is set: leave it empty in a cluster whose nodes join with tokens"
     } else if config.registry.is_database() {
-        "nodes that share a database do not join with tokens: give them certificates in cluster.tls"
+        "nodes that share a database do not join with tokens: set cluster.listen and start them"
     } else if ServerName::try_from(config.node.name.as_str()).is_err() {
         "node.name must be a valid host name, because the cluster certificate is issued for it"
     } else {

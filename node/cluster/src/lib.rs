@@ -31,6 +31,7 @@ mod listener;
 mod members;
 pub mod membership_controller;
 pub mod messages;
+mod node_keys;
 mod owners;
 mod peer_client;
 mod plan;
@@ -63,6 +64,7 @@ use self::{
     credentials::Credentials,
     handler::{HandlerSlot, PeerHandler},
     members::Members,
+    node_keys::NodeKeys,
     owners::{SlowPeers, UnresponsivePeers},
     peer_client::PeerPools,
     raft_sender::PeerQueues,
@@ -127,6 +129,9 @@ impl Cluster {
         let Some(members) = Members::open(&config.cluster, &config.node, data_dir)? else {
             return Ok(None);
         };
+        if config.uses_node_keys() {
+            NodeKeys::create_if_missing(data_dir.root())?;
+        }
         Ok(Some(Self {
             members: Arc::new(members),
             tls: Credentials::open(config)?,
@@ -221,6 +226,9 @@ impl Cluster {
             && let Ok(known) = registry.read_local().cluster()
         {
             // Ignore errors: the membership controller makes the same update and logs any failure.
+            if let Some(keys) = self.node_keys() {
+                drop(keys.sync_from_registry(&registry.read_local()));
+            }
             drop(
                 self.members
                     .sync_from_registry(&known, &registry.status().members),
@@ -268,13 +276,20 @@ impl Cluster {
         own.map(|own| own.name).unwrap_or_default()
     }
 
-    /// Returns when this node's certificate expires, in seconds since the Unix epoch, or `None` without TLS.
+    /// Returns when this node's certificate expires, in seconds since the Unix epoch, or `None` if it has none.
     pub fn certificate_expiry(&self) -> Option<u64> {
         self.tls.as_ref()?.expires()
     }
 
     fn tls_configs(&self) -> Option<TlsConfigs> {
         self.tls.as_ref().map(Credentials::configs)
+    }
+
+    fn node_keys(&self) -> Option<&NodeKeys> {
+        match self.tls.as_ref()? {
+            Credentials::Keys(keys) => Some(keys),
+            Credentials::Files(_) | Credentials::Issued { .. } => None,
+        }
     }
 
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.

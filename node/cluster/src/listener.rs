@@ -23,7 +23,7 @@ use crate::{
     Cluster, admin,
     connection::{self, Io, PeerIdentity},
     handler::{self, HandlerSlot},
-    joining, membership_controller,
+    joining, membership_controller, node_keys,
     peer_client::RequestPurpose,
     raft_io, rollback,
     wire::{self, ConnectionPurpose, Hello, MIN_VERSION, Reply, VERSION},
@@ -118,7 +118,7 @@ struct UnidentifiedConnection {
 }
 
 /// Serves one incoming connection. Dropping `pending` tells the accept loop that the peer has identified itself, by
-/// sending its `Hello` and, with TLS, a certificate or a valid join token.
+/// sending its `Hello` and, with TLS, a certificate, a member's key or a valid join token.
 async fn serve_connection(
     stream: TcpStream,
     pending: Arc<()>,
@@ -128,6 +128,7 @@ async fn serve_connection(
 ) -> io::Result<()> {
     let limit = cluster.config.timeout;
     let tls = cluster.tls_configs();
+    let address = stream.peer_addr()?;
     let greeted = async {
         // Members that have a CA which this node lacks belong to another cluster.
         if tls.is_none() && connection::begins_with_tls(&stream).await {
@@ -141,6 +142,18 @@ async fn serve_connection(
         io::Result::Ok((stream, identity, hello))
     };
     let (mut stream, identity, hello) = timeout(limit, greeted).await??;
+
+    let identified = node_keys::identify_caller(cluster, registry, identity);
+    let identity = match timeout(limit, identified).await? {
+        Ok(identity) => identity,
+        Err(error) => {
+            let cause = error.to_string();
+            if cluster.should_log_rejection(&cause) {
+                tracing::error!(peer.address = %address, cause, "rejected a connection from a node");
+            }
+            return timeout(limit, send_final_reply(stream, Err(error))).await?;
+        }
+    };
 
     let ca = match joining::require_certificate_or_join_token(cluster, &identity, &hello.wants) {
         Ok(ca) => ca,
@@ -246,7 +259,9 @@ async fn serve_connection(
         // With TLS, read cached chunks from their files, since a disk error in mapped memory would crash the process.
         // Without TLS, the kernel reads the mapped bytes itself and reports a failing disk as an error.
         let mappings = match identity {
-            PeerIdentity::Certificate(_) | PeerIdentity::Anonymous => Arc::clone(&cluster.mappings),
+            PeerIdentity::Certificate(_) | PeerIdentity::Member(_) | PeerIdentity::Anonymous => {
+                Arc::clone(&cluster.mappings)
+            }
             PeerIdentity::Unauthenticated => Arc::default(),
         };
         let stream = FileReads { stream, mappings };

@@ -67,6 +67,10 @@ pub(crate) async fn sync_members_from_registry(
     registry: &Registry,
 ) -> Result<Known> {
     let known = registry.read_local().cluster()?;
+    // The keys come first, because a node is called as soon as it is in the member list.
+    if let Some(keys) = cluster.node_keys() {
+        keys.sync_from_registry(&registry.read_local())?;
+    }
     let members = Arc::clone(&cluster.members);
     let update = known.clone();
     let group = registry.status().members;
@@ -81,6 +85,10 @@ pub(crate) async fn reconcile_membership(
     registry: &Registry,
 ) -> Result<()> {
     let known = sync_members_from_registry(cluster, registry).await?;
+    // Publish the key before this node registers, so that the others can reach it as soon as they count on it.
+    if let Some(keys) = cluster.node_keys() {
+        keys.publish(registry).await?;
+    }
     let shared = rollback::share_findings(&cluster.members, registry).await;
     let myself = own_record(cluster);
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;

@@ -158,6 +158,9 @@ pub(crate) async fn connect_to_member(
     wants: fn(Greeting) -> ConnectionPurpose,
     traffic: Traffic,
 ) -> io::Result<Box<dyn Io>> {
+    if let Some(keys) = cluster.node_keys() {
+        keys.require_key_of(&peer.name)?;
+    }
     let tls = cluster.tls_configs().map(|tls| tls.client);
     let limit = cluster.config.timeout;
     let wants = || wants(cluster.build_handshake_message(peer.raft_id));

@@ -229,6 +229,7 @@ impl Config {
         if self.import.staging_dir.as_os_str().is_empty() {
             self.import.staging_dir = self.node.data_dir.join("staging");
         }
+        self.fill_advertised_address();
         if let [only] = self.stores.as_mut_slice() {
             only.default = true;
         }

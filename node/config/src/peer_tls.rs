@@ -2,9 +2,11 @@
 //! `node.name`.
 //!
 //! This module loads certificates from files. [`authority`] and [`renewal`] issue and renew them, and [`site`] and
-//! [`revocations`] add what the edges of a site need.
+//! [`revocations`] add what the edges of a site need. Peers without a CA use `keys` instead.
 
 pub mod authority;
+#[doc(hidden)]
+pub mod keys;
 pub mod renewal;
 pub mod revocations;
 pub mod site;

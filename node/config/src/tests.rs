@@ -1,6 +1,7 @@
 //! Tests of configuration loading: defaults, key names, environment overrides, validation and secrets.
 
 mod examples;
+mod node_keys;
 mod reference;
 mod renamed_keys;
 mod stores;

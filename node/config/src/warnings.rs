@@ -97,7 +97,11 @@ impl Config {
         self.warn_notifications(&mut found);
 
         let tls = &self.cluster.tls;
-        if !self.cluster.listen.is_empty() && tls.is_empty() && !self.has_cluster_ca() {
+        if !self.cluster.listen.is_empty()
+            && tls.is_empty()
+            && !self.has_cluster_ca()
+            && !self.uses_node_keys()
+        {
             let message = "is not set, so any process on this machine can join the cluster and remove its nodes";
             found.add("cluster.tls", message);
         }

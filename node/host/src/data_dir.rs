@@ -6,6 +6,7 @@
 //! REGISTRY      exists once a replicated registry has been created
 //! MEMBERS       the members of the cluster; absent on a standalone node
 //! CLUSTER_CA    the certificate and the key of the cluster's CA, if the cluster issues its own certificates
+//! NODE_KEY      the private key of a node on a database that connects to the others without a certificate
 //! DATABASE      replaces REGISTRY if the registry is in a database; `registry/` then holds a local copy
 //! IMPORT        exists while `glimpse registry import` is unfinished; a replicated node waits to start
 //! JOINING       replaces DATABASE after the node has joined a Raft group, until it creates its registry

@@ -8,9 +8,11 @@ glimpse_text::section! {
     /// The `[cluster]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct ClusterConfig {
-        /// IP address and port for traffic between nodes. If empty, no node can join.
+        /// IP address and port for traffic between nodes. If empty, no node can join. Nodes on one database need
+        /// no certificates for it.
         pub listen: String => common;
-        /// The "host:port" at which other nodes reach this one. Empty means `listen`.
+        /// The "host:port" at which other nodes reach this one. Empty means `listen`. If that is a wildcard, a node
+        /// on a database takes the IP address of `api.listen`.
         pub advertise: String => common;
         /// All initial members, as "name@host:port", for the first start only. All need the same list and release, and
         /// return 503 until a quorum runs. If empty, others use `glimpse cluster join`.

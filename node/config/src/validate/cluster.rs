@@ -20,6 +20,40 @@ impl Config {
         std::fs::exists(self.node.data_dir.join(CLUSTER_CA)).unwrap_or(true)
     }
 
+    /// Returns true if the node proves itself to its peers with a key that it publishes in the database. Nodes on
+    /// loopback addresses do not, because earlier releases connect to them without TLS.
+    #[doc(hidden)]
+    pub fn uses_node_keys(&self) -> bool {
+        let cluster = &self.cluster;
+        let is_loopback = [cluster.listen.as_str(), cluster.advertised()]
+            .iter()
+            .all(|address| {
+                address
+                    .parse::<SocketAddr>()
+                    .is_ok_and(|address| address.ip().is_loopback())
+            });
+        self.registry.is_database()
+            && !cluster.listen.is_empty()
+            && !is_loopback
+            && cluster.tls.is_empty()
+            && !self.has_cluster_ca()
+    }
+
+    /// Lets nodes on a database share one wildcard `cluster.listen`, if each has its own address in `api.listen`.
+    pub(crate) fn fill_advertised_address(&mut self) {
+        if self.registry.is_database()
+            && self.cluster.advertise.is_empty()
+            && let Ok(listen) = self.cluster.listen.parse::<SocketAddr>()
+            && let Ok(api) = self.api.listen.parse::<SocketAddr>()
+            && listen.ip().is_unspecified()
+            && listen.is_ipv4() == api.is_ipv4()
+            && !api.ip().is_unspecified()
+            && !api.ip().is_loopback()
+        {
+            self.cluster.advertise = SocketAddr::new(api.ip(), listen.port()).to_string();
+        }
+    }
+
     pub(super) fn check_cluster(&self, found: &mut Problems) {
         let cluster = &self.cluster;
         let tls = &cluster.tls;
@@ -46,7 +80,12 @@ impl Config {
         if cluster.listen.is_empty() {
             return;
         }
-        let plain = tls.is_empty() && !self.has_cluster_ca();
+        let uses_keys = self.uses_node_keys();
+        if uses_keys && rustls::pki_types::ServerName::try_from(self.node.name.as_str()).is_err() {
+            let message = "must be a valid host name, because other nodes ask for it in TLS";
+            found.add("node.name", message);
+        }
+        let plain = tls.is_empty() && !self.has_cluster_ca() && !uses_keys;
         match cluster.listen.parse::<SocketAddr>() {
             Ok(listen) if listen.port() != 0 => {
                 if listen.ip().is_unspecified() && cluster.advertise.is_empty() {
