@@ -13,6 +13,7 @@ mod last_copy;
 mod links;
 mod maintenance;
 pub(crate) mod membership;
+mod node_keys;
 pub(crate) mod node_local_stores;
 mod replicas;
 mod restored_names;

@@ -1,0 +1,178 @@
+//! Tests nodes on one database that have no certificates, and recognize each other by the keys that they publish there.
+
+use std::fs;
+
+use glimpse_tests::{Database, Node, Setup, eventually, free_port};
+use serde_json::json;
+
+use crate::cluster::durable_uploads::nodes_with_copy;
+
+const DATA: &[u8] = b"the data of an image";
+const REFUSAL: &str = "the database lists no member with this key";
+
+/// Connects a node. It advertises a host name, because nodes with loopback addresses use no TLS.
+fn connect(node: &mut Node) {
+    let port = free_port();
+    node.configure("cluster.listen", format!("127.0.0.1:{port}"));
+    node.configure("cluster.advertise", format!("localhost:{port}"));
+}
+
+fn prepare(database: &Database, name: &str) -> Node {
+    Setup::new()
+        .with_database(database)
+        .unset_store_key("cache")
+        .set("node.name", name)
+        // Setting this key waits until the machine has room for another cluster.
+        .set("cluster.listen", "")
+        .prepare()
+}
+
+async fn start_connected(database: &Database, name: &str) -> Node {
+    let mut node = prepare(database, name);
+    connect(&mut node);
+    node.restart().await;
+    node
+}
+
+async fn start_two(database: &Database) -> [Node; 2] {
+    [
+        start_connected(database, "one").await,
+        start_connected(database, "two").await,
+    ]
+}
+
+/// Uploads an image to `nodes[0]`, and waits until two of the nodes have it. A peer that has just started may cause a 503.
+async fn store_two_copies(nodes: &[Node]) -> String {
+    let client = nodes[0].client();
+    let id = eventually("an acknowledged upload", async || {
+        let id = client.create_queued(json!({})).await;
+        let uploaded = Some(client.upload(&id, DATA).await).filter(|it| it.status != 503)?;
+        uploaded.expect(204);
+        Some(id)
+    })
+    .await;
+    wait_for_two_copies(nodes, &id).await;
+    id
+}
+
+async fn wait_for_two_copies(nodes: &[Node], id: &str) {
+    eventually("two copies", async || {
+        (nodes_with_copy(nodes, id, DATA).len() >= 2).then_some(())
+    })
+    .await;
+}
+
+async fn assert_serves(node: &Node, id: &str) {
+    let response = eventually("a download", async || {
+        Some(node.client().download(id).await).filter(|it| it.status != 503)
+    })
+    .await;
+    assert_eq!(response.expect(200).body, DATA);
+}
+
+fn private_key(node: &Node) -> String {
+    fs::read_to_string(node.data_dir().join("NODE_KEY")).unwrap()
+}
+
+async fn erase_and_restart(node: &mut Node) {
+    let old_key = private_key(node);
+    node.kill();
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    fs::remove_dir_all(node.store_dir()).unwrap();
+    node.restart().await;
+    assert!(private_key(node) != old_key);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn database_nodes_copy_old_and_new_images_without_certificates() {
+    let database = Database::sqlite().migrated();
+    let mut first = prepare(&database, "one");
+    first.restart().await;
+    let old = first.client().create_active(json!({}), DATA).await;
+    first.stop().await;
+    connect(&mut first);
+    first.restart().await;
+
+    let nodes = [
+        first,
+        start_connected(&database, "two").await,
+        start_connected(&database, "three").await,
+    ];
+    wait_for_two_copies(&nodes, &old).await;
+    let new = store_two_copies(&nodes).await;
+
+    for node in &nodes {
+        assert_serves(node, &old).await;
+        assert_serves(node, &new).await;
+    }
+    let status = nodes[2].command_ok(&["cluster", "status"]).await;
+    assert_eq!(status.matches("localhost:").count(), 3, "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_on_a_copy_of_the_database_is_refused() {
+    let database = Database::sqlite().migrated();
+    let mut member = start_connected(&database, "one").await;
+    let id = member.client().create_active(json!({}), DATA).await;
+    member.stop().await;
+
+    // The copy gives the stranger the cluster's ID and the member's key, but its own key gets only into the copy.
+    let mut stranger = prepare(&database, "two");
+    let copy = stranger.folder().join("copy.db").display().to_string();
+    let original = database.url().replacen("sqlite:///", "", 1);
+    fs::copy(&original, &copy).unwrap();
+    if fs::exists(format!("{original}-wal")).unwrap() {
+        fs::copy(format!("{original}-wal"), format!("{copy}-wal")).unwrap();
+    }
+    member.restart().await;
+    stranger.configure("registry.url", format!("sqlite:///{copy}"));
+    connect(&mut stranger);
+    stranger.spawn();
+
+    member.wait_for_log(REFUSAL).await;
+    stranger.wait_for_log(REFUSAL).await;
+    stranger.wait_for_log("serving").await;
+    stranger.client().download(&id).await.expect(503);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_node_is_refused_until_it_is_erased() {
+    let database = Database::sqlite().migrated();
+    let mut nodes = start_two(&database).await;
+    let id = store_two_copies(&nodes).await;
+
+    nodes[0].command_ok(&["cluster", "remove", "two"]).await;
+    nodes[1].wait_for_log(REFUSAL).await;
+
+    erase_and_restart(&mut nodes[1]).await;
+    assert_serves(&nodes[1], &id).await;
+    store_two_copies(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rebuilt_node_is_accepted_with_its_new_key() {
+    let database = Database::sqlite().migrated();
+    let mut nodes = start_two(&database).await;
+    let id = store_two_copies(&nodes).await;
+
+    erase_and_restart(&mut nodes[1]).await;
+
+    assert_serves(&nodes[1], &id).await;
+    store_two_copies(&nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_keeps_its_key_and_replaces_a_damaged_one() {
+    let database = Database::sqlite().migrated();
+    let mut nodes = start_two(&database).await;
+    let key = private_key(&nodes[1]);
+    nodes[1].stop().await;
+    nodes[1].restart().await;
+    assert!(private_key(&nodes[1]) == key);
+
+    nodes[1].stop().await;
+    fs::write(nodes[1].data_dir().join("NODE_KEY"), "damaged").unwrap();
+    nodes[1].restart().await;
+
+    store_two_copies(&nodes).await;
+}
