@@ -3,6 +3,7 @@
 //! A check reports current problems and their remedies, and changes nothing. It is cancelled when the client
 //! disconnects.
 
+mod clones;
 mod coverage;
 mod sizes;
 
@@ -81,6 +82,9 @@ const CHECKS: &[(&str, CheckFn)] = &[
     (sizes::NAME, |admin| {
         Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, false).await?) })
     }),
+    (clones::NAME, |admin| {
+        Box::pin(async { Ok(clones::diagnose(&admin.app)?) })
+    }),
     ("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),
@@ -98,8 +102,9 @@ pub(crate) fn new_doctor_semaphore() -> Semaphore {
     Semaphore::new(2 * CHECKS.len())
 }
 
-pub(super) async fn list_doctor_checks() -> Response {
-    let names = Vec::from_iter(CHECKS.iter().map(|(name, _)| name));
+pub(super) async fn list_doctor_checks(State(admin): State<Arc<Admin>>) -> Response {
+    let mut names = Vec::from_iter(CHECKS.iter().map(|(name, _)| *name));
+    names.retain(|name| *name != clones::NAME || clones::applies_to(&admin.app));
     json(StatusCode::OK, &names)
 }
 
@@ -142,7 +147,8 @@ fn build_doctor_report(
     let mut findings = coverage::unavailable_store_findings(admin, check);
     findings.extend(found);
     // Like advice, warnings do not fail the check.
-    let mut kind = if check == sizes::NAME { ADVICE } else { check };
+    let only_warns = check == sizes::NAME || check == clones::NAME;
+    let mut kind = if only_warns { ADVICE } else { check };
     if findings.is_empty() {
         kind = ADVICE;
         findings = coverage::incomplete_check_warnings(admin, check);

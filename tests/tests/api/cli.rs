@@ -6,6 +6,7 @@ mod commands;
 mod common_options;
 mod configuration;
 mod doctor;
+mod doctor_clones;
 mod edge;
 mod from_glance;
 mod glance_files;

@@ -2,7 +2,7 @@
 //! as locations.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Persona, free_port, random_bytes, sha512_hex};
+use glimpse_tests::{Persona, eventually, free_port, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 use crate::{
@@ -52,6 +52,30 @@ async fn rbd_clone_blocks_parent_deletion() {
     assert_serves(&client, &snapshot, &data).await;
     client.remove(&snapshot).await.expect(204);
     rbd.wait_until_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn doctor_warns_about_raw_rbd_image_only_while_its_location_is_hidden() {
+    let rbd = TestBackend::rbd().await;
+    let hidden = setup([&rbd]).set("api.show_multiple_locations", false);
+    let mut node = hidden.start().await;
+    let data = small_data();
+    let client = uploading_to(&node.client(), "rbd");
+    let id = client.create_active(json!({}), data.clone()).await;
+    assert_serves(&client, &id, &data).await;
+    eventually("a warning about the hidden location", async || {
+        let report = node.command_ok(&["doctor", "clones"]).await;
+        (report.contains(&id) && report.contains("api.show_image_direct_url")).then_some(())
+    })
+    .await;
+
+    node.stop().await;
+    node.configure("api.show_image_direct_url", true);
+    node.restart().await;
+    assert_serves(&node.client(), &id, &data).await;
+    let report = node.command_ok(&["doctor", "clones"]).await;
+    assert!(report.starts_with("clones: OK"), "{report}");
 }
 
 #[tokio::test]
