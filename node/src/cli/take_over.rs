@@ -160,7 +160,8 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
             report.refusals.push(Problem::new(source, why));
         } else if directory.has_locations && config.cluster.listen.is_empty() {
             let why = format!(
-                "{path} has none of the images that the database lists there: mount its file system"
+                "{path} has none of the images that the database lists there: mount its file system, or set \
+                 cluster.listen on all nodes if each has its own disk"
             );
             report.refuse_unless_accepted(&source, &why);
         }
