@@ -116,10 +116,17 @@ class Kolla:
         command += " --playbook ansible/glance.yml"
         output = run(f"cd {STATE}; {command} 2>&1 | tee -a log/kolla-ansible.log", code)
         if not self.haproxy:
-            write(STATE / "haproxy.cfg", HAPROXY)
-            rendered = self.hosts[0].root / "etc/kolla/haproxy/services.d"
-            self.haproxy = start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg -f {rendered}")
+            self.restart_haproxy()
         return output
+
+    def restart_haproxy(self):
+        """Takes the place of Kolla's role `loadbalancer`, which restarts HAProxy when its members have changed."""
+        if self.haproxy:
+            self.haproxy.terminate()
+            self.haproxy.wait(60)
+        write(STATE / "haproxy.cfg", HAPROXY)
+        rendered = self.hosts[0].root / "etc/kolla/haproxy/services.d"
+        self.haproxy = start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg -f {rendered}")
 
     def expect_serving(self, program, hosts=None):
         """Waits until Podman and HAProxy find the containers healthy, and checks the program that they run."""

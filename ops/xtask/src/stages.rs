@@ -425,6 +425,12 @@ const JOBS: &[Job] = &[
                 run: |workspace, _| deploy::run(workspace, "first"),
             },
             Stage {
+                name: "deploy-copies",
+                description: "Kolla-Ansible adds controllers with their own disks, and deploys an erased one again",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "copies"),
+            },
+            Stage {
                 name: "deploy-overrides",
                 description: "the overrides for OpenStack-Ansible and OpenStack-Helm",
                 needs_servers: true,
