@@ -5,7 +5,10 @@ use std::{ops::Deref, path::PathBuf, sync::Arc};
 use glimpse_api::state::ApiState;
 use glimpse_config::Problem;
 use glimpse_host::{faults::FaultKind, tls::Certificate};
-use glimpse_registry::restoring::{UNCONFIRMED, UNCONFIRMED_REASON};
+use glimpse_registry::{
+    lost_changes,
+    restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
+};
 use glimpse_workers::{notifier, reaper, replicator};
 use parking_lot::Mutex;
 
@@ -40,6 +43,7 @@ impl App {
             self.cluster_warnings(),
             Vec::from_iter(self.full_registry_warning()),
             Vec::from_iter(self.unconfirmed_restore_warning()),
+            Vec::from_iter(self.lost_changes_warning()),
             copies,
             Vec::from_iter(crate::admin::holds::held_images_warning(self)),
             notifier::backlog_warnings(self),
@@ -51,6 +55,13 @@ impl App {
     pub(crate) fn unconfirmed_restore_warning(&self) -> Option<Problem> {
         matches!(self.registry.has_note(UNCONFIRMED), Ok(true))
             .then(|| Problem::new("restore", UNCONFIRMED_REASON))
+    }
+
+    /// Returns a warning until an operator accepts that the database has lost changes to images.
+    fn lost_changes_warning(&self) -> Option<Problem> {
+        let lost = lost_changes::list(&self.registry.read_local(), 1).ok()?;
+        let message = "the database has lost changes to images; see `glimpse doctor registry`";
+        (!lost.is_empty()).then(|| Problem::new("restore", message))
     }
 
     /// Returns a warning while the registry refuses writes for lack of disk space.

@@ -27,6 +27,7 @@ use glimpse_host::{
 use glimpse_registry::{
     Registry,
     image::{Location, PendingDelete},
+    lost_changes,
     mirror::Mirror,
     restoring::UNCONFIRMED,
     snapshot::{self, Summary},
@@ -343,15 +344,22 @@ pub(crate) async fn restore_cluster(
     })
 }
 
-/// Confirms that a running, restored cluster replaces the original. Returns the stores that could not be fenced for
-/// lack of write access, or `None` if there was nothing to confirm.
+/// Confirms that a running, restored cluster replaces the original, and accepts the changes that its database has lost.
+/// Returns the stores that could not be fenced for lack of write access, or `None` if there was nothing to confirm.
 pub(crate) async fn confirm(
     config: &Config,
     registry: &Registry,
     cluster_id: &str,
 ) -> anyhow::Result<Option<Vec<String>>> {
+    let images = lost_changes::confirm(registry).await?;
+    if images > 0 {
+        tracing::warn!(
+            images,
+            "an operator accepted that the database has lost changes"
+        );
+    }
     let Some(replaced) = registry.read().await?.note(UNCONFIRMED)? else {
-        return Ok(None);
+        return Ok((images > 0).then(Vec::new));
     };
 
     // Fence first, so that the two clusters never write to a store at the same time.

@@ -41,6 +41,8 @@ pub mod image;
 mod indexing;
 mod layers;
 mod list;
+#[doc(hidden)]
+pub mod lost_changes;
 pub mod machine;
 mod member_counts;
 pub mod metadef;

@@ -179,9 +179,15 @@ impl Database {
 
     /// Returns an SQL dump of this MySQL database.
     pub fn dump(&self) -> String {
+        self.dump_with(&[])
+    }
+
+    /// Returns an SQL dump of this MySQL database. `args` are further options of `mariadb-dump`, or the tables to dump.
+    pub fn dump_with(&self, args: &[&str]) -> String {
         let (name, ports) = self.server();
         let mut dump = mysql_client_command("mariadb-dump", ports[0]);
-        run(dump.args(["--single-transaction", "--hex-blob", name]), "")
+        dump.args(["--single-transaction", "--hex-blob", name]);
+        run(dump.args(args), "")
     }
 }
 

@@ -19,7 +19,7 @@ use glimpse_http::admin::{
     doctor::{ADVICE, CheckReport},
     error_response, json,
 };
-use glimpse_registry::{View, image::ImageId};
+use glimpse_registry::{View, image::ImageId, lost_changes};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
@@ -235,10 +235,17 @@ async fn diagnose_node_health(admin: &Admin) -> CheckResult {
     Ok(found)
 }
 
-/// Runs the registry auditor's check. With a database backend, also checks that the schema is still one that a node can
-/// start on.
+/// Runs the registry auditor's check. With a database backend, also lists the changes that it has lost, and checks that
+/// the schema is still one that a node can start on.
 async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
     let mut found = glimpse_workers::registry_auditor::diagnose_registry(&admin.app).await?;
+    let lost = lost_changes::list(&admin.app.registry.read_local(), usize::MAX)?;
+    for (id, loss) in lost {
+        let remedy = "repeat the lost changes, and recover the data that `glimpse doctor orphans` lists; it is kept \
+            until you run `glimpse restore --confirm`";
+        let problem = format!("the database went back in time, and the image {loss}");
+        found.push(Finding::new(format!("image {id}"), problem, remedy));
+    }
     if let Ok(Some(database)) = admin.app.config.registry.database() {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();

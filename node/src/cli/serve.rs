@@ -24,6 +24,7 @@ pub(super) fn serve_until_stopped(mut settings: Settings) -> ExitCode {
         );
     }
 
+    super::restored_database::repair_schema(&settings.config);
     if let Err(cause) = super::take_over::prepare(&mut settings) {
         tracing::error!(%cause, "the node failed to start");
         log.flush(std::time::Duration::from_secs(1));

@@ -13,7 +13,10 @@ use glimpse_config::Config;
 use glimpse_data::services::Services;
 use glimpse_host::metrics::DestinationLabel;
 use glimpse_notify::{Delivery, Destination};
-use glimpse_registry::events::{DestinationStatus, Event};
+use glimpse_registry::{
+    events::{DestinationStatus, Event},
+    lost_changes::WENT_BACK,
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -50,6 +53,8 @@ pub(crate) struct Notifier {
     lease: SingletonLease,
     /// The sequence number up to which this worker needs to send nothing. The registry's position may lag behind it.
     position: u64,
+    /// The value of the record [`WENT_BACK`] that `position` belongs to.
+    went_back: Option<String>,
     /// When the position may next be written to the registry.
     next_save: Instant,
     /// The destination's state in the registry at the last step.
@@ -67,6 +72,7 @@ impl Notifier {
                 lease: SingletonLease::from_config(&services.config, &format!("{NAME}:{name}")),
                 label: DestinationLabel { destination: name },
                 position: 0,
+                went_back: None,
                 next_save: Instant::now(),
                 stored: None,
             }
@@ -80,7 +86,15 @@ impl Notifier {
     /// Reads the destination's state from the registry, and logs the events that were dropped since the last step.
     fn refresh_destination_status(&mut self) -> Result<(), StepError> {
         let name = self.destination.name();
-        let queue = self.services.registry.read_local().event_queue()?;
+        let view = self.services.registry.read_local();
+        // A database that has lost events uses their sequence numbers again.
+        let went_back = view.note(WENT_BACK)?;
+        if went_back != self.went_back {
+            self.went_back = went_back;
+            self.position = 0;
+        }
+
+        let queue = view.event_queue()?;
         let stored = queue.destinations.into_iter().find(|it| it.name == name);
         if let (Some(old), Some(new)) = (&self.stored, &stored)
             && new.dropped > old.dropped

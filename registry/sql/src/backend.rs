@@ -31,6 +31,7 @@ use crate::{
     Config,
     error::{Error, Result},
     reads::{self, PendingRead},
+    recovery,
     s3_keys::S3Keys,
     session::Session,
     writes::{self, PendingWrite, SessionRequest},
@@ -177,9 +178,17 @@ pub fn open_with_s3_keys(
         drop(opened.send(Ok(session.mirror.reader())));
 
         let mark = Arc::clone(&session.mark);
+        let reader = session.mirror.reader();
+        let watching = Box::pin(recovery::watch_for_restore(
+            &config,
+            &cluster_id,
+            &reader,
+            shared,
+        ));
         tokio::select! {
-            ended = writes::serve_write_requests(&mut session, &mut requests_out, shared) => ended?,
-            () = reads::confirm_freshness_for_queued_reads(config, mark, &mut reads_out, shared) => {}
+            ended = writes::serve_write_requests(&mut session, mirror, &mut requests_out, shared) => ended?,
+            () = reads::confirm_freshness_for_queued_reads(config.clone(), mark, &mut reads_out, shared) => {}
+            fault = watching => return Err(fault),
         }
         session.db.close().await;
         session.mirror.checkpoint()
@@ -243,7 +252,19 @@ pub(crate) async fn open_synced_database_session(
             mirror.tolerate_full_disk();
         }
         let mut session = Session::new(config, cluster_id, mirror, Arc::clone(&clock))?;
-        session.catch_up().await?;
+        match session.catch_up().await {
+            // Only a node's mirror has served clients. An import must not continue from another state.
+            Err(Error::WentBack { has, seen }) if checkpoints == Checkpoints::Paced => {
+                tracing::warn!(
+                    has,
+                    seen,
+                    "the database is missing committed changes; waiting for it to settle"
+                );
+                Box::pin(recovery::wait_until_settled(config, seen)).await?;
+                Box::pin(session.accept_lost_commits(path, memory)).await?;
+            }
+            caught_up => caught_up?,
+        }
         Ok(session)
     };
     let cause = match Mirror::open(path, memory) {

@@ -33,8 +33,8 @@ pub enum Error {
     /// The database lacks commits that this node has seen.
     #[error(
         "the database is missing committed changes: it is at change {has} and lacks change {seen}, which this node \
-         has seen. If it is a replica, let it catch up. Otherwise see docs/reference/database.md, \"When the database goes back \
-         in time\""
+         has seen. Unless it catches up, a node soon continues with what it has; see docs/reference/database.md, \
+         \"When the database goes back in time\""
     )]
     WentBack {
         /// The version that the database is at.

@@ -4,7 +4,7 @@
 //! A server uses one core per connection. The backlog that a migration queues, one entry for every image, is therefore
 //! loaded on a second connection.
 
-use glimpse_registry::{image::Timestamp, mirror::Draft};
+use glimpse_registry::{View, image::Timestamp, lost_changes, mirror::Draft, record::Key};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -100,9 +100,15 @@ pub(crate) async fn apply_inbox_entries(
     let (row_sender, mut row_receiver) = mpsc::channel::<LoadedRows>(1);
     // This queue holds at most the pages of one transaction.
     let (record_sender, record_receiver) = mpsc::unbounded_channel();
+    // A migration's entries follow changes that fired no trigger, which may have been the loading of a dump.
+    let is_migration = entries.first().is_some_and(|entry| entry.id < 0);
+    let known = is_migration.then(|| draft.view());
     let building = BackgroundWork::spawn(move || {
         while let Some(rows) = row_receiver.blocking_recv() {
-            let records = rows.apply_to_draft(&mut draft, now)?;
+            let mut records = rows.apply_to_draft(&mut draft, now)?;
+            if let Some(known) = &known {
+                record_lost_changes(known, &mut draft, &mut records, now)?;
+            }
             let version = draft.view().mark().version;
             if record_sender.send((records, version)).is_err() {
                 break;
@@ -125,6 +131,30 @@ pub(crate) async fn apply_inbox_entries(
         clear_inbox_and_write_records(writer, &pages, record_receiver).await?
     };
     Ok((building.join().await?, has_changes))
+}
+
+/// Adds to `draft` and `records` which of the images in `records` have gone back to a state before `known`.
+fn record_lost_changes(
+    known: &View,
+    draft: &mut Draft,
+    records: &mut EncodedRecords,
+    now: Timestamp,
+) -> Result<()> {
+    let current = draft.view();
+    let mut losses = Vec::new();
+    for key in records.keys() {
+        if let Key::Image(id) = key {
+            losses.extend(lost_changes::find(known, &current, *id)?);
+        }
+    }
+    drop(current);
+
+    for (key, record) in losses {
+        let before = draft.record(&key)?;
+        let encoded = draft.adopt_change(&key, before, Some(record), now)?;
+        records.insert(key, encoded);
+    }
+    Ok(())
 }
 
 async fn load_rows_for_inbox_pages(

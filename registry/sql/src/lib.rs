@@ -39,6 +39,7 @@ mod ledger;
 mod migrate;
 mod put;
 mod reads;
+mod recovery;
 mod removal;
 mod running_nodes;
 mod s3_keys;
@@ -51,6 +52,8 @@ mod unsupported_stores;
 mod value;
 mod writes;
 
+#[doc(hidden)]
+pub use crate::recovery::repair_restored_schema;
 #[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
 #[doc(hidden)]

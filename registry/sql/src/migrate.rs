@@ -248,7 +248,7 @@ pub(crate) fn all_trigger_definitions(dialect: Dialect) -> Vec<(String, String)>
     tables.flat_map(|table| table.triggers(dialect)).collect()
 }
 
-async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
+pub(crate) async fn missing_triggers(db: &mut Connection) -> Result<Vec<(String, String)>> {
     let existing = db.schema_object_names("trigger").await?;
     let all = all_trigger_definitions(db.dialect()).into_iter();
     Ok(all.filter(|(name, _)| !existing.contains(name)).collect())
@@ -272,15 +272,17 @@ pub async fn migrate(config: &Config, all: bool) -> Result<Migrated> {
         }
     }
     connect_and_retry_on_conflict(config, async |db| {
-        create_tables_and_triggers(db, config, all).await
+        create_tables_and_triggers(db, config, all, None).await
     })
     .await
 }
 
-async fn create_tables_and_triggers(
+/// Does the work of [`migrate`]. A database without a cluster ID gets `cluster_id`, or else a new one.
+pub(crate) async fn create_tables_and_triggers(
     db: &mut Connection,
     config: &Config,
     all: bool,
+    cluster_id: Option<&str>,
 ) -> Result<Migrated> {
     let tables = db.schema_object_names("table").await?;
     let dialect = db.dialect();
@@ -319,7 +321,10 @@ async fn create_tables_and_triggers(
         }
     }
     if head.is_none() {
-        let id = ImageId::from_random(rand::random()).to_string();
+        let id = match cluster_id {
+            Some(id) => id.to_owned(),
+            None => ImageId::from_random(rand::random()).to_string(),
+        };
         let row = cells![1_u32, 0_u32, key_fingerprint(config, &id), id];
         let insert = "INSERT INTO glimpse_head (id, revision, key_print, cluster_id)";
         db.insert(insert, [row], "").await?;

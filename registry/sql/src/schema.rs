@@ -292,6 +292,13 @@ impl Table {
         format!("SELECT {} FROM {} LIMIT 0", columns.join(", "), self.name)
     }
 
+    /// Returns a query for the highest value of the table's first column, with which its primary key begins.
+    pub(crate) fn last_key_query(&self) -> String {
+        let column = self.columns.first().and_then(|it| it.split(' ').next());
+        let column = column.unwrap_or_default();
+        format!("SELECT CAST(MAX({column}) AS CHAR) FROM {}", self.name)
+    }
+
     /// Returns the name and the `CREATE TRIGGER` statement of each of the table's triggers.
     pub(crate) fn triggers(&self, dialect: Dialect) -> Vec<(String, String)> {
         let Some((kind, column)) = self.inbox_subject else {

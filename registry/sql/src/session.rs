@@ -41,9 +41,9 @@ pub(crate) struct Session {
     pub(crate) config: Config,
     pub(crate) db: Connection,
     pub(crate) mirror: Mirror,
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
     /// The cluster that the database must belong to.
-    cluster_id: String,
+    pub(crate) cluster_id: String,
     /// The database version that the mirror has reached, shared with the task that serves reads.
     pub(crate) mark: Arc<Mutex<Mark>>,
     /// Number of records fetched per query. It shrinks after a lost connection, because the records may be too large to
@@ -401,7 +401,10 @@ impl Session {
         if since < head.history_start {
             return Err(Error::Forgotten);
         }
-        if !ledger::history_contains_commit(&mut self.db, seen).await? {
+        // While a dump is being loaded, the head can be the dump's although the history is still the later one.
+        if head.mark.version < seen.version
+            || !ledger::history_contains_commit(&mut self.db, seen).await?
+        {
             // The server lacks a commit that this node has seen. Disconnect, since a new connection may reach the right
             // one.
             self.db.disconnect();

@@ -1,7 +1,7 @@
 //! The loop that drives a node's database session. It collects queued writes and refresh requests into a batch, and
 //! retries the batch until it succeeds or its deadline passes.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_registry::{Entry, outcome::Outcome};
@@ -33,13 +33,17 @@ pub(crate) enum SessionRequest {
     Write(Box<PendingWrite>),
     /// Reads that need the mirror to be brought up to date first.
     Refresh(Vec<PendingRead>),
+    /// Continues on the database's current state, even if it has lost commits.
+    Recover,
     /// Stops the session after all earlier requests are done.
     Stop,
 }
 
-/// Processes requests until it receives a stop request or the mirror becomes unusable.
+/// Processes requests until it receives a stop request or the mirror becomes unusable. `path` is the mirror's file,
+/// and `memory` its budget in bytes.
 pub(crate) async fn serve_write_requests(
     session: &mut Session,
+    (path, memory): (&Path, usize),
     requests: &mut mpsc::Receiver<SessionRequest>,
     shared: &Shared,
 ) -> Result<(), Fault> {
@@ -61,6 +65,10 @@ pub(crate) async fn serve_write_requests(
                     writes.push(*write);
                 }
                 SessionRequest::Refresh(more) => reads.extend(more),
+                SessionRequest::Recover => {
+                    let recovered = Box::pin(session.accept_lost_commits(path, memory)).await;
+                    drop(shared.update_database_health(recovered, true)?);
+                }
                 SessionRequest::Stop => is_last = true,
             }
             if writes.len() < limits.max_batch && bytes < limits.max_batch_bytes {

@@ -201,7 +201,7 @@ async fn database_outage_allows_only_stale_reads() {
 
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
-async fn node_refuses_database_that_lost_commits() {
+async fn node_resumes_when_lost_commits_return() {
     let database = Database::mysql().migrated();
     let proxy = SqlFaultProxy::start(database.ports()[0]).await;
     let node = with_short_timeout(&database)
@@ -225,12 +225,6 @@ async fn node_refuses_database_that_lost_commits() {
     node.wait_for_log("the database is missing committed changes")
         .await;
     client.show(&id).await.expect(503);
-    let unaware = Setup::new().with_database(&database).start().await;
-    for _ in 0..30 {
-        unaware.client().create_queued(json!({})).await;
-    }
-    drop(unaware);
-    client.list("").await.expect(503);
     client.create(json!({})).await.expect(503);
 
     fail_over(&whole).await;

@@ -14,6 +14,7 @@ use glimpse_protocol::attribute;
 use glimpse_registry::{
     Registry, Result, View,
     image::{Image, ImageId, Location, ManifestRef, Timestamp},
+    lost_changes,
     status::Status,
 };
 use serde::{Deserialize, Serialize};
@@ -156,8 +157,13 @@ pub fn valid_at(view: &View, image: ImageId, time: Timestamp) -> Result<Vec<Hold
     Ok(holds)
 }
 
-/// Returns true if the image is deleted, but its data must still be kept at the time `now`.
+/// Returns true if the image is deleted, but its data must still be kept at the time `now`. That also applies to
+/// an image whose data a restored database no longer lists.
 pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result<bool> {
+    // Without this exception, the object of an unknown image would not be reported. It is never deleted anyway.
+    if lost_changes::keeps_data(view, image)? && view.id_taken(image)? {
+        return Ok(true);
+    }
     Ok(!valid_at(view, image, now)?.is_empty() && view.image(image)?.is_none())
 }
 

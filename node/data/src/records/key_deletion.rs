@@ -19,6 +19,7 @@ use glimpse_protocol::attribute::DELETION_POLICY;
 use glimpse_registry::{
     Error, View,
     image::{Image, ImageId, Timestamp},
+    lost_changes,
     outcome::Rejection,
     restoring,
 };
@@ -184,6 +185,7 @@ impl KeyToDelete {
 
         if !matches!(services.registry.image_local(image), Ok(None))
             || restoring::is_unconfirmed(&services.registry)
+            || is_data_kept(services, image)
         {
             return defer();
         }
@@ -204,6 +206,11 @@ impl KeyToDelete {
             );
         }
     }
+}
+
+/// Returns true if the image's data is kept because the database has lost changes. It is useless without its key.
+fn is_data_kept(services: &Services, image: ImageId) -> bool {
+    lost_changes::keeps_data(&services.registry.read_local(), image).unwrap_or(true)
 }
 
 /// Deletes a key only if it belongs to the token's project. Without this check, an admin's token would delete any
@@ -227,6 +234,10 @@ impl PendingKeyDeletion {
     ) -> Result<(), key_manager::Error> {
         if restoring::is_unconfirmed(&services.registry) {
             let reason = restoring::UNCONFIRMED_REASON.to_owned();
+            return Err(key_manager::Error::Unavailable(reason));
+        }
+        if is_data_kept(services, image) {
+            let reason = lost_changes::REASON.to_owned();
             return Err(key_manager::Error::Unavailable(reason));
         }
 

@@ -11,6 +11,7 @@ use futures_util::TryStreamExt as _;
 use glimpse_registry::{
     Registry,
     image::{ImageId, Timestamp},
+    lost_changes,
 };
 use glimpse_store::{Result, Store, StoreError};
 use jiff::{civil::Date, tz::Offset};
@@ -50,7 +51,8 @@ impl Quarantined {
 
 /// Saves a quarantine copy of the object under the key `id`, ignoring peers' directories, and returns whether the
 /// caller may now delete the original. Nothing is saved if `period` is zero or the image was deleted. Fails if the
-/// store cannot be queried. Returns `false` if the store rejects the copy, for example because it is full.
+/// store cannot be queried. Returns `false` if the store rejects the copy, for example because it is full, or if
+/// a restored database has lost the image's data.
 pub async fn quarantine_object(
     registry: &Registry,
     period: Duration,
@@ -58,7 +60,10 @@ pub async fn quarantine_object(
     id: ImageId,
 ) -> Result<bool> {
     let deleted_at = registry.read_local().deleted_at(id);
-    if period.is_zero() || deleted_at.map_err(StoreError::unavailable)?.is_some() {
+    let is_deleted = deleted_at.map_err(StoreError::unavailable)?.is_some();
+    let is_kept = lost_changes::keeps_data(&registry.read_local(), id);
+    let is_kept = is_kept.map_err(StoreError::unavailable)?;
+    if !is_kept && (period.is_zero() || is_deleted) {
         return Ok(true);
     }
 
@@ -73,6 +78,15 @@ pub async fn quarantine_object(
             Err(error) => return Err(error),
         };
 
+        if is_kept {
+            tracing::warn!(
+                image.id = %id,
+                store = named.name,
+                cause = lost_changes::REASON,
+                "left an object in place that no image refers to"
+            );
+            return Ok(false);
+        }
         match copy_to_quarantine(store, &url, size, id, registry.clock()).await {
             Ok(key) => {
                 tracing::warn!(

@@ -6,6 +6,7 @@ use glimpse_data::stores::{
     named::NamedStore, objects, quarantine::Quarantined, references::References,
 };
 use glimpse_host::timestamp;
+use glimpse_registry::lost_changes;
 use glimpse_store::{Listed, Stat, StoreError};
 
 use super::Collector;
@@ -66,8 +67,12 @@ impl Collector {
                 break;
             }
 
-            // Keep the object if an admin has added it as a location of its image, or of another one.
             let view = self.storage.registry.read().await?;
+            if lost_changes::keeps_data(&view, expired.image)? {
+                continue;
+            }
+
+            // Keep the object if an admin has added it as a location of its image, or of another one.
             let image = view.image(expired.image)?;
             if image.is_some_and(|image| image.copies().any(|copy| copy.url.contains(key))) {
                 continue;

@@ -10,7 +10,10 @@ use glimpse_client::{
 };
 use glimpse_config::SiteConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::image::{Image, ImageId, Member};
+use glimpse_registry::{
+    image::{Image, ImageId, Member},
+    lost_changes,
+};
 use serde_json::json;
 use tokio::sync::Mutex;
 
@@ -64,6 +67,7 @@ impl ImageSync<'_> {
         let now = self.services.registry.clock();
         let (local, members) = match &image {
             Some(image) => compute_local_sync_state(self.services, self.site, &view, image, now)?,
+            None if lost_changes::keeps_data(&view, id)? => (LocalState::Unsettled, None),
             None => (LocalState::Gone, None),
         };
         drop(view);

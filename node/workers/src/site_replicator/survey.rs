@@ -7,6 +7,7 @@ use glimpse_data::services::Services;
 use glimpse_registry::{
     Result, View,
     image::{Image, ImageId, Member, Timestamp, Visibility},
+    lost_changes,
     status::Status,
 };
 
@@ -47,6 +48,9 @@ pub(super) async fn find_pending_sync_actions(
             }
         }
         for (id, entry) in entries {
+            if lost_changes::keeps_data(&view, id)? {
+                continue;
+            }
             let due = decide_site_sync_action(LocalState::Gone, Some(&entry));
             all.extend(due.map(|action| PendingAction { action, id }));
         }

@@ -1,0 +1,150 @@
+//! The internal records that list the images whose changes a database has lost, after a restored dump or a crash.
+//!
+//! Such a database is no evidence that an image's data is unused. The data therefore stays in place until an operator
+//! confirms the restore, which removes these records.
+
+use crate::{
+    Registry, Result, View,
+    image::{Image, ImageId, Member, MemberStatus, Timestamp},
+    record::{ImageRecord, Key, Record},
+};
+
+/// The key of a record that changes whenever a node continues on a database that has lost commits.
+pub const WENT_BACK: &str = "database-went-back";
+
+/// The key prefix for images whose data the database no longer lists. The image's ID follows.
+const LOST_DATA: &str = "lost-data/";
+/// The key prefix for images that have lost any other change.
+const LOST_CHANGE: &str = "lost-change/";
+
+/// The reason that is given for a deletion that waits for the confirmation.
+pub const REASON: &str = "the database has lost changes to this image, so its data is kept until you run \
+    `glimpse restore --confirm`";
+
+/// Returns true if nothing that belongs to the image may be deleted.
+pub fn keeps_data(view: &View, id: ImageId) -> Result<bool> {
+    Ok(view.note(&format!("{LOST_DATA}{id}"))?.is_some())
+}
+
+/// Returns the IDs of up to `limit` images that have lost changes, each with a description. Lost data comes first.
+pub fn list(view: &View, limit: usize) -> Result<Vec<(String, String)>> {
+    let mut found = view.notes_under(LOST_DATA, limit)?;
+    found.extend(view.notes_under(LOST_CHANGE, limit.saturating_sub(found.len()))?);
+    Ok(found)
+}
+
+/// Removes the records of all images, and returns their number.
+pub async fn confirm(registry: &Registry) -> Result<usize> {
+    let view = registry.read().await?;
+    let mut keys = Vec::new();
+    for prefix in [LOST_CHANGE, LOST_DATA] {
+        let notes = view.notes_under(prefix, usize::MAX)?;
+        keys.extend(notes.into_iter().map(|(id, _)| format!("{prefix}{id}")));
+    }
+    drop(view);
+
+    for key in &keys {
+        registry.put_note(key, None).await?;
+    }
+    Ok(keys.len())
+}
+
+/// Compares an image as a node knew it, in `known`, with the database's current state. If the database has lost a
+/// change, logs that and returns the record to store.
+pub fn find(known: &View, current: &View, id: ImageId) -> Result<Option<(Key, Record)>> {
+    let key = Key::Image(id);
+    let Some(Record::Image(before)) = known.record_of(&key)? else {
+        return Ok(None);
+    };
+    let after = current.record_of(&key)?;
+    let after = after.as_ref().and_then(Record::image);
+    let Some((prefix, loss)) = describe_loss(&before, after, known.time()) else {
+        return Ok(None);
+    };
+
+    tracing::warn!(image.id = %id, loss, "the database has lost changes to an image");
+    Ok(Some((
+        Key::Note(format!("{prefix}{id}")),
+        Record::Note(loss),
+    )))
+}
+
+/// Returns the key prefix and the description of what `after` has lost. A state that is newer than `before` has lost
+/// nothing, because other nodes or Glance may have used the database since it went back. `known_until` is the time up to
+/// which `before` is complete.
+fn describe_loss(
+    before: &ImageRecord,
+    after: Option<&ImageRecord>,
+    known_until: Timestamp,
+) -> Option<(&'static str, String)> {
+    let new = after.and_then(|after| after.image.as_ref());
+    let Some(old) = &before.image else {
+        let is_back = new?.updated_at <= before.deleted_at?;
+        let loss = "exists again although it was deleted; its data may be gone";
+        return is_back.then(|| (LOST_CHANGE, loss.to_owned()));
+    };
+
+    let deleted_at = after.and_then(|after| after.deleted_at);
+    let changed_at = new.map(|new| new.updated_at).or(deleted_at);
+    if changed_at > Some(old.updated_at) {
+        return None;
+    }
+
+    let state = match new {
+        Some(new) => format!("is {} as of an earlier time", new.status.as_str()),
+        None if deleted_at.is_some() => "is deleted again".to_owned(),
+        None => "is missing".to_owned(),
+    };
+    let loss = format!("{state}; it was {}", describe_image(old));
+    if has_lost_data(old, new) {
+        return Some((LOST_DATA, loss));
+    }
+
+    // Compare more than the times, because a record that is built again from its rows has only whole seconds.
+    let is_earlier = changed_at < Some(old.updated_at)
+        && new.is_none_or(|new| new.status != old.status || new.attributes != old.attributes);
+    // A change of the members does not update the image.
+    let members = after.map_or(&[][..], |after| &after.members);
+    let has_earlier_members = member_states(members) != member_states(&before.members)
+        && members.iter().all(|it| it.updated_at <= known_until);
+    (is_earlier || has_earlier_members).then_some((LOST_CHANGE, loss))
+}
+
+fn member_states(members: &[Member]) -> Vec<(&str, MemberStatus)> {
+    let states = members.iter().map(|it| (it.member_id.as_str(), it.status));
+    states.collect()
+}
+
+/// Returns true if the data of `old` would count as unused, or be deleted with `new`.
+fn has_lost_data(old: &Image, new: Option<&Image>) -> bool {
+    let Some(new) = new else {
+        return has_data(old);
+    };
+    if !old.locations.is_empty() {
+        return new.locations.is_empty() || new.is_deleted() && !old.is_deleted();
+    }
+    has_data(old) && !has_data(new)
+}
+
+fn has_data(image: &Image) -> bool {
+    let is_staged = image.import.as_ref().is_some_and(|it| it.staged.is_some());
+    is_staged || !image.locations.is_empty()
+}
+
+/// Returns what an operator needs to create the image again.
+fn describe_image(image: &Image) -> String {
+    let attributes = &image.attributes;
+    let [name, owner, disk_format, container_format] = [
+        &attributes.name,
+        &attributes.owner,
+        &attributes.disk_format,
+        &attributes.container_format,
+    ]
+    .map(|value| value.as_deref().unwrap_or_default());
+    format!(
+        "{} and {}, with name {name:?}, owner {owner:?}, disk format {disk_format:?} and container format \
+         {container_format:?}",
+        image.status.as_str(),
+        attributes.visibility.as_str()
+    )
+}
