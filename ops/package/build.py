@@ -167,6 +167,15 @@ def create_archive(build: Build, tree: Path, name: str) -> Path:
     return tarball
 
 
+def install_glance_commands(tree: Path) -> None:
+    """Adds Glance's other programs to the image. glance-operator's jobs call them by their paths in /usr/bin."""
+    (tree / "usr/bin/glance-manage").symlink_to("../local/bin/glance-manage")
+    script = (HERE / "image/replaced-command").read_bytes()
+    cache_commands = ("cache-cleaner", "cache-manage", "cache-prefetcher", "cache-pruner")
+    for name in (*cache_commands, "control", "replicator", "scrubber", "status"):
+        write(tree / f"usr/bin/glance-{name}", script, 0o755)
+
+
 def build_image(build: Build, tree: Path) -> Path:
     base = build.image_base or tree.parent / "base"
     run(HERE / "image/base.sh", base)
@@ -174,6 +183,7 @@ def build_image(build: Build, tree: Path) -> Path:
     shutil.rmtree(tree / "usr/share/man")
     for path in (tree / "etc/glimpse").iterdir():
         path.chmod(0o644)
+    install_glance_commands(tree)
     for script in IMAGE_SCRIPTS:
         write(tree / "usr/local/bin" / script.removesuffix(".py"), (HERE / "image" / script).read_bytes(), 0o755)
     write(tree / "etc/sudoers.d/kolla", (HERE / "image/sudoers").read_bytes(), 0o440)

@@ -22,6 +22,8 @@ from sandbox import Sandbox, die_with_parent
 RELEASES_WITHOUT_FILES = ("8c8fe7e", "a56125f0")
 # Defaults that were changed on purpose, with their new values. CHANGELOG.md describes each.
 CHANGED_DEFAULTS = {"node: stores[0].thin_provisioning": True, "edge: stores[0].thin_provisioning": True}
+# Commands that a release refused as unsupported, and that work now.
+NEW_EXIT_CODES = {f"Glance's files: glimpse glance-manage {words}": 0 for words in ("db purge", "db_purge")}
 RECORDING_RUNS = 3
 CONCURRENT_SCENARIOS = 4
 # The longest come first.
@@ -77,7 +79,7 @@ def compare(results, name, recording, observed):
     for file, entries in recording.items():
         with results.section(f"{name} {file}"):
             for key, expected in entries.items():
-                if message := difference(file, key, CHANGED_DEFAULTS.get(key, expected), observed):
+                if message := difference(file, key, (CHANGED_DEFAULTS | NEW_EXIT_CODES).get(key, expected), observed):
                     results.fail(f"{key}: {message}")
                 else:
                     results.passed += 1

@@ -1,6 +1,8 @@
 //! `glimpse glance-manage`: the commands of Glance's `glance-manage` that deployment tools run. They need only the
 //! database, and can run while Glance or a node serves.
 
+mod purge;
+
 use std::{
     io::ErrorKind,
     path::{Path, PathBuf},
@@ -14,10 +16,11 @@ use glimpse_cli::{
     output::{CommandError, CommandResult, Output, print_message, show},
 };
 use glimpse_config::{Config, Settings};
-use glimpse_registry::{Error::Rejected, outcome::Rejection};
+use glimpse_registry::{Error::Rejected, Registry, outcome::Rejection};
 use glimpse_sql::{Config as Database, Error, Migrated};
 use serde_json::{Value, json};
 
+use self::purge::{DEFAULT_AGE, DEFAULT_IMAGE_AGE, PurgeOptions};
 use crate::{migration::ScratchDir, node::backend::open_database_registry};
 
 const DEFAULT_FILE: &str = "/etc/glance/glance-api.conf";
@@ -34,8 +37,9 @@ const EXIT_NEEDS_MIGRATION: u8 = 3;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Arguments {
-    /// db sync, db upgrade, db expand, db migrate, db contract, db check or db load_metadefs; also as db_sync and so on
-    #[arg(required = true, value_name = "COMMAND")]
+    /// db sync, db upgrade, db expand, db migrate, db contract, db check, db version, db purge, db purge_images_table
+    /// or db load_metadefs; also as db_sync and so on
+    #[arg(required = true, value_name = "COMMAND", allow_negative_numbers = true)]
     words: Vec<String>,
     /// The same as --config, whose default is /etc/glance/glance-api.conf for this command
     #[arg(long, value_name = "FILE")]
@@ -46,6 +50,11 @@ pub(super) struct Arguments {
     /// Directory of the metadata definitions, which may also follow the command [default: metadefs next to that file]
     #[arg(long, value_name = "DIR")]
     path: Option<PathBuf>,
+    #[command(flatten)]
+    purge: PurgeOptions,
+    /// Options of load_metadefs that only `glimpse metadefs load` supports
+    #[arg(long, aliases = ["prefer_new", "overwrite"], hide = true, action = clap::ArgAction::Count)]
+    merge: u8,
     #[command(flatten)]
     common: ConfigAndOutput,
 }
@@ -61,11 +70,21 @@ impl Arguments {
 
         let output = self.common.output();
         match (action, rest) {
-            ("sync" | "upgrade" | "expand" | "migrate" | "contract", []) => {
+            // Glance ignores the version that may follow `sync`.
+            ("sync", [_]) | ("sync" | "upgrade" | "expand" | "migrate" | "contract", []) => {
                 block_on(sync(&self.database()?, output))
             }
             ("check", []) => block_on(check(&self.database()?, output)),
-            ("load_metadefs", [] | [_]) => {
+            ("version", []) => block_on(version(&self.database()?, output)),
+            ("purge", [] | [_] | [_, _]) => {
+                let limits = self.purge.limits(rest, DEFAULT_AGE)?;
+                block_on(purge::purge_rows(&self.database()?, limits, output))
+            }
+            ("purge_images_table", [] | [_] | [_, _]) => {
+                let limits = self.purge.limits(rest, DEFAULT_IMAGE_AGE)?;
+                block_on(purge::purge_images(&self.config()?, limits, output))
+            }
+            ("load_metadefs", [] | [_]) if self.merge == 0 => {
                 let path = rest
                     .first()
                     .map(PathBuf::from)
@@ -74,8 +93,9 @@ impl Arguments {
                 block_on(load_metadefs(&self.config()?, path, output))
             }
             _ => Err(CommandError::Usage(format!(
-                "`{}` is not supported; run it with Glance's own glance-manage",
-                words.join(" ")
+                "`{}` is not supported; {}",
+                words.join(" "),
+                replacement(action)
             ))),
         }
     }
@@ -113,6 +133,21 @@ impl Arguments {
     }
 }
 
+/// Returns what to do instead of an unsupported command.
+fn replacement(action: &str) -> &'static str {
+    match action {
+        "load_metadefs" => {
+            "to change existing namespaces, use `glimpse metadefs load` with --merge or --overwrite"
+        }
+        "export_metadefs" => "use `glimpse metadefs export`",
+        "unload_metadefs" => {
+            "delete namespaces with `openstack image metadef namespace delete`, or replace them with \
+             `glimpse metadefs load --overwrite`"
+        }
+        _ => "run it with Glance's own glance-manage",
+    }
+}
+
 async fn sync(database: &Database, output: Output) -> CommandResult {
     let done = migrate_alongside_others(database).await;
     let done = done.map_err(|cause| format!("{}: {cause}", database.target))?;
@@ -146,6 +181,33 @@ async fn check(database: &Database, output: Output) -> CommandResult {
     )
 }
 
+async fn version(database: &Database, output: Output) -> CommandResult {
+    let revisions = glimpse_sql::glance_revisions(database).await;
+    let revisions = revisions.map_err(|cause| format!("{}: {cause}", database.target))?;
+    if revisions.is_empty() {
+        print_message("the database has no schema; run `glance-manage db sync`");
+    }
+    let text = Vec::from_iter(revisions.iter().map(|revision| format!("{revision}\n"))).concat();
+    Ok(output.print(&revisions, 0, || text))
+}
+
+/// Runs `work` on the registry in the database, with a temporary copy of its records.
+async fn with_registry(
+    config: &Config,
+    work: impl AsyncFnOnce(&Registry) -> CommandResult,
+) -> CommandResult {
+    let scratch = ScratchDir::new(config)
+        .map_err(|cause| format!("cannot create a temporary directory: {cause}"))?;
+    let (root, _) = scratch.new_path_with_memory_budget();
+    let registry = open_database_registry(config, &root)
+        .await
+        .map_err(|cause| cause.to_string())?;
+
+    let result = work(&registry).await;
+    registry.stop().await.map_err(|cause| cause.to_string())?;
+    result
+}
+
 /// Creates the namespaces in `path` that the database lacks.
 async fn load_metadefs(config: &Config, path: PathBuf, output: Output) -> CommandResult {
     // The tools name a directory of Glance's own image, and a deployment must not fail for lack of it.
@@ -157,24 +219,18 @@ async fn load_metadefs(config: &Config, path: PathBuf, output: Output) -> Comman
         return Ok(output.print(&json!([]), 0, String::new));
     }
 
-    let scratch = ScratchDir::new(config)
-        .map_err(|cause| format!("cannot create a temporary directory: {cause}"))?;
-    let (root, _) = scratch.new_path_with_memory_budget();
-    let registry = open_database_registry(config, &root)
-        .await
-        .map_err(|cause| cause.to_string())?;
-
-    let create = async |_: &str, file: Value| -> Result<&'static str, CommandError> {
-        let command = glimpse_api::create_namespace_command(&file, &config.limits)?;
-        match registry.change_namespace(command).await {
-            Ok(_) => Ok("created"),
-            Err(Rejected(Rejection::NamespaceExists)) => Ok("skipped"),
-            Err(cause) => Err(cause.to_string().into()),
-        }
-    };
-    let result = metadefs::load_files(&[path], output, create).await;
-    registry.stop().await.map_err(|cause| cause.to_string())?;
-    result
+    with_registry(config, async |registry| {
+        let create = async |_: &str, file: Value| -> Result<&'static str, CommandError> {
+            let command = glimpse_api::create_namespace_command(&file, &config.limits)?;
+            match registry.change_namespace(command).await {
+                Ok(_) => Ok("created"),
+                Err(Rejected(Rejection::NamespaceExists)) => Ok("skipped"),
+                Err(cause) => Err(cause.to_string().into()),
+            }
+        };
+        metadefs::load_files(&[path], output, create).await
+    })
+    .await
 }
 
 fn is_missing_or_empty(directory: &Path) -> bool {

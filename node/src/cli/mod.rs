@@ -202,12 +202,13 @@ enum Command {
     #[command(after_help = "Example:
   glimpse config from-glance /etc/glance/glance-api.conf > glimpse.toml")]
     Config(ConfigCommand),
-    /// Prepare Glance's database, with the commands of glance-manage that deployment tools run
+    /// Prepare or purge Glance's database, with the commands of glance-manage that deployment tools run
     ///
     /// All commands that change the schema do the same as `glimpse registry migrate`. Glance and the nodes can keep
     /// running.
     #[command(after_help = "Examples:
   glimpse glance-manage db_sync
+  glimpse glance-manage db purge --age_in_days 30 --max_rows -1
   glimpse glance-manage db_load_metadefs /etc/glance/metadefs")]
     GlanceManage(glance_manage::Arguments),
     /// Print a shell completion script

@@ -171,3 +171,20 @@ pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
     db.close().await;
     Ok(counts)
 }
+
+/// Returns the revisions that Glance's schema is at. There is none in an empty database.
+#[doc(hidden)]
+pub async fn glance_revisions(config: &Config) -> Result<Vec<String>> {
+    let mut db = connect_existing_database(config).await?;
+    let mut revisions = Vec::new();
+    if db
+        .schema_object_names("table")
+        .await?
+        .contains("alembic_version")
+    {
+        let sql = "SELECT version_num FROM alembic_version";
+        revisions = db.query_text_column(sql, &[]).await?;
+    }
+    db.close().await;
+    Ok(revisions)
+}

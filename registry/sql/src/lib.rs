@@ -37,6 +37,7 @@ mod import;
 mod inbox;
 mod ledger;
 mod migrate;
+mod purge;
 mod put;
 mod reads;
 mod recovery;
@@ -52,8 +53,6 @@ mod unsupported_stores;
 mod value;
 mod writes;
 
-#[doc(hidden)]
-pub use crate::recovery::repair_restored_schema;
 #[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
 #[doc(hidden)]
@@ -75,4 +74,8 @@ pub use crate::{
     removal::remove,
     soft_deleted::counts,
     target::{Dialect, Target},
+};
+#[doc(hidden)]
+pub use crate::{
+    check::glance_revisions, purge::purge_soft_deleted_rows, recovery::repair_restored_schema,
 };

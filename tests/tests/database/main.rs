@@ -15,6 +15,7 @@ mod migration_under_load;
 mod nodes;
 mod old_images;
 mod proxies;
+mod purge;
 mod restored_dumps;
 mod retention;
 mod rows;

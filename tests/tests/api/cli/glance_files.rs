@@ -375,8 +375,21 @@ async fn glance_manage_prepares_the_database() {
     ] {
         host.expect(&format!("glance-manage {words}"), 0, "").await;
     }
-    host.expect("glance-manage db purge", 2, "not supported")
-        .await;
+    for (words, code, text) in [
+        ("db sync glance", 0, ""),
+        ("db_version", 0, "2024_1_contract01\n"),
+        ("db purge --age_in_days 14 --max_rows -1", 0, "purged.tasks"),
+        ("db purge_images_table 14", 0, "purged.images"),
+        ("db purge --age_in_days -1", 2, "must be from 0"),
+        ("db purge --max_rows -2", 2, "must be -1 or more"),
+        ("db purge soon", 2, "whole number"),
+        ("db load_metadefs --merge --prefer_new", 2, "metadefs load"),
+        ("db export_metadefs", 2, "metadefs export"),
+        ("db version_control", 2, "not supported"),
+    ] {
+        host.expect(&format!("glance-manage {words}"), code, text)
+            .await;
+    }
     host.expect("glance-manage --config-dir other db_sync", 2, "is not read")
         .await;
     host.expect("glance-manage db_load_metadefs", 0, "none are loaded")
