@@ -115,6 +115,11 @@ impl Admin {
         if !registry.members.is_empty() && members.all(|member| member.raft_id != own) {
             reasons.push("this node was removed from its cluster".to_owned());
         }
+        if let Some(cluster) = cluster
+            && let Ok(known) = self.app.registry.read_local().cluster()
+        {
+            reasons.extend(cluster.joining_problem(&known));
+        }
         if cluster.is_some_and(|cluster| cluster.has_lost_data_dir()) {
             let text = "this node started without images, but nodes of another cluster are trying to reach it: if its \
                 data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace --token TOKEN`)";

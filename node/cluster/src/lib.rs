@@ -38,6 +38,7 @@ mod plan;
 mod probes;
 mod raft_io;
 mod raft_sender;
+mod rejoining;
 mod removal;
 mod rollback;
 mod send_retry;
@@ -103,6 +104,7 @@ pub struct Cluster {
     slow_peers: SlowPeers,
     probes: probes::Probes,
     own_condition: condition::OwnCondition,
+    rejoining: rejoining::Rejoining,
     backlogs: backlog::Backlogs,
     incoming_transfers: copy_targets::IncomingTransfers,
     peers: PeerQueues,
@@ -143,6 +145,7 @@ impl Cluster {
             slow_peers: SlowPeers::default(),
             probes: probes::Probes::default(),
             own_condition: condition::OwnCondition::default(),
+            rejoining: rejoining::Rejoining::new(config),
             backlogs: backlog::Backlogs::default(),
             incoming_transfers: copy_targets::IncomingTransfers::default(),
             peers: PeerQueues::default(),

@@ -15,7 +15,7 @@ use crate::{
     Cluster,
     leader_log::LeaderLog,
     plan::{self, MembershipStep},
-    rollback,
+    rejoining, rollback,
 };
 
 /// How often the controller checks the membership. A check reads only one row, and a joining node has to wait for the
@@ -91,6 +91,7 @@ pub(crate) async fn reconcile_membership(
     }
     let shared = rollback::share_findings(&cluster.members, registry).await;
     let myself = own_record(cluster);
+    rejoining::replace_former_member(cluster, registry, &known).await?;
     let reconciled = reconcile(registry, &known, myself, cluster.config.timeout).await;
     reconciled.map_err(anyhow::Error::msg).and(shared)
 }

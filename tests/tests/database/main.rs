@@ -16,6 +16,7 @@ mod nodes;
 mod old_images;
 mod proxies;
 mod purge;
+mod rebuilt_nodes;
 mod restored_dumps;
 mod retention;
 mod rows;

@@ -83,6 +83,9 @@ fn registry_failure(plane: &DataPlane) -> Option<&'static str> {
     if own.is_some_and(|node| node.removed) {
         return Some("REMOVED FROM CLUSTER");
     }
+    if cluster.joining_problem(&known).is_some() {
+        return Some("NOT JOINED");
+    }
     if cluster.has_lost_data_dir() {
         return Some("DATA DIRECTORY LOST");
     }
