@@ -58,6 +58,9 @@ pub struct Report {
     pub accepted: Vec<String>,
     /// The group and the type of each store that nodes cannot read.
     pub unsupported_stores: Vec<(String, String)>,
+    /// Whether Glance has no `enabled_backends`, and so chooses a location's store by its URL alone.
+    #[doc(hidden)]
+    pub is_single_store: bool,
     /// The data directory that applies unless the operator chooses one.
     pub default_data_dir: PathBuf,
     /// Glance's staging directory, if an option names it.

@@ -19,6 +19,8 @@ pub mod projects;
 pub mod quarantine;
 pub mod read_limiter;
 pub mod references;
+#[doc(hidden)]
+pub mod resolve;
 pub mod server;
 mod shares;
 

@@ -165,6 +165,12 @@ pub trait Store: Send + Sync + 'static {
     fn locate(&self, _url: &str) -> Option<Located> {
         None
     }
+    /// Returns the name of the object that a location in an image's record refers to, or `None` if the URL is not in
+    /// this store. Unlike [`Store::locate`], it accepts forms that clients may not supply. Makes no requests.
+    #[doc(hidden)]
+    fn object_name(&self, url: &str) -> Option<String> {
+        self.locate(url)?.name
+    }
     /// Starts writing an object under `key` (an image ID). `size` is the declared size, if known. Nothing is visible
     /// under the key before [`Write::finish`].
     ///

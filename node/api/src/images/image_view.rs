@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use glimpse_auth::{Context, policy::protection::Action};
+use glimpse_data::stores::{location_repair::has_store_names, resolve::is_unnamed};
 use glimpse_host::timestamp;
 use glimpse_http::outbound::without_credentials;
 use glimpse_protocol::attribute::LAST_IMPORT_ERROR;
@@ -17,6 +18,35 @@ use crate::{authorize, state::ApiState};
 
 /// Internal properties that are never shown to clients.
 const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
+
+/// Returns true if every record has a field with this name. Version 1 of the Image API accepted a property of any name,
+/// and Glance shows the field instead of such a property.
+fn is_field_name(name: &str) -> bool {
+    matches!(
+        name,
+        "id" | "name"
+            | "status"
+            | "visibility"
+            | "protected"
+            | "os_hidden"
+            | "owner"
+            | "disk_format"
+            | "container_format"
+            | "min_disk"
+            | "min_ram"
+            | "size"
+            | "virtual_size"
+            | "checksum"
+            | "os_hash_algo"
+            | "os_hash_value"
+            | "created_at"
+            | "updated_at"
+            | "tags"
+            | "self"
+            | "file"
+            | "schema"
+    )
+}
 
 /// Initial buffer capacity for a typical image record.
 pub(crate) const TYPICAL_JSON_BYTES: usize = 1024;
@@ -99,6 +129,7 @@ pub(crate) fn write_image_json(
     let is_protected = !attributes.properties.is_empty() && app.policy.has_protections();
     for (name, value) in &attributes.properties {
         if HIDDEN_PROPERTIES.contains(&name.as_str())
+            || is_field_name(name)
             || is_protected && !app.policy.may(Action::Read, name, context)
         {
             continue;
@@ -180,9 +211,14 @@ fn write_visible_location_fields(
         &sorted
     };
 
-    if !locations.is_empty() {
+    let has_names = has_store_names(app);
+    let mut named = locations
+        .iter()
+        .filter(|at| !is_unnamed(&at.store))
+        .peekable();
+    if has_names && named.peek().is_some() {
         out.extend_from_slice(b",\"stores\":\"");
-        write_comma_separated(out, locations, |out, location| {
+        write_comma_separated(out, named, |out, location| {
             write_json_escaped(out, &location.store);
         });
         out.push(b'"');
@@ -202,7 +238,9 @@ fn write_visible_location_fields(
     }
     if api.show_multiple_locations {
         out.extend_from_slice(b",\"locations\":[");
-        write_comma_separated(out, locations, write_location_json);
+        write_comma_separated(out, locations, |out, location| {
+            write_location_json(out, location, has_names);
+        });
         out.push(b']');
     }
 }
@@ -222,17 +260,32 @@ fn location_sort_key(app: &ApiState, location: &Location) -> Reverse<i64> {
     Reverse(store.map_or(0, |store| store.weight))
 }
 
-/// Appends `{"url":..., "metadata":{...}}`.
-pub(crate) fn write_location_json(out: &mut Vec<u8>, location: &Location) {
+/// Appends `{"url":..., "metadata":{...}}`. Without `has_store_names`, the store is shown only if it was recorded.
+pub(crate) fn write_location_json(out: &mut Vec<u8>, location: &Location, has_store_names: bool) {
     out.extend_from_slice(b"{\"url\":");
     write_json_string(out, &without_credentials(&location.url));
-    out.extend_from_slice(b",\"metadata\":{\"store\":");
-    write_json_string(out, &location.store);
-    for (name, value) in &location.metadata {
-        if name != "store" && !is_internal(name) {
-            write_json_property(out, name, Some(value.as_str()));
-        }
-    }
+    out.extend_from_slice(b",\"metadata\":{");
+    let store = if has_store_names {
+        Some(&location.store)
+    } else {
+        location.metadata.get("store")
+    };
+    let store = store.filter(|name| !is_unnamed(name));
+    let store = store.map(|name| ("store", name));
+    let others = location
+        .metadata
+        .iter()
+        .map(|(name, value)| (name.as_str(), value));
+    let others = others.filter(|(name, _)| *name != "store" && !is_internal(name));
+    write_comma_separated(
+        out,
+        store.into_iter().chain(others),
+        |out, (name, value)| {
+            write_json_string(out, name);
+            out.push(b':');
+            write_json_string(out, value);
+        },
+    );
     out.extend_from_slice(b"}}");
 }
 
@@ -345,6 +398,7 @@ mod tests {
                 store: "local".into(),
                 metadata,
             },
+            true,
         );
         let value: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(
@@ -362,7 +416,7 @@ mod tests {
                 metadata: [].into(),
             };
             let mut out = Vec::new();
-            write_location_json(&mut out, &old);
+            write_location_json(&mut out, &old, true);
             let shown: serde_json::Value = serde_json::from_slice(&out).unwrap();
             assert_eq!(shown["url"], format!("{scheme}://host/a/b"));
         }

@@ -47,7 +47,10 @@ pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) 
     let visible = locations.iter().filter(|_| !withheld);
     let mut out = Vec::with_capacity(256);
     out.push(b'[');
-    write_comma_separated(&mut out, visible, image_view::write_location_json);
+    let has_names = glimpse_data::stores::location_repair::has_store_names(app);
+    write_comma_separated(&mut out, visible, |out, location| {
+        image_view::write_location_json(out, location, has_names);
+    });
     out.push(b']');
     responses::budgeted_json_response(app.memory.reservation(), out)
 }

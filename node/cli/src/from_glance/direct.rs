@@ -176,6 +176,7 @@ fn fill_report(report: &mut Report, options: &Options, draft: &Draft) {
     }
 
     for store in stores::list_glance_stores(options).unwrap_or_default() {
+        report.is_single_store = !store.is_multi_store_backend();
         if store.is_cinder_or_vmware() {
             report.unsupported_stores.push((store.group, store.kind));
         }

@@ -48,7 +48,7 @@ impl GlanceStore {
         UnsupportedStores::TYPES.contains(&self.kind.as_str())
     }
 
-    fn is_multi_store_backend(&self) -> bool {
+    pub(super) fn is_multi_store_backend(&self) -> bool {
         self.group != STORE_GROUP
     }
 

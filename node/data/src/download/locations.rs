@@ -79,7 +79,7 @@ pub struct Locations {
 }
 
 impl Locations {
-    /// Orders the image's locations, leaving out those in stores that are not configured on this node.
+    /// Orders the image's locations, leaving out those for which this node has no store.
     pub fn of(image: &Image, stores: &Stores, prefer: &[String]) -> Self {
         let copies = if image.locations.iter().all(Location::is_one_copy) {
             Cow::Borrowed(image.locations.as_slice())
@@ -88,7 +88,7 @@ impl Locations {
         };
         let mut list: Vec<_> = copies
             .iter()
-            .filter_map(|location| Some((location, stores.get(&location.store)?)))
+            .filter_map(|location| Some((location, stores.for_location(image.id, location)?)))
             .collect();
         // The sort is stable, so ties keep the order of the record.
         list.sort_by_cached_key(|(location, store)| {
@@ -121,7 +121,7 @@ impl Locations {
         });
         let peer_copies = peer_copies.count();
 
-        let place = |(location, named): (&Location, &NamedStore)| {
+        let place = |(location, named): (&Location, Cow<'_, NamedStore>)| {
             let place = |store, keep, peer: Option<&str>| ReadLocation {
                 peer: peer.map(str::to_owned),
                 name: named.name.clone(),
@@ -145,7 +145,7 @@ impl Locations {
         // As a last resort, try any node that has an object at the URL. The record may be older than the disks, for
         // example after a restore.
         let several = image.locations.iter().filter(|at| !at.is_one_copy());
-        let anywhere = several.filter_map(|at| Some((at, stores.get(&at.store)?)));
+        let anywhere = several.filter_map(|at| Some((at, Cow::Borrowed(stores.get(&at.store)?))));
         let list = list.into_iter().chain(anywhere).flat_map(place).collect();
 
         Self {

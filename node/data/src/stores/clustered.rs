@@ -423,6 +423,10 @@ impl Store for ClusteredFileStore {
         self.local.urls(key)
     }
 
+    fn object_name(&self, url: &str) -> Option<String> {
+        self.local.object_name(url)
+    }
+
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         self.local.put(key, size).await
     }

@@ -1,8 +1,8 @@
 //! Repairs the store names and URLs of locations that were written under another configuration or by another service.
 //! This happens when the image is read, or in the updater worker.
 //!
-//! A location whose store is not configured is assigned to the store that its URL points into, and an S3 URL has its
-//! credentials removed. A location that matches no store is left unchanged and is never read.
+//! A location whose store is not configured is assigned to the store that its URL points into. An S3 URL has its
+//! credentials removed, except in a database, where Glance may need them. Reads do not depend on a repair (`resolve`).
 
 use std::{cmp::Reverse, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{
 /// Returns the image with its locations repaired, and saves them to the registry if `may_save` allows it. If saving
 /// fails, the next request that reads the image tries again.
 pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image> {
-    let Some(repaired) = with_repaired_locations(&plane.stores, &image) else {
+    let Some(repaired) = repair(plane, &image) else {
         return image;
     };
     if !may_save(plane, &image, &repaired) {
@@ -44,11 +44,33 @@ pub async fn repair_and_save(plane: &DataPlane, image: Arc<Image>) -> Arc<Image>
 }
 
 /// Returns whether repaired locations may be saved. With a database backend, Glance may need the locations unchanged,
-/// so the only change saved is filling in a missing store name, as Glance itself does.
+/// so the only change saved is filling in a missing store name, and only where Glance itself does that.
 pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
     let mut pairs = image.locations.iter().zip(&repaired.locations);
     !plane.config.registry.is_database()
-        || pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
+        || has_store_names(plane)
+            && pairs.all(|(old, new)| old == new || old.store.is_empty() && old.url == new.url)
+}
+
+/// Returns false if the node replaces a Glance without `enabled_backends`, which neither records nor shows the names of
+/// stores.
+#[doc(hidden)]
+pub fn has_store_names(plane: &DataPlane) -> bool {
+    let glance = plane.config.settings().glance.as_ref();
+    glance.is_none_or(|report| !report.is_single_store)
+}
+
+/// Returns a copy of the image with the repairs that suit this node's registry, or `None` if it needs none.
+#[doc(hidden)]
+pub fn repair(plane: &DataPlane, image: &Image) -> Option<Arc<Image>> {
+    // A caller may write the result back along with its own change, and Glance up to 32 logs in with the keys in the URL.
+    let strips_credentials = !plane.config.registry.is_database();
+    repair_locations(
+        &plane.stores,
+        image,
+        strips_credentials,
+        has_store_names(plane),
+    )
 }
 
 /// Returns true if none of the image's locations will ever need repair under this configuration.
@@ -60,6 +82,15 @@ pub fn never_needs_repair(stores: &Stores, image: &Image) -> bool {
 
 /// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
 pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
+    repair_locations(stores, image, true, true)
+}
+
+fn repair_locations(
+    stores: &Stores,
+    image: &Image,
+    strips_credentials: bool,
+    updates_metadata: bool,
+) -> Option<Arc<Image>> {
     if never_needs_repair(stores, image)
         || !matches!(image.status, Status::Active | Status::Deactivated)
     {
@@ -67,7 +98,9 @@ pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Ima
     }
     let mut locations = Vec::new();
     for mut location in image.locations.iter().cloned() {
-        location.url = strip_credentials(&location.url).unwrap_or(location.url);
+        if strips_credentials {
+            location.url = strip_credentials(&location.url).unwrap_or(location.url);
+        }
         // Allow only one location per writable store. A second one could be another URL for the same object, which
         // would be deleted along with it.
         let is_free = |named: &&NamedStore| {
@@ -78,9 +111,11 @@ pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Ima
             && let Some(named) = store_at(stores, &location.url).filter(is_free)
         {
             location.store.clone_from(&named.name);
-            location
-                .metadata
-                .insert("store".to_owned(), named.name.clone());
+            if updates_metadata {
+                location
+                    .metadata
+                    .insert("store".to_owned(), named.name.clone());
+            }
         }
         locations.push(location);
     }
@@ -102,18 +137,15 @@ pub fn strip_credentials(url: &str) -> Option<String> {
 /// Returns the store that a URL points into, or the first with the highest weight if several match. Does no I/O.
 pub fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedStore> {
     // Require a path, because `rbd://name` would match any pool.
-    let (_, key) = url.split_once("://")?.1.rsplit_once('/')?;
-    let fit = stores
-        .by_name
-        .values()
-        .filter(|NamedStore { store, health, .. }| {
-            let would_put = store
-                .urls(key)
-                .is_ok_and(|urls| urls.iter().any(|own| own == url));
-            // Until a store has reached its server, it may mistake another server's URLs for its own.
-            let is_sure = !store.capabilities().one_server || health.has_any_probe_succeeded();
-            would_put || is_sure && store.locate(url).is_some()
-        });
+    if !url.split_once("://")?.1.contains('/') {
+        return None;
+    }
+    let fit = stores.by_name.values().filter(|named| {
+        // Until a store has reached its server, it may mistake another server's URLs for its own.
+        let is_sure =
+            !named.store.capabilities().one_server || named.health.has_any_probe_succeeded();
+        named.would_write(url) || is_sure && named.recognizes(url)
+    });
     fit.min_by_key(|named| Reverse(named.weight))
 }
 

@@ -16,15 +16,13 @@ const PAGE: usize = 256;
 
 /// Returns a canonical name for an object, the same for every form of its URL that the store recognizes.
 fn canonical_object_name(named: &NamedStore, url: &str) -> String {
-    let name = named.store.locate(url).and_then(|located| located.name);
-    // `locate` does not parse `swift+config` URLs, so also compare with the URLs that this node would write itself.
-    let own = || {
-        let key = url.rsplit('/').next()?;
-        let urls = named.store.urls(key).ok()?;
-        urls.iter().any(|own| own == url).then(|| key.to_owned())
-    };
-    name.or_else(own)
-        .unwrap_or_else(|| without_credentials(url).into_owned())
+    if let Some(name) = named.store.object_name(url) {
+        return name;
+    }
+    match url.rsplit_once('/') {
+        Some((_, key)) if named.would_write(url) => key.to_owned(),
+        Some(_) | None => without_credentials(url).into_owned(),
+    }
 }
 
 fn image_ids_in_url(url: &str) -> impl Iterator<Item = ImageId> {

@@ -203,7 +203,7 @@ fn image_summary_json(app: &App, counter: &CopyCounter, image: &Image, names: &N
             "store": copy.store,
             "node": copy.holder(),
             "defect": copy.defect(),
-            "problem": counter.unusable_copy_reason(&copy),
+            "problem": counter.unusable_copy_reason(image.id, &copy),
         })
     });
     let attributes = &image.attributes;

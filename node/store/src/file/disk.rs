@@ -20,6 +20,8 @@ use rustix::{
     io::Errno,
 };
 
+use super::owner::is_link_from_before_claim;
+
 use crate::buffer::{Block, DIRECT_ALIGNMENT};
 
 /// A directory of files without subdirectories.
@@ -200,13 +202,24 @@ impl Disk for RealDisk {
         let path = self.root.join(name);
         let open = |flags: OFlags| {
             // `NONBLOCK` keeps a FIFO from hanging the call.
-            let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+            let flags = flags | OFlags::NONBLOCK;
             fs::OpenOptions::new()
                 .read(true)
                 .custom_flags(flags.bits().cast_signed())
                 .open(&path)
         };
-        let file = open_direct_or_buffered(direct, open, || Ok(()))?;
+        let opened =
+            open_direct_or_buffered(direct, |flags| open(flags | OFlags::NOFOLLOW), || Ok(()));
+        let file = match opened {
+            // An operator has moved one of Glance's files and left a link, which Glance followed.
+            Err(error)
+                if Errno::from_io_error(&error) == Some(Errno::LOOP)
+                    && is_link_from_before_claim(&self.root, name) =>
+            {
+                open_direct_or_buffered(direct, open, || Ok(()))?
+            }
+            other => other?,
+        };
         if !file.file.metadata()?.is_file() {
             return Err(Errno::LOOP.into());
         }

@@ -1,12 +1,15 @@
 //! Location URLs of the `file` driver, `file:///<dir>/<key>`, and the keys that they contain.
 //!
-//! A location can come from a user. It is accepted only if, after decoding, it consists of the root, one slash and a
-//! key. This excludes everything that could lead elsewhere, such as `..`, another slash or a host.
+//! A location can come from a user. It is accepted only if it consists of the root and a key. This excludes everything
+//! that could lead elsewhere, such as `..`, a subdirectory or a host. Glance writes the directory as it is configured,
+//! so a URL may repeat a slash or lack percent-encoding.
 //!
 //! A store keeps its identity if its directory is moved or spelled differently. A location under an earlier root refers
 //! to the same key, which is always looked up under the current root.
 
 use std::{
+    borrow::Cow,
+    ffi::OsStr,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
 };
@@ -54,24 +57,24 @@ impl Locations {
             .strip_prefix("file://")
             .or_else(|| url.strip_prefix("filesystem://"))
             .ok_or(StoreError::BadLocation)?;
-        let path: Vec<u8> = percent_decode_str(path).collect();
+        let decoded: Cow<'_, [u8]> = percent_decode_str(path).into();
         std::iter::once(&self.root)
             .chain(&self.other_roots)
-            .find_map(|root| key_from_path_under_root(root, &path))
+            .find_map(|root| {
+                key_from_path_under_root(root, &decoded)
+                    .or_else(|| key_from_path_under_root(root, path.as_bytes()))
+            })
             .ok_or(StoreError::BadLocation)
     }
 }
 
 fn key_from_path_under_root(root: &Path, path: &[u8]) -> Option<String> {
-    let rest = path.strip_prefix(root.as_os_str().as_bytes())?;
-    // The root `/` already ends with the separator.
-    let name = match rest.strip_prefix(b"/") {
-        Some(name) => name,
-        None if root == Path::new("/") => rest,
-        None => return None,
-    };
+    let last_slash = path.iter().rposition(|byte| *byte == b'/')?;
+    let (directory, name) = path.split_at_checked(last_slash + 1)?;
     let key = std::str::from_utf8(name).ok()?;
-    is_valid_object_key(key).then(|| key.to_owned())
+    // Paths are compared by their components, so repeated slashes make no difference.
+    let is_in_root = Path::new(OsStr::from_bytes(directory)) == root;
+    (is_in_root && is_valid_object_key(key)).then(|| key.to_owned())
 }
 
 #[cfg(test)]
@@ -102,6 +105,18 @@ mod tests {
     }
 
     #[test]
+    fn directory_may_be_spelled_as_in_glances_configuration() {
+        let locations = Locations::from_roots(Path::new("/srv/100%25/images"), []);
+        for url in [
+            "file:///srv/100%2525/images/key",
+            "file:///srv/100%25/images/key",
+            "file:///srv//100%25/./images//key",
+        ] {
+            assert_eq!(locations.key_from_url(url).unwrap(), "key", "{url}");
+        }
+    }
+
+    #[test]
     fn url_outside_root_is_rejected() {
         for url in [
             "file:///etc/passwd",
@@ -112,7 +127,6 @@ mod tests {
             "file:///var/lib/glance%20images/",
             "file:///var/lib/glance%20images",
             "file:///var/lib/glance%20imageskey",
-            "file:///var/lib/glance%20images//key",
             "file:///var/lib/glance%20images/sub/key",
             "file:///var/lib/glance%20images/sub%2Fkey",
             "file:///var/lib/glance%20images/.upload-key-1",

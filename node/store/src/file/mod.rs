@@ -215,6 +215,10 @@ impl Store for FileStore {
         Ok(vec![self.url(key)?])
     }
 
+    fn object_name(&self, url: &str) -> Option<String> {
+        self.locations.key_from_url(url).ok()
+    }
+
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let url = self.url(key)?;
         self.check_directory_owner().await?;

@@ -238,6 +238,16 @@ fn parse_marker_cutoff_time(text: &str) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_nanos(nanoseconds))
 }
 
+/// Returns true if `name` is a symbolic link that was in the directory before a store claimed it. Blocks.
+pub(super) fn is_link_from_before_claim(dir: &Path, name: &str) -> bool {
+    let marker = fs::read_to_string(dir.join(MARKER)).unwrap_or_default();
+    let Some(since) = parse_marker_cutoff_time(&marker) else {
+        return false;
+    };
+    fs::symlink_metadata(dir.join(name))
+        .is_ok_and(|link| link.is_symlink() && link.modified().is_ok_and(|at| at <= since))
+}
+
 /// Returns the latest modification time in the directory, since the Unix epoch, or zero if the directory is empty.
 /// Unlike the current time, it can be compared with other file times even if the file server's clock differs from ours.
 fn newest_mtime(dir: &Path) -> io::Result<Duration> {

@@ -91,6 +91,10 @@ impl Store for SpreadStore {
         self.stores().map(|store| store.url(key)).collect()
     }
 
+    fn object_name(&self, url: &str) -> Option<String> {
+        self.stores().find_map(|store| store.object_name(url))
+    }
+
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         for (_, store) in &self.directories {
             if store.stat(&store.url(key)?).await.is_ok() {

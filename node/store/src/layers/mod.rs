@@ -171,6 +171,10 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
         self.inner.locate(url)
     }
 
+    fn object_name(&self, url: &str) -> Option<String> {
+        self.inner.object_name(url)
+    }
+
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         let layer = Arc::clone(&self.layer);
         let inner = layer.put(key, &|| self.inner.put(key, size)).await?;

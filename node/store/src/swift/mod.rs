@@ -101,6 +101,10 @@ impl Store for SwiftStore {
         })
     }
 
+    fn object_name(&self, url: &str) -> Option<String> {
+        Some(Object::from_url(&self.config, url).ok()?.name)
+    }
+
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
         self.uploads.put(self, key, self.url(key)?, size).await
     }

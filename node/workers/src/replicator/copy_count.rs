@@ -4,14 +4,10 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use glimpse_cluster::health::CopyCounts;
-use glimpse_data::{
-    copies::roster::Roster,
-    services::Services,
-    stores::{location_repair::store_at, named::Stores},
-};
+use glimpse_data::{copies::roster::Roster, services::Services, stores::named::Stores};
 use glimpse_registry::{
     Error, View,
-    image::{Image, Location},
+    image::{Image, ImageId, Location},
     status::Status,
 };
 use serde::Serialize;
@@ -48,10 +44,11 @@ impl Outages {
         &self,
         stores: &Stores,
         roster: &Roster,
+        image: ImageId,
         copy: &Location,
     ) -> Option<String> {
         let name = &copy.store;
-        let Some(named) = stores.get(name).or_else(|| store_at(stores, &copy.url)) else {
+        let Some(named) = stores.for_location(image, copy) else {
             return Some(format!("store {name:?} is not configured"));
         };
         if let Some(defect) = copy.defect() {
@@ -88,7 +85,7 @@ impl Outages {
         if !matches!(image.status, Status::Active | Status::Deactivated) {
             return None;
         }
-        let cause_of = |copy: Location| self.why_copy_is_unusable(stores, roster, &copy);
+        let cause_of = |copy: Location| self.why_copy_is_unusable(stores, roster, image.id, &copy);
         let causes: Vec<String> = image.copies().map(cause_of).collect::<Option<_>>()?;
         (!causes.is_empty()).then(|| causes.join(", and "))
     }
@@ -149,7 +146,7 @@ impl CopyCounter {
         let facts = survey::gather_replication_facts(&self.storage, &self.roster, image);
         let readable = image
             .copies()
-            .filter(|copy| self.unusable_copy_reason(copy).is_none());
+            .filter(|copy| self.unusable_copy_reason(image.id, copy).is_none());
         let stores = &self.storage.stores;
         CopyCount {
             recorded: image.copies().count(),
@@ -160,9 +157,9 @@ impl CopyCounter {
     }
 
     /// Returns why a copy does not count, or `None` if it does.
-    pub fn unusable_copy_reason(&self, copy: &Location) -> Option<String> {
+    pub fn unusable_copy_reason(&self, image: ImageId, copy: &Location) -> Option<String> {
         self.outages
-            .why_copy_is_unusable(&self.storage.stores, &self.roster, copy)
+            .why_copy_is_unusable(&self.storage.stores, &self.roster, image, copy)
     }
 }
 

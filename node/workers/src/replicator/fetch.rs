@@ -47,7 +47,7 @@ impl JobExecution {
         for copy in copies {
             let copy = self.restrict_location_to_its_node(copy);
             let is_away = copy.is_exact() && !copy.holder().is_some_and(|node| roster.is_up(node));
-            if let Some(named) = self.storage.stores.get(&copy.store)
+            if let Some(named) = self.storage.stores.for_location(self.image.id, &copy)
                 && !is_away
                 && named.health.check().is_ok()
             {

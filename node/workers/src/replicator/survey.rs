@@ -107,9 +107,11 @@ pub(super) fn describe_missing_copies(
     let ReplicationFacts { roster, copies, .. } = facts;
     let is_per_node = roster.is_per_node_store(facts.store);
     let is_unreachable = |node: &str| is_per_node && outages.nodes.iter().any(|name| name == node);
-    let healthy = copies
-        .iter()
-        .filter(|copy| outages.why_copy_is_unusable(stores, roster, copy).is_none());
+    let healthy = copies.iter().filter(|copy| {
+        outages
+            .why_copy_is_unusable(stores, roster, facts.image, copy)
+            .is_none()
+    });
     let count = |want: &PlacementRequirement| {
         let counts =
             |copy: &&Location| !is_per_node || copy.holder().is_none_or(|at| want.admits(at));

@@ -95,10 +95,13 @@ impl Updater {
         let stores = &self.services.stores;
         let now = self.services.registry.clock();
         let lacks_hash = image.checksum.is_none() || image.os_hash_value.is_none();
-        let mut image_stores = image.locations.iter().map(|at| stores.get(&at.store));
+        let mut image_stores = image
+            .locations
+            .iter()
+            .map(|at| stores.for_location(image.id, at));
         decide::decide_record_update(UpdateFacts {
             is_settled: image.is_at_rest(),
-            has_stale_location: location_repair::with_repaired_locations(stores, image)
+            has_stale_location: location_repair::repair(&self.services, image)
                 .is_some_and(|healed| location_repair::may_save(&self.services, image, &healed)),
             needs_backfill: image.manifest.is_none()
                 || lacks_hash && self.services.config.locations.do_secure_hash,
