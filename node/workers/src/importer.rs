@@ -6,11 +6,11 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_data::{peers::reports, services::Services};
+use glimpse_data::{peers::reports, services::Services, stores::location_repair::has_no_driver};
 use glimpse_registry::{
     View,
     cluster::Node,
-    image::Timestamp,
+    image::{Location, Timestamp},
     task::{Source, Task, TaskId, TaskKind},
 };
 use glimpse_store::Listed;
@@ -25,6 +25,8 @@ use crate::{
 
 /// How often to poll for tasks. A task created on this node wakes the importer immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a node that lacks a task's stores leaves the task to other sites, before it claims the task and fails it.
+const OTHER_SITE_WAIT: Duration = Duration::from_secs(600);
 /// Maximum number of task records to expire in one step.
 const MAX_EXPIRED_PER_STEP: usize = 256;
 
@@ -89,6 +91,7 @@ impl Importer {
             let node = self.services.registry.node();
             if !may_claim_task(&task, node, view.time().0)
                 || !staging_node_is_self_or_removed(&view, &task, node)?
+                || is_left_to_another_site(&self.services, &view, &task)?
             {
                 continue;
             }
@@ -221,6 +224,41 @@ fn staging_node_is_self_or_removed(
     };
     let gone = |known: &Node| known.raft_id == staged.node && known.removed;
     Ok(view.cluster()?.nodes.iter().any(gone))
+}
+
+/// Returns true if the task needs a store that this node lacks, and that another site on the same database may have.
+fn is_left_to_another_site(
+    services: &Services,
+    view: &View,
+    task: &Task,
+) -> Result<bool, glimpse_registry::Error> {
+    let registry = &services.registry;
+    let idle_since = task.updated_at.max(task.run.lease_until);
+    if !services.config.registry.is_database()
+        || task.run.node == registry.node()
+        || task.run.cancelled
+        || registry.clock() >= idle_since.plus(OTHER_SITE_WAIT)
+    {
+        return Ok(false);
+    }
+
+    let stores = &services.stores;
+    let plan = &task.made.plan;
+    if plan.stores.iter().any(|name| stores.get(name).is_none()) {
+        return Ok(true);
+    }
+    let is_reachable = |at: &Location| stores.for_location(task.image, at).is_some();
+    Ok(match plan.origin() {
+        Source::Location { location, .. } => !is_reachable(location),
+        Source::Store => view.image(task.image)?.is_some_and(|image| {
+            let locations = &image.locations;
+            !locations.iter().any(is_reachable)
+                && !locations.iter().all(|at| has_no_driver(&at.url))
+        }),
+        Source::Staged | Source::Web { .. } | Source::Region { .. } | Source::Signed { .. } => {
+            false
+        }
+    })
 }
 
 impl Worker for Importer {

@@ -26,7 +26,7 @@
 //! before its key is freed (`glimpse_data::stores::quarantine`), and deleted when the quarantine ends.
 //!
 //! In a cluster, the node that holds a lease in the registry does the work that concerns all nodes. Each node handles
-//! its own leftovers, manifests, cache and files.
+//! its own leftovers, manifests, cache and files. A store that the holder lacks has a lease of its own (`store_lease`).
 //!
 //! Each kind of work, object and store fails independently and does not delay the others. Only an unavailable registry
 //! ends a part of the work early. A store may also hang instead of failing, so stores get their own reapers
@@ -40,6 +40,7 @@ mod last_copy;
 mod manifests;
 mod quarantined;
 mod retained;
+mod store_lease;
 mod store_scan;
 mod sweep;
 
@@ -55,7 +56,10 @@ use glimpse_data::{
 use tokio::{sync::watch, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::decide::{Removal, UploadFacts, UploadState};
+use self::{
+    decide::{Removal, UploadFacts, UploadState},
+    store_lease::LeasedWork,
+};
 use crate::{
     Progress, RateLimit, Report, StepError, Worker, copies::storage_context::StorageContext,
     framework::pass_schedule::PassSchedule,
@@ -206,7 +210,7 @@ impl Reaper {
             };
             after = Some(last.image_id);
             for row in &rows {
-                if !self.collector.handles_store(&row.upload.store) {
+                if !self.collector.lease_covers(&row.upload.store)? {
                     continue;
                 }
 
@@ -327,14 +331,14 @@ impl Worker for Reaper {
         }
         results.push(self.collector.sweep_orphans(SweepScope::PerNode).await);
 
-        match self
-            .collector
-            .lease
-            .acquire_or_renew(&self.services.registry)
-            .await
-        {
-            Ok(false) => self.collector.failed.retain(|_| false),
-            Ok(true) => results.extend([
+        match self.collector.acquire_lease().await {
+            Ok(LeasedWork::Nothing) => self.collector.failed.retain(|_| false),
+            Ok(LeasedWork::OneStore) => results.extend([
+                self.clean_up_abandoned_uploads().await,
+                self.collector.process_deletes().await,
+                self.collector.sweep_orphans(SweepScope::Shared).await,
+            ]),
+            Ok(LeasedWork::Everything) => results.extend([
                 self.purge_soft_deleted().await,
                 self.clean_up_abandoned_uploads().await,
                 self.collector.process_deletes().await,

@@ -118,6 +118,29 @@ impl CopyVerifier {
             .unwrap_or_else(|error| Some(store_error_to_defect(&error)))
     }
 
+    /// Returns true if the copy was not found, but is not known to belong in this node's store. Another site on the same
+    /// database, or Glance, may then have it.
+    pub(crate) async fn may_be_at_another_site(
+        &self,
+        storage: &StorageContext,
+        outcome: &VerifyOutcome,
+    ) -> bool {
+        if !storage.machine.shares_database()
+            || self.copy.holder().is_some()
+            || !matches!(outcome, VerifyOutcome::Defect(Defect::Missing, _))
+        {
+            return false;
+        }
+        let Some(named) = storage.stores.for_location(self.image.id, &self.copy) else {
+            return true;
+        };
+        storage.may_be_file_of_another_site(&named, &self.copy)
+            || matches!(
+                named.own().stat(&self.copy.url).await,
+                Err(StoreError::BadLocation)
+            )
+    }
+
     /// Returns true if the check failed only because a peer did not answer, which says nothing about the copy. That is
     /// the case if a file store is unreadable, a peer is unreachable, and this node's own directory lacks the object.
     pub(crate) async fn failed_due_to_unreachable_peer(

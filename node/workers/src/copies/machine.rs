@@ -56,6 +56,10 @@ pub(crate) fn chunk_digest(chunk: &[Bytes]) -> ChunkRef {
 }
 
 impl Machine for Arc<Services> {
+    fn shares_database(&self) -> bool {
+        self.config.registry.is_database()
+    }
+
     fn unreachable_nodes(&self) -> Vec<String> {
         let cluster = self.cluster.as_ref();
         cluster.map_or_else(Vec::new, |cluster| cluster.unreachable_peers())

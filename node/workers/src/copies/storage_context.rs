@@ -25,6 +25,7 @@ use glimpse_data::{
     stores::{
         named::{NamedStore, Stores},
         read_limiter::ReadPermit,
+        resolve::is_unnamed,
     },
     worker_state::SharedWorkerState,
 };
@@ -96,6 +97,10 @@ pub(crate) trait Machine: Send + Sync {
     fn has_torn_write(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move { false })
     }
+    /// Returns true if the registry is in a database, whose other users may have other stores than this node.
+    fn shares_database(&self) -> bool {
+        false
+    }
     /// Returns the names of the nodes that this node cannot reach now. They are only reported: decisions about copies
     /// wait for `workers.node_down_timeout`.
     fn unreachable_nodes(&self) -> Vec<String> {
@@ -152,6 +157,15 @@ impl StorageContext {
         } else {
             self.stores.get(name)
         }
+    }
+
+    /// Returns true if a file that is missing from `named` may exist at another site: its location names a store that
+    /// this node lacks, and only its path led to `named`. Every site can have a directory with that path.
+    pub(crate) fn may_be_file_of_another_site(&self, named: &NamedStore, copy: &Location) -> bool {
+        self.machine.shares_database()
+            && !named.store.capabilities().is_remote()
+            && !is_unnamed(&copy.store)
+            && self.store_or_staging(&copy.store).is_none()
     }
 
     /// Returns the named store if it is writable. Glimpse maintains the copies of images only in writable stores.

@@ -71,6 +71,10 @@ impl SingletonLease {
         }
     }
 
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns true if this node still holds the lease.
     pub(crate) fn is_held(&self) -> bool {
         let is_valid = |until| Instant::now() < until || is_planted("an owner goes on for ever");

@@ -19,7 +19,9 @@ use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{Reaper, deletes::ReferenceScans, store_scan::StoreScan};
+use super::{
+    Reaper, deletes::ReferenceScans, store_lease::store_lease_name, store_scan::StoreScan,
+};
 use crate::{
     Progress, Report, RetryTable, StepError, Work, Worker as _,
     copies::storage_context::StorageContext,
@@ -32,8 +34,11 @@ pub(crate) struct Collector {
     pub(super) config: ReaperConfig,
     /// The store that this collector handles, or `None` for all stores without a dedicated collector.
     pub(super) store: Option<String>,
-    /// The lease for the work that one node does for the whole cluster.
+    /// The lease for the work that one node does for the whole cluster, or the lease on this collector's store while it
+    /// works under that (`store_lease`).
     pub(crate) lease: SingletonLease,
+    /// Whichever of those two leases is not in `lease`.
+    pub(super) other_lease: SingletonLease,
     /// Removals that failed, keyed by their sequence number in the deletion queue and their image.
     pub(super) failed: RetryTable<(u64, ImageId)>,
     /// The number of removals in the current step.
@@ -70,18 +75,20 @@ impl Collector {
     pub(crate) fn for_all_stores(storage: &Arc<StorageContext>) -> Vec<Self> {
         let names = storage.stores.by_name.keys();
         let dedicated = names.filter(|name| has_dedicated_reaper(storage, name));
-        let stores = dedicated.cloned().map(Some).chain([None]);
-        let one = |store| Self {
-            store,
-            ..Self::new(Arc::clone(storage), storage.config.reaper.clone())
-        };
-        stores.map(one).collect()
+        let general = || Self::new(Arc::clone(storage), storage.config.reaper.clone());
+        let dedicated = dedicated.map(|store| Self {
+            store: Some(store.clone()),
+            other_lease: storage.singleton_lease(&store_lease_name(store)),
+            ..general()
+        });
+        dedicated.chain([general()]).collect()
     }
 
     /// Creates the general collector, which handles all stores without a dedicated one.
     pub(super) fn new(storage: Arc<StorageContext>, config: ReaperConfig) -> Self {
         Self {
             lease: storage.singleton_lease(Reaper::NAME),
+            other_lease: storage.singleton_lease(&store_lease_name(&storage.stores.default)),
             failed: RetryTable::new(&WorkersConfig {
                 first_backoff: config.first_backoff,
                 max_backoff: config.max_backoff,

@@ -1,13 +1,16 @@
 //! The part of the reaper that processes the registry's queue of pending data deletions.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
 
 use glimpse_data::{
     holds, stored_boots,
-    stores::{location_repair, named::NamedStore, objects, references::References},
+    stores::{
+        location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
+    },
 };
 use glimpse_http::outbound::redact_url;
 use glimpse_registry::{
@@ -19,15 +22,15 @@ use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::time::Instant;
 
-use super::{Collector, Reaper, last_copy};
-use crate::{Finding, Report, StepError, Worker as _, copies::storage_context::StorageContext};
+use super::{Collector, last_copy};
+use crate::{Finding, Report, StepError, copies::storage_context::StorageContext};
 
 /// For each store, which images use which of its objects, and when the records were scanned for that.
 pub(super) type ReferenceScans = BTreeMap<String, (Instant, References)>;
 
 /// The action to take for an entry of the deletion queue.
 enum DeleteAction<'a> {
-    Remove(&'a NamedStore),
+    Remove(Cow<'a, NamedStore>),
     /// Drop the entry from the queue and leave the data in place.
     Forget,
     /// Keep the entry queued, and count the removal as failed with this error.
@@ -42,21 +45,35 @@ impl<'a> DeleteAction<'a> {
         // until they are rebuilt.
         let copies = image.iter().flat_map(|image| image.copies());
         let mut kept = copies.filter(|at| at.defect().is_none());
-        // Compare URLs without credentials and ignore store names, because the image's record may list the same object
-        // with other credentials or under another store name.
+        // Ignore store names and the spelling of URLs, because the image's record may list the same object with other
+        // credentials, with another address of its server, or under another store name.
         let clean =
             |url: &str| location_repair::strip_credentials(url).unwrap_or_else(|| url.to_owned());
-        let same = clean(url);
-        let holder = pending.location.holder();
-        let is_kept = kept.any(|at| clean(&at.url) == same && at.holder() == holder);
+        let object_at = |at: &Location| {
+            let named = storage.stores.for_location(pending.image_id, at)?;
+            Some((named.name.clone(), named.store.object_name(&at.url)?))
+        };
+        let (same_url, same_object) = (clean(url), object_at(&pending.location));
+        let is_kept = kept.any(|at| {
+            at.holder() == pending.location.holder()
+                && (clean(&at.url) == same_url
+                    || same_object.is_some() && object_at(&at) == same_object)
+        });
         if is_kept || location_repair::has_no_driver(url) {
             return Ok(Self::Forget);
         }
-        // If the store's name is unknown, look the store up by URL, but only if the image is gone. An existing image
-        // may have a new copy under the store's new name, which must not be deleted.
-        let renamed =
-            || location_repair::store_at(&storage.stores, url).filter(|_| image.is_none());
-        let named = storage.store_or_staging(store).or_else(renamed);
+        if *store == storage.staging.name {
+            return Ok(Self::Remove(Cow::Borrowed(&storage.staging)));
+        }
+
+        // Delete from a store other than the named one only if the image is gone. An existing image may get a new copy
+        // under the store's new name, which must not be deleted.
+        let found = storage
+            .stores
+            .for_location(pending.image_id, &pending.location);
+        let named = found
+            .filter(|named| named.name == *store || is_unnamed(store) || image.is_none())
+            .or_else(|| storage.stores.get(store).map(Cow::Borrowed));
         // A store that is not configured may be again, so its entries stay queued.
         let missing = || StoreError::Unavailable(format!("store {store:?} is not configured"));
         Ok(named.map_or_else(|| Self::Fail(missing()), Self::Remove))
@@ -70,7 +87,7 @@ impl<'a> DeleteAction<'a> {
         pending: &PendingDelete,
         scans: &mut ReferenceScans,
     ) -> Result<Self, Error> {
-        let named = match self {
+        let named: &NamedStore = match &self {
             Self::Remove(named) if named.store.capabilities().writable => named,
             Self::Remove(_) | Self::Forget | Self::Fail(_) => return Ok(self),
         };
@@ -154,11 +171,11 @@ impl Collector {
                 }
 
                 let action = DeleteAction::decide(&storage, pending)?;
-                let store = match action {
-                    DeleteAction::Remove(named) => &named.name,
-                    DeleteAction::Forget | DeleteAction::Fail(_) => &location.store,
+                let store = match &action {
+                    DeleteAction::Remove(named) => named.name.clone(),
+                    DeleteAction::Forget | DeleteAction::Fail(_) => location.store.clone(),
                 };
-                if !self.handles_store(store) {
+                if !self.lease_covers(&store)? || self.is_left_to_another_site(&location.store)? {
                     continue;
                 }
                 if !self.may_remove_more() {
@@ -170,7 +187,7 @@ impl Collector {
                     .await?;
                 // If the store has an account per project, a failure in one account says nothing about the others, so
                 // it must not mark the whole store as down.
-                let has_one_account = (storage.store_or_staging(store))
+                let has_one_account = (storage.store_or_staging(&store))
                     .is_none_or(|named| named.store.projects().is_none());
 
                 // The removal must not outlast the reaper's lease. Once another node has taken over and processed this
@@ -243,10 +260,13 @@ impl Collector {
             DeleteAction::Fail(error) => return Err(error),
         };
         named.health.check()?;
-        if !last_copy::allow_deletion_unless_last_copy(storage, named, pending).await? {
+        if !last_copy::allow_deletion_unless_last_copy(storage, &named, pending).await? {
             return Ok(());
         }
         match objects::remove(named.driver_for(location).as_ref(), &location.url).await {
+            Ok(false) if storage.may_be_file_of_another_site(&named, location) => {
+                Err(StoreError::BadLocation)
+            }
             Ok(removed) => {
                 storage.counters.objects_reaped.add(u64::from(removed));
                 Ok(())
@@ -290,7 +310,11 @@ impl Collector {
         let registry = &self.storage.registry;
         let sequences = Vec::from_iter(self.unacknowledged.clone());
         let result = match self.lease.duration() {
-            Some(_) => registry.data_reaped_on_duty(Reaper::NAME, sequences).await,
+            Some(_) => {
+                registry
+                    .data_reaped_on_duty(self.lease.name(), sequences)
+                    .await
+            }
             None => registry.data_reaped(sequences).await,
         };
         match result {

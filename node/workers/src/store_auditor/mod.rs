@@ -138,7 +138,7 @@ impl<const READS: bool> Auditor<READS> {
     /// its responsibility, even if nodes have joined since.
     fn copies_to_audit(&self, roster: &Roster, image: &Image) -> Vec<Location> {
         let is_mine = |copy: &Location| {
-            let store = self.storage.stores.get(&copy.store);
+            let store = self.storage.stores.for_location(image.id, copy);
             // Skip data that this service does not maintain.
             if store.is_some_and(|named| !named.store.capabilities().writable)
                 || has_no_driver(&copy.url)
@@ -162,7 +162,8 @@ impl<const READS: bool> Auditor<READS> {
         image: &Arc<Image>,
         copy: Location,
     ) -> Option<CopyVerifier> {
-        let named = self.healthy_store(&copy.store)?;
+        let named = self.storage.stores.for_location(image.id, &copy)?;
+        named.health.check().ok()?;
         let store = match copy.holder() {
             Some(holder) if Some(holder) == self.storage.node.as_deref() => Arc::clone(named.own()),
             // Read only the copy on the node that the record names, so that another node's copy cannot hide a defect.
@@ -211,13 +212,13 @@ impl<const READS: bool> Auditor<READS> {
     fn next_defect_to_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
             if finding.last_checked.elapsed() >= self.config.second_look
-                && self.healthy_store(&finding.store).is_some()
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.find_copy_in(&image)
                 && (finding.needs_recheck(image.version)
                     || copy.defect().is_none() && self.can_mark_defects(&image)?)
+                && let Some(verifier) = self.verifier_for(&self.storage.roster(view)?, &image, copy)
             {
-                return Ok(self.verifier_for(&self.storage.roster(view)?, &image, copy));
+                return Ok(Some(verifier));
             }
         }
         Ok(None)
@@ -359,12 +360,20 @@ impl<const READS: bool> Auditor<READS> {
             Some(_) | None => false,
         };
 
+        let is_elsewhere = check.may_be_at_another_site(&self.storage, outcome).await;
+        if is_elsewhere {
+            self.ledger
+                .findings
+                .retain(|one| !one.refers_to(id, &check.copy));
+        }
+
         // If the copy already has a finding, the auditor records the result even when a peer did not answer. That keeps
         // the finding and schedules the next recheck.
-        let is_unchecked = self.ledger.find_defect(id, &check.copy).is_none()
-            && check
-                .failed_due_to_unreachable_peer(&self.storage, outcome)
-                .await;
+        let is_unchecked = is_elsewhere
+            || self.ledger.find_defect(id, &check.copy).is_none()
+                && check
+                    .failed_due_to_unreachable_peer(&self.storage, outcome)
+                    .await;
         if counts && !is_marked && !is_unchecked {
             self.ledger
                 .record_check(check, outcome, registry.clock(), &self.config);
@@ -550,6 +559,9 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
                     && let outcome = verifier.check_size().await
                     && !verifier
                         .failed_due_to_unreachable_peer(&scanner.storage, &outcome)
+                        .await
+                    && !verifier
+                        .may_be_at_another_site(&scanner.storage, &outcome)
                         .await
                     && let VerifyOutcome::Defect(defect, cause) = outcome
                 {
