@@ -134,7 +134,20 @@ pub(crate) fn write_image_json(
         {
             continue;
         }
-        write_json_property(out, name, value.as_deref());
+        // The schema allows null only for a property that it defines, but an old row can have it for any.
+        let value = match value {
+            None if !app
+                .config
+                .image_format
+                .properties
+                .definitions()
+                .contains_key(name) =>
+            {
+                Some("")
+            }
+            None | Some(_) => value.as_deref(),
+        };
+        write_json_property(out, name, value);
     }
     if let Some(import) = &image.import {
         write_import_properties(out, context, image, import);

@@ -141,9 +141,8 @@ pub fn store_at<'a>(stores: &'a Stores, url: &str) -> Option<&'a NamedStore> {
         return None;
     }
     let fit = stores.by_name.values().filter(|named| {
-        // Until a store has reached its server, it may mistake another server's URLs for its own.
-        let is_sure =
-            !named.store.capabilities().one_server || named.health.has_any_probe_succeeded();
+        // Until an RBD store has reached its cluster, it may mistake another cluster's URLs for its own.
+        let is_sure = named.store.kind() != "rbd" || named.health.has_any_probe_succeeded();
         named.would_write(url) || is_sure && named.recognizes(url)
     });
     fit.min_by_key(|named| Reverse(named.weight))

@@ -162,11 +162,7 @@ impl Collector {
                 let entry = (pending.sequence, pending.image_id);
                 let waiting = !self.failed.is_due(&entry);
                 let location = &pending.location;
-                let place = (location.store.clone(), location.holder().map(str::to_owned));
-                if waiting
-                    || down.contains(&place)
-                    || self.unacknowledged.contains(&pending.sequence)
-                {
+                if waiting || self.unacknowledged.contains(&pending.sequence) {
                     continue;
                 }
 
@@ -175,7 +171,11 @@ impl Collector {
                     DeleteAction::Remove(named) => named.name.clone(),
                     DeleteAction::Forget | DeleteAction::Fail(_) => location.store.clone(),
                 };
-                if !self.lease_covers(&store)? || self.is_left_to_another_site(&location.store)? {
+                let place = (store.clone(), location.holder().map(str::to_owned));
+                if down.contains(&place)
+                    || !self.lease_covers(&store)?
+                    || self.is_left_to_another_site(&location.store)?
+                {
                     continue;
                 }
                 if !self.may_remove_more() {
