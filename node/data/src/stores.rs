@@ -23,6 +23,8 @@ pub mod references;
 pub mod resolve;
 pub mod server;
 mod shares;
+#[doc(hidden)]
+pub mod trial;
 
 use std::{
     collections::BTreeMap,

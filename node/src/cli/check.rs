@@ -12,7 +12,7 @@ use glimpse_text::{messages::simplify_library_error_message, terminal::escape_in
 use glimpse_workers::notifier;
 use serde::Serialize;
 
-use super::{host_checks, running_node::RunningNode, service_user, take_over};
+use super::{host_checks, running_node::RunningNode, service_user, stored_images, take_over};
 use crate::dropped_stores;
 
 /// The output of `-o json`.
@@ -46,9 +46,18 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     if let Some(settings) = &mut config
         && let Some(report) = &mut settings.glance
     {
-        if let Err(cause) = take_over::inspect(&settings.config, report) {
+        let inspected = take_over::inspect(&settings.config, report);
+        if let Err(cause) = &inspected {
             let why = format!("the stores were not compared with the database: {cause}");
             warnings.push(Problem::new("[database] connection", why));
+        }
+        // Unlike that comparison, this also works before the database is migrated.
+        match stored_images::check_stored_images(&settings.config) {
+            Ok(found) => warnings.extend(found),
+            Err(cause) if inspected.is_ok() => {
+                warnings.push(Problem::new("images", format!("none was tried: {cause}")));
+            }
+            Err(_) => {}
         }
         problems.append(&mut report.refusals);
         notes.append(&mut report.notes);

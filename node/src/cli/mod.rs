@@ -17,6 +17,7 @@ mod scheduled_snapshots;
 mod serve;
 mod service_user;
 mod store;
+mod stored_images;
 mod take_over;
 #[cfg(test)]
 mod tests;

@@ -15,7 +15,7 @@ use std::{
 use anyhow::Context as _;
 use glimpse_cli::{client::block_on, output::CommandError};
 use glimpse_config::{Config, Problem, Settings, glance::Report};
-use glimpse_data::stores::hung::find_hung_directories;
+use glimpse_data::stores::{hung::find_hung_directories, resolve::is_unnamed};
 use glimpse_host::{
     clock::SystemClock,
     data_dir::{DataDir, read_cluster_id, read_store_roots},
@@ -121,12 +121,14 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
     }
 
     let mut places = BTreeSet::<String>::new();
-    let mut visit = |url: &str| {
+    let is_single_store = report.is_single_store;
+    let mut visit = |url: &str, store: &str| {
         for directory in &mut directories {
             directory.record_location(url);
         }
         if !is_restart && places.len() < MAX_NAMED_PLACES {
-            places.extend(place_outside_stores(config, url));
+            let store = Some(store).filter(|name| !is_single_store && !is_unnamed(name));
+            places.extend(place_outside_stores(config, url, store));
         }
     };
     let unreadable = block_on(async {
@@ -173,8 +175,16 @@ pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, Comm
 }
 
 /// Returns the directory or the RBD pool of a location, if no store has it. Glance follows such a location, and a node
-/// does not.
-fn place_outside_stores(config: &Config, url: &str) -> Option<String> {
+/// does not. `store` is the name in the location, if Glance uses that.
+fn place_outside_stores(config: &Config, url: &str, store: Option<&str>) -> Option<String> {
+    // Glance too needs a store to follow a URL with. Without one, the location is another site's, or already unreadable.
+    let glance_follows = config.stores.iter().any(|configured| {
+        url.starts_with(&configured.kind) && store.is_none_or(|name| name == configured.name)
+    });
+    if !glance_follows {
+        return None;
+    }
+
     if let Some(path) = url.strip_prefix("rbd://") {
         let pool = path.split('/').nth(1).filter(|pool| !pool.contains('%'))?;
         let is_known = config
@@ -184,7 +194,7 @@ fn place_outside_stores(config: &Config, url: &str) -> Option<String> {
         return (!is_known).then(|| format!("pool {pool}"));
     }
 
-    let file = Path::new(url.strip_prefix("file://")?);
+    let file = file_of_location(url)?;
     let parent = file.parent()?;
     let roots = || {
         config
@@ -195,6 +205,11 @@ fn place_outside_stores(config: &Config, url: &str) -> Option<String> {
     let is_known = roots().any(|(root, _)| root == parent)
         || roots().any(|(root, _)| root.canonicalize().is_ok_and(|real| real == parent));
     (!is_known && file.exists()).then(|| parent.display().to_string())
+}
+
+fn file_of_location(url: &str) -> Option<&Path> {
+    let (scheme, path) = url.split_once("://")?;
+    matches!(scheme, "file" | "filesystem").then_some(Path::new(path))
 }
 
 fn find_unmarked_directories(
@@ -243,7 +258,7 @@ fn has_visible_files(directory: &Path) -> bool {
 
 impl Directory {
     fn record_location(&mut self, url: &str) {
-        if let Some(file) = url.strip_prefix("file://").map(Path::new)
+        if let Some(file) = file_of_location(url)
             && !self.has_image
             && file.parent() == Some(self.path.as_path())
         {
@@ -284,4 +299,29 @@ fn prepare_data_dir(root: &Path, cluster_id: &str) -> anyhow::Result<()> {
         "moved aside the data directory of an earlier migration; you can delete it"
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pool_that_glance_reads_prevents_the_start() {
+        let mut config = Config::for_tests(Path::new("unused"));
+        let url = "rbd://fsid/old/image/snap";
+        assert_eq!(place_outside_stores(&config, url, None), None);
+
+        config.stores[0].kind = "rbd".to_owned();
+        let own = config.stores[0].name.as_str();
+        for (store, expected) in [
+            (None, Some("pool old")),
+            (Some(own), Some("pool old")),
+            (Some("east"), None),
+        ] {
+            assert_eq!(
+                place_outside_stores(&config, url, store).as_deref(),
+                expected
+            );
+        }
+    }
 }

@@ -37,6 +37,14 @@ fn decrypt<C: BlockCipherDecrypt + KeyInit>(key: &[u8], iv: &[u8], data: &mut [u
     mode.ok()?.decrypt_padded::<NoPadding>(data).ok().map(drop)
 }
 
+/// Returns true if a location's value is neither a URL nor could be an encrypted one. It then says nothing about the key.
+pub(crate) fn is_garbled_location(value: &str) -> bool {
+    let is_ciphertext = URL_SAFE
+        .decode(value)
+        .is_ok_and(|bytes| bytes.len() > BLOCK && bytes.len().is_multiple_of(BLOCK));
+    !is_ciphertext && !value.contains("://")
+}
+
 impl Cipher {
     /// Creates a cipher. Returns `None` unless the key is 16, 24 or 32 bytes long.
     pub fn new(key: &[u8]) -> Option<Self> {

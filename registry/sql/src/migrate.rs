@@ -363,13 +363,15 @@ pub(crate) async fn create_tables_and_triggers(
 }
 
 /// Verifies the configured `metadata_encryption_key`: the newest active location must decrypt to a URL. Without a key,
-/// it must already be a URL.
+/// it must already be a URL. Garbled locations are skipped.
 pub(crate) async fn check_encryption_key(db: &mut Connection) -> Result<()> {
-    let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 1";
-    let Some(mut row) = db.query_row(sql, &[]).await? else {
+    let sql = "SELECT id, value FROM image_locations WHERE deleted = 0 AND status = 'active' ORDER BY id DESC LIMIT 100";
+    let rows = db.query(sql, &[]).await?.into_iter();
+    let mut rows = rows.map(|mut row| -> (i64, String) { (row.number(), row.text_or_empty()) });
+    let Some((id, value)) = rows.find(|(_, value)| !crate::cipher::is_garbled_location(value))
+    else {
         return Ok(());
     };
-    let (id, value): (i64, _) = (row.number(), row.text_or_empty());
     let cipher = db.cipher();
     let url = cipher.map_or(Some(value.clone()), |cipher| cipher.decrypt_url(&value));
     if url.is_some_and(|url| url.contains("://")) {

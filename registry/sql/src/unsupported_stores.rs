@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use glimpse_registry::View;
+use serde_json::Value;
 
 use crate::{
     Config, Finding,
+    cipher::is_garbled_location,
     connection::Connection,
     error::{Error, Result},
     migrate::connect_existing_database,
@@ -70,13 +72,13 @@ impl UnsupportedStores {
 
     /// Counts the images in Glance's tables. The database needs no migration, and is not changed.
     pub async fn from_database(config: &Config) -> Result<Self> {
-        Self::from_database_with(config, &mut |_| {}).await
+        Self::from_database_with(config, &mut |_, _| {}).await
     }
 
-    /// Like [`Self::from_database`], and also passes the URL of every active location to `visit`.
+    /// Like [`Self::from_database`], and also passes the URL and the store name of every active location to `visit`.
     pub async fn from_database_with(
         config: &Config,
-        visit: &mut (dyn FnMut(&str) + Send),
+        visit: &mut (dyn FnMut(&str, &str) + Send),
     ) -> Result<Self> {
         let mut db = connect_existing_database(config).await?;
         let found = Self::count_from_location_rows(&mut db, visit).await;
@@ -86,10 +88,10 @@ impl UnsupportedStores {
 
     async fn count_from_location_rows(
         db: &mut Connection,
-        visit: &mut (dyn FnMut(&str) + Send),
+        visit: &mut (dyn FnMut(&str, &str) + Send),
     ) -> Result<Self> {
         let sql = format!(
-            "SELECT i.id, l.value \
+            "SELECT i.id, l.value, l.meta_data \
              FROM (SELECT id, deleted FROM images WHERE id > ? AND {} ORDER BY id LIMIT {PAGE_IMAGES}) i \
              LEFT JOIN image_locations l \
              ON l.image_id = i.id AND NOT i.deleted AND NOT l.deleted AND l.status = 'active' ORDER BY i.id",
@@ -103,7 +105,7 @@ impl UnsupportedStores {
             let mut urls: BTreeMap<String, Vec<String>> = BTreeMap::new();
             for mut row in db.query(&sql, &cells![after.as_str()]).await? {
                 last_id = row.text_or_empty();
-                let Some(value) = row.text() else {
+                let Some(value) = row.text().filter(|value| !is_garbled_location(value)) else {
                     continue;
                 };
                 let url = db
@@ -116,7 +118,14 @@ impl UnsupportedStores {
                     )));
                 }
 
-                visit(&url);
+                let metadata: Value = row.text_or_empty().parse().unwrap_or_default();
+                visit(
+                    &url,
+                    metadata
+                        .get("store")
+                        .and_then(Value::as_str)
+                        .unwrap_or_default(),
+                );
                 urls.entry(last_id.clone()).or_default().push(url);
             }
 

@@ -10,6 +10,9 @@ on_both!(image_in_cinder_prevents_start_from_glance_files);
 
 const CREATED: &str = "2020-01-01 00:00:00";
 
+/// A location that Glance has encrypted.
+const ENCRYPTED: &str = "okpBSgNM9DLAJKeCtUcCnl5ez5tM_nk1ooLnxcNZ-pg=";
+
 fn add_location(database: &Database, image: u32, url: &str) {
     database.sql(&format!(
         "INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted) \
@@ -83,7 +86,7 @@ async fn only_images_without_another_copy_count_as_lost(database: Database) {
     );
     assert!(!run_registry_check(&node).await.contains("only copy"));
 
-    add_location(&database, 1, "encrypted");
+    add_location(&database, 1, ENCRYPTED);
     let lost = reported_losses(&node, &database, &["--with-database"])
         .await
         .to_string();
@@ -124,12 +127,15 @@ async fn image_in_cinder_prevents_start_from_glance_files(database: Database) {
         );
     }
 
-    for (url, cause) in [
-        ("rbd://f/old/1/snap", "pool old"),
-        ("encrypted", "is not a URL"),
-    ] {
-        add_location(&database, 1, url);
-        let text = run(&["check"], 2).await;
-        assert!(text.contains(cause), "{text}");
-    }
+    // Glance has no store for this location either.
+    add_location(&database, 1, "rbd://f/old/1/snap");
+    let text = run(&["check"], 0).await;
+    assert!(
+        text.contains(&format!("{}: cannot be served", id(1))),
+        "{text}"
+    );
+
+    add_location(&database, 1, ENCRYPTED);
+    let text = run(&["check"], 2).await;
+    assert!(text.contains("is not a URL"), "{text}");
 }

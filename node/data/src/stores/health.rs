@@ -54,6 +54,16 @@ pub async fn watch(named: NamedStore) {
     }
 }
 
+/// Probes a store for a command, which belongs to no cluster and so ignores the fence.
+pub(super) async fn probe_once(named: &NamedStore, time_limit: Duration) {
+    match probe(named.store.as_ref(), time_limit).await {
+        Ok(()) => {
+            named.health.reached.get_or_init(|| ());
+        }
+        Err(error) => *named.health.failure.lock() = Some(error),
+    }
+}
+
 /// Probes a store once, and records the result.
 async fn update_health(named: &NamedStore) {
     let NamedStore {

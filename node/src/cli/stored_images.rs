@@ -1,0 +1,115 @@
+//! The part of `glimpse check` that names the images in Glance's database that a node could not serve, and the invalid
+//! rows. Both are only warnings, because the other images are no reason to wait.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, stream};
+use glimpse_cli::{client::block_on, output::CommandError, progress::WaitNotice};
+use glimpse_config::{Config, Problem};
+use glimpse_data::stores::trial::{Obstacle, Trial};
+use glimpse_registry::{
+    View,
+    image::{Image, Timestamp},
+    status::Status,
+};
+use tokio::time::Instant;
+
+use super::take_over;
+use crate::migration::ScratchDir;
+
+/// Number of image records that are read at a time.
+const PAGE: usize = 1000;
+
+/// Number of images that are tried at the same time.
+const CONCURRENT_IMAGES: usize = 16;
+
+/// The time after which no further image is tried.
+const TIME_LIMIT: Duration = Duration::from_secs(300);
+
+/// The maximum number of images or rows that are named for one kind of problem.
+const MAX_NAMED: usize = 100;
+
+/// Reads the database, which needs no migration, and tries every image that should have data. Changes nothing. Blocks.
+pub(super) fn check_stored_images(config: &Config) -> Result<Vec<Problem>, CommandError> {
+    let database = take_over::database(config)?;
+    let _notice = WaitNotice::start("the database and the stores");
+    block_on(async {
+        let warnings = find_warnings(config, &database).await;
+        warnings.map_err(|cause| CommandError::Failed(format!("{cause:#}")))
+    })
+}
+
+async fn find_warnings(
+    config: &Config,
+    database: &glimpse_sql::Config,
+) -> anyhow::Result<Vec<Problem>> {
+    let scratch = ScratchDir::new(config)?;
+    let mut copy = scratch.create_empty_registry_copy()?;
+    let invalid_rows = glimpse_sql::read(database, &mut copy, Timestamp::default()).await?;
+
+    let trial = Trial::open(config).await?;
+    let mut warnings = try_images(&trial, &copy.view()).await?;
+    for row in invalid_rows.iter().take(MAX_NAMED) {
+        warnings.push(Problem::new(row.subject.as_str(), row.wrong.as_str()));
+    }
+    if invalid_rows.len() > MAX_NAMED {
+        let message = "more rows are invalid; `glimpse registry check` lists them";
+        warnings.push(Problem::new("images", message));
+    }
+    Ok(warnings)
+}
+
+async fn try_images(trial: &Trial, view: &View) -> anyhow::Result<Vec<Problem>> {
+    let deadline = Instant::now() + TIME_LIMIT;
+    let mut found = BTreeMap::<Obstacle, (Vec<Problem>, usize)>::new();
+    let mut untried = 0_usize;
+    for page in view.pages(PAGE) {
+        let mut images: Vec<Arc<Image>> = page?;
+        images.retain(|image| matches!(image.status, Status::Active | Status::Deactivated));
+        untried += images.len();
+
+        let in_time = images.iter().take_while(|_| Instant::now() < deadline);
+        let mut results = stream::iter(in_time)
+            .map(|image| async move { (image.id, trial.try_image(image).await) })
+            .buffer_unordered(CONCURRENT_IMAGES);
+        while let Some((id, result)) = results.next().await {
+            untried -= 1;
+            let Some((obstacle, causes)) = result else {
+                continue;
+            };
+            let (named, unnamed) = found.entry(obstacle).or_default();
+            if named.len() < MAX_NAMED {
+                named.push(Problem::new(
+                    format!("image/{id}"),
+                    describe(obstacle, &causes),
+                ));
+            } else {
+                *unnamed += 1;
+            }
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for (obstacle, (mut named, unnamed)) in found {
+        named.sort_by(|one, other| one.key.cmp(&other.key));
+        warnings.append(&mut named);
+        if unnamed > 0 {
+            let message = format!("each of {unnamed} more {}", obstacle.describe());
+            warnings.push(Problem::new("images", message));
+        }
+    }
+    if untried > 0 {
+        let message =
+            format!("{untried} were not tried, because the check took over {TIME_LIMIT:?}");
+        warnings.push(Problem::new("images", message));
+    }
+    Ok(warnings)
+}
+
+fn describe(obstacle: Obstacle, causes: &[String]) -> String {
+    if causes.is_empty() {
+        obstacle.describe().to_owned()
+    } else {
+        format!("{}: {}", obstacle.describe(), causes.join("; "))
+    }
+}
