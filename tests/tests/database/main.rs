@@ -14,6 +14,7 @@ mod migration;
 mod migration_under_load;
 mod nodes;
 mod old_images;
+mod old_locations;
 mod proxies;
 mod purge;
 mod rebuilt_nodes;
