@@ -47,6 +47,15 @@ FILES = {
 # The user "glimpse" that image/base.sh creates. Kubernetes can verify `runAsNonRoot` only for a number.
 IMAGE_USER = "42415:42415"
 IMAGE_SCRIPTS = ("kolla_start", "kolla_set_configs.py", "healthcheck_curl.py", "uwsgi", "glance-api", "glance-manage")
+# The paths by which settings for an image based on Rocky Linux or CentOS name the system's CA bundle.
+CA_BUNDLE_LINKS = (
+    "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "etc/pki/tls/cert.pem",
+    "etc/pki/tls/certs/ca-bundle.crt",
+    "etc/pki/tls/certs/ca-bundle.trust.crt",
+    "etc/ssl/certs/ca-bundle.crt",
+    "etc/ssl/certs/ca-bundle.trust.crt",
+)
 
 
 @dataclass(frozen=True)
@@ -187,6 +196,9 @@ def build_image(build: Build, tree: Path) -> Path:
     for script in IMAGE_SCRIPTS:
         write(tree / "usr/local/bin" / script.removesuffix(".py"), (HERE / "image" / script).read_bytes(), 0o755)
     write(tree / "etc/sudoers.d/kolla", (HERE / "image/sudoers").read_bytes(), 0o440)
+    for link in CA_BUNDLE_LINKS:
+        (tree / link).parent.mkdir(parents=True, exist_ok=True)
+        (tree / link).symlink_to("/etc/ssl/certs/ca-certificates.crt")
 
     layout = tree.parent / "oci"
     image = f"--image={layout}:{build.version}"
