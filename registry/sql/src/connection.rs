@@ -204,9 +204,10 @@ impl Connection {
                         .busy_timeout(self.timeout / 2);
                     RawConnection::Sqlite(options.disable_statement_logging().connect().await?)
                 }
-                Address::Server(options) => {
+                Address::Server(options, files) => {
                     let options = options.clone().disable_statement_logging();
-                    RawConnection::MySql(options.connect().await?)
+                    let opened = options.connect().await;
+                    RawConnection::MySql(opened.map_err(|error| files.name_file_in_error(error))?)
                 }
             })
         };

@@ -1,11 +1,17 @@
 //! Parses a database URL in the format of Glance's `[database] connection` option.
 
-use std::{fmt, fs::File, io::Read as _, path::PathBuf};
+mod option_file;
+mod parameters;
+mod tls_files;
 
-use anyhow::{Result, anyhow, bail};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
-use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use std::{fmt, path::PathBuf};
+
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use sqlx::mysql::MySqlConnectOptions;
 use url::Url;
+
+use self::parameters::Parameters;
+pub(crate) use self::tls_files::TlsFiles;
 
 const UNENCODED_AT: &str = "cannot be parsed: write an @ in the password as %40";
 
@@ -25,18 +31,18 @@ pub struct Target(pub(crate) Address);
 #[derive(Clone)]
 pub(crate) enum Address {
     File(PathBuf),
-    Server(Box<MySqlConnectOptions>),
+    Server(Box<MySqlConnectOptions>, TlsFiles),
 }
 
 impl Target {
     /// Parses `sqlite:///relative`, `sqlite:////absolute` or `mysql[+driver]://user[:password]@host[:port]/name[?...]`.
-    /// `password` overrides a password in the URL.
+    /// `password` overrides a password in the URL. Reads the option file that the URL names.
     ///
     /// # Errors
     /// Returns a message for the operator that contains no secrets. An unknown parameter is an error, because it might
     /// be a request for TLS.
     pub fn parse(url: &str, password: Option<&str>) -> Result<Self, String> {
-        if let Some(rest) = url.strip_prefix("sqlite:///") {
+        if let Some(("sqlite" | "sqlite+pysqlite", rest)) = url.split_once(":///") {
             let path = rest.split('?').next().unwrap_or_default();
             return match path {
                 "" | ":memory:" => Err("has no file path".to_owned()),
@@ -44,8 +50,15 @@ impl Target {
             };
         }
 
-        let url = Url::parse(&Self::encode_login(url))
-            .map_err(|cause| format!("is not a valid URL: {cause}"))?;
+        // SQLAlchemy accepts a login without a host, as in `user@/name?unix_socket=PATH`. `Url` does not.
+        let encoded = Self::encode_login(url);
+        let (parsed, names_host) = match encoded.split_once("@/") {
+            Some((login, rest)) if login.matches('/').count() == 2 => {
+                (Url::parse(&format!("{login}@localhost/{rest}")), false)
+            }
+            _ => (Url::parse(&encoded), true),
+        };
+        let url = parsed.map_err(|cause| format!("is not a valid URL: {cause}"))?;
         if !matches!(url.scheme().split('+').next(), Some("mysql" | "mariadb")) {
             return Err("must begin with sqlite:/// or mysql://".to_owned());
         }
@@ -60,24 +73,8 @@ impl Target {
             return Err(UNENCODED_AT.to_owned());
         }
 
-        let text = |part: &str| percent_decode_str(part).decode_utf8_lossy().into_owned();
-        let name = text(url.path().trim_start_matches('/'));
-        if name.is_empty() {
-            return Err("has no database name".to_owned());
-        }
-
-        let host = url.host_str().unwrap_or("localhost");
-        let mut options = MySqlConnectOptions::new()
-            .host(host.trim_matches(['[', ']']))
-            .port(url.port().unwrap_or(3306))
-            .username(&text(url.username()))
-            .database(&name);
-        if let Some(password) = password.map(str::to_owned).or(url.password().map(text)) {
-            options = options.password(&password);
-        }
-        let options =
-            apply_mysql_url_parameters(options, &url).map_err(|error| error.to_string())?;
-        Ok(Self(Address::Server(Box::new(options))))
+        let address = Parameters::read(&url, names_host).and_then(|it| it.to_address(password));
+        address.map(Self).map_err(|error| error.to_string())
     }
 
     /// Percent-encodes `/`, `?`, `#` and `@` in the user and password of a URL. SQLAlchemy accepts the first three
@@ -96,7 +93,7 @@ impl Target {
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
             Address::File(_) => Dialect::Sqlite,
-            Address::Server(_) => Dialect::MySql,
+            Address::Server(..) => Dialect::MySql,
         }
     }
 }
@@ -118,80 +115,11 @@ fn split_url_credentials(url: &str) -> Option<(&str, &str, &str)> {
     Some((scheme, login, rest))
 }
 
-fn apply_mysql_url_parameters(
-    mut options: MySqlConnectOptions,
-    url: &Url,
-) -> Result<MySqlConnectOptions> {
-    let mut mode = None;
-    let mut names_tls = false;
-
-    for (key, value) in url.query_pairs() {
-        names_tls |= key.starts_with("ssl");
-        options = match &*key.replace('-', "_") {
-            "ssl_ca" => match read_pem_only_if_bom(&value)? {
-                Some(pem) => options.ssl_ca_from_pem(pem),
-                None => options.ssl_ca(&*value),
-            },
-            "ssl_cert" => match read_pem_only_if_bom(&value)? {
-                Some(pem) => options.ssl_client_cert_from_pem(pem),
-                None => options.ssl_client_cert(&*value),
-            },
-            "ssl_key" => match read_pem_only_if_bom(&value)? {
-                Some(pem) => options.ssl_client_key_from_pem(pem),
-                None => options.ssl_client_key(&*value),
-            },
-            "ssl_mode" => {
-                let known = "disabled, preferred, required, verify_ca or verify_identity";
-                let parsed = value.parse();
-                mode = Some(parsed.map_err(|_| anyhow!("has an ssl_mode that is not {known}"))?);
-                options
-            }
-            // These PyMySQL options request verification, which any `ssl` parameter already implies here.
-            "ssl_verify_cert" | "ssl_verify_identity" | "ssl_check_hostname"
-                if value.eq_ignore_ascii_case("true") =>
-            {
-                options
-            }
-            "unix_socket" => options.socket(&*value),
-            // These options matter only to the Python driver.
-            "charset" | "plugin" => options,
-            // Do not quote the parameter's name in the error, because it may be part of a password.
-            _ if url.query().is_some_and(|query| query.contains('@')) => {
-                bail!("has an unknown parameter, or {UNENCODED_AT}");
-            }
-            _ => {
-                let known = "ssl_ca, ssl_cert, ssl_key, ssl_mode, unix_socket";
-                bail!("has the unknown parameter {key:?}; the supported parameters are {known}");
-            }
-        };
-    }
-
-    Ok(options.ssl_mode(mode.unwrap_or(if names_tls {
-        MySqlSslMode::VerifyIdentity
-    } else {
-        MySqlSslMode::Preferred
-    })))
-}
-
-/// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
-/// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
-fn read_pem_only_if_bom(path: &str) -> Result<Option<Vec<u8>>> {
-    let text = match glimpse_text::read_pem(path) {
-        Ok(text) => text,
-        Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
-        Err(cause) => bail!("refers to {path}, which cannot be read: {cause}"),
-    };
-    let mut start = [0; 2];
-    let read = File::open(path).and_then(|mut file| file.read_exact(&mut start));
-    let has_mark = read.is_ok() && matches!(start, [0xef, 0xbb] | [0xff, 0xfe] | [0xfe, 0xff]);
-    Ok(has_mark.then(|| text.into_bytes()))
-}
-
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Address::File(path) => write!(f, "sqlite:///{}", path.display()),
-            Address::Server(it) => {
+            Address::Server(it, _) => {
                 let (user, host, port) = (it.get_username(), it.get_host(), it.get_port());
                 let name = it.get_database().unwrap_or_default();
                 write!(f, "mysql://{user}@{host}:{port}/{name}")
@@ -222,7 +150,7 @@ mod tests {
     fn database_url_tls_parameters_are_applied_or_rejected() {
         let mode = |query: &str| {
             let target = Target::parse(&format!("mysql://u:secret@db/g?{query}"), None)?;
-            let Address::Server(options) = target.0 else {
+            let Address::Server(options, _) = target.0 else {
                 panic!("no server")
             };
             Ok::<_, String>(format!("{:?}", options.get_ssl_mode()))
@@ -232,19 +160,67 @@ mod tests {
         assert_eq!(mode("ssl_verify_cert=true").unwrap(), "VerifyIdentity");
         assert!(mode("ssl_ca=/dev/zero").unwrap_err().contains("larger"));
         assert_eq!(mode("ssl-mode=required&ssl-ca=c").unwrap(), "Required");
-        for query in ["ssl=true", "ssl_mode=yes", "read_default_file=/etc/my.cnf"] {
+        for query in ["ssl=true", "ssl_mode=yes", "read_default_file=/absent.cnf"] {
             assert!(!mode(query).unwrap_err().contains("secret"));
         }
     }
 
     #[test]
-    fn pem_is_inlined_only_with_bom() {
+    fn database_url_parameters_are_read_like_pymysql() {
+        for (query, mode) in [
+            ("ssl_ca=/ca.pem&ssl_verify_cert", "VerifyIdentity"),
+            ("ssl_ca=", "Preferred"),
+            ("ssl_verify_identity=1&ssl_verify_cert=0", "VerifyIdentity"),
+            ("ssl_ca=/ca.pem&ssl_check_hostname=False", "VerifyCa"),
+            ("ssl_ca=/ca.pem&ssl_verify_cert=no", "Required"),
+            ("ssl_ca=/ca.pem&ssl_disabled=True", "Disabled"),
+            ("ssl_disabled=false", "Preferred"),
+            (
+                "binary_prefix=true&use_unicode=1&read_timeout=9",
+                "Preferred",
+            ),
+        ] {
+            let options = server_options(&format!("mysql://u@db/g?{query}"));
+            assert_eq!(format!("{:?}", options.get_ssl_mode()), mode, "{query}");
+        }
+
+        let options = server_options("mysql+pymysql://u:p@/g?unix_socket=/run/db.sock");
+        assert_eq!(options.get_socket().unwrap().to_str(), Some("/run/db.sock"));
+        let target = Target::parse("mysql://u@db/g?user=v&host=other&port=1&db=h", None);
+        assert_eq!(target.unwrap().to_string(), "mysql://v@other:1/h");
+    }
+
+    #[test]
+    fn option_file_fills_what_the_url_lacks() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let path = file.path().to_str().unwrap();
-        std::fs::write(path, b"M\xfcller\r\npem\r\n").unwrap();
-        assert_eq!(read_pem_only_if_bom(path).unwrap(), None);
-        std::fs::write(path, "\u{feff}pem\r\n").unwrap();
-        assert_eq!(read_pem_only_if_bom(path).unwrap(), Some(b"pem\n".to_vec()));
+        let text = "[DEFAULT]\nport = 1\n[client]\nssl=0\n!includedir /etc/my.cnf.d\n# host = old\nHost: db\n\
+                    user = 'u'\ndatabase=g\n[verified]\nssl-ca = /ca.pem\n[known]\nssl_cert = /cert.pem\n";
+        std::fs::write(file.path(), text).unwrap();
+        let query = format!("read_default_file={}", file.path().display());
+
+        for (start, shown) in [
+            ("mysql://", "mysql://u@db:1/g"),
+            ("mysql://v:p@/h", "mysql://v@db:1/h"),
+            ("mysql://v@other:2/h", "mysql://v@other:2/h"),
+        ] {
+            let target = Target::parse(&format!("{start}?{query}"), None);
+            assert_eq!(target.unwrap().to_string(), shown);
+        }
+        for (group, mode) in [
+            ("client", "Preferred"),
+            ("verified", "VerifyIdentity"),
+            ("known", "Required"),
+        ] {
+            let url = format!("mysql://u@db/g?{query}&read_default_group={group}");
+            assert_eq!(format!("{:?}", server_options(&url).get_ssl_mode()), mode);
+        }
+    }
+
+    fn server_options(url: &str) -> MySqlConnectOptions {
+        let Address::Server(options, _) = Target::parse(url, None).unwrap().0 else {
+            panic!("no server")
+        };
+        *options
     }
 
     #[test]

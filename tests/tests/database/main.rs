@@ -26,6 +26,7 @@ mod shared_files;
 mod soft_deleted;
 mod sql_fault_proxy;
 mod unsupported_stores;
+mod urls;
 
 use glimpse_tests::{Database, Node, Setup, eventually};
 

@@ -11,10 +11,10 @@ use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
     Arguments,
+    database_parameters::convert_url_parameters,
     draft::{Draft, format_group_and_option},
     ini::DEFAULT,
     options::Options,
-    timeouts::{Wait, convert_timeout},
 };
 
 /// Fills `[registry]` with the settings that the flags enable, and reports those left out.
@@ -24,7 +24,7 @@ pub(super) fn convert_database_options(
     draft: &mut Draft,
 ) {
     if let Some(url) = options.get_non_empty("database", "connection") {
-        convert_database_url(&url, arguments.with_database, draft);
+        convert_database_url(&url, options, arguments.with_database, draft);
     } else if arguments.with_database && !draft.is_for_start {
         let why = "is not set, so --with-database has no effect";
         draft.report_lost_option(format_group_and_option("database", "connection"), why);
@@ -46,7 +46,7 @@ pub(super) fn convert_database_options(
     }
 }
 
-fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
+fn convert_database_url(url: &str, options: &Options, is_wanted: bool, draft: &mut Draft) {
     let source = format_group_and_option("database", "connection");
     // Clients rely on how MySQL compares names, so keep that behaviour with any registry backend.
     if matches!(url.split([':', '+']).next(), Some("mysql" | "mariadb")) {
@@ -56,7 +56,7 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
         let why = "the node starts without Glance's images: add --with-database to serve them (docs/migrate.md)";
         return draft.report_lost_option(source, why);
     }
-    let url = strip_pymysql_params(&Target::encode_login(url), &source, draft);
+    let url = convert_url_parameters(&Target::encode_login(url), options, &source, draft);
     let kind = match Target::parse(&url, None).map(|target| target.dialect()) {
         Ok(Dialect::MySql) => "mysql",
         Ok(Dialect::Sqlite) => "sqlite",
@@ -67,34 +67,6 @@ fn convert_database_url(url: &str, is_wanted: bool, draft: &mut Draft) {
     if !draft.is_for_start {
         let why = "run `glimpse registry migrate` before the first start (docs/migrate.md)";
         draft.report_note(source, why);
-    }
-}
-
-/// Removes PyMySQL's timeouts, which it converts, and the parameters for a MySQL option file, which it reports.
-fn strip_pymysql_params(url: &str, source: &str, draft: &mut Draft) -> String {
-    let Some((base, query)) = url.split_once('?') else {
-        return url.to_owned();
-    };
-    let mut kept = Vec::new();
-    for parameter in query.split('&') {
-        match parameter.split_once('=') {
-            Some((name @ ("read_default_file" | "read_default_group"), _)) => {
-                let why = format!(
-                    "{name} is left out, because the node reads no MySQL option file: add that file's TLS settings to \
-                     registry.url"
-                );
-                draft.report_lost_option(source, why);
-            }
-            Some(("connect_timeout" | "read_timeout" | "write_timeout", value)) => {
-                convert_timeout(value, Wait::Database, 0, source, draft);
-            }
-            _ => kept.push(parameter),
-        }
-    }
-    if kept.is_empty() {
-        base.to_owned()
-    } else {
-        format!("{base}?{}", kept.join("&"))
     }
 }
 

@@ -38,7 +38,7 @@ const GLANCE_HOME: &str = "/var/lib/glance";
 
 /// The prefixes of the options whose loss gives nobody more access and makes no image unreadable. Any other loss
 /// prevents the start, so that a new kind of loss is safe by default.
-const HARMLESS_LOSSES: [&str; 19] = [
+const HARMLESS_LOSSES: [&str; 20] = [
     "[DEFAULT] api_limit_max",
     "[DEFAULT] debug",
     "[DEFAULT] disabled_notifications",
@@ -50,6 +50,7 @@ const HARMLESS_LOSSES: [&str; 19] = [
     "[DEFAULT] worker_self_reference_url",
     "[barbican]",
     "[cors.",
+    "[database] connection_parameters",
     "[healthcheck] backends",
     "[key_manager]",
     "[oslo_messaging_notifications]",

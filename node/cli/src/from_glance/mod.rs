@@ -6,6 +6,7 @@ mod combined;
 mod configparser;
 mod converters;
 mod database;
+mod database_parameters;
 mod direct;
 mod draft;
 mod environment;

@@ -371,6 +371,7 @@ const TABLE: &[OptionRow] = &[
     row("paste_deploy", "flavor", "", Combined),
     row("paste_deploy", "config_file", "", Combined),
     row("database", "connection", "", Combined),
+    row("database", "connection_parameters", "", Combined),
     row("database", "*", "", DATABASE),
     // Identity.
     row("keystone_authtoken", "www_authenticate_uri", "", Key("auth.keystone.www_authenticate_uri", text)),

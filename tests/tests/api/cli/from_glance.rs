@@ -457,7 +457,7 @@ async fn database_url_converts_with_any_password() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         "{SMALL}[database]\nconnection = mysql+pymysql://glance:12/hunter2?a#@127.0.0.1:1/glance\
-         ?read_default_file=/etc/my.cnf&charset=utf8&read_default_group=g\n"
+         ?read_default_file=absent.cnf&charset=utf8&read_default_group=g\n"
     );
     let files = [("glance-api.conf", text.as_str())];
     let args = ["--with-database", "glance-api.conf"];
@@ -468,6 +468,31 @@ async fn database_url_converts_with_any_password() {
         assert!(output.stderr.contains(name), "{}", output.stderr);
     }
     assert!(!output.stderr.contains("hunter2"), "{}", output.stderr);
+}
+
+#[tokio::test]
+async fn database_url_parameters_keep_their_meaning() {
+    const BASE: &str = "mysql+pymysql://glance:pw@127.0.0.1:1/glance";
+    for (end, converted) in [
+        ("?read_default_file=my.cnf", "?read_default_file=my.cnf"),
+        ("?ssl_ca=ca.pem&ssl_verify_cert", "?ssl_ca=ca.pem"),
+        ("?ssl_ca=", ""),
+        ("?ssl_cert=own.pem", "?ssl_cert=own.pem&ssl_mode=required"),
+        ("?init_command=SET+wsrep_sync_wait%3D1", ""),
+        ("\nconnection_parameters = ssl_ca=ca.pem", "?ssl_ca=ca.pem"),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let text = format!("{SMALL}[database]\nconnection = {BASE}{end}\n");
+        let files = [
+            ("glance-api.conf", text.as_str()),
+            ("my.cnf", "[client]\nssl=0\n"),
+        ];
+        let args = ["--with-database", "glance-api.conf"];
+        let (table, output) = convert_with(folder.path(), &files, &args).await;
+        assert_eq!(output.code, Some(0), "{end}: {}", output.stderr);
+        let url = table["registry"]["url"].as_str().unwrap();
+        assert_eq!(url.strip_prefix(BASE), Some(converted));
+    }
 }
 
 #[tokio::test]
