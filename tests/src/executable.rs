@@ -26,11 +26,13 @@ pub fn earlier_binary() -> PathBuf {
 }
 
 /// Removes `GLIMPSE_*` and `OS_*` variables from a command's environment. `glimpse` would reject the harness's
-/// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud.
+/// variables as unknown configuration overrides, and would use OpenStack credentials to log in to a real cloud. A
+/// node on Glance's files would also use this machine's proxies and CA bundle.
 pub(crate) fn clean_environment(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        if text.starts_with("GLIMPSE_") || text.starts_with("OS_") {
+        let is_for_http = text.to_lowercase().ends_with("_proxy") || text.ends_with("_CA_BUNDLE");
+        if text.starts_with("GLIMPSE_") || text.starts_with("OS_") || is_for_http {
             command.env_remove(name);
         }
     }

@@ -40,7 +40,13 @@ impl ConfigFile {
 
     /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.
     pub fn load_node(&self) -> Result<Config, CommandError> {
-        let config = self.load()?;
+        Ok(self.load_node_settings()?.config)
+    }
+
+    /// Like [`Self::load_node`], with all keys.
+    #[doc(hidden)]
+    pub fn load_node_settings(&self) -> Result<Settings, CommandError> {
+        let config = self.load_settings()?;
         if config.edge.is_on() {
             let message = "this is an edge, which has no registry, stores or cluster; \
                 use `glimpse edge status` or `glimpse doctor`, or run the command on a node of the upstream";

@@ -55,7 +55,8 @@ glimpse_text::section! {
         pub import: ImportConfig => table;
         /// Image data that is added by URL (`POST /v2/images/{id}/locations`). See docs/reference/api.md.
         pub locations: LocationsConfig => table;
-        /// Fetches from external servers. Proxy environment variables are ignored. See docs/reference/import.md.
+        /// Fetches from external servers. Only a node on Glance's files reads the proxy variables. See
+        /// docs/reference/import.md.
         pub outbound: OutboundConfig => table;
         /// Throttling, retries and leases for all background workers. See docs/reference/workers.md.
         pub workers: WorkersConfig => table;

@@ -21,6 +21,8 @@ mod live;
 mod load;
 mod network;
 #[doc(hidden)]
+pub mod no_proxy;
+#[doc(hidden)]
 pub mod nova_settings;
 pub mod peer_tls;
 mod problems;

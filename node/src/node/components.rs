@@ -57,7 +57,13 @@ pub(super) fn build_app(
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
     let (stores, mut roots) = run_and_log_if_slow("the stores", || {
-        glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
+        glimpse_data::stores::open_with_settings(
+            &config,
+            &known_roots,
+            data_dir,
+            cluster,
+            &registry_slot,
+        )
     })?;
     let staging = open_staging_directory(&config, data_dir)?;
 
@@ -90,7 +96,10 @@ pub(super) fn build_app(
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth_client);
     let plane = DataPlane {
-        outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
+        outbound: Arc::new(Outbound::from_settings(
+            &config,
+            outbound::TlsVerification::default(),
+        )),
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
         config: LiveConfig::from_settings(config),

@@ -77,7 +77,7 @@ impl Notifier {
                 stored: None,
             }
         };
-        Destination::all(&services.config)
+        Destination::all_from_settings(services.config.settings())
             .into_iter()
             .map(new)
             .collect()

@@ -38,7 +38,7 @@ const GLANCE_HOME: &str = "/var/lib/glance";
 
 /// The prefixes of the options whose loss gives nobody more access and makes no image unreadable. Any other loss
 /// prevents the start, so that a new kind of loss is safe by default.
-const HARMLESS_LOSSES: [&str; 20] = [
+const HARMLESS_LOSSES: [&str; 21] = [
     "[DEFAULT] api_limit_max",
     "[DEFAULT] debug",
     "[DEFAULT] disabled_notifications",
@@ -59,6 +59,7 @@ const HARMLESS_LOSSES: [&str; 20] = [
     "[oslo_policy] enforce_scope",
     "[taskflow_executor]",
     "[vault]",
+    "variable ",
 ];
 
 pub(super) struct GlanceFiles;
@@ -72,6 +73,11 @@ impl Reader for GlanceFiles {
         let mut draft = Draft::for_start();
         let (mut options, files) = read_config_files(&[file.to_owned()], &mut draft)?;
         apply_env_overrides(&mut options, environment.iter().cloned(), &mut draft);
+        for (name, value) in environment {
+            if let Some((name, value)) = name.to_str().zip(value.to_str()) {
+                draft.variables.insert(name.to_owned(), value.to_owned());
+            }
+        }
 
         if let Some(url) = options.get_non_empty(DEFAULT, SELF_URL) {
             draft.set(

@@ -53,7 +53,7 @@ type Keys = BTreeMap<String, (Value, String)>;
 
 /// A `[[stores]]` entry being built.
 #[derive(Debug)]
-struct StoreDraft {
+pub(super) struct StoreDraft {
     /// The Glance group that the store came from, in brackets.
     group: String,
     keys: Keys,
@@ -64,6 +64,8 @@ struct StoreDraft {
 pub(super) struct Draft {
     /// Whether a node starts from the result. It does by itself what some notes ask of the operator.
     pub(super) is_for_start: bool,
+    /// The environment variables that Glance would have.
+    pub(super) variables: BTreeMap<String, String>,
     keys: Keys,
     stores: Vec<StoreDraft>,
     report: BTreeSet<(Severity, String, String)>,
@@ -106,6 +108,11 @@ impl Draft {
             let value = (value.into(), option.to_owned());
             store.keys.insert(key.to_owned(), value);
         }
+    }
+
+    /// Returns the stores that have been added.
+    pub(super) fn stores_mut(&mut self) -> &mut [StoreDraft] {
+        &mut self.stores
     }
 
     /// Sets a key to a converted value, or reports the option as lost if the conversion failed.
@@ -305,6 +312,17 @@ impl Draft {
 }
 
 impl StoreDraft {
+    /// Returns the value of a key that has been set to a string.
+    pub(super) fn get_string(&self, key: &str) -> Option<&str> {
+        self.keys.get(key)?.0.as_str()
+    }
+
+    /// Sets a key unless it has a value.
+    pub(super) fn set_if_missing(&mut self, key: &str, value: &str, source: &str) {
+        let value = (value.into(), source.to_owned());
+        self.keys.entry(key.to_owned()).or_insert(value);
+    }
+
     /// Returns true if the store accepts uploads.
     fn is_writable(&self) -> bool {
         let kind = self.keys.get("type").and_then(|(kind, _)| kind.as_str());

@@ -26,6 +26,7 @@ mod timeouts;
 mod types;
 mod unsupported_stores;
 mod uwsgi;
+mod variables;
 
 use std::path::PathBuf;
 
@@ -156,6 +157,7 @@ fn convert_glance_options(
     // Only now does each backend have the options that it inherits.
     stores::report_missing_backends(options, &stores, draft);
     unsupported_stores::report_unsupported_stores(options, &stores, draft);
+    variables::convert_library_variables(draft);
     files.report_unused(draft);
     draft.remove_invalid_settings();
     draft.report_unusable_values();

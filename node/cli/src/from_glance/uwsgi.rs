@@ -62,6 +62,11 @@ fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> an
         let is_rule = name.starts_with("route") && !value.ends_with("donotlog:");
         let variable = value.split('=').next().unwrap_or_default();
         let sets_option = *name == "env" && variable.starts_with("OS_") && variable.contains("__");
+        if *name == "env"
+            && let Some((_, text)) = value.split_once('=')
+        {
+            draft.variables.insert(variable.to_owned(), text.to_owned());
+        }
         if is_rule || sets_option || UNSUPPORTED.contains(name) {
             draft.report_lost_option(
                 format_group_and_option(GROUP, name),

@@ -42,4 +42,9 @@ glimpse_text::section! {
         /// Like `http_proxy`, for https URLs.
         pub https_proxy: Secret;
     }
+    extension {
+        /// Hosts that are reached without the proxies: domains with their subdomains, `host:port`, addresses, networks,
+        /// or `*` for all.
+        pub no_proxy: Vec<String>;
+    }
 }

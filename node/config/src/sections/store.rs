@@ -49,8 +49,8 @@ glimpse_text::section! {
         pub https_insecure: bool = false;
         /// http, s3, swift: trusted CAs (PEM file). Empty uses the system's.
         pub https_ca_certificates_file: Option<PathBuf>, with "values::optional_path";
-        /// s3, swift: proxy for all requests and logins, as `http://[user:password@]host:port`. Environment variables
-        /// are ignored.
+        /// s3, swift: proxy for all requests and logins, as `http://[user:password@]host:port`. Only a node on
+        /// Glance's files reads the proxy variables.
         pub proxy: Secret;
         /// Remote: retries while the server is unavailable, doubled for s3 and swift uploads on 429, 498 or 503. Reads
         /// resume where they stopped. http: once a read has started, `outbound.resumes` applies instead.

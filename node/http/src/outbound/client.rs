@@ -10,8 +10,7 @@ use std::{
 };
 
 use axum::BoxError;
-use glimpse_config::{Config, OutboundConfig, UriFilter};
-use glimpse_host::values::Secret;
+use glimpse_config::{Config, OutboundConfig, Settings, UriFilter, no_proxy};
 use glimpse_tls::Trust;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
@@ -59,8 +58,10 @@ pub struct Outbound {
     dns: Arc<dyn Dns>,
     pub(super) config: OutboundConfig,
     tls: TlsVerification,
-    /// The lazily built clients for `http` and for `https`.
-    clients: [OnceLock<Result<Client, BoxError>>; 2],
+    /// The value of `outbound.no_proxy`.
+    no_proxy: Vec<String>,
+    /// The lazily built clients for direct connections, for the `http` proxy and for the `https` proxy.
+    clients: [OnceLock<Result<Client, BoxError>>; 3],
     retry_after: RetryAfterTable,
     /// The value of `import.max_retry_after`.
     pub(super) max_import_wait: Duration,
@@ -96,6 +97,14 @@ impl Outbound {
         Self::with_dns(config, tls, Arc::new(SystemDns))
     }
 
+    /// Like [`Self::new`], with all keys.
+    #[doc(hidden)]
+    pub fn from_settings(settings: &Settings, tls: TlsVerification) -> Self {
+        let mut outbound = Self::new(settings, tls);
+        outbound.no_proxy = settings.extension.outbound.no_proxy.clone();
+        outbound
+    }
+
     /// Creates a client that resolves host names with `dns`.
     pub fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
         Self {
@@ -103,6 +112,7 @@ impl Outbound {
             dns,
             config: config.outbound.clone(),
             tls,
+            no_proxy: Vec::new(),
             clients: Default::default(),
             retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
@@ -125,7 +135,7 @@ impl Outbound {
         limit: Duration,
     ) -> Result<(), FetchError> {
         let url = self.filter.url(url)?;
-        let request = self.client_for_scheme(url.scheme())?.post(url);
+        let request = self.client_for(&url)?.post(url);
         let sending = request.headers(headers).body(body).timeout(limit).send();
         let mut response = sending.await.map_err(FetchError::no_response)?;
         let mut received = 0;
@@ -142,7 +152,7 @@ impl Outbound {
         let url = self.filter.url(url)?;
         // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
         // resolves.
-        let is_direct = self.proxy_for_scheme(url.scheme()).is_empty();
+        let is_direct = self.proxy_for(&url).is_empty();
         let Some(host) = url.domain().filter(|_| is_direct) else {
             return Ok(());
         };
@@ -247,7 +257,7 @@ impl Outbound {
                 sleep_until(end.min(deadline)).await;
             }
             let request = self
-                .client_for_scheme(url.scheme())?
+                .client_for(&url)?
                 .request(method.clone(), url.clone())
                 .headers(headers.clone())
                 .send();
@@ -299,25 +309,31 @@ impl Outbound {
         Ok(self.filter.url(joined.as_str())?)
     }
 
-    /// Returns the proxy for a scheme, which is empty if there is none. A proxied request is filtered only by its URL.
+    /// Returns the proxy for a URL, which is empty if there is none. A proxied request is filtered only by its URL.
     /// Resolving the host name and rejecting its addresses is the proxy's job.
-    fn proxy_for_scheme(&self, scheme: &str) -> &Secret {
-        match scheme {
-            "https" => &self.config.https_proxy,
-            _ => &self.config.http_proxy,
+    fn proxy_for(&self, url: &Url) -> &str {
+        match url.scheme() {
+            _ if no_proxy::matches(&self.no_proxy, url) => "",
+            "https" => self.config.https_proxy.reveal(),
+            _ => self.config.http_proxy.reveal(),
         }
     }
 
-    fn client_for_scheme(&self, scheme: &str) -> Result<&Client, FetchError> {
-        let [plain, secure] = &self.clients;
-        let client = if scheme == "https" { secure } else { plain };
-        let built = client.get_or_init(|| self.build_client(self.proxy_for_scheme(scheme)));
+    fn client_for(&self, url: &Url) -> Result<&Client, FetchError> {
+        let [direct, plain, secure] = &self.clients;
+        let proxy = self.proxy_for(url);
+        let client = match url.scheme() {
+            _ if proxy.is_empty() => direct,
+            "https" => secure,
+            _ => plain,
+        };
+        let built = client.get_or_init(|| self.build_client(proxy));
         built
             .as_ref()
             .map_err(|cause| FetchError::Unreachable(cause.to_string()))
     }
 
-    fn build_client(&self, proxy: &Secret) -> Result<Client, BoxError> {
+    fn build_client(&self, proxy: &str) -> Result<Client, BoxError> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
         let tls = match glimpse_tls::client_config(trust, None) {
             // The system has no CA certificates. Continue without trusting any, so that plain HTTP still works.
@@ -332,7 +348,7 @@ impl Outbound {
         }?;
         let builder = Client::builder().no_proxy();
         // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
-        let builder = match proxy.reveal() {
+        let builder = match proxy {
             "" => builder.dns_resolver(FilteredResolver {
                 filter: Arc::clone(&self.filter),
                 dns: Arc::clone(&self.dns),

@@ -1,6 +1,7 @@
 //! Tests for a node that starts directly from Glance's files, and for `glimpse glance-manage`.
 
 mod retention;
+mod variables;
 
 use std::{fs, path::PathBuf};
 
@@ -89,7 +90,12 @@ impl Host {
     }
 
     async fn start(&self) -> Child {
+        self.start_with(&[]).await
+    }
+
+    async fn start_with(&self, variables: &[(&str, &str)]) -> Child {
         let mut node = command(self.folder.path(), &["serve"], &CONFIG)
+            .envs(variables.iter().copied())
             .spawn()
             .unwrap();
         eventually("the node serves", || {
