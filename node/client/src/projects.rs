@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_keystone::token::TokenFields;
+use glimpse_keystone::{
+    pages::{self, Pages},
+    token::TokenFields,
+};
 use http::StatusCode;
 use reqwest::Method;
+use serde_json::Value;
 
 use crate::{
     api::{Client, escape},
@@ -47,15 +51,9 @@ impl Client {
         }
 
         let by_name = format!("/projects?name={}", escape(name));
-        let mut response = self.ask_keystone(keystone, &by_name).await?;
-        if response.status == StatusCode::FORBIDDEN {
-            response = self.ask_keystone(keystone, "/auth/projects").await?;
-        }
-        if response.status == StatusCode::NOT_FOUND {
+        let Some(body) = self.list_projects(keystone, &by_name).await? else {
             return Ok(None);
-        }
-
-        let body = response.json()?;
+        };
         let projects = body["projects"].as_array().into_iter().flatten();
         let ids = projects
             .filter(|project| project["name"] == name)
@@ -70,18 +68,42 @@ impl Client {
         let Some(keystone) = &self.keystone else {
             return Ok(names);
         };
-        let mut response = self.ask_keystone(keystone, "/projects").await?;
-        if response.status == StatusCode::FORBIDDEN {
-            response = self.ask_keystone(keystone, "/auth/projects").await?;
-        }
-
-        let body = response.json()?;
+        let Some(body) = self.list_projects(keystone, pages::PROJECTS).await? else {
+            return Ok(names);
+        };
         for project in body["projects"].as_array().into_iter().flatten() {
             if let Some((id, name)) = project["id"].as_str().zip(project["name"].as_str()) {
                 names.insert(id.to_owned(), name.to_owned());
             }
         }
         Ok(names)
+    }
+
+    /// Reads all pages of the list at `path`, or of the user's own projects if that list is forbidden. Returns `None`
+    /// if there is no such list.
+    async fn list_projects(
+        &self,
+        keystone: &Keystone,
+        path: &str,
+    ) -> Result<Option<Value>, String> {
+        for first in [path, "/auth/projects"] {
+            let response = self.ask_keystone(keystone, first).await?;
+            if response.status == StatusCode::NOT_FOUND {
+                break;
+            }
+            if response.status == StatusCode::FORBIDDEN && first == path {
+                continue;
+            }
+
+            let mut pages = Pages::new(first);
+            pages.add(response.json()?);
+            while let Some(next) = pages.next_path() {
+                let response = self.ask_keystone(keystone, next).await?;
+                pages.add(response.json()?);
+            }
+            return Ok(Some(pages.into_body()));
+        }
+        Ok(None)
     }
 
     async fn ask_keystone(

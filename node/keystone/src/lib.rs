@@ -9,5 +9,7 @@
 pub mod catalog;
 pub mod login;
 #[doc(hidden)]
+pub mod pages;
+#[doc(hidden)]
 pub mod refusals;
 pub mod token;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use glimpse_config::Config;
+use glimpse_keystone::pages::Pages;
 use http::StatusCode;
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -145,18 +146,24 @@ impl Keystone {
             .collect())
     }
 
-    /// Fetches and parses a resource using `account`. The catalog needs a project-scoped token, and the limits of all
-    /// projects need a system-scoped one.
+    /// Fetches and parses a resource, with all its pages, using `account`. The catalog needs a project-scoped token,
+    /// and the limits of all projects need a system-scoped one.
     pub(super) async fn fetch_json<T: DeserializeOwned>(
         &self,
         account: &OwnToken,
         path: &str,
     ) -> Result<T, Error> {
-        let response = self.send_get_as_service_account(account, path, &[]).await?;
-        if response.status == StatusCode::FORBIDDEN {
-            return Err(Error::Refused(response.status));
+        let what = path.split('?').next().unwrap_or_default();
+        let mut pages = Pages::new(path);
+        while let Some(path) = pages.next_path() {
+            let response = self.send_get_as_service_account(account, path, &[]).await?;
+            if response.status == StatusCode::FORBIDDEN {
+                return Err(Error::Refused(response.status));
+            }
+            pages.add(parse_ok_json_response(&response, what)?);
         }
-        parse_ok_json_response(&response, path.split('?').next().unwrap_or_default())
+        serde_json::from_value(pages.into_body())
+            .map_err(|_| Error::Answer(format!("{what}: cannot parse the body")))
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_keystone::pages;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
@@ -95,7 +96,10 @@ async fn refresh(keystone: Arc<Keystone>, limits: Option<Arc<Keystone>>) {
             Some(limits) => (limits, &limits.system_token),
             None => (&keystone, &keystone.project_token),
         };
-        match client.fetch_json::<ProjectList>(account, "/projects").await {
+        match client
+            .fetch_json::<ProjectList>(account, pages::PROJECTS)
+            .await
+        {
             Ok(list) => {
                 for project in list.projects {
                     keystone.project_names.add(project);

@@ -78,9 +78,12 @@ async fn status_reads_other_versions_and_invents_no_number() {
 async fn project_names_come_from_the_listing_or_else_from_tokens() {
     for (listing_status, other_name) in [(200, "research"), (403, "-")] {
         let token = token_body(json!({"project": {"id": "p", "name": "platform"}}));
-        let projects = json!({"projects": [{"id": "r", "name": "research"}]});
+        let next = "https://keystone.invalid/v3/projects?limit=1&marker=q";
+        let first = json!({"projects": [{"id": "q", "name": "quality"}], "links": {"next": next}});
+        let second = json!({"projects": [{"id": "r", "name": "research"}]});
         let keystone = mock_server("x-subject-token: own", move |method, target| match target {
-            "/v3/projects" => (listing_status, projects.to_string()),
+            "/v3/projects?limit=1000" => (listing_status, first.to_string()),
+            "/v3/projects?limit=1&marker=q" => (200, second.to_string()),
             _ if method == "POST" => (201, token.to_string()),
             _ => (200, token.to_string()),
         })
