@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_text::section::join_dotted_key;
+use glimpse_text::{ini, section::join_dotted_key};
 use toml::{Table, Value};
 
 use crate::{
@@ -20,6 +20,9 @@ const PREFIX: &str = "GLIMPSE_";
 
 /// The one variable with the prefix that sets no key. Commands read the path of the configuration file from it.
 const FILE_VARIABLE: &str = "GLIMPSE_CONFIG";
+
+/// Parses a text as a value of the same type as a key's default.
+type ParseValue = fn(&Value, &str) -> anyhow::Result<Value>;
 
 /// Applies the variables to `table`. Returns the keys that they set. Adds to `problems` the unknown names, values of
 /// the wrong type and keys that are set under both their old and their new name.
@@ -40,7 +43,9 @@ pub(crate) fn apply_environment_overrides(
     let mut seen_spellings: Vec<(Spelling, String)> = Vec::new();
     for (variable, value) in variables {
         let applied = match value.into_string() {
-            Ok(text) => apply_environment_override(known, table, &variable, &text),
+            Ok(text) => {
+                apply_environment_override(known, table, &variable, &text, parse_as_type_of_default)
+            }
             Err(_) => Err(anyhow!("the value is not valid UTF-8")),
         };
         match applied {
@@ -61,7 +66,8 @@ pub(crate) fn apply_environment_overrides(
     overrides
 }
 
-/// Sets a dotted key from Glance's file as its variable would. `stores.NAME.KEY` sets a key of one store.
+/// Sets a dotted key from Glance's file as its variable would, but also takes oslo.config's forms of values.
+/// `stores.NAME.KEY` sets a key of one store.
 pub(crate) fn apply_dotted_key(
     known: &Table,
     table: &mut Table,
@@ -88,7 +94,14 @@ pub(crate) fn apply_dotted_key(
         "False" => "false",
         text => text,
     };
-    let Err(cause) = apply_environment_override(known, table, &key.replace('.', "__"), text) else {
+    let name = key.replace('.', "__");
+    // The default of this list is empty, and so does not show that its entries are numbers.
+    let parse: ParseValue = if key.ends_with(".disallowed_ports") {
+        |_, text| parse_like_oslo(&Value::from(vec![0]), text)
+    } else {
+        parse_like_oslo
+    };
+    let Err(cause) = apply_environment_override(known, table, &name, text, parse) else {
         return Ok(());
     };
     // Spell a suggested variable as a key.
@@ -146,6 +159,7 @@ fn apply_environment_override(
     mut table: &mut Table,
     name: &str,
     text: &str,
+    parse: ParseValue,
 ) -> anyhow::Result<(String, Vec<Spelling>)> {
     let path = name
         .strip_prefix(PREFIX)
@@ -162,8 +176,7 @@ fn apply_environment_override(
         };
 
         if parts.peek().is_none() {
-            let mut given =
-                Table::from_iter([(part.to_owned(), parse_as_type_of_default(default, text)?)]);
+            let mut given = Table::from_iter([(part.to_owned(), parse(default, text)?)]);
             let mut problems = Vec::new();
             let spellings =
                 renamed::replace_old_config_key_names(&mut given, &section, &mut problems);
@@ -223,5 +236,39 @@ fn parse_as_type_of_default(default: &Value, text: &str) -> anyhow::Result<Value
             .and_then(|mut table| table.remove("value"))
             .context("the value is not valid TOML"),
         Value::Datetime(_) => Err(anyhow!("this key cannot be set by a variable")),
+    }
+}
+
+/// Like [`parse_as_type_of_default`], but also takes what oslo.config does: `yes` and `off` in any case, `1_000`, and
+/// lists such as `[a, 'b']` and `a,b,`.
+fn parse_like_oslo(default: &Value, text: &str) -> anyhow::Result<Value> {
+    let trimmed = text.trim();
+    let parsed = parse_as_type_of_default(default, text);
+    match default {
+        Value::Boolean(_) => ini::boolean(trimmed).map_or(parsed, |truth| Ok(truth.into())),
+        Value::Integer(_) => {
+            parse_as_type_of_default(default, &trimmed.replace('_', "")).or(parsed)
+        }
+        Value::Array(items) => {
+            let list = trimmed.trim_end_matches(',');
+            let inside = list.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+            // Leave a TOML array as it is, and report a mistake in one that has tables or lacks its end.
+            if trimmed.starts_with('[')
+                && (parsed.is_ok() || inside.is_none_or(|inside| inside.contains('{')))
+            {
+                return parsed;
+            }
+
+            let item_default = items.first().cloned().unwrap_or_else(|| "".into());
+            let mut values = Vec::new();
+            for item in inside.unwrap_or(list).split(',').map(str::trim) {
+                let item = ini::unquote(item).unwrap_or(item);
+                if !item.is_empty() {
+                    values.push(parse_like_oslo(&item_default, item)?);
+                }
+            }
+            Ok(Value::Array(values))
+        }
+        Value::String(_) | Value::Float(_) | Value::Table(_) | Value::Datetime(_) => parsed,
     }
 }

@@ -431,6 +431,46 @@ async fn own_format_is_recognized_under_glances_file_name() {
 }
 
 #[tokio::test]
+async fn own_section_takes_oslos_forms_of_values() {
+    let host = Host::new();
+    let methods = json!(["glance-direct", "copy-image"]);
+    for (key, text, expected) in [
+        ("api.show_image_direct_url", "yes", json!(true)),
+        ("api.gzip", "OFF", json!(false)),
+        ("limits.image_tag_quota", "1_000", json!(1000)),
+        (
+            "import.methods",
+            "[glance-direct, 'copy-image']",
+            methods.clone(),
+        ),
+        (
+            "import.methods",
+            "glance-direct,copy-image,",
+            methods.clone(),
+        ),
+        (
+            "import.methods",
+            r#"["glance-direct", "copy-image"]"#,
+            methods,
+        ),
+        (
+            "import.uri_filter.disallowed_ports",
+            "22,25",
+            json!([22, 25]),
+        ),
+    ] {
+        host.set_overrides(&format!("[glimpse]\n{key} = {text}\n"));
+        let output = glimpse(host.folder.path(), &["check", "-o", "json"], &CONFIG).await;
+        let report: serde_json::Value = output.stdout.parse().expect(&output.stderr);
+        let found = report.pointer(&format!("/config/{}", key.replace('.', "/")));
+        assert_eq!(found, Some(&expected), "{key} = {text}: {output:?}");
+    }
+
+    host.set_overrides("[glimpse]\napi.gzip = maybe\n");
+    host.expect_refusal("neither true nor false").await;
+}
+
+#[tokio::test]
 async fn load_balancer_may_use_all_connections() {
     let host = Host::new();
     for (has_proxy, limit) in [(false, 2048), (true, 0)] {
