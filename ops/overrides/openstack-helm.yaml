@@ -5,3 +5,19 @@ images:
     glance_api: &glimpse registry.example.org/glimpse:0.2.0
     glance_db_sync: *glimpse
     glance_metadefs_load: *glimpse
+conf:
+  glance:
+    glimpse:
+      # /tmp is deleted with the pod. On the staging claim, each replaced pod would leave its cache behind.
+      node.data_dir: /tmp/glimpse
+pod:
+  probes:
+    api:
+      glance-api:
+        liveness:
+          params:
+            # Unlike Glance's, this /healthcheck fails without the database. That is right only for the readiness probe.
+            httpGet:
+              path: /versions
+            # A new pod reads all image records before it listens, and the chart offers no startup probe.
+            initialDelaySeconds: 3600
