@@ -36,14 +36,16 @@ const SELF_URL: &str = "worker_self_reference_url";
 /// Where the data directory is if Glance has no staging directory.
 const GLANCE_HOME: &str = "/var/lib/glance";
 
-/// The prefixes of the options whose loss gives nobody more access and makes no image unreadable. Any other loss
-/// prevents the start, so that a new kind of loss is safe by default.
-const HARMLESS_LOSSES: [&str; 21] = [
+/// The prefixes of the options whose loss gives nobody more access and makes no image unreadable, or with which a
+/// release has started. Any other loss prevents the start, so that a new kind of loss is safe by default.
+const HARMLESS_LOSSES: [&str; 26] = [
+    "[DEFAULT] allow_additional_image_properties",
     "[DEFAULT] api_limit_max",
     "[DEFAULT] debug",
     "[DEFAULT] disabled_notifications",
     "[DEFAULT] image_cache_",
     "[DEFAULT] limit_param_default",
+    "[DEFAULT] location_strategy",
     "[DEFAULT] transport_url",
     "[DEFAULT] use_journal",
     "[DEFAULT] use_json",
@@ -58,6 +60,9 @@ const HARMLESS_LOSSES: [&str; 21] = [
     "[oslo_messaging_rabbit] ssl_enforce_hostname_verification",
     "[oslo_policy] enforce_scope",
     "[taskflow_executor]",
+    "[uwsgi] add-header",
+    "[uwsgi] limit-post",
+    "[uwsgi] mount",
     "[vault]",
     "variable ",
 ];

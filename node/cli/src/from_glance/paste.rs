@@ -122,10 +122,10 @@ pub(super) fn read_paste_pipeline(
         let why = "no paste file was found for this flavor";
         give_up(format_group_and_option(GROUP, "flavor"), why, draft);
     } else if base_name != FILE {
-        let why = "the file was not found";
-        give_up(format_group_and_option(GROUP, "config_file"), why, draft);
+        let why = format!("{wanted} was not found");
+        give_up(format_group_and_option(GROUP, "config_file"), &why, draft);
     } else if name.is_some() {
-        let why = "the file was not found, so the pipeline that Glance ships is assumed";
+        let why = format!("{wanted} was not found, so the pipeline that Glance ships is assumed");
         draft.report_note(format_group_and_option(GROUP, "config_file"), why);
     }
     assumed

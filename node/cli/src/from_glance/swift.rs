@@ -70,7 +70,7 @@ impl Accounts {
     ) -> anyhow::Result<Sections> {
         let path = files
             .find_referenced_file(file)
-            .context("the file was not found; pass a copy of it as an argument")?;
+            .with_context(|| format!("{file} was not found; pass a copy of it as an argument"))?;
         let references = Sections::read(&path)?;
         let names = references.section_names();
         self.found

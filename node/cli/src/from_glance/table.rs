@@ -203,8 +203,8 @@ const LOG_OPTIONS: &str = "log_config_append log_config logfile logdir use_stder
 
 /// The options that older releases of Glance had in `[DEFAULT]`.
 const REMOVED_OPTIONS: &str = "verbose workers backlog tcp_keepidle http_keepalive max_header_line enable_* \
-    owner_is_tenant admin_role data_api location_strategy registry_* use_user_token \
-    send_identity_headers allow_additional_image_properties default_store";
+    owner_is_tenant admin_role data_api registry_* use_user_token \
+    send_identity_headers default_store";
 
 /// The options that older releases of Glance had in `[keystone_authtoken]`.
 const REMOVED_AUTHTOKEN_OPTIONS: &str = "identity_uri admin_* auth_host auth_port auth_protocol signing_dir check_revocations_for_cached \
@@ -452,5 +452,7 @@ const TABLE: &[OptionRow] = &[
     // Glimpse's own keys.
     row(super::direct::OWN_GROUP, "*", "", Combined),
     // Options that appear only in old configuration files.
+    row("DEFAULT", "allow_additional_image_properties", "true", Lost("clients can set any property, which Glance 2024.1 does not allow; use property protections")),
+    row("DEFAULT", "location_strategy", "location_order", Lost("locations are not ordered by store type, as they are in Glance 2024.1; set each store's weight")),
     row("store_type_location_strategy", "*", "", Removed),
 ];

@@ -41,10 +41,10 @@ pub(super) fn convert_uwsgi_file(options: &mut Options, files: &FileLocator, dra
         return;
     }
     let Some(path) = files.find_referenced_file(named.as_deref().unwrap_or(FILE)) else {
-        if named.is_some() {
+        if let Some(named) = named {
             draft.report_lost_option(
                 format_group_and_option(OWN_GROUP, UWSGI_FILE),
-                "the file was not found",
+                format!("{named} was not found"),
             );
         }
         return;
@@ -59,6 +59,9 @@ fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> an
     let entries = parse(&text);
     for (name, value) in &entries {
         convert_uwsgi_timeout(name, value, &format_group_and_option(GROUP, name), draft);
+        if let Some(why) = describe_visible_loss(name, value) {
+            draft.report_lost_option(format_group_and_option(GROUP, name), why);
+        }
         let is_rule = name.starts_with("route") && !value.ends_with("donotlog:");
         let variable = value.split('=').next().unwrap_or_default();
         let sets_option = *name == "env" && variable.starts_with("OS_") && variable.contains("__");
@@ -125,6 +128,21 @@ fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> an
         "gives the address, instead of bind_host and bind_port",
     );
     Ok(())
+}
+
+/// Returns what clients notice if the node ignores an option.
+fn describe_visible_loss(name: &str, value: &str) -> Option<&'static str> {
+    match name {
+        // Deployment tools close each connection only because uWSGI needs it.
+        "add-header" if !value.to_lowercase().starts_with("connection:") => {
+            Some("responses lack this header: add it in the load balancer")
+        }
+        "limit-post" if value != "0" => {
+            Some("larger requests are accepted: set image_size_cap instead")
+        }
+        "mount" if !value.starts_with("/=") => Some("the API is served at /, without this prefix"),
+        _ => None,
+    }
 }
 
 /// Returns the options in `[uwsgi]`. Unlike Python's parsers, uWSGI's allows repeated names and indented lines.

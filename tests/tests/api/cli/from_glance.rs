@@ -738,7 +738,11 @@ async fn references_to_missing_groups_and_files_are_reported() {
         ),
         (
             "[glimpse]\nuwsgi_file = absent",
-            "lost     [glimpse] uwsgi_file",
+            "lost     [glimpse] uwsgi_file: absent was not found",
+        ),
+        (
+            "[paste_deploy]\nconfig_file = absent.ini",
+            "config_file: absent.ini was not found",
         ),
     ] {
         let text = format!("[DEFAULT]\n{lines}\n");

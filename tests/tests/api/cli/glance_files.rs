@@ -431,6 +431,31 @@ async fn own_format_is_recognized_under_glances_file_name() {
 }
 
 #[tokio::test]
+async fn lost_option_that_clients_notice_causes_a_warning() {
+    let host = Host::new();
+    host.sync().await;
+    let uwsgi = fs::read_to_string(host.path("glance-api-uwsgi.ini")).unwrap();
+    let more = "add-header = X-Frame-Options: DENY\nlimit-post = 1000\nmount = /image=glance\n";
+    host.write("glance-api-uwsgi.ini", &format!("{uwsgi}{more}"));
+    host.set_overrides(
+        "[DEFAULT]\nallow_additional_image_properties = false\nlocation_strategy = store_type\n",
+    );
+
+    let output = glimpse(host.folder.path(), &["check"], &CONFIG).await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let text = output.stdout + &output.stderr;
+    for option in [
+        "[uwsgi] add-header",
+        "[uwsgi] limit-post",
+        "[uwsgi] mount",
+        "[DEFAULT] allow_additional_image_properties",
+        "[DEFAULT] location_strategy",
+    ] {
+        assert!(text.contains(&format!("warning  {option}: ")), "{text}");
+    }
+}
+
+#[tokio::test]
 async fn own_section_takes_oslos_forms_of_values() {
     let host = Host::new();
     let methods = json!(["glance-direct", "copy-image"]);
