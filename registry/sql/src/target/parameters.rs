@@ -12,7 +12,8 @@ use super::{Address, TlsFiles, UNENCODED_AT, option_file};
 
 /// The parameters that have an effect, separated by spaces.
 const SUPPORTED: &str = "user password host port database unix_socket read_default_file read_default_group ssl_ca \
-    ssl_capath ssl_cert ssl_key ssl_cipher ssl_mode ssl_disabled ssl_verify_cert ssl_verify_identity ssl_check_hostname";
+    ssl_capath ssl_cert ssl_key ssl_cipher ssl_mode ssl_disabled ssl_verify_cert ssl_verify_identity \
+    ssl_check_hostname";
 
 /// The parameters that matter only to the Python driver, or for which a node has settings of its own.
 const IGNORED: &str = "charset collation plugin use_unicode binary_prefix local_infile client_flag program_name \
