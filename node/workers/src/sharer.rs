@@ -118,8 +118,9 @@ fn compute_object_read_acls(
     view: &View,
 ) -> Result<BTreeMap<SharedObject, Readers>, Error> {
     let object = |image, location: &Location| {
-        services.stores.get(&location.store)?.store.projects()?;
-        let (store, url) = (location.store.clone(), location.url.clone());
+        let named = services.stores.for_location(image, location)?;
+        named.store.projects()?;
+        let (store, url) = (named.name.clone(), location.url.clone());
         Some(SharedObject { image, store, url })
     };
     let mut all = BTreeMap::new();

@@ -103,7 +103,11 @@ pub async fn ensure_location_trusts(
     let context = Arc::clone(context);
     let headers = headers.clone();
     let mut creating = Box::pin(async move {
-        let mut stores = Vec::from_iter(image.locations.iter().map(|copy| copy.store.clone()));
+        let mut stores = Vec::new();
+        for location in &image.locations {
+            let named = plane.stores.for_location(id, location);
+            stores.extend(named.map(|named| named.name.clone()));
+        }
         stores.extend(image.upload.iter().map(|upload| upload.store.clone()));
         ensure_trust(&plane, &context, &headers, &image, &stores).await;
     });

@@ -21,7 +21,6 @@ use rustix::{
 };
 
 use super::owner::is_link_from_before_claim;
-
 use crate::buffer::{Block, DIRECT_ALIGNMENT};
 
 /// A directory of files without subdirectories.
