@@ -48,6 +48,16 @@ install_mitogen() {
     cp "$venv"/share/kolla-ansible/ansible/module_utils/kolla_*.py "$venv"/lib/python3*/site-packages/ansible/module_utils
 }
 
+# The last version for each OpenStack release from 2024.1 on. Only their templates, defaults and filters are used.
+install_kolla_releases() {
+    local version
+    rm -rf "$tools/kolla-releases"
+    for version in 18.8.0 19.8.0 20.6.0 21.3.0 22.2.0; do
+        "$venv/bin/uv" pip install -q --python "$venv/bin/python" --no-deps --target "$tools/kolla-releases/$version" \
+            "kolla-ansible==$version"
+    done
+}
+
 # Kolla's images cannot be pulled here. These have its start scripts and users, and the programs from PyPI.
 install_images() {
     local podman=(podman --root "$tools/images" --runroot "$tools/images.run" --storage-driver overlay --events-backend none)
@@ -107,4 +117,5 @@ once install_packages
 once install_host
 once install_python
 once install_mitogen install_python
+once install_kolla_releases
 once install_images install_host install_python

@@ -27,6 +27,7 @@ def run_pod(host, pod, files, name=None):
         security = pod.get("securityContext", {}) | container.get("securityContext", {})
         options = ["--network=host", f"--hostname=pod-{uuid.uuid4().hex[:8]}", "--entrypoint="]
         options += ["--detach", f"--name={name}"] if name and container in pod["containers"] else ["--rm"]
+        options += [f"--env={it['name']}={it['value']}" for it in container.get("env", [])]
         if "runAsUser" in security:
             options += [f"--user={security['runAsUser']}"]
         if security.get("readOnlyRootFilesystem"):

@@ -5,6 +5,7 @@
 #
 #   DEPLOY_TOOLS   the installed programs, which every user must be able to reach (default /var/cache/glimpse-deploy)
 #   DEPLOY_STATE   the data and the logs, which the tests see as /srv (default /var/tmp/glimpse-deploy)
+#   DEPLOY_SOURCES for test_templates.py: a directory with the checkouts openstack-helm and glance-operator, and helm
 set -euo pipefail
 umask 022
 
@@ -42,6 +43,7 @@ trap clean_up EXIT
 # shellcheck disable=SC2016
 env -i -C "$here" LANG=C.UTF-8 HOME=/srv PATH="$tools/venv/bin:/usr/sbin:/usr/bin" PYTHONUNBUFFERED=1 \
     GLIMPSE_BIN="$(realpath "$1")" DEPLOY_TOOLS="$tools" DEPLOY_CGROUPS="${cgroups[*]}" \
+    DEPLOY_SOURCES="${DEPLOY_SOURCES:+$(realpath "$DEPLOY_SOURCES")}" \
     unshare --pid --kill-child --mount-proc --net --uts --ipc sh -ec '
         mount --bind "$0" /srv
         mount -t tmpfs -o mode=755 tmpfs /run

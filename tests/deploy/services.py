@@ -27,11 +27,12 @@ def sql(statements):
     return run(f"mariadb --no-defaults --socket=/run/mariadb.sock -NB <<'END'\n{statements}\nEND")
 
 
-def start_mariadb():
+def start_mariadb(more=""):
     """Starts a server with a binary log, as in Kolla, so that creating triggers needs a permission."""
     options = f"--no-defaults --user=root --datadir={STATE}/mariadb --tmpdir=/run --innodb-log-file-size=16M"
     run(f"mariadb-install-db {options} --skip-test-db")
     options += " --socket=/run/mariadb.sock --skip-name-resolve --log-bin --binlog-format=ROW --debug-no-sync"
+    options += f" {more}"
     start("mariadb", f"exec mariadbd {options} --character-set-server=utf8 --innodb-flush-log-at-trx-commit=2")
     wait_until(lambda: sql("select 1"), "MariaDB starts")
     sql(f"grant all on *.* to root@'%' identified by '{PASSWORD}' with grant option")

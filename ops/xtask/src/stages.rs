@@ -437,6 +437,12 @@ const JOBS: &[Job] = &[
                 run: |workspace, _| deploy::run(workspace, "overrides"),
             },
             Stage {
+                name: "deploy-templates",
+                description: "the image starts on the files of each release of Kolla-Ansible",
+                needs_servers: true,
+                run: |workspace, _| deploy::run(workspace, "templates"),
+            },
+            Stage {
                 name: "deploy-edge",
                 description: "the Ansible role for edges, on a Kolla host and a package host",
                 needs_servers: true,

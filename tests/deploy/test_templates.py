@@ -1,0 +1,135 @@
+"""The image starts on the files that the tools' real templates produce, without `accept_lost`.
+
+Kolla-Ansible's releases come from PyPI. No package registry has the other two tools, so their tests need the checkouts
+in DEPLOY_SOURCES.
+"""
+
+import configparser
+import os
+import shutil
+from types import SimpleNamespace
+
+import hosts
+import pytest
+import services
+import templates
+import yaml
+from hosts import GLIMPSE_IMAGE, HERE, SHARED, STATE, VIP, Host, run, start, wait_until
+from pods import run_pod
+
+CERTIFICATES = STATE / "certificates"
+CA = CERTIFICATES / "ca/root.crt"
+CERT = CERTIFICATES / "backend-cert.pem"
+KEY = CERTIFICATES / "backend-key.pem"
+TLS_PROXY = f"""
+defaults
+    timeout connect 10s
+    timeout client 1m
+    timeout server 1m
+listen keystone
+    bind {VIP}:{templates.KEYSTONE_PORTS[True]} ssl crt {CERTIFICATES}/both.pem
+    server keystone {VIP}:{templates.KEYSTONE_PORTS[False]}
+"""
+
+with_and_without_tls = pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+needs_sources = pytest.mark.skipif(not os.environ["DEPLOY_SOURCES"], reason="DEPLOY_SOURCES is not set")
+
+
+@pytest.fixture(scope="module")
+def host():
+    """Starts a database and a Keystone that both offer TLS, with a private CA."""
+    hosts.build_glimpse_image()
+    control = Host("control", 11)
+    services.issue_certificate(CERTIFICATES, [control, SimpleNamespace(address=VIP)])
+    services.start_mariadb(f"--ssl-ca={CA} --ssl-cert={CERT} --ssl-key={KEY}")
+    services.start_keystone()
+    services.register_glance()
+
+    (CERTIFICATES / "both.pem").write_text(CERT.read_text() + KEY.read_text())
+    (STATE / "haproxy.cfg").write_text(TLS_PROXY)
+    start("haproxy", f"exec haproxy -db -f {STATE}/haproxy.cfg")
+    wait_until(lambda: run(f"curl -fsS --cacert {CA} https://{VIP}:{templates.KEYSTONE_PORTS[True]}"), "HAProxy starts")
+    return control
+
+
+@pytest.fixture(autouse=True)
+def new_deployment(host):
+    services.sql("drop database glance; create database glance")
+    yield
+    host.run("podman rm --force --time 0 --ignore glance-api; rm -rf /var/lib/containers/pods")
+
+
+def expect_serving(host, url):
+    """Creates an image, which takes both Keystone and the database."""
+
+    def has_started_or_exited():
+        is_running = host.run("podman inspect --format '{{.State.Running}}' glance-api") == "true"
+        return not is_running or host.run(f"curl -fksS -w ok {url}/healthcheck")
+
+    wait_until(has_started_or_exited, "the node starts")
+    print(host.run("podman logs glance-api 2>&1"))
+    headers = f"-H 'X-Auth-Token: {services.log_in().get_token()}' -H 'Content-Type: application/json'"
+    assert "queued" in host.run(f"curl -fksS {headers} -d '{{}}' {url}/v2/images")
+
+
+@with_and_without_tls
+@pytest.mark.parametrize("distribution", templates.CA_BUNDLES)
+@pytest.mark.parametrize("release", templates.KOLLA_RELEASES)
+def test_node_starts_on_kollas_files(host, release, distribution, tls):
+    files = SHARED / f"{release}-{distribution}-{tls}"
+    shutil.copytree(templates.render_kolla(release, host.address)[distribution, tls] / "glance-api", files)
+    shutil.copytree(CA.parent, files / "ca-certificates")
+    shutil.copy(CERT, files / "glance-cert.pem")
+    shutil.copy(KEY, files / "glance-key.pem")
+
+    config = configparser.RawConfigParser()
+    config.read(files / "glance-api.conf")
+    assert config["keystone_authtoken"]["auth_url"].startswith("https") == tls
+    # Without uWSGI, another container terminates TLS.
+    scheme = "https" if tls and (files / "glance-api-uwsgi.ini").exists() else "http"
+
+    options = f"--detach --name glance-api --network host -v {files}:/var/lib/kolla/config_files:ro"
+    options += " -e KOLLA_CONFIG_STRATEGY=COPY_ALWAYS -e http_proxy= -e https_proxy= -e no_proxy=localhost"
+    host.run(f"podman run {options} {GLIMPSE_IMAGE}")
+    expect_serving(host, f"{scheme}://{config['DEFAULT']['bind_host']}:{config['DEFAULT']['bind_port']}")
+
+
+@needs_sources
+@with_and_without_tls
+def test_node_starts_in_openstack_helms_pod(host, tls):
+    overrides = yaml.safe_load((HERE.parents[1] / "ops/overrides/openstack-helm.yaml").read_text())
+    overrides["images"]["tags"] = dict.fromkeys(overrides["images"]["tags"], GLIMPSE_IMAGE)
+    pod, files = templates.render_helm(tls, overrides)
+    # This container waits for other objects in Kubernetes.
+    pod["initContainers"] = [it for it in pod["initContainers"] if it["name"] != "init"]
+    files |= {"ca.crt": CA.read_text(), "tls.crt": CERT.read_text(), "tls.key": KEY.read_text()}
+    run_pod(host, pod, files, "glance-api")
+    url = f"http://{host.address}:9292"
+    expect_serving(host, url)
+    assert host.run("find /var/lib/containers/pods/glance-tmp -name 'glimpse*'") == ""
+
+    # Without its database, the pod is alive and not ready.
+    probes = {name: pod["containers"][0][f"{name}Probe"]["httpGet"]["path"] for name in ("liveness", "readiness")}
+    services.sql("alter user glance@'%' account lock; kill user glance")
+    wait_until(lambda: run(f"curl -so /dev/null -w %{{http_code}} {url}{probes['readiness']}") == "503", "not ready")
+    run(f"curl -fsS {url}{probes['liveness']}")
+    services.sql("alter user glance@'%' account unlock")
+
+
+@needs_sources
+@with_and_without_tls
+def test_node_starts_on_glance_operators_file(host, tls):
+    """The operator's pods need Apache, so this runs only `glance-api`, with the files where the operator has them."""
+    bundle = "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"
+    files = {
+        "/etc/glance/glance-api.conf": "",
+        "/etc/glance/glance.conf.d/00-config.conf": templates.render_operator(tls),
+        "/etc/my.cnf": f"[client]\nssl-ca={bundle}\nssl=1\n" if tls else "[client]\nssl=0\n",
+        bundle: CA.read_text(),
+    }
+    options = "--detach --name glance-api --network host"
+    for path, text in files.items():
+        host.write(f"/etc/operator{path}", text)
+        options += f" -v /etc/operator{path}:{path}:ro"
+    host.run(f"podman run {options} {GLIMPSE_IMAGE} glance-api --config-dir /etc/glance/glance.conf.d")
+    expect_serving(host, "http://127.0.0.1:9293")
