@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::Settings;
+use glimpse_config::{Settings, StoreConfig};
 use glimpse_data::{holds, key_deletion, stores::hung::find_hung_directories};
 use glimpse_registry::{
     View,
@@ -34,18 +34,15 @@ pub(super) struct Findings {
 /// What Glance would find on this host.
 struct Host<'s> {
     settings: &'s Settings,
-    /// The node's data directory, with and without its symbolic links resolved.
     data_dirs: Vec<PathBuf>,
     hung_directories: Vec<PathBuf>,
 }
 
 impl<'s> Host<'s> {
     fn new(settings: &'s Settings) -> Self {
-        let data_dir = &settings.node.data_dir;
-        let spellings = [std::path::absolute(data_dir), data_dir.canonicalize()];
         Self {
             settings,
-            data_dirs: spellings.into_iter().flatten().collect(),
+            data_dirs: spellings(&settings.node.data_dir),
             hung_directories: find_hung_directories(settings),
         }
     }
@@ -53,6 +50,15 @@ impl<'s> Host<'s> {
     fn has_file(&self, file: &Path) -> bool {
         let mut hung = self.hung_directories.iter();
         !hung.any(|directory| file.starts_with(directory)) && file.exists()
+    }
+
+    fn is_in_store(&self, file: &Path) -> bool {
+        let stores = self.settings.stores.iter();
+        let directories = stores.flat_map(StoreConfig::weighted_directories);
+        directories
+            .filter(|(directory, _)| !self.hung_directories.iter().any(|hung| hung == directory))
+            .flat_map(|(directory, _)| spellings(directory))
+            .any(|directory| file.starts_with(directory))
     }
 
     /// Returns whether Glance's files are known, and only Glimpse's own keys configure the store.
@@ -68,8 +74,11 @@ impl<'s> Host<'s> {
         }
 
         let file = Path::new(location.url.strip_prefix("file://")?);
-        if !self.has_file(file) {
-            let copies = location.copies();
+        let copies = location.copies();
+        // A file that another node keeps in a directory of its own is not Glance's here, even if this host can see it.
+        let is_other_nodes =
+            copies.iter().all(|copy| copy.holder().is_some()) && !self.is_in_store(file);
+        if is_other_nodes || !self.has_file(file) {
             let places = Vec::from_iter(copies.iter().map(describe_place));
             return Some((Kind::FilesElsewhere, places.join(", ")));
         }
@@ -86,6 +95,12 @@ impl<'s> Host<'s> {
         let found = directory.join(image.id.to_string()).symlink_metadata();
         found.is_ok_and(|found| found.is_file())
     }
+}
+
+/// Returns a directory's absolute path, with and without its symbolic links resolved.
+fn spellings(directory: &Path) -> Vec<PathBuf> {
+    let paths = [std::path::absolute(directory), directory.canonicalize()];
+    paths.into_iter().flatten().collect()
 }
 
 /// Returns a copy's URL without credentials, and the node that has the copy.
