@@ -12,6 +12,7 @@ pub(crate) mod locations;
 pub(crate) mod members;
 pub(crate) mod new_image;
 pub(crate) mod patch;
+mod patch_access;
 pub(crate) mod protection;
 pub(crate) mod stage_host;
 pub(crate) mod tags;
@@ -50,9 +51,8 @@ use crate::{
     create_rate::CreateRateLimiter,
     discovery::info,
     images::{
-        last_use::UseListing,
-        location_patch::{LocationChange, LocationPatcher},
-        patch::Change,
+        last_use::UseListing, location_patch::LocationPatcher, patch::Change,
+        patch_access::PatchAuthorizer,
     },
     memory::MemoryReservation,
     request::{
@@ -416,36 +416,6 @@ pub(crate) async fn update_image(
     Err(repeated_write_conflict_error())
 }
 
-fn authorize_patch_operation(
-    app: &ApiState,
-    context: &Context,
-    image: &Image,
-    change: &Change,
-) -> ApiResult<()> {
-    match change.name() {
-        "locations" => {
-            let is_removal = matches!(change, Change::Locations(LocationChange::Remove(_)));
-            let rule = if is_removal {
-                "delete_image_location"
-            } else {
-                "set_image_location"
-            };
-            return authorize::enforce_image_policy(app, rule, context, image);
-        }
-        "owner" if !context.is_admin && !matches!(change, Change::Remove { .. }) => {
-            return Err(ApiError::forbidden("Owner can't be updated by non admin."));
-        }
-        "visibility" => {
-            let wanted = change.value().and_then(Value::as_str);
-            if let Some(wanted) = wanted.and_then(Visibility::parse) {
-                authorize::authorize_visibility_change(&app.policy, context, image, wanted)?;
-            }
-        }
-        _ => {}
-    }
-    authorize::enforce_image_policy(app, "modify_image", context, image)
-}
-
 /// `DELETE /v2/images/{id}`
 pub(crate) async fn delete_image(
     app: &Arc<ApiState>,
@@ -532,10 +502,11 @@ async fn authorize_and_apply_patch(
     patcher: &mut LocationPatcher<'_>,
 ) -> ApiResult<(Attributes, ImageData, MemoryReservation)> {
     let LocationPatcher { app, context, .. } = *patcher;
+    let mut authorizer = PatchAuthorizer::new(app, context, image);
     if let Some(first) = changes.first() {
         // Authorize before evaluating preconditions, so that an unauthorized caller cannot learn whether the image has
         // changed (RFC 9110 13.2.1).
-        authorize_patch_operation(app, context, image, first)?;
+        authorizer.authorize(first)?;
     }
     precondition::check_write_preconditions(headers, image.version)?;
 
@@ -548,7 +519,7 @@ async fn authorize_and_apply_patch(
     }
 
     for change in changes {
-        authorize_patch_operation(app, context, image, change)?;
+        authorizer.authorize(change)?;
         if let Change::Locations(change) = change {
             // Check the location quota first, because applying the change asks a store for each new location's size.
             let now = data.locations.len();

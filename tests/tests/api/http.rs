@@ -11,5 +11,6 @@ mod project_limits;
 mod protocol;
 mod proxy_protocol;
 mod queues;
+mod request_cost;
 mod tls;
 mod versions;

@@ -16,6 +16,10 @@ use crate::images::location_patch::{BadLocation, LocationChange};
 pub(crate) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \
      application/openstack-images-v2.1-json-patch";
 
+/// Maximum number of operations on locations in one patch. Each can send requests to every store of the image, and the
+/// location quota does not limit a patch that adds and removes in turn.
+const MAX_LOCATION_OPERATIONS: usize = 256;
+
 /// The reason a patch is rejected. No part of a rejected patch is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadPatch {
@@ -125,10 +129,20 @@ pub(crate) fn parse_patch(
     };
     // Set each value on throwaway attributes, to reject invalid values before the image is read.
     let mut trial = attribute::defaults();
-    operations
+    let changes = operations
         .into_iter()
         .map(|operation| parse_patch_operation(media, operation, &mut trial, formats))
-        .collect()
+        .collect::<Result<Vec<_>, _>>()?;
+
+    let on_locations = changes
+        .iter()
+        .filter(|change| matches!(change, Change::Locations(_)));
+    if on_locations.count() > MAX_LOCATION_OPERATIONS {
+        return Err(malformed_patch_error(format!(
+            "A patch can have at most {MAX_LOCATION_OPERATIONS} operations on locations."
+        )));
+    }
+    Ok(changes)
 }
 
 fn parse_patch_operation(

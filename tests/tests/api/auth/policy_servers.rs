@@ -200,3 +200,26 @@ async fn invalid_remote_policy_settings_prevent_startup() {
         assert!(refusal.output.contains(name), "{key}: {}", refusal.output);
     }
 }
+
+#[tokio::test]
+async fn patch_asks_policy_server_once_per_rule() {
+    let (address, asked) = start_policy_server().await;
+    let policy = format!(
+        "modify_image: http://{address}/yes/modify\ncommunitize_image: http://{address}/yes/community\n"
+    );
+    let node = start_with_policy(Setup::trusted(), &policy).await;
+    let member = node.client_of(&Persona::member("alpha"));
+    let id = member.create_queued(json!({})).await;
+    let rename = json!({"op": "replace", "path": "/name", "value": "new"});
+    let share = json!({"op": "replace", "path": "/visibility", "value": "community"});
+    let mut operations = [vec![rename; 200], vec![share; 200]].concat();
+
+    member.patch(&id, json!(operations)).await.expect(200);
+    let questions = std::mem::take(&mut *asked.lock().await);
+    let paths: Vec<_> = questions.iter().map(|(path, ..)| path.as_str()).collect();
+    assert_eq!(paths, ["/yes/modify", "/yes/community"]);
+
+    // Permission for one visibility is not permission for another.
+    operations.push(json!({"op": "replace", "path": "/visibility", "value": "public"}));
+    member.patch(&id, json!(operations)).await.expect(403);
+}
