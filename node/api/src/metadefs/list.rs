@@ -1,7 +1,7 @@
 //! Filtering, sorting and pagination for metadefs lists. A pagination marker is an item's name. No index is needed,
 //! because the number of definitions is limited and small.
 
-use std::cmp::Ordering;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use glimpse_config::Limits;
 use glimpse_http::error::ApiError;
@@ -84,6 +84,9 @@ const TAG_SORT_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 /// The query parameters for which only the first occurrence counts if they are repeated.
 const SINGLE_VALUE_PARAMETERS: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
 
+/// Maximum number of different names in `resource_types`. Each is looked up in every namespace.
+const MAX_RESOURCE_TYPES: usize = 100;
+
 /// A parsed metadefs list request.
 pub(super) struct Listing {
     /// The name of the last item on the previous page.
@@ -93,7 +96,7 @@ pub(super) struct Listing {
     key: String,
     descending: bool,
     visibility: Option<String>,
-    resource_types: Option<Vec<String>>,
+    resource_types: Option<BTreeSet<String>>,
     /// All parameters except the marker, in their original order, for building pagination links.
     parameters: Vec<(String, String)>,
 }
@@ -102,6 +105,13 @@ impl Listing {
     /// Parses the query string of `GET /v2/metadefs/namespaces`, or fails with 400.
     pub(super) fn parse_namespace_query(query: &str, limits: &Limits) -> ApiResult<Self> {
         let listing = Self::parse(query, &NAMESPACE_SORT_KEYS, &["public", "private"])?;
+        let types = listing.resource_types.as_ref().map_or(0, BTreeSet::len);
+        if types > MAX_RESOURCE_TYPES {
+            return Err(ApiError::bad_request(format!(
+                "Too many resource types: at most {MAX_RESOURCE_TYPES} can be combined."
+            )));
+        }
+
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
             limit => limit,
@@ -129,12 +139,10 @@ impl Listing {
             parameters: Vec::new(),
         };
 
-        for (index, (name, value)) in parameters.iter().enumerate() {
+        let mut seen = BTreeSet::new();
+        for (name, value) in &parameters {
             // The first occurrence wins, as in Glance.
-            let mut before = parameters.iter().take(index);
-            if SINGLE_VALUE_PARAMETERS.contains(&name.as_str())
-                && before.any(|(known, _)| known == name)
-            {
+            if SINGLE_VALUE_PARAMETERS.contains(&name.as_str()) && !seen.insert(name) {
                 continue;
             }
 

@@ -113,7 +113,12 @@ impl RootSchema<'_> {
                 (None, Some(additional)) => additional,
                 (None, None) => continue,
             };
-            self.check_value(schema, value, &format!("{path}.{name}: "))?;
+            // Shorten the name, because the path is copied for every value below it.
+            self.check_value(
+                schema,
+                value,
+                &format!("{path}.{name:.MAX_QUOTED_CHARS$}: "),
+            )?;
         }
         Ok(())
     }
@@ -138,7 +143,7 @@ fn has_json_type(kind: &str, value: &Value) -> bool {
     }
 }
 
-/// Maximum number of characters of a value to quote in an error.
+/// Maximum number of characters of a name or value to quote in an error.
 const MAX_QUOTED_CHARS: usize = 100;
 
 fn truncated_json_text(value: &Value) -> String {

@@ -1,7 +1,9 @@
 //! Tests for requests whose cost would be the product of two sizes that a tenant chooses.
 
-use glimpse_tests::{Origin, Setup};
+use glimpse_tests::{Node, Origin, Setup};
 use serde_json::json;
+
+const NAMESPACES: &str = "/v2/metadefs/namespaces";
 
 #[tokio::test]
 async fn location_operations_per_patch_are_limited() {
@@ -26,4 +28,37 @@ async fn location_operations_per_patch_are_limited() {
         .await
         .expect(200);
     assert_eq!(image.field("status"), "active");
+}
+
+#[tokio::test]
+async fn schema_check_does_not_copy_long_names() {
+    let node = Node::start().await;
+    let name = "n".repeat(100_000);
+    let property = json!({"title": "t", "type": "string", "operators": [1]});
+    let body = json!({"namespace": "n", "properties": {name: property}});
+    let refused = node
+        .client()
+        .post(NAMESPACES, body)
+        .await
+        .expect(400)
+        .text();
+    // A long message is cut off, so its end shows only if the name was shortened.
+    assert!(refused.contains("operators[0]"), "{refused}");
+}
+
+#[tokio::test]
+async fn resource_types_per_list_are_limited() {
+    let node = Node::start().await;
+    let client = node.client();
+    let body = json!({"namespace": "n", "resource_type_associations": [{"name": "t99"}]});
+    client.post(NAMESPACES, body).await.expect(201);
+
+    // A repeated name counts once.
+    let types: Vec<_> = (0..1000)
+        .map(|number| format!("t{}", number % 100))
+        .collect();
+    let path = format!("{NAMESPACES}?resource_types={}", types.join(","));
+    let page = client.get(&path).await.expect(200).json();
+    assert_eq!(page["namespaces"][0]["namespace"], "n");
+    client.get(&format!("{path},t100")).await.expect(400);
 }
