@@ -65,19 +65,42 @@ pub(crate) fn dedupe_names_by_collation(names: &[String]) -> BTreeSet<String> {
     keys.collect()
 }
 
-/// Returns the index keys (postings) of all image names that equal `wanted` under the collation.
-pub(crate) fn find_equal_name_postings(view: &View, wanted: &str) -> Result<Vec<Posting>> {
+/// Returns the index keys (postings) of all image names that equal one of `names` under the collation. A key may repeat.
+pub(crate) fn find_equal_name_postings(view: &View, names: &[String]) -> Result<Vec<Posting>> {
+    let wanted = dedupe_names_by_collation(names);
     let mut found = Vec::new();
-    let mut next = Some(String::new());
-    while let Some(from) = next {
-        let Some(name) = first_image_name_from(view, &from)? else {
-            break;
-        };
-        if names_equal(&name, wanted) {
+    let mut seeks = 0;
+    for name in &wanted {
+        // Each skip scan visits every spelling of its prefixes, which can be all names in the index. Once the scans have
+        // cost as much as reading the index, read it once instead of once for each name.
+        if seeks > view.image_count() {
+            return scan_all_names(view, &wanted);
+        }
+
+        let mut next = Some(String::new());
+        while let Some(from) = next {
+            seeks += 1;
+            let Some(indexed) = first_image_name_from(view, &from)? else {
+                break;
+            };
+            if names_equal(&indexed, name) {
+                found.push(Posting::for_text_column(TextColumn::Name, &indexed));
+            }
+            next = next_skip_scan_prefix(&indexed, name);
+        }
+    }
+    Ok(found)
+}
+
+/// Reads the whole index of names, and returns the keys of those whose lowest spelling is in `wanted`.
+fn scan_all_names(view: &View, wanted: &BTreeSet<String>) -> Result<Vec<Posting>> {
+    let mut found = Vec::new();
+    view.visit_image_names(|name| {
+        if wanted.contains(&fold_case_and_accents(name.trim_end_matches(' '))) {
             found.push(Posting::for_text_column(TextColumn::Name, &name));
         }
-        next = next_skip_scan_prefix(&name, wanted);
-    }
+        true
+    })?;
     Ok(found)
 }
 

@@ -1,6 +1,6 @@
 //! Translates a listing's visibility scope and filters into an expression over the bitmap indexes.
 
-use std::{cmp::Ordering, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
 use roaring::RoaringBitmap;
 
@@ -102,7 +102,9 @@ fn boolean_filter_expr(kind: Kind, set: bool) -> Expr {
 }
 
 fn union_of_postings(postings: impl Iterator<Item = Posting>) -> Expr {
-    Expr::Or(postings.map(Expr::Posting).collect())
+    // Each operand reads a bitmap for every chunk of rows, so a repeated value must count once.
+    let distinct: BTreeSet<Posting> = postings.collect();
+    Expr::Or(distinct.into_iter().map(Expr::Posting).collect())
 }
 
 fn list_filter_to_index_expr(view: &View, filter: &Filter) -> Result<Expr> {
@@ -126,11 +128,7 @@ fn list_filter_to_index_expr(view: &View, filter: &Filter) -> Result<Expr> {
         Filter::Property(name, value) => Expr::Posting(Posting::property(name, value)),
         Filter::Nothing => Expr::Nothing,
         Filter::CollatedName(names) => {
-            let mut postings = Vec::new();
-            for name in collation::dedupe_names_by_collation(names) {
-                postings.extend(collation::find_equal_name_postings(view, &name)?);
-            }
-            union_of_postings(postings.into_iter())
+            union_of_postings(collation::find_equal_name_postings(view, names)?.into_iter())
         }
     })
 }

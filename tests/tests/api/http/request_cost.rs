@@ -62,3 +62,21 @@ async fn resource_types_per_list_are_limited() {
     assert_eq!(page["namespaces"][0]["namespace"], "n");
     client.get(&format!("{path},t100")).await.expect(400);
 }
+
+#[tokio::test]
+async fn many_collated_names_find_each_spelling_once() {
+    let node = Setup::new().set("api.name_match", "mysql").start().await;
+    let client = node.client();
+    let mut wanted = Vec::new();
+    for name in ["ab0", "Ab500 ", "\u{e1}B999"] {
+        wanted.push(client.create_queued(json!({"name": name})).await);
+    }
+    client.create_queued(json!({"name": "ab1000"})).await;
+
+    let names: Vec<_> = (0..2000)
+        .map(|number| format!("AB{}", number % 1000))
+        .collect();
+    let page = client.list(&format!("name=in:{}", names.join(","))).await;
+    wanted.reverse();
+    assert_eq!(page.expect(200).ids("images"), wanted);
+}
