@@ -41,6 +41,9 @@ pub(crate) fn add_offline_headers(
     }
 }
 
+/// Maximum length of a list's query times the number of records, because the query is evaluated for each record.
+const MAX_FILTER_BYTES: usize = 4 << 20;
+
 /// Answers, from cached state, a request that cannot be proxied because the edge is offline.
 pub(crate) async fn serve_metadata_offline(
     edge: &Edge,
@@ -64,9 +67,14 @@ pub(crate) async fn serve_metadata_offline(
         ("/v2/images", _) => {
             let query = head.uri.query();
             let name_match = edge.config.api.name_match;
+            let records = list_offline_authorized_images(edge, caller).await?;
+            if records.len() * query.map_or(0, str::len) > MAX_FILTER_BYTES {
+                return Err(EdgeError::Offline);
+            }
+
             let mut images = Vec::new();
             let mut is_known = false;
-            for (granted, record) in list_offline_authorized_images(edge, caller).await? {
+            for (granted, record) in records {
                 let record: Value = serde_json::from_slice(&record).unwrap_or_default();
                 if !matches_filters(&record, query, name_match) {
                     is_known |= answers_lookup(&record, query, name_match);

@@ -30,9 +30,10 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named: Vec<_> = named
         .filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok())
         .collect();
-    remove_matching_headers(headers, |name| {
-        HOP_BY_HOP.contains(&name.as_str()) || named.contains(name)
-    });
+    for name in named {
+        headers.remove(name);
+    }
+    remove_matching_headers(headers, |name| HOP_BY_HOP.contains(&name.as_str()));
 }
 
 /// Removes the headers in which a proxy describes its client, such as `X-Forwarded-For`, because the upstream may trust
