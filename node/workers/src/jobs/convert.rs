@@ -14,7 +14,10 @@ use bytes::Bytes;
 use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     stores::objects,
-    upload::staging::{Staging, WORK_DIR_PREFIX},
+    upload::{
+        pipeline::QuotaReservation as _,
+        staging::{Staging, WORK_DIR_PREFIX},
+    },
 };
 use glimpse_format::Inspector;
 use glimpse_registry::command::UploadedData;
@@ -49,7 +52,7 @@ impl ImportJob {
             .map_err(job_failure)?;
         let dir = WorkDir::create(staging, key)?;
         let hasher = self
-            .unless_cancelled(self.run_qemu_img(input, source, &dir))
+            .unless_cancelled(self.run_qemu_img(input, source, &dir, quota))
             .await??;
 
         let file = tokio::fs::File::open(dir.output()).await;
@@ -88,6 +91,7 @@ impl ImportJob {
         input: &Path,
         source: &str,
         dir: &WorkDir,
+        quota: &QuotaCheck<'_>,
     ) -> Result<Option<OutputHasher>, JobFailure> {
         let config = &self.services.config;
         let qemu_img = config.import.conversion.qemu_img(dir.folder.path());
@@ -102,6 +106,11 @@ impl ImportJob {
 
         let target = config.import.conversion.output_format.as_str();
         let is_raw = target == "raw";
+        if is_raw {
+            // Raw output has the virtual size, and its holes count against quotas too. Check that before any is hashed.
+            quota.reserve(image.virtual_size).await?;
+        }
+
         let mut needed = image.max_output();
         if is_raw && let Ok(without_holes) = qemu_img.measure(&image).await {
             needed = needed.min(without_holes);

@@ -57,28 +57,34 @@ pub(super) type Body<'a> = BoxStream<'a, Result<Bytes, JobFailure>>;
 
 /// Reads a file on a blocking thread without decompressing it.
 pub(super) fn stream_file(path: PathBuf) -> Pieces {
-    spawn_decoder(Arc::default(), 0, move |worker| {
+    spawn_decoder(Arc::default(), 0, u64::MAX, move |worker| {
         worker.send_all(&mut File::open(path)?)
     })
 }
 
 /// Removes every layer of compression and archiving from a file of `size` bytes. A `max_ratio` of 0 means no limit.
-pub(super) fn decompress_file(path: PathBuf, size: u64, max_ratio: u64) -> Pieces {
-    spawn_decoder(Arc::new(AtomicU64::new(size)), max_ratio, move |worker| {
-        match worker.unpack_file(&path, Memory::Small) {
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {}
-            outcome => return outcome,
-        }
-
-        // A decoder's limit cannot be raised while it runs, so start again.
-        let _permit = Handle::current().block_on(async {
-            tokio::select! {
-                permit = SEVERAL_LARGE_DECODERS.acquire() => permit.map_err(io::Error::other),
-                () = worker.sender.closed() => Err(io::Error::from(io::ErrorKind::BrokenPipe)),
+/// An archive fails at once if it declares a disk of more than `max_size` bytes.
+pub(super) fn decompress_file(path: PathBuf, size: u64, max_ratio: u64, max_size: u64) -> Pieces {
+    spawn_decoder(
+        Arc::new(AtomicU64::new(size)),
+        max_ratio,
+        max_size,
+        move |worker| {
+            match worker.unpack_file(&path, Memory::Small) {
+                Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {}
+                outcome => return outcome,
             }
-        })?;
-        worker.unpack_file(&path, Memory::Large)
-    })
+
+            // A decoder's limit cannot be raised while it runs, so start again.
+            let _permit = Handle::current().block_on(async {
+                tokio::select! {
+                    permit = SEVERAL_LARGE_DECODERS.acquire() => permit.map_err(io::Error::other),
+                    () = worker.sender.closed() => Err(io::Error::from(io::ErrorKind::BrokenPipe)),
+                }
+            })?;
+            worker.unpack_file(&path, Memory::Large)
+        },
+    )
 }
 
 /// Decodes an HTTP body's `Content-Encoding`. Each codec's output is limited to `max_ratio` times the bytes received.
@@ -120,7 +126,7 @@ fn decompress_body_layer(
     max_ratio: u64,
 ) -> Body<'_> {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED_PIECES);
-    let mut output = spawn_decoder(received, max_ratio, move |worker| {
+    let mut output = spawn_decoder(received, max_ratio, u64::MAX, move |worker| {
         let input = ChannelReader {
             receiver,
             piece: Bytes::new(),
@@ -145,6 +151,7 @@ fn decompress_body_layer(
 fn spawn_decoder(
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
+    max_size: u64,
     work: impl FnOnce(&DecompressThread) -> io::Result<()> + Send + 'static,
 ) -> Pieces {
     let (sender, pieces) = mpsc::channel(MAX_QUEUED_PIECES);
@@ -152,6 +159,7 @@ fn spawn_decoder(
         sender,
         input_bytes,
         max_ratio,
+        max_size,
         sent_bytes: Cell::new(0),
     };
     glimpse_concurrency::spawn_blocking(move || {
@@ -174,6 +182,8 @@ struct DecompressThread {
     /// The size of the compressed file, or the number of bytes received so far.
     input_bytes: Arc<AtomicU64>,
     max_ratio: u64,
+    /// The largest size that an archive may declare for its disk.
+    max_size: u64,
     sent_bytes: Cell<u64>,
 }
 
@@ -184,7 +194,8 @@ impl DecompressThread {
         let head = read_at_most(&mut file, MAGIC_BYTES)?;
         if Content::from_magic(&head) == Content::Zip {
             // The archive's own decoder may have a window of 128 MiB.
-            return archive::extract_disk_from_zip(&file, &mut |disk| {
+            return archive::extract_disk_from_zip(&file, &mut |disk, size| {
+                self.check_declared_size(size)?;
                 self.unpack_nested_layers(disk, 1, inner_memory, inner_memory)
             });
         }
@@ -232,7 +243,8 @@ impl DecompressThread {
                     inner_memory,
                 )
             }
-            Content::Tar => archive::extract_disk_from_tar(&mut input, &mut |disk| {
+            Content::Tar => archive::extract_disk_from_tar(&mut input, &mut |disk, size| {
+                self.check_declared_size(size)?;
                 self.unpack_nested_layers(disk, layers + 1, memory, inner_memory)
             }),
         }
@@ -255,6 +267,30 @@ impl DecompressThread {
             let sent = self.sender.blocking_send(Ok(piece.into()));
             sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         }
+    }
+
+    /// Fails if a file of an archive cannot fit the limits. The holes of a sparse file take no input, so its size is
+    /// all that bounds the time for reading it.
+    fn check_declared_size(&self, size: u64) -> io::Result<()> {
+        if size > self.max_size {
+            return Err(user_facing_io_error(format!(
+                "The archive holds a file of {size} bytes, but the size limit and the quotas allow only {}.",
+                self.max_size
+            )));
+        }
+        self.check_ratio(size)
+    }
+
+    /// Fails if `output_bytes` exceed the expansion ratio limit.
+    fn check_ratio(&self, output_bytes: u64) -> io::Result<()> {
+        let ratio = self.max_ratio;
+        let input_bytes = self.input_bytes.load(Ordering::Relaxed);
+        if ratio > 0 && output_bytes > input_bytes.saturating_mul(ratio).max(RATIO_FREE_BYTES) {
+            return Err(user_facing_io_error(format!(
+                "The compressed data expands too far: more than {ratio} times (import.decompression.max_ratio)."
+            )));
+        }
+        Ok(())
     }
 
     fn limit_expansion_ratio<R: Read>(&self, inner: R) -> Limited<'_, R> {
@@ -282,13 +318,7 @@ impl<R: Read> Read for Limited<'_, R> {
         }
         let count = self.inner.read(into)?;
         self.total = self.total.saturating_add(count as u64);
-        let ratio = self.worker.max_ratio;
-        let input_bytes = self.worker.input_bytes.load(Ordering::Relaxed);
-        if ratio > 0 && self.total > input_bytes.saturating_mul(ratio).max(RATIO_FREE_BYTES) {
-            return Err(user_facing_io_error(format!(
-                "The compressed data expands too far: more than {ratio} times (import.decompression.max_ratio)."
-            )));
-        }
+        self.worker.check_ratio(self.total)?;
         Ok(count)
     }
 }

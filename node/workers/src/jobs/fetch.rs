@@ -76,6 +76,18 @@ impl<'a> QuotaCheck<'a> {
             stores: task.remaining().count() as u64,
         }
     }
+
+    /// Returns the size above which data exceeds a quota, even if its owner has nothing else.
+    pub(super) fn max_size(&self) -> u64 {
+        if self.owner.is_none() {
+            return u64::MAX;
+        }
+        let stored = self
+            .limits
+            .bytes
+            .map_or(u64::MAX, |limit| limit / self.stores.max(1));
+        stored.min(self.limits.bounds.staged.unwrap_or(u64::MAX))
+    }
 }
 
 impl QuotaReservation for QuotaCheck<'_> {

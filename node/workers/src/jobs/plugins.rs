@@ -137,6 +137,9 @@ impl ImportJob {
             self.staged_path(staged),
             staged.manifest.length,
             config.max_ratio,
+            quota
+                .max_size()
+                .min(self.services.config.limits.image_size_cap),
         );
         let received = self.stage_expanded_data(image, number, pieces, quota);
         let Ok(data) = tokio::time::timeout(config.timeout, received).await else {

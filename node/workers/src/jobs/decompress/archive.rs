@@ -31,6 +31,7 @@ pub(super) fn extract_disk_from_zip(file: &File, handle: DiskHandler<'_>) -> io:
     }
     let mut entries = Vec::new();
     let mut large = Vec::new();
+    let mut compressed_bytes = 0_u64;
     for entry in directory.files()? {
         let entry = entry?;
         if !entry.is_file() {
@@ -42,7 +43,15 @@ pub(super) fn extract_disk_from_zip(file: &File, handle: DiskHandler<'_>) -> io:
         if is_large_archive_entry(entry.size()) {
             large.push(truncate_and_quote_name(entry.name_raw()));
         }
+        compressed_bytes = compressed_bytes.saturating_add(entry.compressed_size());
         entries.push(entry);
+    }
+
+    // Entries that share their data would each decode it again.
+    if compressed_bytes > file.metadata()?.len() {
+        return Err(user_facing_io_error(
+            "The zip archive is damaged: its entries are larger than the archive.",
+        ));
     }
     // Fail now if the archive has several large files, before any time is spent expanding the first.
     reject_multiple_disks(&large)?;
@@ -77,7 +86,8 @@ pub(super) fn extract_disk_from_tar(
         let is_file = kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse();
         if is_file {
             let name = truncate_and_quote_name(&entry.path_bytes());
-            match pax_sparse_size(&mut entry)? {
+            // A GNU sparse entry is read to its own size below, so a pax header must not hide that size from the limits.
+            match pax_sparse_size(&mut entry)?.filter(|_| !kind.is_gnu_sparse()) {
                 Some(size) => {
                     let mut content = SparseReader::new(BufReader::new(&mut entry), size)?;
                     selector.examine_entry(name, size, &mut content)?;

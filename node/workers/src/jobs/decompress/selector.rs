@@ -27,8 +27,8 @@ const DISK_FORMATS: [(usize, &[u8]); 8] = [
     (510, b"\x55\xaa"),
 ];
 
-/// Receives the content of the disk and reads it to its end.
-pub(super) type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read) -> io::Result<()>;
+/// Receives the content of the disk and its declared size, and reads the content to its end.
+pub(super) type DiskHandler<'a> = &'a mut dyn FnMut(&mut dyn Read, u64) -> io::Result<()>;
 
 /// Examines the files of an archive in one pass, and passes the disk to a handler.
 pub(super) struct DiskSelector<'a> {
@@ -68,7 +68,7 @@ impl<'a> DiskSelector<'a> {
             self.has_large_file = true;
             self.disks.push(name);
             reject_multiple_disks(&self.disks)?;
-            return (self.handle)(data);
+            return (self.handle)(data, size);
         }
         let mut head = read_at_most(data, HEAD_BYTES)?;
         let has_magic = DISK_FORMATS
@@ -105,7 +105,7 @@ impl<'a> DiskSelector<'a> {
             let message = format!("The archive holds no disk. Its files: {files}.");
             return Err(user_facing_io_error(message));
         }
-        (self.handle)(&mut self.kept.as_slice())
+        (self.handle)(&mut self.kept.as_slice(), self.kept.len() as u64)
     }
 }
 

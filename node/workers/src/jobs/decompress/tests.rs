@@ -53,7 +53,7 @@ fn build_tar(files: &[(&str, Vec<u8>)]) -> Vec<u8> {
 async fn expand_bytes(data: &[u8]) -> Result<Vec<u8>, String> {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(data).unwrap();
-    let mut pieces = decompress_file(file.path().to_owned(), data.len() as u64, 1100);
+    let mut pieces = decompress_file(file.path().to_owned(), data.len() as u64, 1100, 1 << 40);
     let mut all = Vec::new();
     while let Some(piece) = pieces.recv().await {
         all.extend_from_slice(&piece.map_err(|error| error.to_string())?);
@@ -114,6 +114,53 @@ async fn pax_sparse_entry_restores_holes() {
         .unwrap();
     let archive = builder.into_inner().unwrap();
     assert_eq!(expand_bytes(&archive).await.unwrap(), b"\0\0abc\0\0\0d\0");
+}
+
+#[tokio::test]
+async fn oversized_sparse_entry_fails_before_any_output() {
+    for (size, reason) in [(1_u64 << 60, "allow only"), (1 << 30, "max_ratio")] {
+        let mut builder = tar::Builder::new(Vec::new());
+        let text = size.to_string();
+        builder
+            .append_pax_extensions([("GNU.sparse.realsize", text.as_bytes())])
+            .unwrap();
+        let mut map = b"0\n".to_vec();
+        map.resize(512, 0);
+        let mut header = tar::Header::new_ustar();
+        header.set_size(512);
+        builder
+            .append_data(&mut header, "disk.raw", map.as_slice())
+            .unwrap();
+        let archive = builder.into_inner().unwrap();
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(&archive).unwrap();
+
+        let mut pieces =
+            decompress_file(file.path().to_owned(), archive.len() as u64, 1100, 1 << 40);
+        let first = pieces.recv().await.unwrap().map(|piece| piece.len());
+        let error = first.map_err(|error| error.to_string()).unwrap_err();
+        assert!(error.contains(reason), "{size}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn zip_entries_that_share_data_are_rejected() {
+    // The checksum, both sizes (1,000), and the lengths of the name (1) and the extra field.
+    let sizes = b"\0\0\0\0\xe8\x03\0\0\xe8\x03\0\0\x01\0\0\0".as_slice();
+    let file = [
+        b"PK\x03\x04".as_slice(),
+        &[0; 10],
+        sizes,
+        b"a",
+        &[b'x'; 1000],
+    ]
+    .concat();
+    let entry = [b"PK\x01\x02".as_slice(), &[0; 12], sizes, &[0; 14], b"a"].concat();
+    // The directory has two entries and 94 bytes, and begins at offset 1,031.
+    let end = b"PK\x05\x06\0\0\0\0\x02\0\x02\0\x5e\0\0\0\x07\x04\0\0\0\0".to_vec();
+    let archive = [file, entry.repeat(2), end].concat();
+    let error = expand_bytes(&archive).await.unwrap_err();
+    assert!(error.contains("larger than the archive"), "{error}");
 }
 
 #[tokio::test]

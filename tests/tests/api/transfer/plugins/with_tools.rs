@@ -224,3 +224,25 @@ async fn distribution_archives_are_decompressed() {
         assert_eq!(image["checksum"], json!(md5_hex(&data)), "{script}: {task}");
     }
 }
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
+async fn disk_larger_than_quota_is_refused_before_conversion() {
+    let node = with_plugins(&["image_conversion"])
+        .set("limits.user_storage_quota", "1GiB")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    let created = Command::new("qemu-img")
+        .args(["create", "-q", "-f", "qcow2", "empty.qcow2", "1T"])
+        .current_dir(node.folder())
+        .status();
+    assert!(created.unwrap().success());
+    let data = std::fs::read(node.folder().join("empty.qcow2")).unwrap();
+
+    let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
+    assert_eq!(image["status"], "queued", "{task}");
+    let message = task["message"].as_str().unwrap();
+    assert!(message.contains("1099511627776 requested"), "{message}");
+    assert_nothing_staged(&node).await;
+}
