@@ -1,5 +1,6 @@
 //! Tests for authentication, authorization and the published security advisories.
 
+mod access_rules;
 pub(crate) mod admin_token;
 mod advisories;
 pub(crate) mod keystone;

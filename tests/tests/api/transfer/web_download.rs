@@ -280,3 +280,34 @@ async fn web_download_enforces_format_and_quota_checks() {
         .await
         .expect(409);
 }
+
+#[tokio::test]
+async fn ossa_2026_038_names_of_internal_addresses_are_rejected() {
+    let web = WebServer::serve(WebPage::new("secret")).await;
+    // Only the port is allowed, so the default rules for addresses decide.
+    let node = Setup::new()
+        .http_store("web")
+        .set("api.show_multiple_locations", true)
+        .set("import.uri_filter.allowed_hosts", Vec::<String>::new())
+        .set("import.uri_filter.allowed_ports", vec![i64::from(web.port)])
+        .start()
+        .await;
+    let client = node.client();
+    let id = client.create_queued(json!({})).await;
+
+    for url in [web.url(), web.url().replace("127.0.0.1", "localhost")] {
+        client
+            .import(&id, web_download_request(&url))
+            .await
+            .expect(400);
+        let locations = json!([{"url": url, "metadata": {}}]);
+        client
+            .replace(&id, "locations", locations)
+            .await
+            .expect(400);
+        let path = format!("/v2/images/{id}/locations");
+        client.post(&path, json!({"url": url})).await.expect(400);
+    }
+    assert_eq!(web.connection_count(), 0);
+    assert_eq!(client.show(&id).await.field("status"), "queued");
+}
