@@ -49,6 +49,37 @@ impl Reading {
     }
 }
 
+/// What the registry and its database say about the time.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct BackendTime {
+    /// The timestamp of the registry's latest write.
+    latest_write: Duration,
+    /// The database server's clock, if it is known to be another one than this node's.
+    server: Option<Duration>,
+}
+
+impl BackendTime {
+    /// Creates a reading. `server` must not come from this machine's system clock.
+    pub fn new(latest_write: Timestamp, server: Option<Duration>) -> Self {
+        Self {
+            latest_write: Duration::from_micros(latest_write.0),
+            server,
+        }
+    }
+
+    /// Returns true if this supports the system clock `own` against the trusted time `now`.
+    fn confirms(self, own: Duration, now: Duration) -> bool {
+        // The latest write may be old, so it shows only which times are too early.
+        let is_behind = self.latest_write.saturating_sub(now) > 2 * MAX_SKEW;
+        let has_caught_up = self.latest_write.saturating_sub(own) <= MAX_SKEW;
+        (is_behind && has_caught_up)
+            || self
+                .server
+                .is_some_and(|server| server.abs_diff(own) <= MAX_SKEW)
+    }
+}
+
 /// What a node keeps of its trusted time across a restart.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SavedTime {
@@ -83,7 +114,7 @@ impl State {
 /// A clock whose wall time no single system clock can move.
 pub struct TrustedClock {
     system: Arc<dyn Clock>,
-    /// Whether nodes that this one cannot ask for their time may write to the same registry.
+    /// Whether nodes on other machines, which this one cannot ask for their time, may write to the same registry.
     is_database: bool,
     state: RwLock<State>,
 }
@@ -141,6 +172,16 @@ impl TrustedClock {
     /// Compares the clocks, and returns true if that changed the trusted time. `members` counts this node and all of
     /// its peers, including those without a reading.
     pub fn compare(&self, peers: &[Reading], members: usize) -> bool {
+        self.compare_with_backend(peers, members, BackendTime::default())
+    }
+
+    /// Like [`Self::compare`], but also follows a jump of the system clock that the backend confirms.
+    pub fn compare_with_backend(
+        &self,
+        peers: &[Reading],
+        members: usize,
+        backend: BackendTime,
+    ) -> bool {
         let mut state = self.state.write();
         let (own, monotonic) = (self.system.wall(), self.system.monotonic());
         let majority = majority_time(own, peers, members);
@@ -156,8 +197,13 @@ impl TrustedClock {
         // A step back cannot move the time of other nodes on the same database.
         let may_follow = !self.is_database || own < now;
         let has_lasted = monotonic.saturating_sub(since) >= JUMP_DELAY && may_follow;
+        let is_confirmed = backend.confirms(own, now)
+            && peers
+                .iter()
+                .all(|peer| peer.system.abs_diff(own) <= MAX_SKEW);
         let target = match majority {
             Some(time) => time,
+            None if is_confirmed => own,
             None if members == 1 && (!is_skewed || has_lasted) => own,
             None => return false,
         };

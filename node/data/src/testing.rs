@@ -200,3 +200,31 @@ pub fn user_context(project: &str, roles: &[&str], is_admin: bool) -> Context {
         ..Context::default()
     }
 }
+
+/// Returns a registry whose node's time is 30 days behind the latest write, and an image in it.
+#[cfg(test)]
+pub(crate) async fn registry_with_clock_behind(dir: &TempDir) -> (Registry, ImageId) {
+    use glimpse_replication::Clock;
+
+    #[derive(Default)]
+    struct LateClock {
+        system: SystemClock,
+        lag: parking_lot::Mutex<Duration>,
+    }
+
+    impl Clock for LateClock {
+        fn monotonic(&self) -> Duration {
+            self.system.monotonic()
+        }
+
+        fn wall(&self) -> Duration {
+            self.system.wall() - *self.lag.lock()
+        }
+    }
+
+    let clock = Arc::new(LateClock::default());
+    let registry = Registry::open(registry_config(dir, &config()), clock.clone()).unwrap();
+    let id = create_image(&registry, "project", Visibility::Private).await;
+    *clock.lag.lock() = Duration::from_hours(30 * 24);
+    (registry, id)
+}

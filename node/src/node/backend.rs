@@ -105,10 +105,12 @@ impl MetadataBackend {
         cluster: Option<&Arc<Cluster>>,
         clock: SystemClock,
     ) -> Result<Registry, StartError> {
-        let clock = Arc::new(TrustedClock::new(
-            Arc::new(clock),
-            config.registry.is_database(),
-        ));
+        // All nodes on an SQLite file share one system clock, as if they were a single node.
+        let has_server = match self {
+            Self::Database(database, _) => database.target.dialect() == glimpse_sql::Dialect::MySql,
+            Self::Replicated => false,
+        };
+        let clock = Arc::new(TrustedClock::new(Arc::new(clock), has_server));
         if let Err(error) = clock_file::load(data_dir.root(), &clock) {
             tracing::warn!(%error, "cannot read this node's saved time; it continues from the registry's");
         }

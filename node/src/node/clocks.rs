@@ -8,9 +8,9 @@ use std::{
 
 use glimpse_concurrency::{BlockingTask, spawn_blocking};
 use glimpse_host::{data_dir::clock_file, faults::FaultKind, timestamp};
-use glimpse_registry::clock::{MAX_SKEW, Reading, TrustedClock};
+use glimpse_registry::clock::{BackendTime, MAX_SKEW, Reading, TrustedClock};
 use indicatif::HumanDuration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::app::App;
 
@@ -29,6 +29,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 const WAIT_FOR_VOTERS: Duration = Duration::from_secs(60);
 const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
 
+/// A slower response says too little about the database server's clock.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
+
 type PeerClocks = BTreeMap<String, Option<Reading>>;
 
 /// Returns the clocks of the peers by name, with `None` for those that do not answer.
@@ -39,11 +42,38 @@ pub(crate) async fn read_peer_clocks(app: &App) -> PeerClocks {
     }
 }
 
+/// Returns the database server's clock and the moment of the reading, if it disagrees with the system clock. One that
+/// agrees may be this machine's own, and could then confirm any jump.
+async fn read_differing_server_clock(
+    app: &App,
+    clock: &TrustedClock,
+) -> Option<(Duration, Instant)> {
+    let database = app.config.registry.database().ok()??;
+    let before = clock.read().system;
+
+    // The query's future is not `Send`, so it needs a thread.
+    let runtime = tokio::runtime::Handle::current();
+    let reading = spawn_blocking(move || {
+        runtime
+            .block_on(glimpse_sql::read_server_clock(&database))
+            .ok()
+            .flatten()
+    });
+    let server = timeout(SERVER_TIMEOUT, reading).await.ok()?.ok()??;
+
+    // The system clock may have jumped during the query.
+    let differs = [before, clock.read().system]
+        .iter()
+        .all(|own| own.abs_diff(server) > MAX_SKEW);
+    differs.then(|| (server, Instant::now()))
+}
+
 /// Keeps the trusted time for as long as the future is polled.
 pub(super) async fn run(app: Arc<App>) {
     let Some(clock) = app.registry.trusted_clock() else {
         return;
     };
+    let server_clock = read_differing_server_clock(&app, clock).await;
     let mut saved_at: Option<Instant> = None;
     let mut saving: Option<BlockingTask<()>> = None;
     let mut leaderless_at = Instant::now();
@@ -73,7 +103,9 @@ pub(super) async fn run(app: Arc<App>) {
         }
 
         let before = app.registry.clock();
-        let has_changed = clock.compare(&readings, peers.len() + 1);
+        let server = server_clock.map(|(time, at)| time.saturating_add(at.elapsed()));
+        let backend = BackendTime::new(app.registry.time(), server);
+        let has_changed = clock.compare_with_backend(&readings, peers.len() + 1, backend);
         if has_changed && was_set {
             let (from, to) = (
                 timestamp::text(before),

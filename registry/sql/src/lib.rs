@@ -45,6 +45,7 @@ mod removal;
 mod running_nodes;
 mod s3_keys;
 mod schema;
+mod server_clock;
 mod session;
 mod soft_deleted;
 mod target;
@@ -53,6 +54,8 @@ mod unsupported_stores;
 mod value;
 mod writes;
 
+#[doc(hidden)]
+pub use crate::server_clock::read_server_clock;
 #[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
 #[doc(hidden)]

@@ -124,3 +124,52 @@ fn database_node_that_booted_ahead_follows_the_correction() {
     clock.compare(&[], 1);
     assert_eq!(clock.wall(), day(401));
 }
+
+#[test]
+fn correction_that_the_backend_confirms_is_followed_at_once() {
+    let by_write = BackendTime::new(timestamp(day(400) - HOUR), None);
+    let by_server = BackendTime::new(Timestamp(0), Some(day(400)));
+    for (booted_at, backend) in [
+        (day(399), by_write),
+        (day(399), by_server),
+        (day(430), by_server),
+    ] {
+        // The other two members are down.
+        for members in [1, 3] {
+            let (machine, clock) = boot(booted_at, true);
+            clock.compare(&[], members);
+            assert!(!clock.compare_with_backend(&[], members, backend));
+
+            *machine.booted_at.lock() = day(400);
+            assert!(clock.compare_with_backend(&[], members, backend));
+            assert_eq!(clock.wall(), day(400));
+            assert_eq!(clock.expiry_time(WEEK), timestamp(booted_at.min(day(400))));
+        }
+    }
+}
+
+#[test]
+fn backend_confirms_no_wrong_clock() {
+    let in_future = BackendTime::new(timestamp(day(430)), None);
+    for (system, peers, backend) in [
+        (
+            day(430),
+            vec![],
+            BackendTime::new(timestamp(day(400)), Some(day(400))),
+        ),
+        (
+            day(400),
+            vec![],
+            BackendTime::new(timestamp(day(430)), Some(day(430))),
+        ),
+        (day(410), vec![], in_future),
+        (day(430), vec![peer(day(400))], in_future),
+        (day(430), vec![peer(day(400)); 2], in_future),
+    ] {
+        let (machine, clock) = boot(day(400), true);
+        clock.compare(&[], 1);
+        *machine.booted_at.lock() = system;
+        assert!(!clock.compare_with_backend(&peers, peers.len() + 1, backend));
+        assert_eq!(clock.wall(), day(400));
+    }
+}

@@ -42,6 +42,13 @@ impl Registry {
         }
     }
 
+    /// Returns the time from which to count a period that another node may end. It is never before the registry's
+    /// latest write, so the period is not shortened if this node's time is behind.
+    #[doc(hidden)]
+    pub fn shared_clock(&self) -> Timestamp {
+        self.clock().max(self.time())
+    }
+
     /// Returns how far the registry's time is ahead of this node's, unless ordinary skew explains it.
     #[doc(hidden)]
     pub fn time_ahead(&self) -> Option<Duration> {

@@ -457,7 +457,7 @@ fn check_image_importable(image: &Image, source: &Source) -> ApiResult<()> {
 fn check_import_lock(app: &ApiState, image: &Image) -> ApiResult<()> {
     if let Some(holder) = image.import.as_ref().and_then(|import| import.task)
         && let Some(task) = app.registry.read_local().task(holder)?
-        && app.registry.clock().since(task.updated_at) < app.config.import.lock_timeout
+        && app.registry.shared_clock().since(task.updated_at) < app.config.import.lock_timeout
     {
         return Err(Rejection::ImportLocked.into());
     }

@@ -290,7 +290,7 @@ async fn report_resumable_upload_offset(
         FoundUpload::Ended(state) => state.clone(),
     };
     let until = image.upload.as_ref().map_or(0, |row| row.lease_until.0);
-    let left = Duration::from_micros(until.saturating_sub(app.registry.clock().0));
+    let left = Duration::from_micros(until.saturating_sub(app.registry.shared_clock().0));
     let mut response = responses::no_content();
     let headers = response.headers_mut();
     headers.insert(OFFSET, state.offset.into());

@@ -66,7 +66,7 @@ impl Hold {
             image,
             project,
             token: hex::encode(rand::random::<[u8; 32]>()),
-            until: registry.clock().plus(ttl),
+            until: registry.shared_clock().plus(ttl),
             manifest,
         };
         let note = serde_json::to_string(&hold).ok();

@@ -120,7 +120,7 @@ pub async fn queue_key_deletion(
     let pending = PendingKeyDeletion {
         right: DeletePermission::check(services, secret, caller, token).await,
         secret: secret.to_string(),
-        since: registry.clock(),
+        since: registry.shared_clock(),
         node: registry.node(),
         project: image.attributes.owner.clone(),
     };

@@ -115,7 +115,7 @@ impl Layer for LateDeletes {
             return call().await;
         };
         let earlier = pending_delete_deadline(registry, &note)?;
-        let from_now = || Some(registry.clock().plus(self.window));
+        let from_now = || Some(registry.shared_clock().plus(self.window));
         let begun = from_now();
         let recorded = save_pending_delete_deadline(registry, &note, begun).await;
         recorded.map_err(StoreError::unavailable)?;
@@ -143,7 +143,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::testing::Fixture;
+    use crate::testing::{Fixture, registry_with_clock_behind};
 
     /// A server that never answers a delete.
     struct Silent;
@@ -157,6 +157,24 @@ mod tests {
                 call.await
             }
         }
+    }
+
+    #[tokio::test]
+    async fn clock_that_is_behind_does_not_shorten_the_window() {
+        let (rig, dir) = (Fixture::open(), tempfile::tempdir().unwrap());
+        let (registry, id) = registry_with_clock_behind(&dir).await;
+        let layer = LateDeletes {
+            store: "local".to_owned(),
+            window: Duration::from_secs(3600),
+            registry: Arc::new(registry.clone().into()),
+        };
+        let files = &rig.services.stores.get("local").unwrap().store;
+        let url = files.urls(&id.to_string()).unwrap().remove(0);
+        let store = around(around(Arc::clone(files), Arc::new(Silent)), Arc::new(layer));
+        store.delete(&url).await.unwrap_err();
+
+        let until = pending_delete_deadline(&registry, &format!("{PREFIX}local/{id}"));
+        assert!(until.unwrap().unwrap() > registry.time());
     }
 
     #[tokio::test]

@@ -87,7 +87,7 @@ pub async fn quarantine_object(
             );
             return Ok(false);
         }
-        match copy_to_quarantine(store, &url, size, id, registry.clock()).await {
+        match copy_to_quarantine(store, &url, size, id, registry.shared_clock()).await {
             Ok(key) => {
                 tracing::warn!(
                     image.id = %id,
@@ -169,4 +169,36 @@ async fn has_object_of_size(store: &dyn Store, key: &str, size: u64) -> bool {
         }
     }
     false
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_store::testing::put;
+
+    use super::*;
+    use crate::testing::{Fixture, registry_with_clock_behind};
+
+    #[tokio::test]
+    async fn clock_that_is_behind_does_not_shorten_the_quarantine() {
+        let (rig, dir) = (Fixture::open(), tempfile::tempdir().unwrap());
+        let (registry, id) = registry_with_clock_behind(&dir).await;
+        let named = rig.services.stores.get("local").unwrap();
+        put(&*named.store, &id.to_string(), None, &"data".into(), 4)
+            .await
+            .unwrap();
+        assert!(quarantine_object(&registry, DAY, named, id).await.unwrap());
+
+        let objects: Vec<_> = named
+            .store
+            .list()
+            .await
+            .unwrap()
+            .try_collect()
+            .await
+            .unwrap();
+        let copy = objects
+            .iter()
+            .find_map(|object| Quarantined::from_key(&object.key));
+        assert!(copy.unwrap().expiry(DAY) > registry.time().plus(DAY));
+    }
 }

@@ -148,6 +148,32 @@ mod with_tools {
     }
 
     #[tokio::test]
+    #[ignore = "needs libfaketime and sqlite3: cargo xtask test --stage tools"]
+    async fn database_node_that_boots_behind_grants_valid_holds_and_follows_the_correction() {
+        let database = Database::sqlite().migrated();
+        let right = setup().with_database(&database).start().await;
+        let id = create_and_check_date(&right, 0).await;
+        let late = setup().with_database(&database);
+        set_clock(late.folder(), "-30d");
+        let late = late.start().await;
+        wait_for_report(&late, "the registry's time is").await;
+
+        let hold = format!("/v2/images/{id}/glimpse/v1/hold");
+        let client = late.client();
+        let grant = client.call("POST", &hold).send().await.expect(200).json();
+        assert!(grant["expires_in"].as_u64().unwrap() < 30 * 24 * 3600);
+        assert!(right.command_ok(&["hold", "list"]).await.contains(&id));
+
+        set_clock(late.folder(), "+0");
+        late.wait_for_log("has followed a change of the clocks")
+            .await;
+        eventually("the clock is no longer a fault", async || {
+            (late.metric_with_labels("node_faults", &["clock"]).await == 0.0).then_some(())
+        })
+        .await;
+    }
+
+    #[tokio::test]
     #[ignore = "needs libfaketime: cargo xtask test --stage tools"]
     async fn one_member_cannot_move_the_time_of_a_cluster() {
         let mut nodes = start_each(3, || with_long_election_timeout(setup())).await;

@@ -41,7 +41,7 @@ pub(crate) async fn grant_image_hold(
         ));
     }
     let guard = concurrency::acquire_with_timeout(app, edges.hold_lock.lock()).await?;
-    let needed_until = registry.clock().plus(ttl / 2);
+    let needed_until = registry.shared_clock().plus(ttl / 2);
     let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
     let project = &context.project_id;
     let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project() == project.as_deref();
@@ -55,7 +55,7 @@ pub(crate) async fn grant_image_hold(
     // If the image was deleted before the hold was stored, the reaper may have removed its data.
     find_downloadable_image(app, context, id).await?;
     let grant = HoldGrant {
-        expires_in: hold.until.since(registry.clock()).as_secs(),
+        expires_in: hold.until.since(registry.shared_clock()).as_secs(),
         token: hold.token,
     };
     Ok(responses::json(json!(grant).to_string()))
