@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::spawn_blocking;
+use glimpse_concurrency::{retries::backoff, spawn_blocking};
 use glimpse_host::{build, data_dir::Identity};
 use glimpse_protocol::tickets::{EDGE_REPORTS, SUBSCRIBER};
 use http::{HeaderMap, Method};
@@ -52,10 +52,8 @@ impl Reporter {
 
     /// Sends reports for as long as the edge runs.
     pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
-        let mut pause = FIRST_PAUSE;
-        loop {
-            sleep(pause).await;
-            pause = INTERVAL.min(pause * 2);
+        for round in 0.. {
+            sleep(backoff(round, FIRST_PAUSE, INTERVAL)).await;
             if self.is_wanted.load(Ordering::Relaxed)
                 && let Err(cause) = self.send(&edge).await
             {

@@ -1,4 +1,5 @@
 //! Remembers the logins that Keystone has refused, because it can lock a user after a few wrong passwords in a row.
+//! Other credentials lock nobody, and wait only long enough to spare Keystone a login for each request.
 //!
 //! There is one list for the process, so that it outlives clients that are created for each attempt. A login with
 //! another password is another entry, so a corrected file takes effect at once.
@@ -9,19 +10,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-/// The longest wait before a refused login is repeated. It must end, because the cause may be fixed in Keystone. By then,
-/// any node with the right password renews a token of the default lifetime, which resets Keystone's count of failures.
+/// The longest wait before a refused password is repeated. It must end, because the cause may be fixed in Keystone. By
+/// then, any node with the right password renews a token of the default lifetime, which resets Keystone's count of
+/// failures.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Tells the operator how to end the wait.
 pub const ADVICE: &str =
     "correct the password file, or correct the account in Keystone and reload Glimpse";
 
-/// The first wait for a login that has worked, and whose refusal may therefore pass. Each further one is four times as
-/// long.
+/// The first wait for a password that has worked, and whose refusal may therefore pass. Each further one is four times
+/// as long.
 const FIRST_WAIT: Duration = Duration::from_secs(15);
+
+/// The first and the longest wait for an application credential or a token.
+const FIRST_WAIT_WITHOUT_LOCKOUT: Duration = Duration::from_secs(2);
+const MAX_WAIT_WITHOUT_LOCKOUT: Duration = Duration::from_secs(15);
 
 /// The number of logins that are remembered. The one that was sent longest ago is forgotten first.
 const MAX_LOGINS: usize = 1024;
@@ -39,21 +45,51 @@ fn last_attempts() -> MutexGuard<'static, Vec<LastAttempt>> {
     LOGINS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the wait after a refusal, given the wait after the attempt before it.
-fn next_wait(before: Option<Duration>) -> Duration {
-    before.map_or(MAX_WAIT, |wait| (wait * 4).clamp(FIRST_WAIT, MAX_WAIT))
+fn hash(url: &str, value: &Value) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (url, value.to_string()).hash(&mut hasher);
+    hasher.finish()
 }
 
 /// Identifies a login by its server, credentials and scope.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub struct LoginId(u64);
+pub struct LoginId {
+    request: u64,
+    /// The server and the credentials, without the scope.
+    credentials: u64,
+    can_lock_user: bool,
+}
 
 impl LoginId {
     /// Identifies the login that sends the body `request` to the Keystone at `url`.
     pub fn new(url: &str, request: &Value) -> Self {
-        let mut hasher = DefaultHasher::new();
-        (url, request.to_string()).hash(&mut hasher);
-        Self(hasher.finish())
+        let identity = request.pointer("/auth/identity").unwrap_or(request);
+        let has_no_password = identity["methods"] == json!(["application_credential"])
+            || identity["methods"] == json!(["token"]);
+        Self {
+            request: hash(url, request),
+            credentials: hash(url, identity),
+            can_lock_user: !has_no_password,
+        }
+    }
+
+    /// Returns the wait after a refusal of this login, given the attempts before it.
+    fn next_wait(self, attempts: &[LastAttempt]) -> Duration {
+        let before = attempts.iter().find(|it| it.id == self);
+        let longer = before.map_or(Duration::ZERO, |it| it.wait * 4);
+        if !self.can_lock_user {
+            return longer.clamp(FIRST_WAIT_WITHOUT_LOCKOUT, MAX_WAIT_WITHOUT_LOCKOUT);
+        }
+
+        // If the password works with another scope, this one probably lacks only a role.
+        let has_worked = attempts
+            .iter()
+            .any(|it| it.id.credentials == self.credentials && it.wait.is_zero());
+        if before.is_some() || has_worked {
+            longer.clamp(FIRST_WAIT, MAX_WAIT)
+        } else {
+            MAX_WAIT
+        }
     }
 
     /// Returns true if this login must not be sent now.
@@ -72,16 +108,15 @@ impl LoginId {
         }
 
         let mut attempts = last_attempts();
-        let index = attempts.iter().position(|it| it.id == self);
-        let before = index.map(|index| attempts.remove(index).wait);
-        if attempts.len() >= MAX_LOGINS {
-            attempts.remove(0);
-        }
         let wait = if is_accepted {
             Duration::ZERO
         } else {
-            next_wait(before)
+            self.next_wait(&attempts)
         };
+        attempts.retain(|it| it.id != self);
+        if attempts.len() >= MAX_LOGINS {
+            attempts.remove(0);
+        }
         attempts.push(LastAttempt {
             id: self,
             retry_at: Instant::now() + wait,
@@ -100,6 +135,46 @@ pub fn clear() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::login::{Identity, LoginScope, Reference};
+
+    /// Refuses `id` several times, and returns the waits in seconds. Does not use the list of the process.
+    fn waits(id: LoginId, accepted: Option<LoginId>) -> [u64; 3] {
+        let retry_at = Instant::now();
+        let mut attempts = Vec::from_iter(accepted.map(|id| LastAttempt {
+            id,
+            retry_at,
+            wait: Duration::ZERO,
+        }));
+        std::array::from_fn(|_| {
+            let wait = id.next_wait(&attempts);
+            attempts.insert(0, LastAttempt { id, retry_at, wait });
+            wait.as_secs()
+        })
+    }
+
+    #[test]
+    fn credentials_that_lock_no_user_wait_only_seconds() {
+        for identity in [
+            Identity::Credential("c", "s"),
+            Identity::NamedCredential(Reference::Id("u"), "c", "s"),
+            Identity::Token("t"),
+        ] {
+            let id = LoginId::new("keystone", &identity.request(None));
+            assert_eq!(waits(id, None), [2, 8, 15]);
+        }
+    }
+
+    #[test]
+    fn password_that_works_with_another_scope_is_retried_early() {
+        let login = |password, scope| {
+            let request = Identity::Password(Reference::Id("u"), password).request(scope);
+            LoginId::new("keystone", &request)
+        };
+        let system = login("right", Some(LoginScope::System));
+        assert_eq!(waits(system, None), [3600; 3]);
+        assert_eq!(waits(system, Some(login("other", None))), [3600; 3]);
+        assert_eq!(waits(system, Some(login("right", None))), [15, 60, 240]);
+    }
 
     #[test]
     fn only_a_login_that_has_worked_is_retried_early() {

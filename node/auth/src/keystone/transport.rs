@@ -4,6 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytes::{Bytes, BytesMut};
+use glimpse_concurrency::retries::backoff;
 use glimpse_http::outbound::format_request_error;
 use glimpse_tls::Trust;
 use http::{HeaderMap, StatusCode};
@@ -131,15 +132,13 @@ impl Transport {
     ) -> Result<BufferedResponse, TransportError> {
         let permit = self.permits.acquire().await;
         let _permit = permit.map_err(|error| TransportError::Unreachable(error.to_string()))?;
-        let mut backoff = INITIAL_BACKOFF;
-        for _ in 0..self.retries {
+        for failures in 0..self.retries {
             match self.send_once(build()).await {
                 Err(TransportError::Unreachable(_)) => {}
                 Ok(response) if is_transient_http_status(response.status) => {}
                 result => return result,
             }
-            tokio::time::sleep(backoff).await;
-            backoff = backoff.saturating_mul(2);
+            tokio::time::sleep(backoff(failures, INITIAL_BACKOFF, Duration::MAX)).await;
         }
         self.send_once(build()).await
     }

@@ -186,15 +186,19 @@ impl Authenticator<'_> {
 
     async fn send(&self, request: Request) -> Result<Response> {
         let config = self.config;
-        let account = json!([
-            config.user,
-            config.user_domain_name,
-            config.user_domain_id,
-            config.project_domain_name,
-            config.project_domain_id,
-            config.application_credential_id,
-            self.key
-        ]);
+        let credential = &config.application_credential_id;
+        let account = if config.auth_version == 3 && !credential.is_empty() {
+            Identity::Credential(credential, &self.key).request(None)
+        } else {
+            json!([
+                config.user,
+                config.user_domain_name,
+                config.user_domain_id,
+                config.project_domain_name,
+                config.project_domain_id,
+                self.key
+            ])
+        };
         let id = LoginId::new(&config.auth_url, &account);
         if id.is_refused() {
             return Err(StoreError::Denied(format!(

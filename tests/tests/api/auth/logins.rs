@@ -126,6 +126,48 @@ async fn reload_retries_login_and_rotation_needs_no_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn refused_application_credential_is_retried_without_a_reload() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let setup = Setup::new();
+    let secret = setup.folder().join("secret");
+    fs::write(&secret, "second").unwrap();
+    let node = setup
+        .set("auth.mode", "keystone")
+        .set("auth.keystone.auth_url", format!("http://127.0.0.1:{port}"))
+        .set("auth.keystone.application_credential_id", "0123")
+        .set(
+            "auth.keystone.application_credential_secret_file",
+            secret.to_str().unwrap(),
+        )
+        .start()
+        .await;
+    wait_for_login_faults(&node, 1.0).await;
+
+    account.lock().unwrap().password = "second";
+    wait_for_login_faults(&node, 0.0).await;
+    client_with_new_token(&node).list("").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn swift_store_repeats_refused_application_credential() {
+    let port = free_port();
+    let account = start_keystone(port).await;
+    let store = format!(
+        "name = 'swift'\ntype = 'swift'\nswift = {{ auth_url = 'http://127.0.0.1:{port}/v3', application_credential_id = '0123', key = 'wrong' }}"
+    );
+    let node = Setup::new()
+        .with_store(store.parse().unwrap())
+        .start()
+        .await;
+    eventually("the store has tried another login", async || {
+        node.admin().get("/status").await;
+        (account.lock().unwrap().refusals > 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unreachable_keystone_is_reported_until_it_returns() {
     let port = free_port();
     let node = keystone_node(port, "right").start().await;
