@@ -40,9 +40,6 @@ use crate::{
     store::Reader,
 };
 
-/// The duration of a sync from which the disk can be the reason why a member is slow.
-const SLOW_SYNC: Duration = Duration::from_millis(100);
-
 /// A handle to the registry. Cheap to clone.
 #[derive(Clone)]
 pub struct Registry {
@@ -112,8 +109,8 @@ impl Registry {
     #[doc(hidden)]
     pub fn impairment(&self) -> Option<Impairment> {
         let impairment = self.group.as_ref()?.impairment()?;
-        // Busy CPUs are a reason to hand over the leadership, but no fault of the registry.
-        (impairment != Impairment::Slow || self.syncs.slowest() >= SLOW_SYNC).then_some(impairment)
+        // Busy CPUs or a busy disk are a reason to hand over the leadership, but no fault of the registry.
+        (impairment != Impairment::Slow || self.syncs.is_disk_slow()).then_some(impairment)
     }
 
     /// Returns when the database last became unavailable, even if it has recovered since. `None` if it never did, or if

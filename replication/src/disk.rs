@@ -237,7 +237,7 @@ impl File for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.syncs.measure_sync(|| self.file.sync_data())
+        self.syncs.measure_sync(&self.file)
     }
 }
 

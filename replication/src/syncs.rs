@@ -2,14 +2,23 @@
 //! is slow.
 
 use std::{
+    fs, io,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use glimpse_concurrency::disk_wait::Device;
 use parking_lot::Mutex;
 
 /// The length of a measurement window. The slowest fsync is reported during its own window and the next one.
 const WINDOW: Duration = Duration::from_secs(10);
+
+/// The duration from which an fsync is slow.
+const SLOW_SYNC: Duration = Duration::from_millis(100);
+
+/// The disk is slow if it is to blame for this much waiting in the current and the previous window. A member that is
+/// slow because of its disk waits several times as long.
+const MAX_DISK_WAIT: Duration = Duration::from_secs(1);
 
 /// Statistics of a log's fsyncs.
 #[derive(Debug, Default)]
@@ -24,6 +33,9 @@ struct Slowest {
     since: Option<Instant>,
     current: Duration,
     previous: Duration,
+    /// The total of the slow fsyncs that neither a lack of CPU time nor other work of the disk explains.
+    current_disk_wait: Duration,
+    previous_disk_wait: Duration,
 }
 
 impl Slowest {
@@ -33,27 +45,58 @@ impl Slowest {
         let age = now.saturating_duration_since(since);
         if age >= WINDOW {
             // If a whole further window has passed without writes, discard the old maximum too.
-            let previous = if age < 2 * WINDOW {
-                self.current
+            let (previous, previous_disk_wait) = if age < 2 * WINDOW {
+                (self.current, self.current_disk_wait)
             } else {
-                Duration::ZERO
+                (Duration::ZERO, Duration::ZERO)
             };
             *self = Self {
                 since: Some(now),
                 current: Duration::ZERO,
                 previous,
+                current_disk_wait: Duration::ZERO,
+                previous_disk_wait,
             };
         }
     }
 }
 
 impl Syncs {
-    /// Runs `sync` and records its duration.
-    pub(crate) fn measure_sync<T>(&self, sync: impl FnOnce() -> T) -> T {
+    /// Syncs the data of `file`, and records how long that takes.
+    pub(crate) fn measure_sync(&self, file: &fs::File) -> io::Result<()> {
+        // Finding the cause of a delay takes several system calls, so that begins only after a slow fsync.
+        let is_suspect = self.slowest() >= SLOW_SYNC;
         let begun = Instant::now();
-        let done = sync();
+        let result = if is_suspect && let Ok(metadata) = file.metadata() {
+            let (result, wait) = Device::of(&metadata).measure(|| file.sync_data());
+            if wait.is_slow(0) {
+                self.record_disk_wait(wait.time, Instant::now());
+            }
+            result
+        } else {
+            file.sync_data()
+        };
         self.record(begun, Instant::now());
-        done
+        result
+    }
+
+    fn record_disk_wait(&self, time: Duration, now: Instant) {
+        let mut slowest = self.slowest.lock();
+        slowest.rotate_window(now);
+        if time >= SLOW_SYNC {
+            slowest.current_disk_wait = slowest.current_disk_wait.saturating_add(time);
+        }
+    }
+
+    /// Returns true if recent fsyncs were slow because of the disk itself.
+    #[doc(hidden)]
+    pub fn is_disk_slow(&self) -> bool {
+        let mut slowest = self.slowest.lock();
+        slowest.rotate_window(Instant::now());
+        slowest
+            .current_disk_wait
+            .saturating_add(slowest.previous_disk_wait)
+            >= MAX_DISK_WAIT
     }
 
     fn record(&self, begun: Instant, ended: Instant) {
@@ -87,6 +130,23 @@ impl Syncs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_repeated_waits_for_the_disk_make_it_slow() {
+        // A window that begins in the future does not end during the test.
+        let (syncs, now) = (Syncs::default(), Instant::now() + 100 * WINDOW);
+        syncs.record(now, now + 5 * MAX_DISK_WAIT);
+        for _ in 0..100 {
+            syncs.record_disk_wait(SLOW_SYNC / 2, now);
+        }
+        syncs.record_disk_wait(MAX_DISK_WAIT / 2, now);
+        assert!(!syncs.is_disk_slow());
+
+        syncs.record_disk_wait(MAX_DISK_WAIT / 2, now + 8 * WINDOW / 5);
+        assert!(syncs.is_disk_slow());
+        syncs.record_disk_wait(Duration::ZERO, now + 3 * WINDOW);
+        assert!(!syncs.is_disk_slow());
+    }
 
     #[test]
     fn slowest_sync_expires_after_window() {

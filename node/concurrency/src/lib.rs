@@ -1,9 +1,11 @@
 //! Small mechanisms that several crates share and that know nothing about images: locks, semaphores, single flight,
-//! rate limits and retries.
+//! rate limits, retries and the timing of disk calls.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
+#[doc(hidden)]
+pub mod disk_wait;
 #[doc(hidden)]
 pub mod fair_share;
 pub mod keyed_locks;

@@ -2,6 +2,7 @@
 //!
 //! A periodic check waits for a thread like any other call. The directory is hung if neither the check nor any call of
 //! the same kind returns. So a long queue or one long fsync is no fault, as long as work gets done.
+//! The work of other processes counts too, because a conversion can keep a healthy disk busy for minutes.
 
 use std::{
     fs, io,
@@ -15,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_concurrency::disk_wait::{Device, MAX_TIME_PER_MIB};
 use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use tokio::time::{sleep, timeout};
@@ -33,8 +35,8 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 const SMALL_WRITE_BYTES: usize = 4 << 10;
 /// The size of a test write that measures the disk's speed.
 const LARGE_WRITE_BYTES: usize = 1 << 20;
-/// A disk is slow if it needs longer than this for each MiB, counting all reads and writes together.
-const MAX_TIME_PER_MIB: Duration = Duration::from_millis(250);
+/// A device that writes this much in one interval is busy rather than hung.
+const BUSY_BYTES: u64 = 4 << 20;
 /// For how long all measurements must agree before a disk counts as slow, or as fast again.
 const SPEED_PERIOD: Duration = Duration::from_secs(8);
 
@@ -155,18 +157,27 @@ impl DirectoryHealth {
     ) -> Result<(), DirectoryFault> {
         let this = Arc::clone(self);
         let read = move || this.owner.as_ref()?.check(&this.path).err();
-        if let Ok(Some(problem)) = self.run_watched(&self.reads, read).await {
+        if let Ok(Some(problem)) = self.run_watched(&self.reads, None, read).await {
             return Err(DirectoryFault::Closed(problem.to_string()));
         }
         if bytes == 0 {
             return Ok(());
         }
 
-        let this = Arc::clone(self);
-        match self
-            .run_watched(&self.writes, move || this.is_write_slow(bytes))
+        // Another file system may have been mounted since the last check.
+        let path = self.path.clone();
+        let device = match self
+            .run_watched(&self.reads, None, move || fs::metadata(path))
             .await
         {
+            Ok(Ok(metadata)) => Device::of(&metadata),
+            Ok(Err(error)) => return Err(DirectoryFault::Unwritable(error.to_string())),
+            Err(_) => return Ok(()),
+        };
+
+        let (this, measured) = (Arc::clone(self), device.clone());
+        let write = move || this.is_write_slow(&measured, bytes);
+        match self.run_watched(&self.writes, Some(&device), write).await {
             Ok(Err(error)) => return Err(DirectoryFault::Unwritable(error.to_string())),
             Ok(Ok(is_slow)) if bytes == LARGE_WRITE_BYTES => speed.record(is_slow, Instant::now()),
             Ok(Ok(_)) | Err(_) => {}
@@ -174,10 +185,12 @@ impl DirectoryHealth {
         Ok(())
     }
 
-    /// Runs `call`, and marks the directory as hung if none of the limiter's calls returns in the meantime.
+    /// Runs `call`, and marks the directory as hung if none of the limiter's calls returns in the meantime. A
+    /// write may be queued behind others on its `device`, so the time in which that is busy writing does not count.
     async fn run_watched<T: Send + 'static>(
         &self,
         limiter: &BlockingLimiter,
+        device: Option<&Device>,
         call: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, StoreError> {
         let limiter = limiter.without_timeout();
@@ -185,14 +198,17 @@ impl DirectoryHealth {
         let mut stalled: u32 = 0;
         loop {
             let before = limiter.completed();
+            let written_before = device.map_or(0, Device::written_bytes);
             if let Ok(result) = timeout(INTERVAL, &mut running).await {
                 return result;
             }
-            stalled = if limiter.completed() == before {
-                stalled.saturating_add(1)
-            } else {
-                0
-            };
+
+            let written = device.map_or(0, Device::written_bytes);
+            if limiter.completed() != before {
+                stalled = 0;
+            } else if written.saturating_sub(written_before) < BUSY_BYTES {
+                stalled = stalled.saturating_add(1);
+            }
             if stalled >= HUNG_INTERVALS {
                 self.set_hung();
             }
@@ -200,17 +216,17 @@ impl DirectoryHealth {
     }
 
     /// Writes and syncs `bytes`. Returns true if the disk did too little in that time, including its other work.
-    fn is_write_slow(&self, bytes: usize) -> io::Result<bool> {
+    fn is_write_slow(&self, device: &Device, bytes: usize) -> io::Result<bool> {
         let data = vec![0xa5; bytes];
         let before = self.moved_bytes.load(Ordering::Relaxed);
-        let began = Instant::now();
-        self.measure(bytes, || write_test_file(&self.path, &data))?;
+        let (written, wait) =
+            device.measure(|| self.measure(bytes, || write_test_file(&self.path, &data)));
+        written?;
         let moved = self
             .moved_bytes
             .load(Ordering::Relaxed)
             .wrapping_sub(before);
-        let mebibytes = u32::try_from(moved >> 20).unwrap_or(u32::MAX);
-        Ok(began.elapsed() > MAX_TIME_PER_MIB.saturating_mul(mebibytes))
+        Ok(wait.is_slow(moved))
     }
 }
 
@@ -271,6 +287,28 @@ mod tests {
         ] {
             speed.record(measured, start + Duration::from_secs(second));
             assert_eq!(speed.is_slow, expected, "at {second} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_behind_other_work_of_the_disk_is_not_hung() {
+        let temp = tempfile::tempdir().unwrap();
+        let health = DirectoryHealth::new(&Config::new(temp.path()), temp.path());
+        let statistics = temp.path().join("stat");
+        let device = Device::with_statistics(statistics.clone());
+        let (_release, blocked) = std::sync::mpsc::channel::<()>();
+        let mut write =
+            pin!(health.run_watched(&health.writes, Some(&device), move || blocked.recv()));
+
+        let mut sectors = 0;
+        for (sectors_per_interval, is_hung) in [(100_000, false), (100, true)] {
+            for _ in 0..3 * HUNG_INTERVALS {
+                sectors += sectors_per_interval;
+                fs::write(&statistics, format!("0 0 0 0 0 0 {sectors}")).unwrap();
+                assert!(futures_util::FutureExt::now_or_never(&mut write).is_none());
+                tokio::time::advance(2 * INTERVAL).await;
+            }
+            assert_eq!(health.is_hung(), is_hung);
         }
     }
 
