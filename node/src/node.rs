@@ -185,7 +185,7 @@ impl Node {
                 stopping: stopping.clone(),
                 disks: Disks::from_config(&app.config)
                     .with_stores(&app.stores)
-                    .with_cluster(app.cluster.clone()),
+                    .with_faults(app.faults(), app.cluster.clone()),
                 saving: tokio::sync::Mutex::default(),
                 examining: crate::admin::doctor::new_doctor_semaphore(),
                 workers: workers.controls(),

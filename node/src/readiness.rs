@@ -1,24 +1,30 @@
 //! Checks for `/ready` that the node's directories are writable and that the Raft log has disk space. The check has a
-//! short timeout, so a hung disk cannot block it. A failed login or file store counts too, unless peers share it.
+//! short timeout, so a hung disk cannot block it. Stores and logins are judged by the node's list of faults.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_data::stores::named::{NamedStore, Stores};
+use glimpse_data::stores::named::Stores;
 use glimpse_host::{
     disk_space::DiskSpace,
-    faults::{Fault, FaultKind},
+    faults::{Fault, FaultKind, Faults},
     metrics::Metrics,
 };
 use glimpse_store::StoreError;
 use rustix::fs::Access;
-use tokio::sync::Semaphore;
+use tokio::{
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
 
 /// The node is not ready if the disk checks take longer than this.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason that the node gives in that case.
+/// How often to look whether the stores have been checked, just after the start.
+const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
+
+/// The reason that the node gives if the disk checks take too long.
 const UNRESPONSIVE: &str = "the disks are not responding";
 
 /// The directories that a node writes to.
@@ -28,8 +34,8 @@ pub struct Disks {
     stores: Stores,
     /// Allows one check at a time, so that a hung disk blocks one thread rather than one per request.
     check_limiter: Arc<Semaphore>,
-    /// The same for the stores, whose shares can hang while the data directory works.
-    store_limiter: Arc<Semaphore>,
+    /// The faults of the running node. Without them, the stores are checked like the other directories.
+    faults: Option<Faults>,
     cluster: Option<Arc<Cluster>>,
 }
 
@@ -95,7 +101,7 @@ impl Disks {
             watched: watched.into(),
             stores: Stores::default(),
             check_limiter: Arc::new(Semaphore::new(1)),
-            store_limiter: Arc::new(Semaphore::new(1)),
+            faults: None,
             cluster: None,
         }
     }
@@ -119,9 +125,13 @@ impl Disks {
         self.with_stores(stores)
     }
 
-    /// Adds the cluster, whose other members decide which of this node's faults make it not ready.
-    pub(crate) fn with_cluster(self, cluster: Option<Arc<Cluster>>) -> Self {
-        Self { cluster, ..self }
+    /// Adds the node's faults, and the cluster, whose other members decide which of them make the node not ready.
+    pub(crate) fn with_faults(self, faults: &Faults, cluster: Option<Arc<Cluster>>) -> Self {
+        Self {
+            faults: Some(faults.clone()),
+            cluster,
+            ..self
+        }
     }
 
     /// Copies the free space of the required directories into the metrics.
@@ -134,38 +144,34 @@ impl Disks {
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
     pub async fn check_directories(&self) -> Found {
-        let (mut found, stores) = tokio::join!(self.check_own_directories(), self.check_stores());
-        found.reasons.extend(stores);
+        let (mut found, faults) = tokio::join!(self.check_own_directories(), self.check_faults());
+        found.reasons.extend(faults);
         found.reasons.dedup();
-
-        let faults = self.cluster.iter().flat_map(|it| it.disabling_faults());
-        for fault in faults {
-            // A member that can still serve reads must not hold up a rolling upgrade. The outage of a store's server is
-            // listed as `degraded`, unless the server refuses this node's credentials.
-            let is_local_problem = self.stores.get(&fault.subject).is_some_and(|it| {
-                !it.store.capabilities().one_server
-                    || matches!(it.health.check(), Err(StoreError::Denied(_)))
-            });
-            let counts = fault.kind == FaultKind::Login
-                || fault.kind == FaultKind::Store && is_local_problem;
-            if counts && !found.reasons.contains(&fault.cause) {
-                found.reasons.push(fault.cause);
-            }
-        }
         found
     }
 
     async fn check_own_directories(&self) -> Found {
         let watched = Arc::clone(&self.watched);
+        let stores = self.faults.is_none().then(|| self.stores.clone());
         let check = run_check(&self.check_limiter, move || {
             let mut found = Found::default();
-            for dir in watched.iter().filter(|dir| dir.store.is_none()) {
+            for dir in watched
+                .iter()
+                .filter(|dir| dir.store.is_none() || stores.is_some())
+            {
                 let list = if dir.is_required {
                     &mut found.reasons
                 } else {
                     &mut found.warnings
                 };
                 list.extend(dir.find_problem());
+            }
+            for (name, named) in stores.iter().flat_map(|stores| &stores.by_name) {
+                if let Some(problem) = named.store.problem() {
+                    found
+                        .reasons
+                        .push(format!("store {name:?} is closed: {problem}"));
+                }
             }
             found
         });
@@ -175,51 +181,58 @@ impl Disks {
         })
     }
 
-    /// Returns the problems of the file stores, except for those that a peer has too.
-    async fn check_stores(&self) -> Vec<String> {
-        let cluster = self.cluster.as_ref().filter(|it| it.can_compare_faults());
-        let mut shared = Vec::new();
-        if let Some(cluster) = cluster {
-            let mut faults = cluster.faults().list();
-            faults.retain(|fault| is_store_fault(fault) && cluster.is_shared_fault(fault));
-            shared.extend(faults.into_iter().map(|fault| fault.subject));
+    /// Returns the faults that make the node not ready.
+    async fn check_faults(&self) -> Vec<String> {
+        let Some(faults) = &self.faults else {
+            return Vec::new();
+        };
+        // A node that has just started must not count as ready before it has looked at its stores.
+        let first_check = async {
+            while !self
+                .stores
+                .by_name
+                .values()
+                .all(|it| it.health.is_recorded())
+            {
+                sleep(FIRST_CHECK_POLL).await;
+            }
+        };
+        if timeout(CHECK_TIMEOUT, first_check).await.is_err() {
+            return vec![UNRESPONSIVE.to_owned()];
         }
 
-        // With peers, a hang counts only as a disabling fault, because they may be about to notice it too.
-        let hung = self.stores.by_name.values().find(|it| it.health.is_hung());
-        if let Some(NamedStore { name, .. }) = hung {
-            return Vec::from_iter(
-                cluster
-                    .is_none()
-                    .then(|| format!("{UNRESPONSIVE}: store {name:?} hangs")),
-            );
-        }
+        let disabling = Vec::from_iter(self.cluster.iter().flat_map(|it| it.disabling_faults()));
+        let faults = faults.list().into_iter();
+        Vec::from_iter(
+            faults.filter_map(|fault| self.reason_for(&fault, disabling.contains(&fault))),
+        )
+    }
 
-        let watched = Arc::clone(&self.watched);
-        let stores = self.stores.clone();
-        let check = run_check(&self.store_limiter, move || {
-            let mut reasons = Vec::new();
-            for dir in watched.iter() {
-                if dir
-                    .store
-                    .as_ref()
-                    .is_some_and(|name| !shared.contains(name))
-                {
-                    reasons.extend(dir.find_problem());
-                }
-            }
-            for (name, named) in &stores.by_name {
-                if !shared.contains(name)
-                    && let Some(problem) = named.store.problem()
-                {
-                    reasons.push(format!("store {name:?} is closed: {problem}"));
-                }
-            }
-            reasons
-        });
-        let reasons = check.await;
-        reasons
-            .unwrap_or_else(|| Vec::from_iter(cluster.is_none().then(|| UNRESPONSIVE.to_owned())))
+    /// Returns why a fault makes the node not ready, if it does. A member that can still serve reads must not hold up a
+    /// rolling upgrade, and neither must a fault that a peer has too.
+    fn reason_for(&self, fault: &Fault, is_disabling: bool) -> Option<String> {
+        let cause = fault.cause.clone();
+        if fault.kind == FaultKind::Login {
+            return is_disabling.then_some(cause);
+        }
+        let named = self.stores.get(&fault.subject)?;
+        let peers = self.cluster.as_ref().filter(|it| it.can_compare_faults());
+        let is_own = peers.is_none_or(|it| !it.is_shared_fault(fault));
+
+        let counts = if fault.kind != FaultKind::Store {
+            fault.kind == FaultKind::StoreWrites && is_own && named.health.is_read_only()
+        } else if named.store.capabilities().one_server {
+            // The outage of a server is listed as `degraded`, unless the server refuses this node's credentials.
+            is_disabling && matches!(named.health.check(), Err(StoreError::Denied(_)))
+        } else if !named.health.is_hung() {
+            is_disabling || is_own
+        } else if peers.is_none() {
+            return Some(format!("{UNRESPONSIVE}: {cause}"));
+        } else {
+            // The peers may be about to notice the hang too.
+            is_disabling
+        };
+        counts.then_some(cause)
     }
 
     /// The released name of [`Self::check_directories`].
@@ -227,10 +240,6 @@ impl Disks {
     pub async fn look(&self) -> Found {
         self.check_directories().await
     }
-}
-
-fn is_store_fault(fault: &Fault) -> bool {
-    matches!(fault.kind, FaultKind::Store | FaultKind::StoreWrites)
 }
 
 /// Runs a blocking check with a permit from `limiter`. Returns `None` if it takes too long.
@@ -247,7 +256,7 @@ async fn run_check<T: Send + 'static>(
         });
         task.await.ok()
     };
-    tokio::time::timeout(CHECK_TIMEOUT, checking).await.ok()?
+    timeout(CHECK_TIMEOUT, checking).await.ok()?
 }
 
 impl WatchedDir {
@@ -330,7 +339,6 @@ mod tests {
     async fn hung_disk_fails_readiness() {
         let disks = Disks::from_config(&Config::default());
         let _hung = disks.check_limiter.acquire().await.unwrap();
-        let _hung_store = disks.store_limiter.acquire().await.unwrap();
         assert_eq!(
             disks.check_directories().await.reasons,
             ["the disks are not responding"]

@@ -43,7 +43,7 @@ pub use disk::SmallDisk;
 pub use executable::earlier_binary;
 pub use fault_proxy::{Fault, FaultProxy};
 pub use keystone::{Keystone, PASSWORD};
-pub use mock::{mock_s3, mock_server};
+pub use mock::{mock_s3, mock_s3_with_filter, mock_server};
 pub use node::{MARKER, Node, Setup, StartFailure};
 pub use origin::Origin;
 pub use persona::Persona;

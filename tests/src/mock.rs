@@ -32,14 +32,29 @@ type Objects = Arc<Mutex<HashMap<String, (String, String)>>>;
 
 /// Starts an S3 server with the bucket `b`, which stores small text objects. Returns its URL and the objects.
 pub async fn mock_s3() -> (String, Objects) {
+    mock_s3_with_filter(|_, _| true).await
+}
+
+/// Like [`mock_s3`], but responds with 503 unless `accepts` returns true for the request's method and access key.
+pub async fn mock_s3_with_filter(
+    accepts: impl Fn(&str, &str) -> bool + Send + Sync + 'static,
+) -> (String, Objects) {
     let objects = Objects::default();
     let stored = Arc::clone(&objects);
     let url = listen(move |method, target, head, body| {
         let empty = |status: u16| (status, "server: mock".to_owned(), String::new());
+        let credential = head.split("Credential=").nth(1).unwrap_or_default();
+        if !accepts(method, credential.split('/').next().unwrap_or_default()) {
+            return empty(503);
+        }
         if target.len() <= "/b/".len() || target.contains('?') {
             return empty(200);
         }
         let mut stored = stored.lock().expect("no panic");
+        if method == "DELETE" {
+            stored.remove(target);
+            return empty(204);
+        }
         if method == "PUT" {
             let metadata = head
                 .lines()

@@ -29,6 +29,21 @@ pub struct SharedWorkerState {
     /// Whether the replicator has examined every image since the last outage of a node or a store began or ended.
     #[doc(hidden)]
     pub has_counted_copies: AtomicBool,
+    /// How the work under each singleton lease is going on this node, by the lease's name.
+    #[doc(hidden)]
+    pub leases: Mutex<BTreeMap<String, LeaseState>>,
+}
+
+/// What decides whether a node leaves a singleton lease to the others.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct LeaseState {
+    /// The parts of the work that keep failing, each with the times of its first and its latest failure.
+    pub failing: BTreeMap<String, (Instant, Instant)>,
+    /// When this node last took or renewed the lease.
+    pub renewed_at: Option<Instant>,
+    /// When this node took the lease although it is unfit, because no other node did.
+    pub last_resort_since: Option<Instant>,
 }
 
 /// A stored copy of an image that a read found missing or corrupt.

@@ -45,7 +45,11 @@ const CHECKS: &[(&str, CheckFn)] = &[
         Box::pin(async { Ok(super::cluster::diagnose_cluster(&admin.app).await) })
     }),
     ("workers", |admin| {
-        Box::pin(async { Ok(diagnose_worker_states(admin)) })
+        Box::pin(async {
+            let mut found = diagnose_worker_states(admin);
+            found.extend(glimpse_workers::diagnose_unattended_work(&admin.app)?);
+            Ok(found)
+        })
     }),
     ("sites", |admin| {
         Box::pin(glimpse_workers::site_replicator::diagnose_sites(&admin.app))

@@ -4,9 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join4;
 use glimpse_cluster::Cluster;
+use glimpse_concurrency::retries::backoff;
 use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
 use glimpse_host::faults::FaultKind;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::cpu_limit::cpu_limit_percent;
@@ -21,6 +22,9 @@ const MIN_CPU_PERCENT: u64 = 20;
 const LINK_UPDATES: u32 = 8;
 /// The pause after an attempt to hand over the leadership, during which writes have to wait.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(10);
+/// How long a degraded node keeps a leadership that came back to it. The time doubles with each return.
+const FIRST_KEEP_TIME: Duration = Duration::from_secs(300);
+const MAX_KEEP_TIME: Duration = Duration::from_secs(3600);
 /// How long a fault that only takes a leader out of the load balancer must last before the leader hands over.
 const MIN_FAULT_AGE: Duration = Duration::from_secs(5);
 
@@ -95,15 +99,33 @@ fn should_hand_over(cluster: &Cluster, raft_id: u64) -> bool {
     has_left || cluster.is_member_slow(raft_id)
 }
 
+/// A member that is short of CPU time looks healthy until it leads, and then hands the leadership back. So a node hands
+/// over once for a fault, and repeats that only after a long time.
 async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) {
     let Some(cluster) = cluster else { return };
     let registry = &plane.registry;
+    let mut handovers: u32 = 0;
+    let mut keep_until = Instant::now();
+    let mut has_logged = false;
     loop {
         sleep(INTERVAL).await;
+        let faults = cluster.faults().list();
+        if !faults.iter().any(|it| it.kind.affects_clients()) {
+            (handovers, keep_until) = (0, Instant::now());
+        }
         let status = registry.status();
         if !status.leads || !should_hand_over(cluster, registry.node()) {
             continue;
         }
+        if Instant::now() < keep_until {
+            if !std::mem::replace(&mut has_logged, true) {
+                tracing::warn!(
+                    "the leadership came back to this degraded node, which keeps it for now"
+                );
+            }
+            continue;
+        }
+
         let successor = status
             .members
             .iter()
@@ -113,9 +135,14 @@ async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) 
                 peer.id = successor,
                 "this node is degraded; handing over the leadership"
             );
-            registry
+            if registry
                 .hand_over(Some(successor), registry.election())
-                .await;
+                .await
+            {
+                keep_until = Instant::now() + backoff(handovers, FIRST_KEEP_TIME, MAX_KEEP_TIME);
+                handovers = handovers.saturating_add(1);
+                has_logged = false;
+            }
             sleep(HAND_OVER_PAUSE).await;
         }
     }

@@ -20,7 +20,9 @@ use tokio::{
 };
 
 use crate::{
-    Progress, Report, StepError, Worker, framework::pass_schedule::PassSchedule, jobs::ImportJob,
+    Progress, Report, StepError, Worker,
+    framework::pass_schedule::PassSchedule,
+    jobs::{ImportJob, handover::LeftTasks},
 };
 
 /// How often to poll for tasks. A task created on this node wakes the importer immediately.
@@ -42,6 +44,7 @@ pub struct Importer {
     /// When another node last reported holding the token of an unclaimed `glance-download` task. Until the first
     /// report, it is the time when this node first saw the task.
     token_last_seen: HashMap<TaskId, Instant>,
+    left_tasks: LeftTasks,
     removed_files: u64,
     /// When each open task of any node was created.
     backlog: Vec<Timestamp>,
@@ -58,6 +61,7 @@ impl Importer {
             jobs: JoinSet::new(),
             suspects: Vec::new(),
             token_last_seen: HashMap::new(),
+            left_tasks: LeftTasks::default(),
             removed_files: 0,
             backlog: Vec::new(),
         }
@@ -69,11 +73,12 @@ impl Importer {
                 tracing::error!(%error, "an import job ended unexpectedly");
             }
         }
-        let open = self.list_open_tasks()?;
+        let mut open = self.list_open_tasks()?;
         self.backlog = open.iter().map(|task| task.created_at).collect();
         if open.is_empty() {
             return Ok(());
         }
+        self.left_tasks.remove_from(&self.services, &mut open);
         let open = self.skip_tasks_with_remote_token(open).await;
         let view = self.services.registry.read_local();
         let config = &self.services.config;

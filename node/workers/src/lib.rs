@@ -32,10 +32,13 @@ pub mod site_replicator;
 pub mod snapshotter;
 mod spawn;
 pub mod store_auditor;
+mod unattended;
 pub mod updater;
 
 pub use glimpse_http::admin::doctor::Finding;
 
+#[doc(hidden)]
+pub use self::unattended::diagnose_unattended_work;
 pub use self::{
     framework::{
         findings::Report,

@@ -25,7 +25,8 @@ pub use self::health::{
 };
 pub(crate) use self::settings::{start_recording_events, stop_recording_events};
 use crate::{
-    Progress, Report, StepError, Work, Worker, framework::singleton_lease::SingletonLease,
+    Progress, Report, StepError, Work, Worker,
+    framework::{member_faults::Needs, singleton_lease::SingletonLease},
 };
 
 /// The name of the workers, and the prefix of their leases.
@@ -69,7 +70,11 @@ impl Notifier {
             Self {
                 services: Arc::clone(services),
                 destination,
-                lease: SingletonLease::from_config(&services.config, &format!("{NAME}:{name}")),
+                lease: SingletonLease::for_work(
+                    services,
+                    &format!("{NAME}:{name}"),
+                    Needs::NoStore,
+                ),
                 label: DestinationLabel { destination: name },
                 position: 0,
                 went_back: None,
@@ -125,6 +130,10 @@ impl Notifier {
         self.position = self.position.max(delivery.position);
         let metrics = &self.services.metrics;
         let has_failed = matches!(result, Some(Err(_)));
+        if result.is_some() {
+            self.lease
+                .record_attempt(NAME, !has_failed || delivery.sent > 0);
+        }
         for (family, count) in [
             (&metrics.notifications_sent, delivery.sent),
             (&metrics.notifications_oversized, delivery.oversized),

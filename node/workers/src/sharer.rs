@@ -22,7 +22,10 @@ use glimpse_store::{
 };
 use tokio::time::{Instant, sleep};
 
-use crate::{Progress, Report, StepError, Worker, framework::singleton_lease::SingletonLease};
+use crate::{
+    Progress, Report, StepError, Worker,
+    framework::{member_faults::Needs, singleton_lease::SingletonLease},
+};
 
 /// Maximum number of concurrent requests to the stores.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
@@ -61,7 +64,7 @@ pub struct Sharer {
 impl Sharer {
     /// Creates the worker. Returns `None` if no store uses per-project accounts.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
-        let lease = SingletonLease::from_config(&services.config, Self::NAME);
+        let lease = SingletonLease::for_work(&services, Self::NAME, Needs::AllStores);
         services.stores.has_multi_tenant().then(|| Self {
             services,
             lease,

@@ -7,6 +7,7 @@ mod data_loss;
 pub(crate) mod durable_uploads;
 mod erased_disks;
 mod faulty_stores;
+mod handover;
 mod health;
 mod join_tokens;
 mod last_copy;

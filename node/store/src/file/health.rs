@@ -11,14 +11,17 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use glimpse_concurrency::disk_wait::{Device, MAX_TIME_PER_MIB};
 use parking_lot::Mutex;
-use rustix::fs::OFlags;
+use rustix::{
+    fs::{Access, OFlags},
+    io::Errno,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{Config, Owner, TEMP_PREFIX};
@@ -50,6 +53,10 @@ pub enum DirectoryFault {
     /// The directory is missing, or belongs to another store.
     #[error("is closed: {0}")]
     Closed(String),
+    /// The directory is mounted read-only, or its permissions forbid writes.
+    #[doc(hidden)]
+    #[error("cannot be written: {0}")]
+    ReadOnly(String),
     /// Writes fail.
     #[error("cannot be written: {0}")]
     Unwritable(String),
@@ -76,6 +83,7 @@ pub struct DirectoryHealth {
     moved_bytes: AtomicU64,
     slow_calls: AtomicU64,
     pub(super) fault: Mutex<Option<DirectoryFault>>,
+    is_checked: AtomicBool,
 }
 
 impl DirectoryHealth {
@@ -89,6 +97,7 @@ impl DirectoryHealth {
             moved_bytes: AtomicU64::new(0),
             slow_calls: AtomicU64::new(0),
             fault: Mutex::default(),
+            is_checked: AtomicBool::new(false),
         }
     }
 
@@ -101,6 +110,12 @@ impl DirectoryHealth {
     /// Returns the result of the last check.
     pub fn fault(&self) -> Option<DirectoryFault> {
         self.fault.lock().clone()
+    }
+
+    /// Returns true once [`Self::fault`] says something about the directory.
+    #[doc(hidden)]
+    pub fn is_checked(&self) -> bool {
+        self.is_checked.load(Ordering::Acquire) || self.fault().is_some()
     }
 
     /// Returns true if a call on the directory would probably not return.
@@ -142,6 +157,7 @@ impl DirectoryHealth {
 
             let fault = self.check(bytes, &mut speed).await.err();
             *self.fault.lock() = fault.or(speed.is_slow.then_some(DirectoryFault::Slow));
+            self.is_checked.store(true, Ordering::Release);
             if bytes > 0 {
                 last_write = Instant::now();
             }
@@ -156,9 +172,9 @@ impl DirectoryHealth {
         speed: &mut Speed,
     ) -> Result<(), DirectoryFault> {
         let this = Arc::clone(self);
-        let read = move || this.owner.as_ref()?.check(&this.path).err();
-        if let Ok(Some(problem)) = self.run_watched(&self.reads, None, read).await {
-            return Err(DirectoryFault::Closed(problem.to_string()));
+        let read = move || this.find_lasting_fault();
+        if let Ok(Some(fault)) = self.run_watched(&self.reads, None, read).await {
+            return Err(fault);
         }
         if bytes == 0 {
             return Ok(());
@@ -183,6 +199,16 @@ impl DirectoryHealth {
             Ok(Ok(_)) | Err(_) => {}
         }
         Ok(())
+    }
+
+    /// Returns a fault that shows without a write.
+    fn find_lasting_fault(&self) -> Option<DirectoryFault> {
+        if let Some(Err(problem)) = self.owner.as_ref().map(|owner| owner.check(&self.path)) {
+            return Some(DirectoryFault::Closed(problem.to_string()));
+        }
+        let error = rustix::fs::access(&self.path, Access::WRITE_OK | Access::EXEC_OK).err()?;
+        let cause = format!("{error}, {}", self.path.display());
+        (error != Errno::NOENT).then_some(DirectoryFault::ReadOnly(cause))
     }
 
     /// Runs `call`, and marks the directory as hung if none of the limiter's calls returns in the meantime. A

@@ -7,14 +7,17 @@ use std::{
 };
 
 use glimpse_data::{
-    copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, heartbeat_key, read_heartbeat},
+    copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, Roster, heartbeat_key, read_heartbeat},
     worker_state::MissedHeartbeats,
 };
+use glimpse_host::faults::FaultKind;
 use glimpse_registry::Error;
 use tokio::time::Instant;
 
 use crate::{
-    Progress, Report, StepError, Worker, copies::storage_context::StorageContext, framework::notes,
+    Progress, Report, StepError, Worker,
+    copies::storage_context::StorageContext,
+    framework::{member_faults::Needs, notes},
 };
 
 /// How often to check whether a directory has returned.
@@ -46,6 +49,7 @@ impl HeartbeatWorker {
 
     async fn write_heartbeat(&mut self) -> Result<(), Error> {
         let registry = &self.storage.registry;
+        let roster = self.storage.roster(&registry.read_local())?;
         let mut disks = BTreeMap::new();
         for (name, named) in &self.storage.stores.by_name {
             if named.elsewhere.is_none() {
@@ -61,6 +65,10 @@ impl HeartbeatWorker {
             {
                 // The peers replace the copies of a missing directory. Give it as long to return as a stopped node.
                 ids.clone_from(known);
+            } else if let Some(shared) = last_shared_directories(&roster, name) {
+                // Only the mount is lost. Without this node's report, the share would look like a peer's own disk, and
+                // uploads to it would wait for a second copy.
+                ids.clone_from(shared);
             }
             disks.insert(name.clone(), ids);
         }
@@ -69,11 +77,22 @@ impl HeartbeatWorker {
             .map(|(name, _)| name)
             .collect();
 
-        let full = {
+        let mut full: BTreeSet<String> = {
             let mut full = self.storage.worker_state.full_stores.lock();
             full.retain(|_, at| at.elapsed() < self.storage.config.quarantine);
             full.keys().cloned().collect()
         };
+        // A directory that cannot be written for another reason must not be chosen for new copies either.
+        let faults = self.storage.machine.member_faults();
+        for name in disks.keys() {
+            let mut own = faults.own.iter();
+            if own.any(|fault| fault.kind == FaultKind::StoreWrites && fault.subject == *name)
+                && faults.should_leave(Needs::Store(name))
+            {
+                full.insert(name.clone());
+            }
+        }
+
         let has_torn_write = self.storage.machine.has_torn_write().await;
         let heartbeat = Heartbeat {
             time: registry.time(),
@@ -118,6 +137,16 @@ impl HeartbeatWorker {
         *missed = now;
         Ok(())
     }
+}
+
+/// Returns the directories of the store that this node last reported, if another member reports the same.
+fn last_shared_directories<'a>(roster: &'a Roster, store: &str) -> Option<&'a BTreeSet<String>> {
+    let me = roster.member(roster.me.as_deref()?)?;
+    let own = me.disks.get(store)?;
+    let mut others = roster.members.iter().filter(|other| other.name != me.name);
+    others
+        .any(|other| other.disks.get(store) == Some(own))
+        .then_some(own)
 }
 
 impl Worker for HeartbeatWorker {

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::{
     copies::storage_context::{Machine, StorageContext},
-    framework::{cpu_throttle, singleton_lease::DeploymentKind},
+    framework::{cpu_throttle, member_faults::MemberFaults, singleton_lease::DeploymentKind},
 };
 
 /// The directory below `node.data_dir` for the spool, which holds an image while its only copy is being replaced.
@@ -81,6 +81,10 @@ impl Machine for Arc<Services> {
             }
         }
         directories
+    }
+
+    fn member_faults(&self) -> MemberFaults {
+        MemberFaults::read(self)
     }
 
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {

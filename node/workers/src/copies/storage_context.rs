@@ -36,7 +36,11 @@ use glimpse_registry::{
 };
 use glimpse_store::{Store, StoreError};
 
-use crate::framework::singleton_lease::{DeploymentKind, SingletonLease};
+use crate::framework::{
+    handover::Handover,
+    member_faults::{MemberFaults, Needs},
+    singleton_lease::{DeploymentKind, SingletonLease},
+};
 
 /// The registry, stores, configuration and shared state used by the workers that maintain stored copies.
 pub struct StorageContext {
@@ -110,6 +114,10 @@ pub(crate) trait Machine: Send + Sync {
     fn unreadable_directories(&self) -> Vec<(String, String)> {
         Vec::new()
     }
+    /// Returns the faults of this node and its peers, which decide who does the work that any of them could do.
+    fn member_faults(&self) -> MemberFaults {
+        MemberFaults::default()
+    }
     /// Opens the spool, which holds an image while its only copy is being replaced. Returns `None` if the spool does
     /// not exist yet and `is_needed` is false.
     fn spool(&self, is_needed: bool) -> BoxFuture<'_, Result<Option<Arc<dyn Store>>, StoreError>>;
@@ -145,9 +153,19 @@ impl StorageContext {
             && self.registry.can_change_kept_copies().unwrap_or(false)
     }
 
-    /// Creates this node's handle on the lease for the task `name`, which only one node may run at a time.
-    pub(crate) fn singleton_lease(&self, name: &str) -> SingletonLease {
+    /// Creates this node's handle on the lease for the task `name`, which only one node may run at a time. The node holds
+    /// it only while it can use its stores.
+    pub(crate) fn singleton_lease(self: &Arc<Self>, name: &str) -> SingletonLease {
+        let storage = Arc::clone(self);
+        let faults = move || storage.machine.member_faults();
+        let handover = Handover::new(name, Needs::AllStores, &self.worker_state, faults);
         SingletonLease::for_deployment(name, self.deployment, self.config.duty_lease)
+            .with_handover(handover)
+    }
+
+    /// Returns the names of the members that leave their share of the work in a store to the others.
+    pub(crate) fn unfit_members(&self, roster: &Roster, store: &str) -> Vec<String> {
+        self.machine.member_faults().unfit_members(roster, store)
     }
 
     /// Looks up a store by name, including the staging store.

@@ -5,6 +5,8 @@ pub(crate) mod checkpoint;
 pub(crate) mod confirmation;
 pub(crate) mod cpu_throttle;
 pub(crate) mod findings;
+pub(crate) mod handover;
+pub(crate) mod member_faults;
 pub mod notes;
 pub(crate) mod pass_schedule;
 pub(crate) mod rate_limit;

@@ -4,13 +4,18 @@
 //! To take over, another node must see the lease stay unrenewed for its full duration, measured by a monotonic clock.
 //! Wall clocks cannot prove that the owner is gone.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use glimpse_config::Config;
+use glimpse_data::services::Services;
 use glimpse_registry::{Error, Registry, cluster, outcome::Rejection};
 use glimpse_replication::planted::is_planted;
 use tokio::time::{Instant, timeout_at};
 
+use super::{
+    handover::Handover,
+    member_faults::{MemberFaults, Needs},
+};
 use crate::StepError;
 
 /// How this node is deployed, which determines whether other nodes may compete with it for a lease.
@@ -40,8 +45,12 @@ pub(crate) struct SingletonLease {
     /// Whether to take over a lease held by an earlier process of this node at once, without waiting for it to expire.
     inherits: bool,
     deadline: Option<Instant>,
-    /// The lease of another process as this node last saw it, and since when this node has seen it unchanged.
-    observed_lease: Option<(cluster::Duty, Instant)>,
+    /// The lease in the registry as this node last saw it, and since when this node has seen it unchanged.
+    observed_lease: Option<(Option<cluster::Duty>, Instant)>,
+    /// Decides when to leave the lease to other nodes. A lease that is released after each job needs none.
+    handover: Option<Handover>,
+    /// When this node last showed that it runs, while it leaves the lease to nodes that it does not know.
+    announced_at: Option<Instant>,
 }
 
 impl SingletonLease {
@@ -53,6 +62,8 @@ impl SingletonLease {
             inherits: false,
             deadline: None,
             observed_lease: None,
+            handover: None,
+            announced_at: None,
         }
     }
 
@@ -60,6 +71,21 @@ impl SingletonLease {
     pub(crate) fn from_config(config: &Config, name: &str) -> Self {
         let deployment = DeploymentKind::from_config(config);
         Self::for_deployment(name, deployment, config.workers.duty_lease)
+    }
+
+    /// Creates a handle for a lease that this node holds only while it can do the work.
+    pub(crate) fn for_work(services: &Arc<Services>, name: &str, needs: Needs<'static>) -> Self {
+        let node = Arc::clone(services);
+        let state = &services.data.worker_state;
+        let handover = Handover::new(name, needs, state, move || MemberFaults::read(&node));
+        Self::from_config(&services.config, name).with_handover(handover)
+    }
+
+    pub(crate) fn with_handover(self, handover: Handover) -> Self {
+        Self {
+            handover: Some(handover),
+            ..self
+        }
     }
 
     /// Creates a handle for a lease that is not acquired yet. A standalone node needs no lease and ignores `lease`.
@@ -90,6 +116,13 @@ impl SingletonLease {
     /// and gets `None`.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.deadline
+    }
+
+    /// Records whether an attempt at one part of the work succeeded. If a part keeps failing, another node gets to try.
+    pub(crate) fn record_attempt(&self, part: &str, has_succeeded: bool) {
+        if let Some(handover) = &self.handover {
+            handover.record_attempt(part, has_succeeded);
+        }
     }
 
     /// Runs `work`, renewing the lease as needed. If the lease is lost, cancels the work and returns `None`.
@@ -137,19 +170,42 @@ impl SingletonLease {
         }
 
         let known = registry.read_local().cluster()?;
-        let is_held_by_other = |duty: &cluster::Duty| {
-            duty.name == self.name && duty.incarnation != registry.incarnation()
+        let current = known.duties.into_iter().find(|duty| duty.name == self.name);
+        let since = match &self.observed_lease {
+            Some((seen, since)) if *seen == current => *since,
+            // The lease may have been renewed between `begun` and the read.
+            Some(_) | None => Instant::now(),
         };
+        self.observed_lease = Some((current.clone(), since));
+        let is_own = current
+            .as_ref()
+            .is_some_and(|duty| duty.incarnation == registry.incarnation());
+
+        let leaving = self.handover.as_ref().filter(|it| it.should_leave(lease));
+        let is_last_resort = leaving.is_some();
+        if let Some(handover) = leaving
+            && !handover.is_unwanted(lease, is_own, since)
+        {
+            let has_unknown_peers = handover.has_unknown_peers();
+            if self.deadline.take().is_some() {
+                tracing::warn!(
+                    lease = self.name,
+                    "this node cannot do the work, and leaves its lease to the others"
+                );
+            }
+            if has_unknown_peers {
+                self.announce_waiting(registry, lease).await?;
+            }
+            return Ok(false);
+        }
+        if self.announced_at.take().is_some() {
+            registry.leave_duty(&self.waiting_name(registry)).await?;
+        }
+
         let mut stood_still = None;
-        if let Some(other) = known.duties.into_iter().find(is_held_by_other) {
-            let since = match &self.observed_lease {
-                Some((seen, since)) if *seen == other => *since,
-                // The lease may have been renewed between `begun` and the read.
-                Some(_) | None => Instant::now(),
-            };
+        if let Some(other) = current.filter(|_| !is_own) {
             stood_still = Some(other.lease_until);
             let is_inherited = self.inherits && other.node == registry.node();
-            self.observed_lease = Some((other, since));
             if begun < since + lease && !is_inherited {
                 self.deadline = None;
                 return Ok(false);
@@ -160,6 +216,9 @@ impl SingletonLease {
             Ok(()) => {
                 // Set this node's deadline a quarter before the lease expires, to allow for clock drift between nodes.
                 self.deadline = Some(begun + lease * 3 / 4);
+                if let Some(handover) = &self.handover {
+                    handover.record_renewal(is_last_resort);
+                }
                 Ok(true)
             }
             Err(Error::Rejected(Rejection::DutyHeld)) => {
@@ -168,6 +227,26 @@ impl SingletonLease {
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    fn waiting_name(&self, registry: &Registry) -> String {
+        format!("{}/waiting/{}", self.name, registry.incarnation())
+    }
+
+    /// Renews a lease that stands for no work. This may be the only node on its database, and commands that need all
+    /// nodes to be stopped recognize a running one only by a renewal.
+    async fn announce_waiting(
+        &mut self,
+        registry: &Registry,
+        lease: Duration,
+    ) -> Result<(), Error> {
+        if self.announced_at.is_none_or(|at| at.elapsed() >= lease / 2) {
+            registry
+                .take_duty(&self.waiting_name(registry), lease, None)
+                .await?;
+            self.announced_at = Some(Instant::now());
+        }
+        Ok(())
     }
 }
 

@@ -13,6 +13,7 @@
 //! - `early_hashes` hashes the data during those steps.
 //! - `fill` writes data to one store.
 //! - `put` is the write path shared by all of them.
+//! - `handover` leaves a job to a healthier member.
 //! - `rollback` rolls a job back.
 //! - `locate` adds a location without moving data.
 
@@ -22,6 +23,7 @@ mod decompress;
 mod early_hashes;
 mod fetch;
 mod fill;
+pub(crate) mod handover;
 mod locate;
 mod plugins;
 mod put;
@@ -184,16 +186,22 @@ impl ImportJob {
     /// Runs the job until it is committed, rolled back, or abandoned to the task's new owner. The future may be dropped
     /// at any point, which has the same effect as a process exit.
     pub(crate) async fn run(self) {
+        // A job that this node takes despite a fault is one that no other node wanted.
+        let may_leave = !self.has_better_peer();
         let result = match self.services.registry.claim_task(self.id).await {
             Ok(task) => tokio::select! {
                 result = self.run_steps(task) => result,
                 // The heartbeat never completes, so this branch is never taken. It only runs alongside the work.
                 () = self.send_heartbeats() => Err(JobFailure::OwnershipLost),
+                () = self.wait_until_stalled(), if may_leave => Err(JobFailure::OwnershipLost),
             },
             Err(error) => Err(error.into()),
         };
         let failure = match result {
             Ok(()) => return self.services.metrics.count_task("success"),
+            Err(JobFailure::Failed(_)) if may_leave && self.has_better_peer() => {
+                JobFailure::OwnershipLost
+            }
             Err(failure) => self.find_interruption_cause(failure),
         };
         match failure {

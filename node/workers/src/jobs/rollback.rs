@@ -71,6 +71,13 @@ impl ImportJob {
                     removed => removed.map_err(unavailable)?,
                 }
             } else {
+                // The directory may have hung for so long that another node has taken over and written the object.
+                let view = self.services.registry.read().await.map_err(unavailable)?;
+                let current = view.task(self.id).map_err(unavailable)?;
+                drop(view);
+                if !current.is_some_and(|task| self.owns_task(&task)) {
+                    return Ok(());
+                }
                 objects::remove_key_everywhere(named, &key).await?;
             }
         }

@@ -202,6 +202,7 @@ impl Collector {
                     return self.acknowledge_removals().await;
                 };
 
+                self.record_removal_attempt(location, &removed);
                 match removed {
                     Ok(()) => {
                         let forgotten = stored_boots::delete_if_no_data(registry, pending.image_id);
@@ -281,6 +282,21 @@ impl Collector {
                 Ok(())
             }
             Err(error) => Err(error),
+        }
+    }
+
+    /// Lets another node try if removals keep failing on a server that passes its probe, as they do if only this node's
+    /// credentials may not delete. An outage is a fault, and other errors concern one object.
+    fn record_removal_attempt(&self, location: &Location, result: &Result<(), StoreError>) {
+        if let Some(named) = self.storage.stores.get(&location.store)
+            && named.store.capabilities().one_server
+            && named.health.check().is_ok()
+            && matches!(
+                result,
+                Ok(()) | Err(StoreError::Unavailable(_) | StoreError::Denied(_))
+            )
+        {
+            self.lease.record_attempt(&named.name, result.is_ok());
         }
     }
 

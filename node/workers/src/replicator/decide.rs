@@ -11,9 +11,13 @@ use glimpse_data::copies::{
 use glimpse_registry::image::{ImageId, Location};
 use glimpse_replication::planted::is_planted;
 
+use crate::framework::member_faults::is_responsible;
+
 /// The inputs to the decision about one image in one store.
 pub(super) struct ReplicationFacts<'a> {
     pub(super) roster: &'a Roster,
+    /// The members that leave their share of the work in this store to the others.
+    pub(super) unfit: Vec<String>,
     pub(super) image: ImageId,
     pub(super) store: &'a str,
     /// The image's recorded copies in this store.
@@ -71,25 +75,21 @@ fn choose_replication_job(facts: &ReplicationFacts) -> Option<ReplicationJob> {
 /// Returns the replication job, if any, for a store in which all nodes see the same objects.
 fn plan_shared_store_replication(facts: &ReplicationFacts) -> Option<ReplicationJob> {
     let ReplicationFacts { roster, copies, .. } = facts;
+    let is_mine = |holder: Option<&str>| is_responsible(roster, &facts.unfit, facts.image, holder);
     if copies.is_empty() {
-        let is_mine = !facts.requirements.is_empty() && roster.owns(facts.image);
-        return is_mine.then_some(ReplicationJob::MakeCopy(None));
+        let is_needed = !facts.requirements.is_empty() && is_mine(None);
+        return is_needed.then_some(ReplicationJob::MakeCopy(None));
     }
     // Two nodes may each have recorded the same object before they reported that they mount the same directory. Remove
     // the duplicate from the image's record.
     let disks = |copy: &Location| roster.member(copy.holder()?)?.disks.get(facts.store);
     for (at, copy) in copies.iter().enumerate() {
         if disks(copy).is_some() && copies[..at].iter().any(|other| disks(other) == disks(copy)) {
-            let is_mine = roster.owns(facts.image);
-            return is_mine.then(|| ReplicationJob::Forget(copy.clone()));
+            return is_mine(None).then(|| ReplicationJob::Forget(copy.clone()));
         }
     }
-    let is_mine = |copy: &&Location| match copy.holder() {
-        Some(holder) if roster.is_up(holder) => roster.is_me(Some(holder)),
-        Some(_) | None => roster.owns(facts.image),
-    };
     let mut defective = copies.iter().filter(|copy| copy.defect().is_some());
-    let copy = defective.find(|copy| facts.is_spooled || is_mine(copy))?;
+    let copy = defective.find(|copy| facts.is_spooled || is_mine(copy.holder()))?;
     Some(ReplicationJob::MakeCopy(Some(copy.clone())))
 }
 
@@ -265,6 +265,7 @@ mod tests {
         let does = |me: &str| {
             let facts = ReplicationFacts {
                 roster: &roster(me, nodes),
+                unfit: Vec::new(),
                 image,
                 store: "local",
                 copies: copies.split_whitespace().map(parse_copy).collect(),

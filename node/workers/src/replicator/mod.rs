@@ -73,6 +73,8 @@ pub(crate) struct Replicator {
     picker: ImagePicker,
     /// The cluster's members as of the last step.
     roster: Roster,
+    /// For each store, the members that left their share of it to the others at the last step.
+    unfit: Vec<Vec<String>>,
     /// The value of the registry's key-value record [`KEPT_COPIES_CHANGED`] at the last step. It changes whenever the
     /// copies of a soft-deleted image do.
     kept_change: Option<String>,
@@ -106,6 +108,7 @@ impl Replicator {
             retries: RetryTable::new(&storage.config),
             storage,
             roster: Roster::default(),
+            unfit: Vec::new(),
             kept_change: None,
             queue: VecDeque::new(),
             waiting: BTreeMap::new(),
@@ -329,7 +332,13 @@ impl Replicator {
         };
         let registry = &self.storage.registry;
         let lease = self.leases.entry(name.clone());
-        let lease = lease.or_insert_with(|| self.storage.singleton_lease(name));
+        let lease = lease.or_insert_with(|| {
+            SingletonLease::for_deployment(
+                name,
+                self.storage.deployment,
+                self.storage.config.duty_lease,
+            )
+        });
         match lease.acquire_or_renew(registry).await {
             Ok(true) => lease.run_with_renewal(registry, step).await,
             Ok(false) | Err(_) => None,
@@ -400,7 +409,11 @@ impl Replicator {
         if self.deficits.update_outages(&self.storage, pass) {
             self.picker.schedule.request_pass();
         }
-        if roster != self.roster {
+        let stores = self.storage.stores.by_name.keys();
+        let unfit = Vec::from_iter(stores.map(|store| self.storage.unfit_members(&roster, store)));
+        // Replace the list in any case, but do not take the first one for a change.
+        let before = std::mem::replace(&mut self.unfit, unfit);
+        if roster != self.roster || !before.is_empty() && before != self.unfit {
             self.roster = roster;
             self.hurry();
         }

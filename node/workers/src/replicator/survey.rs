@@ -62,6 +62,7 @@ pub(super) fn gather_replication_facts<'a>(
         let unrecorded_url = unrecorded.lock().get(&item).cloned();
         Some(ReplicationFacts {
             roster,
+            unfit: storage.unfit_members(roster, store),
             image: image.id,
             store,
             copies: image.copies().filter(|copy| copy.store == store).collect(),

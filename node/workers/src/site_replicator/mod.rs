@@ -34,7 +34,9 @@ use self::{
 };
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
-    framework::{notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease},
+    framework::{
+        member_faults::Needs, notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease,
+    },
 };
 
 /// The worker that replicates images to one site.
@@ -87,7 +89,7 @@ impl SiteReplicator {
         let new = |site: &SiteConfig| Self {
             services: Arc::clone(services),
             site: site.clone(),
-            lease: SingletonLease::from_config(config, Self::NAME),
+            lease: SingletonLease::for_work(services, Self::NAME, Needs::AllStores),
             copier: None,
             queue: VecDeque::new(),
             out_of_sync: BTreeSet::new(),

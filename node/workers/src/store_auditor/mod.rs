@@ -37,7 +37,7 @@ use crate::{
         copy_verifier::{CopyVerifier, Defect, VerifyOutcome},
         storage_context::StorageContext,
     },
-    framework::{checkpoint::Checkpoint, notes, pass_schedule::PassSchedule},
+    framework::{checkpoint::Checkpoint, member_faults, notes, pass_schedule::PassSchedule},
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.
@@ -147,10 +147,13 @@ impl<const READS: bool> Auditor<READS> {
             }
             match copy.holder().and_then(|holder| roster.member(holder)) {
                 _ if self.ledger.find_defect(image.id, copy).is_some() => true,
-                Some(holder) if !holder.is_down || roster.is_per_node_store(&copy.store) => {
+                Some(holder) if roster.is_per_node_store(&copy.store) => {
                     roster.is_me(Some(&holder.name))
                 }
-                Some(_) | None => roster.owns(image.id),
+                Some(_) | None => {
+                    let unfit = self.storage.unfit_members(roster, &copy.store);
+                    member_faults::is_responsible(roster, &unfit, image.id, copy.holder())
+                }
             }
         };
         image.copies().filter(is_mine).collect()

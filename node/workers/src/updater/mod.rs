@@ -26,8 +26,8 @@ use self::decide::{RecordUpdate, UpdateFacts};
 use crate::{
     Finding, Progress, RateLimit, Report, RetryTable, StepError, Work, Worker,
     framework::{
-        checkpoint::Checkpoint, cpu_throttle, notes, pass_schedule::PassSchedule,
-        singleton_lease::SingletonLease,
+        checkpoint::Checkpoint, cpu_throttle, member_faults::Needs, notes,
+        pass_schedule::PassSchedule, singleton_lease::SingletonLease,
     },
 };
 
@@ -79,7 +79,7 @@ impl Updater {
         Self {
             schedule: PassSchedule::periodic_after_interval(config.interval),
             config,
-            lease: SingletonLease::from_config(&services.config, Self::NAME),
+            lease: SingletonLease::for_work(&services, Self::NAME, Needs::AllStores),
             state: checkpoint.saved(),
             checkpoint,
             backfill: None,
@@ -291,7 +291,7 @@ impl Worker for Updater {
             let is_gone = |id: ImageId| matches!(registry.image_local(id), Ok(None));
             self.waiting.retain(|id, _| !is_gone(*id));
             if self.lease.deadline().is_some() {
-                self.lease = SingletonLease::from_config(&services.config, Self::NAME);
+                self.lease = SingletonLease::for_work(&services, Self::NAME, Needs::AllStores);
                 registry.leave_duty(Self::NAME).await?;
             }
             return Ok(Progress::Idle);

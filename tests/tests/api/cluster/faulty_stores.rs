@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::cluster::{
     durable_uploads::{nodes_with_copy, start_two},
     health::{wait_for_healthcheck, wait_for_output, wait_for_series},
-    start_each, with_long_election_timeout,
+    start_each, wait_for_leader, with_long_election_timeout,
 };
 
 /// Makes every read of a directory's marker hang, by replacing it with a FIFO. A store with one thread then completes
@@ -212,4 +212,21 @@ async fn leader_that_leaves_the_load_balancer_hands_over() {
         find_leader().await.filter(|leader| *leader != sick)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn degraded_member_keeps_leadership_that_came_back() {
+    let nodes = start_each(3, setup).await;
+    let sick = wait_for_leader(&nodes).await;
+    let node = &nodes[sick];
+    fs::rename(node.store_dir(), node.folder().join("aside")).unwrap();
+
+    // Hand it back each time, as a member does that is short of CPU time.
+    let name = format!("node-{sick}");
+    eventually("the member keeps the leadership", async || {
+        node.command(&["cluster", "transfer", &name]).await;
+        node.log().contains("keeps it for now").then_some(())
+    })
+    .await;
+    assert_eq!(wait_for_leader(&nodes).await, sick);
 }

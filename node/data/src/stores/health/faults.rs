@@ -14,6 +14,8 @@ use crate::{plane::DataPlane, stores::named::NamedStore, usage::exchange::measur
 
 /// The pause between updates.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause until the first check has ended, because readiness waits for that.
+const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
 /// A file store is nearly full if it has less room than this, and less than [`MIN_ROOM_PERCENT`] of its size.
 const MIN_ROOM_BYTES: u64 = 1 << 30;
 const MIN_ROOM_PERCENT: u64 = 5;
@@ -61,6 +63,7 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
 
     let record = async {
         loop {
+            let is_checked = health.directories.iter().all(|it| it.is_checked());
             let measured = *capacity.lock();
             let reads = read_fault(named);
             let writes = write_fault(health, measured).filter(|_| reads.is_none());
@@ -69,7 +72,15 @@ async fn watch_store(plane: &Arc<DataPlane>, named: &NamedStore) {
             plane.faults().set(FaultKind::Other, name, partial);
             plane.faults().set(FaultKind::Store, name, reads);
             plane.faults().set(FaultKind::StoreWrites, name, writes);
-            sleep(INTERVAL).await;
+            if is_checked {
+                health.recorded.get_or_init(|| ());
+            }
+            sleep(if is_checked {
+                INTERVAL
+            } else {
+                FIRST_CHECK_POLL
+            })
+            .await;
         }
     };
     let (_, (), ()) = tokio::join!(join_all(checks), measure, record);

@@ -7,7 +7,10 @@ use std::{
 };
 
 use glimpse_config::StoreConfig;
-use glimpse_store::{StoreError, file::DirectoryHealth};
+use glimpse_store::{
+    StoreError,
+    file::{DirectoryFault, DirectoryHealth},
+};
 use parking_lot::Mutex;
 
 /// For how long the copies in a node's directory are tried last after a read of one has stalled.
@@ -20,6 +23,8 @@ pub struct Health {
     pub(super) failure: Mutex<Option<StoreError>>,
     /// Set once any probe has succeeded.
     pub(super) reached: OnceLock<()>,
+    /// Set once the node's list of faults has the result of the first check.
+    pub(super) recorded: OnceLock<()>,
     /// When the store was last slow to deliver a chunk.
     last_slow_at: Mutex<Option<Instant>>,
     /// This node's directories of a file store.
@@ -64,6 +69,19 @@ impl Health {
     #[doc(hidden)]
     pub fn is_hung(&self) -> bool {
         self.directories.iter().any(|directory| directory.is_hung())
+    }
+
+    /// Returns true if one of this node's directories is read-only.
+    #[doc(hidden)]
+    pub fn is_read_only(&self) -> bool {
+        let mut directories = self.directories.iter();
+        directories.any(|it| matches!(it.fault(), Some(DirectoryFault::ReadOnly(_))))
+    }
+
+    /// Returns true once the node's list of faults covers this store's directories.
+    #[doc(hidden)]
+    pub fn is_recorded(&self) -> bool {
+        self.recorded.get().is_some()
     }
 
     /// Records that another copy was faster than the one on `peer`, or than the one that this node reads itself.
