@@ -7,6 +7,7 @@
 //! - No image is lost if each of its chunks survived somewhere.
 //! - An operator's command loses no image that it has not named (`operator`).
 //! - Every inconsistency is repaired within the time that docs/reference/guarantees.md states (`time_limits`).
+//! - That time also holds while the member that had the reaper's lease is sick but alive.
 
 mod clients;
 mod node;
@@ -29,12 +30,13 @@ use std::{
 
 use glimpse_replication::testing::env_number;
 
-use self::saboteur::Inconsistency;
 pub(super) use self::{node::start, sim_storage::SimStorage};
+use self::{oracle::LatestState, saboteur::Inconsistency};
 use super::{
     Summary, detect_injected_bugs, final_checks, on_paused_time, parallel_map, seeds,
     world::{RECOVERY_TIMEOUT_MS, Scenario, World},
 };
+use crate::{Worker as _, reaper::Reaper};
 
 /// How long the clients, the faults and the saboteur run, in milliseconds.
 const RUN_MS: u64 = 6_000;
@@ -51,13 +53,20 @@ struct RepairSummary {
 
 /// Simulates one cluster. Panics if a guarantee is violated.
 fn simulate(seed: u64) -> RepairSummary {
+    simulate_cluster(seed, false)
+}
+
+fn simulate_cluster(seed: u64, has_sick_member: bool) -> RepairSummary {
     on_paused_time(async {
         let estate = SimStorage::new(seed);
         let mut world = World::start_cluster(seed, Scenario::Repair(estate.clone()));
         // One run in four has no faults, so the time limit applies to each inconsistency from the moment it occurs.
-        if seed.is_multiple_of(4) {
+        if seed.is_multiple_of(4) || has_sick_member {
             world.faults.end();
             estate.stop_faults();
+        }
+        if has_sick_member {
+            make_reaper_sick(&mut world, &estate).await;
         }
         for _ in 0..4 {
             world
@@ -101,6 +110,22 @@ fn simulate(seed: u64) -> RepairSummary {
             operator_commands: state.operator_commands,
         }
     })
+}
+
+/// Waits until a member has the reaper's lease, and makes that member sick.
+async fn make_reaper_sick(world: &mut World, estate: &SimStorage) {
+    loop {
+        assert!(world.now < RUN_MS, "no member takes the reaper's lease");
+        step(world, estate).await;
+        let Some(known) = LatestState::capture(&world.shared) else {
+            continue;
+        };
+        let leases = known.view.cluster().unwrap().duties;
+        if let Some(lease) = leases.iter().find(|lease| lease.name == Reaper::NAME) {
+            estate.make_sick(lease.node);
+            return;
+        }
+    }
 }
 
 /// Returns true if some node's clock has caught up with the time of the Raft log. After a clock is set back, the log's
@@ -165,6 +190,22 @@ fn workers_repair_divergence_without_data_loss() {
     );
 }
 
+fn survives_sick_member(seed: u64) -> bool {
+    catch_unwind(AssertUnwindSafe(|| simulate_cluster(seed, true))).is_ok()
+}
+
+#[test]
+fn healthy_members_do_the_work_of_a_sick_one() {
+    // These runs have no other faults, and so differ less from each other.
+    let seeds = Vec::from_iter(seeds(2).into_iter().step_by(8));
+    let runs = parallel_map(&seeds, |seed| (*seed, survives_sick_member(*seed)));
+    let failed = Vec::from_iter(runs.iter().filter(|(_, has_passed)| !has_passed));
+    assert!(
+        failed.is_empty(),
+        "these seeds fail, and GLIMPSE_SEED repeats one: {failed:?}"
+    );
+}
+
 #[test]
 fn same_seed_gives_same_repairs() {
     let seed = env_number("GLIMPSE_SEED").unwrap_or(7);
@@ -204,4 +245,9 @@ const LIKELY_SEEDS: &[u64] = &[
 #[ignore = "takes minutes: cargo xtask test --stage simulation"]
 fn planted_worker_bugs_are_found() {
     detect_injected_bugs(BUGS, LIKELY_SEEDS, |seed| try_simulate(seed).is_some());
+    detect_injected_bugs(
+        &["a sick member never gives up its lease"],
+        &[],
+        survives_sick_member,
+    );
 }

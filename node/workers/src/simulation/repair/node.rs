@@ -22,6 +22,7 @@ use glimpse_data::{
     },
     testing::named_store,
     upload::{dead_upload, staging},
+    worker_state::SharedWorkerState,
 };
 use glimpse_registry::{Registry, image::Image, task::STAGING};
 use glimpse_store::{Store, StoreError};
@@ -43,6 +44,7 @@ use crate::{
         machine::chunk_digest,
         storage_context::{Machine, StorageContext},
     },
+    framework::member_faults::MemberFaults,
     reaper::{Collector, Reaper, SweepScope},
     registry_auditor::InconsistencyTracker,
     replicator::Replicator,
@@ -67,33 +69,16 @@ pub(crate) fn start(
         sim_storage: estate.clone(),
         registry: registry.clone(),
         name: name.to_owned(),
+        is_client: false,
     };
-    let stores =
-        [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.clustered_store(store)));
-    let context = Arc::new(StorageContext {
-        registry: registry.clone(),
-        stores: Stores {
-            by_name: stores.into(),
-            default: LOCAL.to_owned(),
-        },
-        staging: node.local_store(STAGING, registry.node()),
-        node: Some(name.to_owned()),
-        config: time_limits::config(),
-        zone: String::new(),
-        placement: CopyPolicy {
-            rules: placement(),
-            copies: 1,
-            min_copies: 0,
-        },
-        deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
-        upload_lease: LEASE,
-        hold_ttl: Duration::ZERO,
-        keeps_complete_orphans: false,
-        counters: Default::default(),
-        metrics: Arc::default(),
-        worker_state: Arc::default(),
-        machine: Box::new(node),
-    });
+    let worker_state = Arc::default();
+    // A load balancer keeps clients away from a sick member, so their access to the stores is never refused.
+    let client_node = SimNode {
+        is_client: true,
+        ..node.clone()
+    };
+    let client_context = storage_context(client_node, &worker_state);
+    let context = storage_context(node, &worker_state);
     estate
         .lock()
         .worker_states
@@ -124,11 +109,40 @@ pub(crate) fn start(
     let clients = Clients {
         shared: Arc::clone(shared),
         sim_storage: estate.clone(),
-        storage: context,
+        storage: client_context,
     };
     tasks.spawn(clients.clone().import());
     tasks.spawn(clients.clone().run_operator_commands());
     tasks.spawn(clients.run());
+}
+
+fn storage_context(node: SimNode, worker_state: &Arc<SharedWorkerState>) -> Arc<StorageContext> {
+    let stores =
+        [LOCAL, MOUNTED, SERVER].map(|store| (store.to_owned(), node.clustered_store(store)));
+    Arc::new(StorageContext {
+        registry: node.registry.clone(),
+        stores: Stores {
+            by_name: stores.into(),
+            default: LOCAL.to_owned(),
+        },
+        staging: node.local_store(STAGING, node.registry.node()),
+        node: Some(node.name.clone()),
+        config: time_limits::config(),
+        zone: String::new(),
+        placement: CopyPolicy {
+            rules: placement(),
+            copies: 1,
+            min_copies: 0,
+        },
+        deployment: crate::framework::singleton_lease::DeploymentKind::Cluster,
+        upload_lease: LEASE,
+        hold_ttl: Duration::ZERO,
+        keeps_complete_orphans: false,
+        counters: Default::default(),
+        metrics: Arc::default(),
+        worker_state: Arc::clone(worker_state),
+        machine: Box::new(node),
+    })
 }
 
 /// Runs the registry auditor's checks without its threads.
@@ -207,6 +221,7 @@ struct SimNode {
     sim_storage: SimStorage,
     registry: Registry,
     name: String,
+    is_client: bool,
 }
 
 impl SimNode {
@@ -217,6 +232,7 @@ impl SimNode {
             shared,
             sim_storage: estate,
             disk,
+            worker_of: (!self.is_client).then(|| self.registry.node()),
         })
     }
 
@@ -290,6 +306,26 @@ impl Peers for SimNode {
 }
 
 impl Machine for SimNode {
+    fn member_faults(&self) -> MemberFaults {
+        let mut all = MemberFaults::default();
+        let Some(sick) = self.sim_storage.lock().sick_member else {
+            return all;
+        };
+        let faults = self.sim_storage.lock().sickness.list();
+        for peer in known_peers(&self.registry, None) {
+            let of_peer = if peer.raft_id == sick {
+                faults.clone()
+            } else {
+                Vec::new()
+            };
+            all.peers.insert(peer.name, of_peer);
+        }
+        if self.registry.node() == sick {
+            all.own = faults;
+        }
+        all
+    }
+
     fn chunk_digest(&self, chunk: Vec<Bytes>) -> BoxFuture<'static, Result<ChunkRef, StoreError>> {
         Box::pin(ready(Ok(chunk_digest(&chunk))))
     }

@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest};
 use glimpse_data::worker_state::SharedWorkerState;
+use glimpse_host::faults::{FaultKind, Faults};
 use glimpse_registry::{
     image::{ImageId, Timestamp},
     task::STAGING,
@@ -87,6 +88,10 @@ pub(super) struct StorageState {
     /// Objects about which a store has already given a wrong response. Each gets at most one, because a recheck cannot
     /// detect two wrong responses.
     pub(super) lied_about: BTreeSet<(ImageId, Disk)>,
+    /// The member whose workers cannot change anything on the server, although it is otherwise healthy.
+    pub(super) sick_member: Option<u64>,
+    /// The faults that the sick member reports.
+    pub(super) sickness: Faults,
     /// Pairs of nodes whose network link is cut.
     pub(super) cut_links: BTreeSet<(u64, u64)>,
     pub(super) was_replaced: bool,
@@ -128,6 +133,8 @@ impl SimStorage {
             is_faulty: true,
             fault_free_since: None,
             lied_about: BTreeSet::new(),
+            sick_member: None,
+            sickness: Faults::default(),
             cut_links: BTreeSet::new(),
             was_replaced: false,
             node_to_remove: None,
@@ -159,6 +166,17 @@ impl SimStorage {
         state.is_faulty = false;
         tracing::info!("nothing fails any more");
         state.fault_free_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Makes a member sick for the rest of the run. The time limits count from now.
+    pub(super) fn make_sick(&self, node: u64) {
+        let mut state = self.lock();
+        state.sick_member = Some(node);
+        let cause = "the server refuses changes by this node".to_owned();
+        state
+            .sickness
+            .set(FaultKind::StoreWrites, SERVER, Some(cause));
+        state.fault_free_since = Some(Instant::now());
     }
 
     /// Simulates an operator who has checked the stores and confirms to every node that the suspected orphans may be

@@ -30,9 +30,19 @@ pub(super) struct SimStore {
     pub(super) shared: Arc<Shared>,
     pub(super) sim_storage: SimStorage,
     pub(super) disk: Disk,
+    /// The node whose workers use this store, or `None` for a client.
+    pub(super) worker_of: Option<u64>,
 }
 
 impl SimStore {
+    fn refuse_change_by_sick_member(&self) -> Result<()> {
+        let sick = self.sim_storage.lock().sick_member;
+        if self.disk == Disk::Server && sick.is_some() && sick == self.worker_of {
+            return Err(StoreError::unavailable("it refuses this node"));
+        }
+        Ok(())
+    }
+
     /// Simulates the latency and failures of a request on its way to the store. A request that is dropped during this
     /// call never arrives.
     async fn simulate_request(&self) -> Result<()> {
@@ -116,6 +126,7 @@ impl Store for SimStore {
     }
 
     async fn put(&self, key: &str, _size: Option<u64>) -> Result<Box<dyn Write>> {
+        self.refuse_change_by_sick_member()?;
         self.simulate_request().await?;
         if self.sim_storage.lock().should_fail(0.03) {
             return Err(StoreError::Full);
@@ -168,6 +179,15 @@ impl Store for SimStore {
 
     async fn delete(&self, url: &str) -> Result<()> {
         let id = self.parse_image_id(url)?;
+        // The replicator also deletes absent probe objects before it repairs a copy in another store.
+        let exists = self
+            .sim_storage
+            .lock()
+            .objects
+            .contains_key(&(id, self.disk));
+        if exists {
+            self.refuse_change_by_sick_member()?;
+        }
         self.simulate_request().await?;
         // Stall for longer than any lease.
         if self.sim_storage.lock().should_fail(0.2) {
@@ -226,6 +246,7 @@ impl Store for SimStore {
     }
 
     async fn discard(&self, attempt: &Attempt) -> Result<()> {
+        self.refuse_change_by_sick_member()?;
         self.simulate_request().await?;
         self.sim_storage.assert_discardable(attempt);
         self.sim_storage.lock().attempts.remove(attempt);
