@@ -1,7 +1,8 @@
 """Stage `degraded`: one slow, full or hung member harms no client, and the checks say so. Needs root.
 
 Each scenario has its own cluster, in namespaces as in `run.py`. FAULT:leader and FAULT:follower give one member a fault
-under mixed load. `healthy` expects no warning. `uploads:idle` and `uploads:busy` fill all links.
+under mixed load and background work. FAULT:database does so on MariaDB, to the member that has the leases. `healthy`
+expects no warning. `uploads:idle` and `uploads:busy` fill all links.
 """
 
 import argparse
@@ -21,11 +22,14 @@ import prometheus
 from degraded_cluster import Member, servers_in_balancer, start_cluster
 from degraded_faults import FAULTS, MIB
 from degraded_load import Load, call, create_image, random_disk
+from degraded_work import SETTINGS, Work, expect_no_lost_event
 from lab import Lab, wait_until
 from run import run_isolated
 
 SCENARIOS = [f"{fault}:{role}" for fault in FAULTS for role in ("leader", "follower")]
-SCENARIOS += ["healthy", "uploads:idle", "uploads:busy"]
+SCENARIOS += ["healthy", "uploads:idle", "uploads:busy", "store-read-only:database"]
+# These need `--full`. A node on a database has no disk for the registry.
+FULL_SCENARIOS = [f"{fault}:database" for fault in FAULTS if not fault.startswith(("registry", "store-read-only"))]
 # Requests that start within this time after a fault may fail.
 GRACE_SECONDS = 30
 MEASURED_SECONDS = 15
@@ -53,6 +57,9 @@ def alerts(member: Member, labels: str) -> list[str]:
 
 
 def choose(members: list[Member], role: str) -> Member:
+    # The member that starts first takes the leases.
+    if role == "database":
+        return members[0]
     return next(member for member in members if member.is_leader() == (role == "leader"))
 
 
@@ -79,11 +86,13 @@ def expect_no_failure(load: Load, start: float, name: str) -> None:
 
 
 def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: bool) -> None:
-    fault, load = FAULTS[name], Load(clients=3, pause=0.4)
     member = choose(members, role)
-    other = next(it for it in members if it is not member)
+    healthy = [it for it in members if it is not member]
+    other, work = healthy[0], Work(healthy)
+    fault, load = FAULTS[name], Load(clients=3, pause=0.4)
 
     with fault.apply(member):
+        working = ThreadPoolExecutor(1).submit(work.run, partial(alerts, member, fault.alert))
         applied = time.monotonic()
 
         # Until the alert fires, requests may succeed only because the fault has had no effect yet.
@@ -93,6 +102,8 @@ def test_fault(lab: Lab, members: list[Member], name: str, role: str, is_full: b
         start = run_load(load) if is_full else run_load(load, has_recovered)
         load.stop()
         expect_no_failure(load, start, f"{name}:{role}")
+        print(f"{name}:{role}: seconds until the work was done: {working.result()}", flush=True)
+        expect_no_lost_event(load.created)
         assert len(servers_in_balancer(lab) - {member.name}) == 2, "a healthy member has left the load balancer"
         wait_for_report(partial(other.findings, "cluster"), f"{member.name} .*{fault.cause}", "doctor names the fault")
         wait_for_report(partial(alerts, member, fault.alert), ".", "an alert fires")
@@ -153,8 +164,10 @@ def run_inside(scenario: str, lab: Lab) -> None:
     if os.getpid() != 1:
         sys.exit("--inside is only for the script's own use")
     try:
-        members = start_cluster(lab)
-        match scenario.split(":"):
+        parts = scenario.split(":")
+        has_work = parts[0] in FAULTS and "benchmark" not in parts
+        members = start_cluster(lab, SETTINGS if has_work else "", on_database="database" in parts)
+        match parts:
             case ["healthy"]:
                 test_healthy(members)
             case ["uploads", cpus]:
@@ -175,7 +188,7 @@ def main() -> int:
     for option, meaning in (("--binary", "the glimpse binary"), ("--dir", "a directory for temporary files")):
         parser.add_argument(option, type=lambda path: Path(path).absolute(), required=True, help=meaning)
     parser.add_argument("--scenario", action="append", help="run those whose names begin so (can be repeated)")
-    parser.add_argument("--full", action="store_true", help="keep the load on each fault after the clients recover")
+    parser.add_argument("--full", action="store_true", help="keep the load on for longer, and add databases")
     parser.add_argument("--benchmark", action="store_true", help="compare the throughput with that of two members")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -183,12 +196,13 @@ def main() -> int:
         run_inside(options.scenario[0], Lab(options.dir, options.binary))
         return 0
 
-    selected = [name for name in SCENARIOS if name.startswith(tuple(options.scenario or [""]))]
+    known = SCENARIOS + FULL_SCENARIOS if options.full else SCENARIOS
+    selected = [name for name in known if name.startswith(tuple(options.scenario or [""]))]
     # The light load lets two clusters run side by side.
     paired = [name for name in selected if name.partition(":")[0] in FAULTS]
     alone = [name for name in selected if name not in paired]
     if options.benchmark:
-        paired, alone = [], [f"{name}:benchmark" for name in paired]
+        paired, alone = [], [f"{name}:benchmark" for name in paired if not name.endswith("database")]
     elif options.full:
         paired = [f"{name}:full" for name in paired]
     if not paired + alone:

@@ -56,11 +56,11 @@ class Keystone(BaseHTTPRequestHandler):
 
 
 class Member:
-    def __init__(self, lab: Lab, number: int) -> None:
+    def __init__(self, lab: Lab, number: int, settings: str) -> None:
         self.lab, self.name, self.address = lab, f"node-{number}", f"10.0.0.{number}"
         self.disks = {kind: self.create_disk(kind) for kind in ("store", "registry")}
         self.password = lab.write(f"{self.name}.password", PASSWORD)
-        self.config = lab.write(f"{self.name}.toml", self.settings())
+        self.config = lab.write(f"{self.name}.toml", settings + self.settings())
 
         # Unlike `ip netns exec`, nsenter keeps the mounts, so the node sees a remount and its control groups.
         namespace = lab.write(f"{self.name}.net", "")
@@ -150,7 +150,18 @@ def servers_in_balancer(lab: Lab) -> set[str]:
     return {name for name in ("node-1", "node-2", "node-3") if states.get(name) != "DOWN"}
 
 
-def start_cluster(lab: Lab) -> list[Member]:
+def start_database(lab: Lab) -> str:
+    """Starts MariaDB, and returns the settings for it."""
+    options = ["--no-defaults", f"--datadir={lab.directory}/database", "--user=root"]
+    shell(f"mariadb-install-db {' '.join(options)} --skip-test-db")
+    setup = f"CREATE DATABASE glance;\nGRANT ALL ON glance.* TO glance IDENTIFIED BY '{PASSWORD}';\n"
+    options += [f"--init-file={lab.write('database.sql', setup)}", f"--socket={lab.directory}/database.sock"]
+    lab.spawn("database", "mariadbd", *options, f"--bind-address={BALANCER}", "--skip-name-resolve")
+    wait_until(lambda: "ready for connections" in lab.log("database").read_text(), "the database is ready")
+    return f'registry = {{type = "mysql", url = "mysql://glance:{PASSWORD}@{BALANCER}/glance"}}\n'
+
+
+def start_cluster(lab: Lab, settings: str = "", on_database: bool = False) -> list[Member]:
     shell(f"""
         ip link set lo up
         ip link add hub address 02:00:00:00:00:10 up type bridge
@@ -159,14 +170,20 @@ def start_cluster(lab: Lab) -> list[Member]:
     """)
     threading.Thread(target=ThreadingHTTPServer((BALANCER, 5000), Keystone).serve_forever, daemon=True).start()
 
-    members = [Member(lab, number) for number in (1, 2, 3)]
-    tokens = members[0].glimpse("cluster init")["tokens"]
+    if on_database:
+        settings += start_database(lab)
+    members = [Member(lab, number, settings) for number in (1, 2, 3)]
+    first = members[0]
+    if on_database:
+        shell(f"{first.enter} {lab.binary} registry migrate --config {first.config}")
+    tokens = [] if on_database else first.glimpse("cluster init")["tokens"]
     for member in members:
-        if member is not members[0]:
+        if member is not first and not on_database:
             member.glimpse(f"cluster join --token {tokens.pop()}")
         member.start()
         lab.wait_until_ready(member.address)
-    wait_until(lambda: members[0].glimpse("cluster status")["quorum"]["margin"] == 1, "all members vote")
+    if not on_database:
+        wait_until(lambda: first.glimpse("cluster status")["quorum"]["margin"] == 1, "all members vote")
 
     lab.spawn("haproxy", "haproxy", "-db", "-n", "500", "-f", lab.write("haproxy.cfg", guide_block("haproxy")))
     wait_until(lambda: request(f"http://{BALANCER}:9292/healthcheck"), "HAProxy responds")

@@ -102,7 +102,7 @@ def lossy_link(member: Member) -> AbstractContextManager[None]:
 
 @contextmanager
 def wrong_password(member: Member) -> Iterator[None]:
-    was_leader = member.is_leader()
+    was_leader = "mysql" not in member.config.read_text() and member.is_leader()
     member.password.write_text("wrong")
     member.stop()
     member.start()

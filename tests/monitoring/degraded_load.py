@@ -18,9 +18,9 @@ IMAGE_BYTES = 256 << 10
 NEW_IMAGE = json.dumps({"disk_format": "raw", "container_format": "bare"}).encode()
 
 
-def call(method: str, path: str, body: bytes | None = None, timeout: int = TIMEOUT) -> bytes:
+def call(method: str, path: str, body: bytes | None = None, timeout: int = TIMEOUT, host: str = BALANCER) -> bytes:
     kind = "application/octet-stream" if method == "PUT" else "application/json"
-    with closing(http.client.HTTPConnection(BALANCER, 9292, timeout)) as connection:
+    with closing(http.client.HTTPConnection(host, 9292, timeout)) as connection:
         try:
             connection.request(method, path, body, {"X-Auth-Token": "user", "Content-Type": kind})
             response = connection.getresponse()
@@ -55,6 +55,7 @@ class Load:
         for path, data in self.images:
             call("PUT", f"{path}/file", data)
         self.results: list[Result] = []
+        self.created: list[str] = []
         self.pause = pause
         self.stopping = threading.Event()
         pool = ThreadPoolExecutor(clients)
@@ -81,6 +82,7 @@ class Load:
                 assert self.send("GET", f"{path}/file") == data, f"{path} has wrong data"
 
                 path, data = json.loads(self.send("POST", "/v2/images", NEW_IMAGE))["self"], random_disk(IMAGE_BYTES)
+                self.created.append(path)
                 self.send("PUT", f"{path}/file", data)
                 assert self.send("GET", f"{path}/file") == data, f"{path} has wrong data"
                 self.send("DELETE", path)

@@ -33,6 +33,9 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
 
 /// Gives one of three members each fault in turn, and fills all links with uploads.
 pub(crate) fn run_degraded(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
+    if tools::is_root() {
+        tools::ensure_program("mariadb-install-db", "mariadb-server-core")?;
+    }
     let option = budget.select((None, Some("--full")));
     run_script(workspace, "degraded.py", option)
 }
