@@ -95,6 +95,7 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
     let node = site(&database)
         .with_store(bucket.parse().unwrap())
         .set("api.show_multiple_locations", true)
+        .set("import.methods", vec!["copy-image"])
         .start()
         .await;
     let client = node.client();
@@ -109,6 +110,11 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
         auditor["report"]["details"]["last_pass"]["sound"], 5,
         "{auditor}"
     );
+
+    // A copy to the store from which the image is served would replace its only object.
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["s3"]});
+    let import = client.call("POST", &format!("/v2/images/{}/import", id(5)));
+    import.json(&copy).send().await.expect(400);
     assert_eq!(database.sql(urls), before);
 
     for (number, ..) in served {

@@ -506,8 +506,11 @@ fn resolve_import_target_stores(
 
     if import.source == Source::Store {
         if import.all_stores {
-            stores.retain(|name| !image.is_in(name));
-        } else if let Some(present) = stores.iter().find(|name| image.is_in(name)) {
+            stores.retain(|name| !app.stores.has_location_in(image, name));
+        } else if let Some(present) = stores
+            .iter()
+            .find(|name| app.stores.has_location_in(image, name))
+        {
             return Err(Rejection::StoreHolds(present.clone()).into());
         }
     }

@@ -8,7 +8,7 @@ use std::{borrow::Cow, ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
-use glimpse_registry::image::{ImageId, Location};
+use glimpse_registry::image::{Image, ImageId, Location};
 use glimpse_store::{
     Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write, projects::Projects,
 };
@@ -53,6 +53,17 @@ impl Stores {
         stores
             .find_map(|named| named.search_for_image(image, url))
             .map(Cow::Owned)
+    }
+
+    /// Returns true if one of the image's locations names `store` or leads to it. The object under the image's ID there
+    /// may then be the image's only copy, and must not be replaced or removed.
+    #[doc(hidden)]
+    pub fn has_location_in(&self, image: &Image, store: &str) -> bool {
+        image.is_in(store)
+            || image.locations.iter().any(|location| {
+                self.for_location(image.id, location)
+                    .is_some_and(|named| named.name == store)
+            })
     }
 }
 

@@ -44,7 +44,10 @@ impl ImportJob {
 
         let key = self.image.to_string();
         for store in &task.made.plan.stores {
-            if image.as_ref().is_some_and(|image| image.is_in(store)) {
+            if image
+                .as_ref()
+                .is_some_and(|image| self.services.stores.has_location_in(image, store))
+            {
                 continue;
             }
             // A store that is no longer configured has no data to remove.
