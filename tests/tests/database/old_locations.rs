@@ -85,6 +85,8 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
     // With Glance, a user can register any URL that their own keys can read.
     let foreign = format!("s3://user:{SECRET}@{other_spelling}/b/{}", id(1));
     add_image(&database, 6, &[(&foreign, named)]);
+    let shared = format!("s3://{host}/b/{}", id(4));
+    add_image(&database, 7, &[(&shared, named)]);
     let urls = "SELECT value FROM image_locations ORDER BY id";
     let before = database.sql(urls);
 
@@ -107,7 +109,7 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
     assert_eq!(node.audit().await, json!({}));
     let auditor = node.wait_for_worker("store-auditor", |_| true).await;
     assert_eq!(
-        auditor["report"]["details"]["last_pass"]["sound"], 5,
+        auditor["report"]["details"]["last_pass"]["sound"], 6,
         "{auditor}"
     );
 
@@ -116,6 +118,11 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
     let import = client.call("POST", &format!("/v2/images/{}/import", id(5)));
     import.json(&copy).send().await.expect(400);
     assert_eq!(database.sql(urls), before);
+
+    client.remove(&id(7)).await.expect(204);
+    node.wait_for_log("another image also uses it").await;
+    let shared_object = format!("/b/{}", id(4));
+    assert!(!deleted.lock().unwrap().contains(&shared_object));
 
     for (number, ..) in served {
         client.remove(&id(number)).await.expect(204);

@@ -7,9 +7,12 @@
 use std::collections::BTreeMap;
 
 use glimpse_http::outbound::without_credentials;
-use glimpse_registry::{Error, View, image::ImageId};
+use glimpse_registry::{
+    Error, View,
+    image::{ImageId, Location},
+};
 
-use crate::stores::named::NamedStore;
+use crate::stores::{named::NamedStore, resolve::is_unnamed};
 
 /// Number of records or queued deletes to read before yielding to other tasks.
 const PAGE: usize = 256;
@@ -23,6 +26,17 @@ fn canonical_object_name(named: &NamedStore, url: &str) -> String {
         Some((_, key)) if named.would_write(url) => key.to_owned(),
         Some(_) | None => without_credentials(url).into_owned(),
     }
+}
+
+/// Returns true if a location of `image` leads to the object with the canonical `name`.
+fn refers_to(named: &NamedStore, image: ImageId, location: &Location, name: &str) -> bool {
+    if canonical_object_name(named, &location.url) == name {
+        return true;
+    }
+    // An image is also served from its own object if the URL has an earlier address of the store's server.
+    name == image.to_string()
+        && (location.store == named.name || is_unnamed(&location.store))
+        && named.search_for_image(image, &location.url).is_some()
 }
 
 fn image_ids_in_url(url: &str) -> impl Iterator<Item = ImageId> {
@@ -67,7 +81,7 @@ impl References {
         {
             let image = view.image(id)?;
             let mut locations = image.iter().flat_map(|image| &image.locations);
-            if locations.any(|location| canonical_object_name(named, &location.url) == name) {
+            if locations.any(|location| refers_to(named, id, location, &name)) {
                 return Ok(Some(id));
             }
         }

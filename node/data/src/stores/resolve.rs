@@ -87,7 +87,7 @@ impl NamedStore {
     ///
     /// The object must be named after the image. A user of Glance may have chosen the URL, and must not reach another
     /// image's object with the node's credentials.
-    fn search_for_image(&self, image: ImageId, url: &str) -> Option<Self> {
+    pub(super) fn search_for_image(&self, image: ImageId, url: &str) -> Option<Self> {
         if !self.store.capabilities().one_server || !url.starts_with(self.store.kind()) {
             return None;
         }
