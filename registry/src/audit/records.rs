@@ -80,15 +80,24 @@ impl Audit {
             self.add_finding(&subject, wrong, RECREATE_IMAGE);
         }
         if matches!(image.status, Status::Active | Status::Deactivated) {
-            self.check_locations(&subject, id, &image.locations);
+            let is_in_database = self.state.mirrored_database_version()?.is_some();
+            self.check_locations(&subject, id, &image.locations, is_in_database);
         }
         Ok(())
     }
 
-    fn check_locations(&mut self, subject: &str, id: ImageId, locations: &[Location]) {
+    fn check_locations(
+        &mut self,
+        subject: &str,
+        id: ImageId,
+        locations: &[Location],
+        is_in_database: bool,
+    ) {
         for (index, location) in locations.iter().enumerate() {
             let store = &location.store;
-            if !self.terms.stores.contains(store) {
+            // A Glance with a single store records no names, and nodes leave its rows that way.
+            let may_lack_name = is_in_database && matches!(store.as_str(), "" | "null");
+            if !may_lack_name && !self.terms.stores.contains(store) {
                 let wrong = format!("it is not configured, but image {id} has a location there");
                 let remedy = "configure a store that matches the location URLs; the updater then reassigns them";
                 self.add_finding(&format!("store {store:?}"), wrong, manual_remedy(remedy));

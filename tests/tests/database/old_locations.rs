@@ -115,8 +115,7 @@ async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Databas
 
     // A copy to the store from which the image is served would replace its only object.
     let copy = json!({"method": {"name": "copy-image"}, "stores": ["s3"]});
-    let import = client.call("POST", &format!("/v2/images/{}/import", id(5)));
-    import.json(&copy).send().await.expect(400);
+    client.import(&id(5), copy).await.expect(400);
     assert_eq!(database.sql(urls), before);
 
     client.remove(&id(7)).await.expect(204);
@@ -212,6 +211,14 @@ async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {
     assert_eq!(record["locations"][0]["metadata"], json!({}));
     assert_eq!(record["updated_at"], "2020-01-01T00:00:00Z");
     assert_eq!((&record["size"], &record["note"]), (&json!(4), &json!("")));
+
+    // A location without the name of a store is no fault.
+    let orphans = glimpse(folder.path(), &["doctor", "orphans"], &environment).await;
+    assert!(orphans.stdout.contains("orphans:"), "{orphans:?}");
+    assert!(!orphans.stdout.contains("other stores"), "{orphans:?}");
+    let registry = glimpse(folder.path(), &["doctor", "registry"], &environment).await;
+    assert!(registry.stdout.contains(r#"store "stale""#), "{registry:?}");
+    assert!(!registry.stdout.contains(r#"store """#), "{registry:?}");
 
     // Only the links that Glance followed are followed.
     symlink(folder.path().join("moved"), images.join(id(5))).unwrap();

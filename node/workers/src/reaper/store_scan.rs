@@ -10,7 +10,10 @@ use glimpse_config::ReaperConfig;
 use glimpse_data::{
     copies::roster::Roster,
     holds,
-    stores::{named::NamedStore, quarantine::Quarantined},
+    stores::{
+        named::{NamedStore, Stores},
+        quarantine::Quarantined,
+    },
 };
 use glimpse_registry::{
     Error, View,
@@ -52,6 +55,7 @@ impl StoreItem {
         &self,
         view: &View,
         roster: &Roster,
+        stores: &Stores,
         store: &str,
         now: Timestamp,
     ) -> Result<ObjectClass, Error> {
@@ -92,7 +96,7 @@ impl StoreItem {
             // The image has data only in other stores. Keep the object: this store may have been renamed or moved, and
             // the object may be the only copy, recorded under the old name.
             Some(image) if !image.locations.is_empty() => {
-                if view.is_leaving(id, store)? {
+                if stores.has_location_in(&image, store) || view.is_leaving(id, store)? {
                     ObjectClass::ImageHasData
                 } else {
                     ObjectClass::Unrecorded
@@ -213,7 +217,13 @@ impl StoreScan {
                 continue;
             }
             let now = storage.registry.expiry_clock(storage.hold_ttl);
-            let class = item.classify(&storage.registry.read_local(), &roster, &named.name, now)?;
+            let class = item.classify(
+                &storage.registry.read_local(),
+                &roster,
+                &storage.stores,
+                &named.name,
+                now,
+            )?;
             let since = before.and_then(|before| Some(before.suspects.get(&item)?.since));
             scan.count_item(item, class, since, config);
             tokio::task::coop::consume_budget().await;

@@ -159,7 +159,13 @@ impl Collector {
         // The final check uses a linearizable read instead of this node's local state.
         let view = self.storage.registry.read().await?;
         let now = self.storage.registry.expiry_clock(self.storage.hold_ttl);
-        let class = item.classify(&view, &self.storage.roster(&view)?, name, now)?;
+        let class = item.classify(
+            &view,
+            &self.storage.roster(&view)?,
+            &self.storage.stores,
+            name,
+            now,
+        )?;
         let seen = Some(suspect.since.elapsed());
         let action = decide::decide_orphan_removal(&class, seen, self.config.orphan_grace);
         let (Ok(id), OrphanAction::Remove, false) =
