@@ -18,6 +18,7 @@ on_both!(
     check_names_what_a_single_store_node_cannot_serve,
     site_without_the_lease_deletes_from_its_own_store,
     site_does_not_mark_another_sites_copy_as_missing,
+    longer_object_is_audited_up_to_the_images_size,
 );
 
 const CREATED: &str = "2020-01-01 00:00:00";
@@ -229,6 +230,22 @@ async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {
         (!images.join(id(2)).exists()).then_some(())
     })
     .await;
+}
+
+async fn longer_object_is_audited_up_to_the_images_size(database: Database) {
+    let database = database.migrated();
+    let node = site(&database).start().await;
+    // The replicator would repair the wrong object from the cache.
+    node.command_ok(&["worker", "pause", "replicator"]).await;
+    node.wait_for_worker("replicator", |status| status["activity"] == "paused")
+        .await;
+    let client = node.client();
+    let padded = client.create_active(json!({}), DATA).await;
+    let wrong = client.create_active(json!({}), DATA).await;
+    fs::write(node.store_dir().join(&padded), "data and padding").unwrap();
+    fs::write(node.store_dir().join(&wrong), "date and padding").unwrap();
+
+    assert_eq!(node.audit().await, json!({&wrong: "corrupt"}));
 }
 
 /// Uploads an image at one site and deletes it at another, and waits until its file is gone.

@@ -23,7 +23,7 @@ const MAX_CONCURRENT_HASHES: usize = 2;
 pub(crate) enum Defect {
     /// The store has no such object, or the location is not valid for the store.
     Missing,
-    /// The object is shorter or longer than the image.
+    /// The object is shorter than the image, or longer and the registry is not in a database.
     WrongSize,
     /// The object has the right size but the wrong content.
     Corrupt,
@@ -96,10 +96,10 @@ impl CopyVerifier {
     }
 
     /// Checks only that the object exists and has the right size.
-    pub(crate) async fn check_size(&self) -> VerifyOutcome {
+    pub(crate) async fn check_size(&self, storage: &StorageContext) -> VerifyOutcome {
         match self.store.stat(&self.copy.url).await {
             Ok(stat) => self
-                .find_size_mismatch(&stat)
+                .find_size_mismatch(storage, &stat)
                 .unwrap_or(VerifyOutcome::Healthy),
             Err(error) => store_error_to_defect(&error),
         }
@@ -161,8 +161,13 @@ impl CopyVerifier {
             )
     }
 
-    fn find_size_mismatch(&self, stat: &Stat) -> Option<VerifyOutcome> {
+    /// An object that Glance has stored may be longer than its image, and is served all the same. The record does not
+    /// say who stored an object, so that is no defect for any image in a database.
+    fn find_size_mismatch(&self, storage: &StorageContext, stat: &Stat) -> Option<VerifyOutcome> {
         let size = recorded_length(&self.image).filter(|size| *size != stat.size)?;
+        if size > 0 && stat.size > size && storage.machine.shares_database() {
+            return None;
+        }
         let cause = format!("{} bytes instead of {size}", stat.size);
         Some(VerifyOutcome::Defect(Defect::WrongSize, cause))
     }
@@ -176,7 +181,7 @@ impl CopyVerifier {
             Some(reading) => reading,
             None => {
                 let stat = self.store.stat(&self.copy.url).await?;
-                if let Some(outcome) = self.find_size_mismatch(&stat) {
+                if let Some(outcome) = self.find_size_mismatch(storage, &stat) {
                     return Ok(Some(outcome));
                 }
                 let Some(digest) = RunningDigest::for_image(&self.image)? else {
@@ -186,7 +191,8 @@ impl CopyVerifier {
             }
         };
         let url = &self.copy.url;
-        let end = stat.size.min(self.offset.saturating_add(slice));
+        let length = recorded_length(&self.image).unwrap_or(stat.size);
+        let end = length.min(self.offset.saturating_add(slice));
         let pieces = match &stat.parts {
             Some(data) => self.store.get_part(url, self.offset..end, data).await?,
             None => self.store.get(url, self.offset..end).await?,
@@ -197,7 +203,7 @@ impl CopyVerifier {
             let cause = "the store returned a different length than requested";
             return Err(StoreError::unavailable(cause));
         }
-        if end < stat.size {
+        if end < length {
             self.reading = Some((stat, digest));
             return Ok(None);
         }

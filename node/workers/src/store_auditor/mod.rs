@@ -324,7 +324,7 @@ impl<const READS: bool> Auditor<READS> {
                 .verify_next_slice(&self.storage, self.config.slice)
                 .await
         } else {
-            Some(verifier.check_size().await)
+            Some(verifier.check_size(&self.storage).await)
         };
         let bytes = verifier.offset - before;
         self.storage.metrics.audit_bytes.inc_by(bytes);
@@ -559,7 +559,7 @@ pub async fn diagnose_copies(services: &Arc<Services>) -> Result<Vec<Finding>, S
         for image in &images {
             for copy in scanner.copies_to_audit(&roster, image) {
                 if let Some(verifier) = scanner.verifier_for(&roster, image, copy)
-                    && let outcome = verifier.check_size().await
+                    && let outcome = verifier.check_size(&scanner.storage).await
                     && !verifier
                         .failed_due_to_unreachable_peer(&scanner.storage, &outcome)
                         .await

@@ -76,7 +76,8 @@ pub(super) async fn mark_lost_copy(
         let Some(copy) = image.copies().find(|one| one.is_same_copy(&verifier.copy)) else {
             break;
         };
-        let VerifyOutcome::Defect(defect @ Defect::Missing, _) = verifier.check_size().await else {
+        let VerifyOutcome::Defect(defect @ Defect::Missing, _) = verifier.check_size(storage).await
+        else {
             break;
         };
 
