@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all};
+use glimpse_data::manifests::backfill::HashBackfill;
 use glimpse_protocol::hashes::Algorithm;
 use glimpse_registry::{
     command::ImageData,
@@ -260,6 +261,23 @@ async fn strongest_recorded_hash_decides() {
             let md5 = response.headers().get("content-md5");
             assert!(md5.is_none_or(|md5| !md5.is_empty()), "{what}");
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn updater_reads_odd_sizes_as_downloads_do() {
+    let rig = TestNode::new();
+    for (object, size) in [(&b"data"[..], 0), (&b"data and padding"[..], 4)] {
+        let id = old_image(&rig, object, |record| {
+            record.size = Some(size);
+            record.checksum = None;
+            record.os_hash_value = hex_digest(Algorithm::Sha512, b"data");
+        })
+        .await;
+        let mut backfill = HashBackfill::begin(&rig.app, rig.record(id)).await.unwrap();
+        assert_eq!(backfill.read(&rig.app, MIB as u64).await.unwrap(), 4);
+        backfill.record(&rig.app).await.unwrap();
+        assert_eq!(rig.record(id).manifest.unwrap().length, 4);
     }
 }
 

@@ -16,7 +16,7 @@ use glimpse_registry::{command::ImageData, image::Image};
 use glimpse_store::StoreError;
 
 use super::{
-    checks::is_new_data,
+    checks::{is_new_data, recorded_length, strongest_hash},
     loaded::compute_manifest_reference,
     pass::{choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest},
 };
@@ -58,19 +58,32 @@ pub struct HashBackfill {
     inspector: Option<Inspector>,
 }
 
+/// Returns how many bytes of the object at `url` are the image's data, or `None` if its size rules it out.
+fn length_to_read(plane: &DataPlane, image: &Image, url: &str, object_size: u64) -> Option<u64> {
+    if image.size == Some(object_size) {
+        return Some(object_size);
+    }
+    // Glance may have recorded too small a size, or 0. Only a recorded hash can then show which bytes are the image.
+    let length = recorded_length(image).unwrap_or(object_size);
+    let is_verifiable = strongest_hash(image).is_some() && !is_new_data(plane, image, url);
+    (is_verifiable && length <= object_size).then_some(length)
+}
+
 impl HashBackfill {
-    /// Starts reading from the first location whose object has the image's size.
+    /// Starts reading from the first location whose object can hold the image.
     pub async fn begin(plane: &DataPlane, image: Arc<Image>) -> Result<Self, Error> {
         let mut failure = Error::Changed;
         let locations = Locations::of(&image, &plane.stores, &[]);
         for candidate in locations.iter() {
             let pieces = match candidate.store.stat(&candidate.url).await {
-                Ok(stat) if Some(stat.size) != image.size => Err(DATA_MISMATCH),
-                Ok(stat) if stat.size == 0 => Ok(stream::empty().boxed()),
-                Ok(stat) => {
-                    let pieces = candidate.store.get(&candidate.url, 0..stat.size).await;
-                    pieces.map_err(Into::into)
-                }
+                Ok(stat) => match length_to_read(plane, &image, &candidate.url, stat.size) {
+                    None => Err(DATA_MISMATCH),
+                    Some(0) => Ok(stream::empty().boxed()),
+                    Some(length) => {
+                        let pieces = candidate.store.get(&candidate.url, 0..length).await;
+                        pieces.map_err(Into::into)
+                    }
+                },
                 Err(error) => Err(error.into()),
             };
             let Ok(pieces) = pieces.map_err(|error| failure = error) else {
@@ -128,7 +141,7 @@ impl HashBackfill {
         let has_location =
             |current: &Arc<Image>| current.copies().any(|at| at.url == self.location.url);
         let current = current.filter(has_location).ok_or(Error::Changed)?;
-        let length = current.size.ok_or(Error::Changed)?;
+        let length = recorded_length(&current).unwrap_or(digests.manifest.length());
         if !digests_match_record(&current, current.manifest, length, &digests, self.algorithm) {
             return Err(DATA_MISMATCH);
         }
