@@ -12,6 +12,7 @@ use glimpse_registry::{
     image::{Image, Timestamp},
     status::Status,
 };
+use glimpse_workers::reaper::unknown_retention_problem;
 use tokio::time::Instant;
 
 use super::take_over;
@@ -49,6 +50,14 @@ async fn find_warnings(
 
     let trial = Trial::open(config).await?;
     let mut warnings = try_images(&trial, &copy.view()).await?;
+    if config.workers.reaper.keep_deleted.is_zero()
+        && let Some(image) = copy
+            .view()
+            .pending_delete_images(Timestamp(u64::MAX), 1)?
+            .pop()
+    {
+        warnings.push(unknown_retention_problem(image.id));
+    }
     for row in invalid_rows.iter().take(MAX_NAMED) {
         warnings.push(Problem::new(row.subject.as_str(), row.wrong.as_str()));
     }

@@ -66,7 +66,7 @@ use crate::{
 };
 
 #[doc(hidden)]
-pub use self::retained::unknown_retention_warning;
+pub use self::retained::{unknown_retention_problem, unknown_retention_warning};
 pub use self::sweep::diagnose_stores;
 pub(crate) use self::{collector::Collector, last_copy::REDUNDANT, sweep::SweepScope};
 

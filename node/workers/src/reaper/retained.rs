@@ -2,7 +2,11 @@
 
 use glimpse_config::{Problem, ReaperConfig};
 use glimpse_data::services::Services;
-use glimpse_registry::{Error, image::Timestamp, moving::IMPORTED_BY};
+use glimpse_registry::{
+    Error,
+    image::{ImageId, Timestamp},
+    moving::IMPORTED_BY,
+};
 
 use super::Collector;
 use crate::StepError;
@@ -31,12 +35,17 @@ pub fn unknown_retention_warning(services: &Services) -> Option<Problem> {
         .pending_delete_images(Timestamp(u64::MAX), 1)
         .ok()?
         .pop()?;
+    Some(unknown_retention_problem(image.id))
+}
+
+/// Returns the warning of [`unknown_retention_warning`], with `example` as one of the images.
+#[doc(hidden)]
+pub fn unknown_retention_problem(example: ImageId) -> Problem {
     let message = format!(
-        "is 0s, so nodes never remove the data of images in pending_delete, such as {}; unless glance-scrubber does \
-         that, set this key to a period such as 30d",
-        image.id
+        "is 0s, so nodes never remove the data of images in pending_delete, such as {example}; unless glance-scrubber \
+         does that, set this key to a period such as 30d"
     );
-    Some(Problem::new("workers.reaper.keep_deleted", message))
+    Problem::new("workers.reaper.keep_deleted", message)
 }
 
 impl Collector {

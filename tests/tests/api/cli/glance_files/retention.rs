@@ -96,6 +96,8 @@ async fn deleted_image_stays_until_its_retention_is_known() {
     // Turning `delayed_delete` off does not end the retention of earlier deletions.
     node.kill().await.unwrap();
     host.set_overrides(EAGER_REAPER);
+    let report = json_output(&host, &["check"]).await;
+    assert!(report["warnings"].to_string().contains(&id), "{report}");
     let mut node = host.start().await;
     wait_for_scans(&host).await;
     assert!(file.exists());
