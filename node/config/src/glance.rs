@@ -15,6 +15,7 @@ use crate::{ConfigError, Problem, Settings, load::read_toml_file, schema};
 pub const FILE_NAME: &str = "glance-api.conf";
 
 /// The value of `workers.reaper.keep_deleted` if Glance delays deletions and its files do not say for how long.
+#[doc(hidden)]
 pub const UNKNOWN_RETENTION_DAYS: u64 = 36_500;
 
 static READER: OnceLock<&'static dyn Reader> = OnceLock::new();
@@ -66,6 +67,7 @@ pub struct Report {
     /// Glance's staging directory, if an option names it.
     pub staging_dir: Option<PathBuf>,
     /// Whether `delayed_delete` is on.
+    #[doc(hidden)]
     pub has_delayed_delete: bool,
     /// The names of the stores that only Glimpse's own keys configure.
     #[doc(hidden)]
