@@ -144,6 +144,25 @@ async fn downloads_start_before_the_end_is_read_and_share_a_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn downloads_wait_for_room_in_a_full_queue_of_passes() {
+    let rig = TestNode::with_wrapped_store(
+        |store| store,
+        |config| config.cache.manifest_rebuild_queue = 1,
+    );
+    let mut images = Vec::new();
+    for seed in 0..4 {
+        let data = random_bytes(seed, LENGTH);
+        images.push((old_image(&rig, &data, |_| {}).await, data));
+    }
+
+    join_all(images.iter().map(async |(id, data)| {
+        let response = rig.get(*id, &[]).await.unwrap();
+        assert!(read_body(response).await == *data);
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_are_served_at_once_and_fill_no_cache() {
     let (rig, held) = start_with_held_end();
     let data = random_bytes(2, LENGTH);

@@ -152,6 +152,7 @@ impl Drop for PassGuard<'_> {
         let died =
             ManifestError::Task("the task that computes the manifest ended unexpectedly".into());
         self.pass.progress.publish_outcome(Err(died));
+        rebuilds.pass_ended.notify_waiters();
     }
 }
 
@@ -237,7 +238,16 @@ impl ManifestCache {
         };
         let length = find_length(plane, image).await?;
         let rebuilds = &self.rebuilds;
-        let reading = rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand)?;
+        let reading = loop {
+            // Register before trying, so that a pass that ends in between is not missed.
+            let pass_ended = rebuilds.pass_ended.notified();
+            match rebuilds.join_or_start_manifest_rebuild(plane, image, length, demand) {
+                // Glance would serve this image, so the download waits for its turn. It already has a permit, which
+                // bounds the number of such waits.
+                Err(ManifestError::Busy) if is_early => pass_ended.await,
+                started => break started?,
+            }
+        };
 
         let hashed = image.checksum.is_some() || image.os_hash_value.is_some();
         if !is_early && (image.manifest.is_some() || hashed) {

@@ -7,7 +7,10 @@ use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::CacheConfig;
 use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::Instant,
+};
 
 use super::pass_progress::PassProgress;
 
@@ -26,6 +29,8 @@ pub(crate) struct Rebuilds {
     /// The permits that such a computation needs in addition: half as many for each owner.
     pub(super) first_read_shares: ProjectSemaphores,
     pub(super) table: Mutex<HashMap<RebuildKey, Rebuild>>,
+    /// Wakes the downloads that wait for room in the table.
+    pub(super) pass_ended: Notify,
     /// The images for which a location has returned wrong data. They are no longer served before they are verified.
     pub(super) rejected: moka::sync::Cache<ImageId, ()>,
 }
@@ -49,6 +54,7 @@ impl Rebuilds {
             first_read_permits: permits(config.manifest_learns),
             first_read_shares: ProjectSemaphores::new(config.manifest_learns.div_ceil(2)),
             table: Mutex::default(),
+            pass_ended: Notify::new(),
             rejected: moka::sync::Cache::new(MAX_REJECTED_IMAGES),
         }
     }
