@@ -170,6 +170,8 @@ mod tests {
         for (query, mode) in [
             ("ssl_ca=/ca.pem&ssl_verify_cert", "VerifyIdentity"),
             ("ssl_ca=", "Preferred"),
+            ("ssl_cert=/cert.pem&ssl_key=/key.pem", "VerifyIdentity"),
+            ("ssl_cert=/cert.pem&ssl_verify_cert=false", "Required"),
             ("ssl_verify_identity=1&ssl_verify_cert=0", "VerifyIdentity"),
             ("ssl_ca=/ca.pem&ssl_check_hostname=False", "VerifyCa"),
             ("ssl_ca=/ca.pem&ssl_verify_cert=no", "Required"),

@@ -65,9 +65,9 @@ fn convert_query(base: &str, query: &str, source: &str, draft: &mut Draft) -> St
         }
     }
     if encrypts_without_verifying(&parameters) {
-        let why = "has no ssl_ca, so the server's certificate is not verified, as in Glance";
+        let why = "has no ssl_ca, so the node verifies the server's certificate against the system's CAs, although \
+                   Glance verifies nothing; if that fails, add ssl_ca or ssl_verify_cert=false";
         draft.report_note(source, why);
-        kept.push("ssl_mode=required".to_owned());
     }
 
     if kept.is_empty() {

@@ -477,7 +477,7 @@ async fn database_url_parameters_keep_their_meaning() {
         ("?read_default_file=my.cnf", "?read_default_file=my.cnf"),
         ("?ssl_ca=ca.pem&ssl_verify_cert", "?ssl_ca=ca.pem"),
         ("?ssl_ca=", ""),
-        ("?ssl_cert=own.pem", "?ssl_cert=own.pem&ssl_mode=required"),
+        ("?ssl_cert=own.pem", "?ssl_cert=own.pem"),
         ("?init_command=SET+wsrep_sync_wait%3D1", ""),
         ("\nconnection_parameters = ssl_ca=ca.pem", "?ssl_ca=ca.pem"),
     ] {
