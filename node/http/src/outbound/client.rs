@@ -60,6 +60,8 @@ pub struct Outbound {
     tls: TlsVerification,
     /// The value of `outbound.no_proxy`.
     no_proxy: Vec<String>,
+    /// Whether a host name is also resolved and filtered before it is given to a proxy.
+    filters_proxied_names: bool,
     /// The lazily built clients for direct connections, for the `http` proxy and for the `https` proxy.
     clients: [OnceLock<Result<Client, BoxError>>; 3],
     retry_after: RetryAfterTable,
@@ -102,6 +104,8 @@ impl Outbound {
     pub fn from_settings(settings: &Settings, tls: TlsVerification) -> Self {
         let mut outbound = Self::new(settings, tls);
         outbound.no_proxy = settings.extension.outbound.no_proxy.clone();
+        // Glance filters these names itself, so its operator had no reason to make the proxy do that.
+        outbound.filters_proxied_names = settings.glance.is_some();
         outbound
     }
 
@@ -113,6 +117,7 @@ impl Outbound {
             config: config.outbound.clone(),
             tls,
             no_proxy: Vec::new(),
+            filters_proxied_names: false,
             clients: Default::default(),
             retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
@@ -135,6 +140,7 @@ impl Outbound {
         limit: Duration,
     ) -> Result<(), FetchError> {
         let url = self.filter.url(url)?;
+        self.check_proxied_name(&url).await?;
         let request = self.client_for(&url)?.post(url);
         let sending = request.headers(headers).body(body).timeout(limit).send();
         let mut response = sending.await.map_err(FetchError::no_response)?;
@@ -150,10 +156,11 @@ impl Outbound {
     /// Checks whether the filter currently allows a URL. A later fetch repeats the check.
     pub async fn check(&self, url: &str) -> Result<(), UrlRejected> {
         let url = self.filter.url(url)?;
-        // No lookup is needed for an IP address, which the filter has already checked, or for a name that a proxy
-        // resolves.
-        let is_direct = self.proxy_for(&url).is_empty();
-        let Some(host) = url.domain().filter(|_| is_direct) else {
+        if !self.proxy_for(&url).is_empty() {
+            return self.check_proxied_name(&url).await;
+        }
+        // No lookup is needed for an IP address, which the filter has already checked.
+        let Some(host) = url.domain() else {
             return Ok(());
         };
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
@@ -161,6 +168,23 @@ impl Outbound {
             return Err(UrlRejected("the host name cannot be resolved"));
         };
         self.filter.addresses(host, &found).map(drop)
+    }
+
+    /// Rejects a URL that would go to a proxy, if the filter rejects any address of its host, since the proxy may
+    /// choose any. A name that cannot be resolved here passes, because often only the proxy can resolve external names.
+    async fn check_proxied_name(&self, url: &Url) -> Result<(), UrlRejected> {
+        let applies = self.filters_proxied_names && !self.proxy_for(url).is_empty();
+        let Some(host) = url.domain().filter(|_| applies) else {
+            return Ok(());
+        };
+
+        let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
+        if let Ok(Ok(found)) = lookup.await {
+            for address in found {
+                self.filter.addresses(host, &[address])?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the size in bytes of the data at `url`. If the server supports ranges, also returns the strong `ETag` or
@@ -256,6 +280,7 @@ impl Outbound {
             if let Some(end) = self.retry_after.retry_at(&url) {
                 sleep_until(end.min(deadline)).await;
             }
+            self.check_proxied_name(&url).await?;
             let request = self
                 .client_for(&url)?
                 .request(method.clone(), url.clone())
@@ -309,8 +334,8 @@ impl Outbound {
         Ok(self.filter.url(joined.as_str())?)
     }
 
-    /// Returns the proxy for a URL, which is empty if there is none. A proxied request is filtered only by its URL.
-    /// Resolving the host name and rejecting its addresses is the proxy's job.
+    /// Returns the proxy for a URL, which is empty if there is none. The proxy resolves the host name itself, so only
+    /// it can reliably reject an address.
     fn proxy_for(&self, url: &Url) -> &str {
         match url.scheme() {
             _ if no_proxy::matches(&self.no_proxy, url) => "",

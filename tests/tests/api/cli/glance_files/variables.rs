@@ -41,6 +41,25 @@ async fn imports_obey_the_proxy_variables() {
 }
 
 #[tokio::test]
+async fn proxy_gets_no_name_with_a_forbidden_address() {
+    let proxy = mock_server("server: proxy", |_, _| (200, "proxied".to_owned())).await;
+    let local = WebServer::serve(WebPage::new("local")).await;
+    let host = Host::new();
+    host.set_overrides(&format!(
+        "[import_filtering_opts]\nallowed_ports = [{}]\n",
+        local.port
+    ));
+    host.sync().await;
+    let variables = [("http_proxy", proxy.as_str()), ("no_proxy", "")];
+    let _node = host.start_with(&variables).await;
+
+    let id = host.client.create_queued(json!({})).await;
+    let uri = format!("http://localhost:{}/", local.port);
+    let download = json!({"method": {"name": "web-download", "uri": uri}});
+    host.client.import(&id, download).await.expect(400);
+}
+
+#[tokio::test]
 async fn stores_obey_the_proxy_and_ca_variables() {
     let host = Host::new();
     host.set_overrides(
