@@ -36,6 +36,7 @@ use crate::{
         connect_existing_database, create_tables_and_triggers, missing_triggers, retry_on_conflict,
     },
     put::build_key_value_record,
+    removal::id_spellings,
     schema::{GLANCE_TABLES, GLIMPSE_TABLES},
     session::Session,
     writes::SessionRequest,
@@ -52,6 +53,8 @@ const MAX_WAIT_FOR_ROWS: Duration = Duration::from_secs(30);
 
 /// The number of image IDs that are compared to recognize a database.
 const SAMPLED_IMAGES: usize = 1000;
+/// The number of the newest images that are looked up to recognize a dump from before the migration.
+const RECENT_IMAGES: u32 = 500;
 
 /// The file, next to the mirror, in which its replacement is built.
 const REPLACEMENT: &str = "replacement.redb";
@@ -64,7 +67,7 @@ enum Schema {
     Incomplete,
     /// The database has the node's images, but a new migration has given it another cluster ID.
     MigratedAgain,
-    /// Nothing shows that this is the node's database.
+    /// Nothing shows that this is the node's database, or the operator has removed Glimpse from it.
     Unknown,
 }
 
@@ -193,8 +196,11 @@ async fn inspect_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> R
                 Schema::Unknown
             } else if head.is_some() {
                 Schema::MigratedAgain
-            } else {
+            } else if lacks_recent_image(&mut db, mirror).await? {
                 Schema::Incomplete
+            } else {
+                // `glimpse registry unmigrate` leaves this state, and a node that starts by accident must not undo it.
+                Schema::Unknown
             }
         }
     };
@@ -209,6 +215,23 @@ async fn has_known_image(db: &mut Connection, mirror: &Reader) -> Result<bool> {
     let view = mirror.view();
     for id in ids.iter().filter_map(|id| id.parse().ok()) {
         if view.id_taken(id)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns true if one of the mirror's newest images has no row. Glance keeps the row of an image that it deletes, so
+/// this shows that the database went back in time.
+async fn lacks_recent_image(db: &mut Connection, mirror: &Reader) -> Result<bool> {
+    let view = mirror.view();
+    let first_row = view.mark().next_row.saturating_sub(RECENT_IMAGES);
+    let images = view.images_from(first_row, RECENT_IMAGES as usize)?;
+    drop(view);
+
+    for image in images.iter().rev() {
+        let sql = "SELECT 1 FROM images WHERE id IN (?, ?)";
+        if !db.has_row(sql, &id_spellings(image.id)).await? {
             return Ok(true);
         }
     }

@@ -131,7 +131,7 @@ pub async fn settle_and_remove(config: &Config, settlement: &Settlement) -> Resu
 }
 
 /// Returns an image's ID in lower and in upper case, which SQLite tells apart.
-fn id_spellings(id: ImageId) -> Vec<Cell> {
+pub(crate) fn id_spellings(id: ImageId) -> Vec<Cell> {
     let lower = id.to_string();
     cells![lower.to_ascii_uppercase(), lower]
 }

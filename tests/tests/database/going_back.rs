@@ -15,6 +15,7 @@ on_both!(
     unfinished_work_is_reported_and_uploads_are_reset,
     files_that_glance_would_not_find_are_reported,
     damaged_records_do_not_prevent_the_removal,
+    restarted_node_does_not_undo_the_removal,
 );
 
 const KEYS: &str = "access:se/cret@";
@@ -326,4 +327,18 @@ async fn removal_changes_nothing_unless_it_can_drop_the_triggers() {
     assert_eq!(database.sql(remains), "");
     database.sql(forbid);
     unmigrate(&node).await;
+}
+
+async fn restarted_node_does_not_undo_the_removal(database: Database) {
+    let (mut node, database) = migrate_and_start(database).await;
+    node.client().create_active(json!({}), "data").await;
+    node.stop().await;
+    unmigrate(&node).await;
+
+    node.spawn();
+
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
+    node.wait_for_log("run `glimpse registry migrate`").await;
+    let error = database.sql_error("SELECT 1 FROM glimpse_head");
+    assert!(error.contains("glimpse_head"), "{error}");
 }
