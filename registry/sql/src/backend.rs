@@ -260,7 +260,8 @@ pub(crate) async fn open_synced_database_session(
                     seen,
                     "the database is missing committed changes; waiting for it to settle"
                 );
-                Box::pin(recovery::wait_until_settled(config, seen)).await?;
+                let last_seen = session.mirror.view().mark();
+                Box::pin(recovery::wait_until_settled(config, last_seen)).await?;
                 Box::pin(session.accept_lost_commits(path, memory)).await?;
             }
             caught_up => caught_up?,

@@ -133,7 +133,8 @@ async fn recover(
 ) -> Result<()> {
     match repair_schema(config, cluster_id, mirror).await? {
         Schema::Complete if shared.is_database_invalid() => {
-            wait_until_settled(config, mirror.applied_index()).await?;
+            let seen = mirror.view().mark();
+            wait_until_settled(config, seen).await?;
         }
         // The repair has waited already.
         Schema::Incomplete => {}
@@ -154,7 +155,8 @@ async fn repair_schema(config: &Config, cluster_id: &str, mirror: &Reader) -> Re
         return Ok(schema);
     }
 
-    wait_until_settled(config, mirror.applied_index()).await?;
+    let seen = mirror.view().mark();
+    wait_until_settled(config, seen).await?;
     // The rest of a dump, or another node, may have completed it meanwhile.
     if inspect_schema(config, cluster_id, mirror).await? == Schema::Incomplete {
         let mut db = connect_existing_database(config).await?;
@@ -244,8 +246,7 @@ struct Contents {
     tables_and_triggers: BTreeSet<String>,
     /// The highest key of each table.
     last_keys: Vec<String>,
-    /// The version of the last commit.
-    version: u64,
+    last_commit: Mark,
 }
 
 impl Contents {
@@ -264,30 +265,35 @@ impl Contents {
         Ok(Self {
             tables_and_triggers: names,
             last_keys,
-            version: head.map_or(0, |head| head.mark.version),
+            last_commit: head.map(|head| head.mark).unwrap_or_default(),
         })
     }
 }
 
-/// Waits until the database has stopped changing. `seen` is the last version that this node has seen.
-pub(crate) async fn wait_until_settled(config: &Config, seen: u64) -> Result<()> {
+/// Waits until the database has stopped changing. `seen` is the last commit that this node has seen.
+pub(crate) async fn wait_until_settled(config: &Config, seen: Mark) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
     let mut before = Contents::default();
-    let mut schema_changed = Instant::now();
+    let mut progressed = Instant::now();
     let mut rows_changed = Instant::now();
     loop {
         let now = Contents::read(&mut db).await?;
-        if now.tables_and_triggers != before.tables_and_triggers {
-            schema_changed = Instant::now();
+        // Only a replica gains commits from the past. A write would keep it from getting the rest of them.
+        let commit = now.last_commit;
+        let is_replaying = commit.version > before.last_commit.version
+            && commit.version <= seen.version
+            && commit.time <= seen.time;
+        if is_replaying || now.tables_and_triggers != before.tables_and_triggers {
+            progressed = Instant::now();
         }
         // A later version than the one seen means that nodes are writing, so nothing is catching up.
-        if now.last_keys != before.last_keys && now.version <= seen {
+        if now.last_keys != before.last_keys && commit.version <= seen.version {
             rows_changed = Instant::now();
         }
         before = now;
 
-        let is_quiet = schema_changed.max(rows_changed).elapsed() >= QUIET_TIME;
-        if is_quiet || schema_changed.elapsed() >= MAX_WAIT_FOR_ROWS {
+        let is_quiet = progressed.max(rows_changed).elapsed() >= QUIET_TIME;
+        if is_quiet || progressed.elapsed() >= MAX_WAIT_FOR_ROWS {
             db.close().await;
             return Ok(());
         }

@@ -331,3 +331,29 @@ async fn node_changes_nothing_for_another_database() {
     assert_eq!(database.sql("SHOW TABLES LIKE 'glimpse%'"), "");
     assert!(node.store_dir().join(&image).exists());
 }
+
+#[tokio::test]
+#[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
+async fn node_waits_while_missing_commits_keep_arriving() {
+    // At one commit a second, these take longer than new rows alone can make a node wait.
+    const MISSING: u32 = 35;
+    let database = Database::mysql().migrated();
+    let node = Setup::new().with_database(&database).start().await;
+    for _ in 0..=MISSING {
+        node.client().create_queued(json!({})).await;
+    }
+
+    database.sql(&format!(
+        "UPDATE glimpse_head SET version = version - {MISSING}"
+    ));
+    wait_for_readiness(&node, 503).await;
+    let mut pace = tokio::time::interval(Duration::from_secs(1));
+    for _ in 0..MISSING {
+        pace.tick().await;
+        database.sql("UPDATE glimpse_head SET version = version + 1");
+    }
+
+    wait_for_readiness(&node, 200).await;
+    assert!(!node.log().contains("went back in time"), "{}", node.log());
+    assert_consistent(&node).await;
+}
