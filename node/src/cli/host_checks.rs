@@ -10,7 +10,11 @@ use std::{
 
 use glimpse_config::{Config, Problem, Settings};
 use glimpse_data::stores;
-use glimpse_host::{data_dir::DataDir, disk_space::DiskSpace, values::format_size};
+use glimpse_host::{
+    data_dir::{DataDir, read_members},
+    disk_space::DiskSpace,
+    values::format_size,
+};
 use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
 
@@ -38,6 +42,13 @@ pub(super) fn check_config_against_machine(
         "node.data_dir",
         check_directory_writable_or_creatable(data_dir, makes_parents).or(invalid),
     );
+
+    let members = read_members::<serde::de::IgnoredAny>(data_dir);
+    if config.cluster.listen.is_empty() && matches!(members, Ok(Some(_))) {
+        let message = "is not set, so this node will not start, because it is a cluster member; to go back to one \
+                       node, keep this key and run `glimpse cluster remove` for the others";
+        warn("cluster.listen", Some(message.to_owned()));
+    }
 
     let hung = stores::hung::find_hung_directories(config);
     for (index, store) in config.stores.iter().enumerate() {

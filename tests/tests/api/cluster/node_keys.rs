@@ -176,3 +176,18 @@ async fn node_keeps_its_key_and_replaces_a_damaged_one() {
 
     store_two_copies(&nodes).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_warns_if_a_connected_node_loses_its_listen_address() {
+    let database = Database::sqlite().migrated();
+    let mut node = start_connected(&database, "one").await;
+    node.stop().await;
+    let report = node.command_ok(&["check", "-o", "json"]).await;
+    assert!(!report.contains("will not start"), "{report}");
+
+    node.configure("cluster.listen", "");
+    node.configure("cluster.advertise", "");
+
+    let report = node.command_ok(&["check", "-o", "json"]).await;
+    assert!(report.contains("will not start"), "{report}");
+}
