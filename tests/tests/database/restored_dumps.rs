@@ -206,7 +206,8 @@ async fn nodes_serve_a_restored_dump_and_keep_all_data() {
     assert!(version_of(&renamed.expect(200)) > lost_version);
 
     // The confirmation ends the report and the protection. An unknown image's object still stays.
-    cloud.nodes[1].command_ok(&["restore", "--confirm"]).await;
+    let confirmed = cloud.nodes[1].command_ok(&["restore", "--confirm"]).await;
+    assert!(confirmed.contains("the restored state"), "{confirmed}");
     let report = cloud.nodes[0].command(&["doctor", "registry"]).await.stdout;
     assert!(!report.contains(&images.created), "{report}");
     cloud.wait_for_orphan_removal().await;

@@ -64,7 +64,8 @@ impl RestoreArgs {
         let unfenced = node.confirm_restore()?;
         let text = match &unfenced {
             Some(stores) => {
-                describe_unfenced_stores(stores) + "confirmed: this cluster replaces the original\n"
+                describe_unfenced_stores(stores)
+                    + "confirmed: the restored state replaces the original\n"
             }
             None => "this cluster needs no confirmation\n".to_owned(),
         };
