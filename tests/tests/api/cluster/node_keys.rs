@@ -191,3 +191,29 @@ async fn check_warns_if_a_connected_node_loses_its_listen_address() {
     let report = node.command_ok(&["check", "-o", "json"]).await;
     assert!(report.contains("will not start"), "{report}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_connect_again_after_a_dump_from_before_their_keys() {
+    let database = Database::sqlite().migrated();
+    let file = database.url().replacen("sqlite:///", "", 1);
+    let files = ["", "-wal", "-shm"].map(|end| format!("{file}{end}"));
+    let dump = files.each_ref().map(|path| fs::read(path).ok());
+    let mut nodes = start_two(&database).await;
+    store_two_copies(&nodes).await;
+
+    for node in &mut nodes {
+        node.stop().await;
+    }
+    for (path, content) in files.iter().zip(dump) {
+        match content {
+            Some(content) => fs::write(path, content).unwrap(),
+            None => drop(fs::remove_file(path)),
+        }
+    }
+    for node in &mut nodes {
+        node.restart().await;
+    }
+
+    let id = store_two_copies(&nodes).await;
+    assert_serves(&nodes[1], &id).await;
+}
