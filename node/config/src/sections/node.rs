@@ -34,6 +34,11 @@ glimpse_text::section! {
         /// version created the directory). See docs/reference/auth.md.
         pub auth: AdminAuth = AdminAuth::Auto;
     }
+    extension {
+        /// Whether `glimpse doctor` names the images that cannot be cloned in Ceph. Turn it off if neither Nova nor
+        /// Cinder keeps its disks there.
+        pub report_clones: bool = true;
+    }
 }
 
 /// The values of `admin.auth`.

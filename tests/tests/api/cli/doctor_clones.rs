@@ -58,3 +58,19 @@ async fn doctor_names_downloaded_disks_that_cannot_be_cloned() {
         "{report}"
     );
 }
+
+#[tokio::test]
+async fn clones_check_can_be_turned_off() {
+    for is_on in [true, false] {
+        let setup = Setup::new()
+            .set("admin.report_clones", is_on)
+            .add_file_store("ceph")
+            .last_store("type", "rbd");
+        let rbd = toml::toml! { ceph_conf = "/nonexistent" };
+        let node = setup.last_store("rbd", rbd).start().await;
+
+        let report = node.command(&["doctor"]).await.stdout;
+        let has_check = report.lines().any(|line| line.starts_with("clones"));
+        assert_eq!(has_check, is_on, "{report}");
+    }
+}
