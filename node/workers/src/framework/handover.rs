@@ -45,10 +45,6 @@ impl Handover {
         access(leases.entry(self.name.clone()).or_default())
     }
 
-    pub(super) fn has_unknown_peers(&self) -> bool {
-        (self.faults)().has_unknown_peers
-    }
-
     /// Records the outcome of an attempt at one part of the work, such as one store.
     pub(super) fn record_attempt(&self, part: &str, has_succeeded: bool) {
         let now = Instant::now();
@@ -75,7 +71,8 @@ impl Handover {
 
     /// Returns true if this node should leave the lease, whose duration is `lease`, to the others.
     pub(super) fn should_leave(&self, lease: Duration) -> bool {
-        let is_unfit = (self.faults)().should_leave(self.needs);
+        let faults = (self.faults)();
+        let is_unfit = faults.should_leave(self.needs);
         let should_leave = self.with_state(|state| {
             let memory = lease.saturating_mul(FAILURE_MEMORY_LEASES);
             state.failing.retain(|_, (_, last)| last.elapsed() < memory);
@@ -86,7 +83,7 @@ impl Handover {
             let has_turn = state
                 .last_resort_since
                 .is_some_and(|at| at.elapsed() < turn);
-            (is_unfit || is_stalled) && !has_turn
+            (is_unfit || is_stalled) && faults.has_peers() && !has_turn
         });
         should_leave && !is_planted("a sick member never gives up its lease")
     }

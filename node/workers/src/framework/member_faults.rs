@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use glimpse_data::{copies::roster::Roster, services::Services};
 use glimpse_host::faults::{Fault, FaultKind};
-use glimpse_registry::image::ImageId;
+use glimpse_registry::{Registry, image::ImageId};
 
 /// The stores that a piece of work depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,13 +51,23 @@ fn is_worse(own: &[Fault], peer: &[Fault], needs: Needs) -> bool {
     })
 }
 
+/// Returns true if another node has a valid lease. On a database, every running node has the reaper's lease or shows
+/// that it waits for it.
+fn has_other_node_lease(registry: &Registry) -> bool {
+    let leases = registry.read_local().cluster().unwrap_or_default().duties;
+    let now = registry.shared_clock();
+    leases
+        .iter()
+        .any(|lease| lease.node != registry.node() && lease.lease_until >= now)
+}
+
 /// The current faults of this node and its peers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemberFaults {
     pub(crate) own: Vec<Fault>,
     /// The faults of each reachable peer, by name.
     pub(crate) peers: BTreeMap<String, Vec<Fault>>,
-    /// Whether nodes that this one knows nothing about may use the same database.
+    /// Whether other nodes use the same database, and this one cannot ask them for their faults.
     pub(crate) has_unknown_peers: bool,
 }
 
@@ -74,8 +84,15 @@ impl MemberFaults {
         Self {
             own: services.faults().list(),
             peers,
-            has_unknown_peers: services.cluster.is_none() && services.config.registry.is_database(),
+            has_unknown_peers: services.cluster.is_none()
+                && services.config.registry.is_database()
+                && has_other_node_lease(&services.registry),
         }
+    }
+
+    /// Returns true if any other node could take over work.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.has_unknown_peers || !self.peers.is_empty()
     }
 
     /// Returns true if this node should leave the work to another. Unknown peers are assumed to be healthy.

@@ -49,7 +49,7 @@ pub(crate) struct SingletonLease {
     observed_lease: Option<(Option<cluster::Duty>, Instant)>,
     /// Decides when to leave the lease to other nodes. A lease that is released after each job needs none.
     handover: Option<Handover>,
-    /// When this node last showed that it runs, while it leaves the lease to nodes that it does not know.
+    /// When this node last showed that it runs, while it waits for the lease.
     announced_at: Option<Instant>,
 }
 
@@ -186,20 +186,13 @@ impl SingletonLease {
         if let Some(handover) = leaving
             && !handover.is_unwanted(lease, is_own, since)
         {
-            let has_unknown_peers = handover.has_unknown_peers();
             if self.deadline.take().is_some() {
                 tracing::warn!(
                     lease = self.name,
                     "this node cannot do the work, and leaves its lease to the others"
                 );
             }
-            if has_unknown_peers {
-                self.announce_waiting(registry, lease).await?;
-            }
             return Ok(false);
-        }
-        if self.announced_at.take().is_some() {
-            registry.leave_duty(&self.waiting_name(registry)).await?;
         }
 
         let mut stood_still = None;
@@ -229,24 +222,25 @@ impl SingletonLease {
         }
     }
 
-    fn waiting_name(&self, registry: &Registry) -> String {
-        format!("{}/waiting/{}", self.name, registry.incarnation())
-    }
-
-    /// Renews a lease that stands for no work. This may be the only node on its database, and commands that need all
-    /// nodes to be stopped recognize a running one only by a renewal.
-    async fn announce_waiting(
-        &mut self,
-        registry: &Registry,
-        lease: Duration,
-    ) -> Result<(), Error> {
-        if self.announced_at.is_none_or(|at| at.elapsed() >= lease / 2) {
-            registry
-                .take_duty(&self.waiting_name(registry), lease, None)
-                .await?;
+    /// While this node lacks the lease, renews one that stands for no work. Nodes that share only a database know of
+    /// each other in no other way, and neither do the commands that need all nodes to be stopped.
+    pub(crate) async fn announce_waiting(&mut self, registry: &Registry) {
+        let Some(lease) = self.duration.filter(|_| self.inherits) else {
+            return;
+        };
+        let name = format!("{}/waiting/{}", self.name, registry.incarnation());
+        let mut result = Ok(());
+        if self.is_held() {
+            if self.announced_at.take().is_some() {
+                result = registry.leave_duty(&name).await;
+            }
+        } else if self.announced_at.is_none_or(|at| at.elapsed() >= lease / 2) {
             self.announced_at = Some(Instant::now());
+            result = registry.take_duty(&name, lease, None).await;
         }
-        Ok(())
+        if let Err(error) = result {
+            tracing::debug!(lease = self.name, %error, "cannot record whether this node waits for a lease");
+        }
     }
 }
 

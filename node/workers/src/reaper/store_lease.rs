@@ -83,6 +83,7 @@ impl Collector {
         }
 
         let is_holder = self.lease.acquire_or_renew(registry).await?;
+        self.lease.announce_waiting(registry).await;
         let usual = if is_holder {
             LeasedWork::Everything
         } else {

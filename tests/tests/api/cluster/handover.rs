@@ -199,12 +199,8 @@ async fn shared_fault_does_not_stop_reaper(backend: Backend) {
     let in_bucket = site.upload(0).await;
     site.access.lock().unwrap().refused_keys = vec!["0".to_owned(), "1".to_owned()];
     let node = &site.nodes[0];
-    if backend == Backend::Raft {
-        for node in &site.nodes {
-            node.wait_for_log("a store is unavailable").await;
-        }
-    } else {
-        node.wait_for_log("leaves its lease to the others").await;
+    for node in &site.nodes {
+        node.wait_for_log("a store is unavailable").await;
     }
 
     let id = node.client().create_active(json!({}), "local").await;
@@ -215,6 +211,35 @@ async fn shared_fault_does_not_stop_reaper(backend: Backend) {
 
     site.access.lock().unwrap().refused_keys.clear();
     site.delete_and_wait(0, &in_bucket).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_node_on_database_leaves_no_import_to_others() {
+    let (_database, nodes) = start(Backend::DatabaseWithoutPeers, 1, |setup, _| {
+        let bucket = format!(
+            "name = 'bucket'\ntype = 's3'\nretries = 0\nprobe_interval = '200ms'\n\
+             s3 = {{endpoint = 'http://127.0.0.1:{}', bucket = 'b', access_key = 'a', secret_key = 's'}}",
+            free_port()
+        );
+        let setup = setup.set("workers.singleton_lease", "1h");
+        setup.add_file_store("second").with_store(bucket.parse().unwrap())
+    })
+    .await;
+    let node = &nodes[0];
+    eventually("the store has a fault", async || {
+        (node.metric_with_labels("node_faults", &["store"]).await > 0.0).then_some(())
+    })
+    .await;
+
+    let client = node.client();
+    let id = client.create_active(json!({}), "data").await;
+    let copy = json!({"method": {"name": "copy-image"}, "stores": ["second", "bucket"], "all_stores_must_succeed": false});
+    client.import(&id, copy).await.expect(202);
+    eventually("the image is copied", async || {
+        let stores = client.show(&id).await.json()["stores"].to_string();
+        stores.contains("second").then_some(())
+    })
+    .await;
 }
 
 async fn notifier_leaves_member_that_cannot_deliver(backend: Backend) {
