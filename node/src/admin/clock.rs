@@ -6,6 +6,7 @@ use axum::{
     extract::{Request, State},
     response::Response,
 };
+use glimpse_data::{holds, stores::late_deletes};
 use glimpse_host::timestamp;
 use glimpse_http::admin::{error_response, json};
 use http::StatusCode;
@@ -47,7 +48,12 @@ pub(super) async fn reset_clock(State(admin): State<Arc<Admin>>, request: Reques
     let previous = timestamp::text(app.registry.time().max(app.registry.clock()));
     clock.accept_system_clock();
     drop(clocks::save(app, clock).await);
-    match timeout(MAX_REWIND_TIME, app.registry.rewind_time()).await {
+    let rewind = async {
+        app.registry.rewind_time().await?;
+        holds::redate(&app.registry, app.config.api.hold_ttl).await?;
+        late_deletes::redate(&app.registry, app.config.workers.reaper.late_delete_window).await
+    };
+    match timeout(MAX_REWIND_TIME, rewind).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return service_unavailable_response(error),
         Err(_) => {

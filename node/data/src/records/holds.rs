@@ -1,6 +1,6 @@
 //! Holds keep an image's data readable for edges whose guests already run on it.
 //!
-//! A hold is a key-value record in the registry with a random token and an expiry time. It never changes: a renewal is
+//! A hold is a key-value record in the registry with a random token and an expiry time. A renewal is
 //! another hold, so nodes that create holds at the same time cannot invalidate each other's tokens. A deletion removes
 //! the image's record as usual, but the reaper leaves its data and manifest in place until the last hold has expired.
 
@@ -214,6 +214,20 @@ pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usiz
     Ok(holds.len())
 }
 
+/// Makes every hold end within `ttl`. One that was granted while the registry's time was in the future would otherwise
+/// last until then.
+#[doc(hidden)]
+pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
+    let holds = all(&registry.read().await?)?;
+    let until = registry.shared_clock().plus(ttl);
+    for mut hold in holds.into_iter().filter(|hold| hold.until > until) {
+        hold.until = until;
+        let note = serde_json::to_string(&hold).ok();
+        registry.put_note(&hold.registry_key(), note).await?;
+    }
+    Ok(())
+}
+
 /// Removes expired holds from the registry. If `ttl` is zero, holds are disabled and all count as expired.
 pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
@@ -222,4 +236,33 @@ pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
         registry.put_note(&hold.registry_key(), None).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::registry_with_clock_behind;
+
+    #[tokio::test]
+    async fn hold_from_the_future_lasts_one_period_after_a_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, id) = registry_with_clock_behind(&dir).await;
+        let ttl = Duration::from_secs(3600);
+        let manifest = ManifestRef {
+            name: [0; 32],
+            length: 4,
+            chunk_size: 1 << 20,
+        };
+        Hold::create(&registry, id, manifest, ttl).await.unwrap();
+
+        registry.rewind_time().await.unwrap();
+        redate(&registry, ttl).await.unwrap();
+        for (later, count) in [(ttl / 2, 1), (ttl * 2, 0)] {
+            let time = registry.clock().plus(later);
+            assert_eq!(
+                valid_at(&registry.read_local(), id, time).unwrap().len(),
+                count
+            );
+        }
+    }
 }

@@ -73,6 +73,20 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
     Ok(())
 }
 
+/// Makes every record of an unanswered delete end within `window`. One that was written while the registry's time was in
+/// the future would otherwise block uploads until then.
+#[doc(hidden)]
+pub async fn redate(registry: &Registry, window: Duration) -> Result<(), Error> {
+    let notes = registry.read().await?.notes_under(PREFIX, usize::MAX)?;
+    for (rest, note) in notes {
+        let until = Some(registry.shared_clock().plus(window));
+        if parse_unexpired_deadline(registry, &note) > until {
+            save_pending_delete_deadline(registry, &format!("{PREFIX}{rest}"), until).await?;
+        }
+    }
+    Ok(())
+}
+
 impl LateDeletes {
     /// Returns the registry and the key under which to record a delete of the object `name`. Returns `None` unless
     /// `name` is the ID of an image that exists, since only such an image can get a new object.
@@ -175,6 +189,22 @@ mod tests {
 
         let until = pending_delete_deadline(&registry, &format!("{PREFIX}local/{id}"));
         assert!(until.unwrap().unwrap() > registry.time());
+    }
+
+    #[tokio::test]
+    async fn window_from_the_future_starts_again_after_a_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        let (registry, id) = registry_with_clock_behind(&dir).await;
+        let (key, window) = (format!("{PREFIX}local/{id}"), Duration::from_secs(3600));
+        let until = Some(registry.shared_clock().plus(window));
+        save_pending_delete_deadline(&registry, &key, until)
+            .await
+            .unwrap();
+
+        registry.rewind_time().await.unwrap();
+        redate(&registry, window).await.unwrap();
+        let until = pending_delete_deadline(&registry, &key).unwrap().unwrap();
+        assert!((window / 2..window * 2).contains(&until.since(registry.clock())));
     }
 
     #[tokio::test]
