@@ -708,3 +708,25 @@ async fn refused_upload_cannot_be_downloaded() {
         .await
         .expect(204);
 }
+
+#[tokio::test]
+async fn ossa_2026_061_only_admin_changes_owner() {
+    let node = Setup::trusted().start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let id = owner.create_queued(json!({})).await;
+    let rename = json!({"op": "add", "path": "/name", "value": "new"});
+    let add = json!({"op": "add", "path": "/owner", "value": "beta"});
+    let replace = json!({"op": "replace", "path": "/owner", "value": "beta"});
+
+    for patch in [json!([add]), json!([replace]), json!([rename, add])] {
+        owner.patch(&id, patch).await.expect(403);
+    }
+    let old_media_type = "application/openstack-images-v2.0-json-patch";
+    let patch = json!([{"add": "/owner", "value": "beta"}]);
+    owner.patch_as(old_media_type, &id, patch).await.expect(403);
+    assert_eq!(owner.show(&id).await.expect(200).json()["owner"], "alpha");
+
+    let admin = node.client_of(&Persona::admin());
+    let changed = admin.patch(&id, json!([add])).await.expect(200);
+    assert_eq!(changed.json()["owner"], "beta");
+}

@@ -37,6 +37,7 @@ const ADVISORIES: &[&str] = &[
     "OSSA-2026-038",
     "OSSA-2026-050",
     "OSSA-2026-052",
+    "OSSA-2026-061",
     "LP 2161330",
     "OSSN-0005",
     "OSSN-0013",
