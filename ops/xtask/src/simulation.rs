@@ -18,6 +18,10 @@ const SEEDS: (u64, u64) = (100, 10_000);
 /// default, and with `--full`.
 const REPAIR_BUDGET: ((u64, u64), (u64, u64)) = ((12, 500), (200, 10_000));
 
+/// Number of seeds for the simulation of a sick member: by default, and with `--full`. These runs have no other faults,
+/// and so differ less from each other.
+const SICK_MEMBER_SEEDS: (u64, u64) = (4, 50);
+
 /// Number of seeds for the simulation of lost disks: by default, and with `--full`. Any 21 consecutive seeds lose the
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
@@ -31,6 +35,7 @@ const OPTIMIZED_CRATES: [&str; 3] = ["glimpse-registry", "glimpse-replication", 
 const EXPIRY_TEST: &str = "nothing_expires_early_or_late";
 const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";
 const REPAIR_TEST: &str = "workers_repair_divergence_without_data_loss";
+const SICK_MEMBER_TEST: &str = "healthy_members_do_the_work_of_a_sick_one";
 const DISK_LOSS_TEST: &str = "acknowledged_images_survive_disk_loss";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
@@ -43,6 +48,8 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     from_seeds(workspace, CLUSTER_TEST, 1, budget.select(SEEDS), None)?;
     let (seeds, divergences) = budget.select(REPAIR_BUDGET);
     from_seeds(workspace, REPAIR_TEST, 1, seeds, Some(divergences))?;
+    let seeds = budget.select(SICK_MEMBER_SEEDS);
+    from_seeds(workspace, SICK_MEMBER_TEST, 1, seeds, None)?;
     from_seeds(
         workspace,
         DISK_LOSS_TEST,
@@ -91,6 +98,16 @@ pub(crate) fn run_new_seeds(workspace: &Workspace, budget: Budget) -> Result<Out
         println!("New seeds: {replay}");
         from_seeds(workspace, test, first.into(), seeds, None).context(replay)?;
     }
+
+    let mut sick_member = simulation_command(workspace);
+    sick_member
+        .args(["--", SICK_MEMBER_TEST])
+        .env("GLIMPSE_SEED", first.to_string())
+        .env(
+            "GLIMPSE_SEEDS",
+            budget.select(SICK_MEMBER_SEEDS).to_string(),
+        );
+    run_with_replay(&mut sick_member, 1)?;
 
     let mut schedules = schedules_command(workspace, budget);
     run_with_replay(schedules.env("GLIMPSE_SEED", first.to_string()), 5)?;

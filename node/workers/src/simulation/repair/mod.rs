@@ -196,8 +196,7 @@ fn survives_sick_member(seed: u64) -> bool {
 
 #[test]
 fn healthy_members_do_the_work_of_a_sick_one() {
-    // These runs have no other faults, and so differ less from each other.
-    let seeds = Vec::from_iter(seeds(2).into_iter().step_by(8));
+    let seeds = seeds(1);
     let runs = parallel_map(&seeds, |seed| (*seed, survives_sick_member(*seed)));
     let failed = Vec::from_iter(runs.iter().filter(|(_, has_passed)| !has_passed));
     assert!(
