@@ -68,7 +68,9 @@ use crate::{
 #[doc(hidden)]
 pub use self::retained::{unknown_retention_problem, unknown_retention_warning};
 pub use self::sweep::diagnose_stores;
-pub(crate) use self::{collector::Collector, last_copy::REDUNDANT, sweep::SweepScope};
+pub(crate) use self::{
+    collector::Collector, last_copy::REDUNDANT, store_lease::leased_stores, sweep::SweepScope,
+};
 
 /// Maximum time between two searches for soft-deleted images whose retention period has ended.
 const MAX_DELETION_LAG: Duration = Duration::from_secs(60);

@@ -25,7 +25,7 @@ use self::{indexes::Indexes, owners::Owners};
 use crate::{
     Result, View,
     changes::Key,
-    image::ImageId,
+    image::{ImageId, Location},
     query::Direction,
     recount,
     state::State,
@@ -161,7 +161,10 @@ pub struct Audit {
     owners: Owners,
     findings: Vec<Flaw>,
     reported: HashMap<Discriminant<Remedy>, usize>,
+    is_resolved: Option<LocationTest>,
 }
+
+type LocationTest = Box<dyn Fn(ImageId, &Location) -> bool + Send + Sync>;
 
 impl Audit {
     /// Starts an audit of `view`. Blocks.
@@ -175,7 +178,17 @@ impl Audit {
             owners: Owners::default(),
             findings: Vec::new(),
             reported: HashMap::new(),
+            is_resolved: None,
         }
+    }
+
+    /// Makes the audit accept a location with an unknown store name if `is_resolved` finds a store for it.
+    #[doc(hidden)]
+    pub fn accept_locations(
+        &mut self,
+        is_resolved: impl Fn(ImageId, &Location) -> bool + Send + Sync + 'static,
+    ) {
+        self.is_resolved = Some(Box::new(is_resolved));
     }
 
     /// Checks roughly `rows` more rows. Returns the inconsistencies once the audit is complete. Blocks.

@@ -97,7 +97,13 @@ impl Audit {
             let store = &location.store;
             // A Glance with a single store records no names, and nodes leave its rows that way.
             let may_lack_name = is_in_database && matches!(store.as_str(), "" | "null");
-            if !may_lack_name && !self.terms.stores.contains(store) {
+            if !may_lack_name
+                && !self.terms.stores.contains(store)
+                && !self
+                    .is_resolved
+                    .as_ref()
+                    .is_some_and(|test| test(id, location))
+            {
                 let wrong = format!("it is not configured, but image {id} has a location there");
                 let remedy = "configure a store that matches the location URLs; the updater then reassigns them";
                 self.add_finding(&format!("store {store:?}"), wrong, manual_remedy(remedy));

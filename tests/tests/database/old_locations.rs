@@ -170,7 +170,7 @@ async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {
     add_image(&database, 5, &[(&file(5), "{}")]);
     add_image(&database, 6, &[(&file(6), "{}")]);
     add_image(&database, 7, &[]);
-    add_image(&database, 8, &[("garbled", "{}")]);
+    add_image(&database, 8, &[("garbled", r#"{"store": "gone"}"#)]);
     database.sql(&format!(
         "INSERT INTO image_properties (image_id, name, value, created_at, deleted) \
          VALUES ('{0}', 'size', 'large', '{CREATED}', 0), ('{0}', 'note', NULL, '{CREATED}', 0)",
@@ -213,13 +213,15 @@ async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {
     assert_eq!(record["updated_at"], "2020-01-01T00:00:00Z");
     assert_eq!((&record["size"], &record["note"]), (&json!(4), &json!("")));
 
-    // A location without the name of a store is no fault.
+    // A missing or stale name of a store is no fault if the location is served.
     let orphans = glimpse(folder.path(), &["doctor", "orphans"], &environment).await;
     assert!(orphans.stdout.contains("orphans:"), "{orphans:?}");
     assert!(!orphans.stdout.contains("other stores"), "{orphans:?}");
     let registry = glimpse(folder.path(), &["doctor", "registry"], &environment).await;
-    assert!(registry.stdout.contains(r#"store "stale""#), "{registry:?}");
-    assert!(!registry.stdout.contains(r#"store """#), "{registry:?}");
+    assert!(registry.stdout.contains(r#"store "gone""#), "{registry:?}");
+    for served in [r#"store """#, r#"store "stale""#] {
+        assert!(!registry.stdout.contains(served), "{registry:?}");
+    }
 
     // Only the links that Glance followed are followed.
     symlink(folder.path().join("moved"), images.join(id(5))).unwrap();
@@ -262,6 +264,23 @@ async fn site_without_the_lease_deletes_from_its_own_store(database: Database) {
     upload_and_delete(&west, &west).await;
     let east = site(&database).set_store_key("name", "east").start().await;
     upload_and_delete(&east, &west).await;
+
+    // Neither site takes the other's store for one that is missing.
+    let mut images = Vec::new();
+    for node in [&west, &east] {
+        images.push(node.client().create_active(json!({}), DATA).await);
+    }
+    for node in [&west, &east] {
+        let doctor = node.command(&["doctor", "registry"]).await;
+        assert!(doctor.stdout.contains("registry"), "{doctor:?}");
+        assert!(!doctor.stdout.contains("not configured"), "{doctor:?}");
+    }
+    for id in images {
+        west.client().remove(&id).await.expect(204);
+    }
+    for node in [&west, &east] {
+        node.wait_for_file_count(0).await;
+    }
 
     // The sites change roles.
     west.stop().await;

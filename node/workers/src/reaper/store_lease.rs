@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
-use glimpse_registry::{Error, cluster::Duty};
+use glimpse_registry::{Error, Registry, cluster::Duty};
 use serde::{Deserialize, Serialize};
 
 use super::{Collector, Reaper};
@@ -35,6 +35,17 @@ pub(super) enum LeasedWork {
 
 pub(super) fn store_lease_name(store: &str) -> String {
     format!("{}:{store}", Reaper::NAME)
+}
+
+/// Returns the names of the stores whose work is done under a lease, at this site or at another.
+pub(crate) fn leased_stores(registry: &Registry) -> Result<BTreeSet<String>, Error> {
+    let mut known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES);
+    let prefix = store_lease_name("");
+    for lease in registry.read_local().cluster()?.duties {
+        let store = lease.name.strip_prefix(&prefix);
+        known.stores.extend(store.map(str::to_owned));
+    }
+    Ok(known.stores)
 }
 
 fn find_lease(storage: &StorageContext, name: &str) -> Result<Option<Duty>, Error> {

@@ -5,7 +5,7 @@
 
 mod suspects;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_data::services::Services;
 use glimpse_registry::{
@@ -22,6 +22,7 @@ use tokio::{
 use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
     framework::{checkpoint::Checkpoint, cpu_throttle, notes},
+    reaper::leased_stores,
 };
 
 pub use self::suspects::InconsistencyTracker;
@@ -128,7 +129,14 @@ async fn audit_next_batch(
     services: &Services,
     from: AuditState,
 ) -> Result<Result<Vec<Flaw>, Audit>, Error> {
-    let stores = services.stores.by_name.keys().cloned().collect();
+    // Glance's database can have the stores of other sites, and earlier names of this site's.
+    let is_database = services.config.registry.is_database();
+    let mut stores = BTreeSet::from_iter(services.stores.by_name.keys().cloned());
+    if is_database {
+        stores.extend(leased_stores(&services.registry)?);
+    }
+    let plane = Arc::clone(&services.plane);
+
     let config = &services.config.workers.registry_auditor;
     let (terms, rows) = (config.terms(services.registry.node(), stores), config.slice);
     let advanced = cpu_throttle::spawn_blocking_metered(move || {
@@ -136,6 +144,11 @@ async fn audit_next_batch(
             AuditState::InMemory(audit) => *audit,
             AuditState::FromView(view, bookmark) => {
                 let mut audit = Audit::new(&view, terms);
+                if is_database {
+                    audit.accept_locations(move |id, location| {
+                        plane.stores.for_location(id, location).is_some()
+                    });
+                }
                 if let Some(bookmark) = bookmark {
                     audit.resume_from(bookmark);
                 }
