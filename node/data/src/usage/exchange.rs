@@ -106,6 +106,21 @@ async fn fetch_server_capacity(named: &NamedStore) -> Option<(String, Capacity)>
     Some((named.name.clone(), capacity))
 }
 
+/// Returns how many bytes this node can still write to a store, if that can be found out quickly.
+#[doc(hidden)]
+pub async fn free_space(plane: &Arc<DataPlane>, named: &NamedStore) -> Option<u64> {
+    if named.store.projects().is_some() {
+        // Each project's account has its own quota.
+        return None;
+    }
+    let capacity = if named.store.capabilities().one_server {
+        fetch_server_capacity(named).await?.1
+    } else {
+        measure_store_capacities(plane).await.remove(&named.name)?
+    };
+    Some(capacity.free)
+}
+
 /// Measures this node's file stores. Returns nothing if a disk hangs.
 pub(super) async fn measure_store_capacities(plane: &Arc<DataPlane>) -> Capacities {
     let plane = Arc::clone(plane);

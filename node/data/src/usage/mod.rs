@@ -20,6 +20,8 @@ use glimpse_concurrency::spawn_blocking;
 use glimpse_registry::image::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 
+#[doc(hidden)]
+pub use self::exchange::free_space;
 use crate::services::Services;
 
 /// The shortest pause between two saves.

@@ -18,6 +18,7 @@ use glimpse_data::{
         pipeline::QuotaReservation as _,
         staging::{Staging, WORK_DIR_PREFIX},
     },
+    usage::free_space,
 };
 use glimpse_format::Inspector;
 use glimpse_registry::command::UploadedData;
@@ -109,6 +110,7 @@ impl ImportJob {
         if is_raw {
             // Raw output has the virtual size, and its holes count against quotas too. Check that before any is hashed.
             quota.reserve(image.virtual_size).await?;
+            self.check_room_in_stores(image.virtual_size).await?;
         }
 
         let mut needed = image.max_output();
@@ -126,6 +128,29 @@ impl ImportJob {
         converted.map_err(job_failure)?;
         written.cancel();
         Ok(hasher)
+    }
+
+    /// Fails if the import cannot succeed, because stores that write every zero have no room for `size` bytes.
+    async fn check_room_in_stores(&self, size: u64) -> Result<(), JobFailure> {
+        let task = self.services.registry.read_local().task(self.id)?;
+        let plan = task.ok_or(JobFailure::OwnershipLost)?.made.plan;
+        let mut full = Vec::new();
+        for name in &plan.stores {
+            if let Some(named) = self.services.stores.get(name)
+                && !named.store.capabilities().thin
+                && let Some(free) = free_space(&self.services.plane, named).await
+                && free < size
+            {
+                full.push(name);
+            }
+        }
+
+        match full.first() {
+            Some(name) if plan.must_succeed || full.len() == plan.stores.len() => Err(job_failure(
+                format!("store {name:?} has no room for the {size} bytes of the converted image"),
+            )),
+            Some(_) | None => Ok(()),
+        }
     }
 }
 

@@ -246,3 +246,26 @@ async fn disk_larger_than_quota_is_refused_before_conversion() {
     assert!(message.contains("1099511627776 requested"), "{message}");
     assert_nothing_staged(&node).await;
 }
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
+async fn disk_larger_than_store_is_refused_before_conversion() {
+    let node = with_plugins(&["image_conversion"])
+        .set("limits.image_size_cap", "100TiB")
+        .set_store_key("thin_provisioning", false)
+        .start()
+        .await;
+    let created = Command::new("qemu-img")
+        .args(["create", "-q", "-f", "qcow2", "empty.qcow2", "64T"])
+        .current_dir(node.folder())
+        .status();
+    assert!(created.unwrap().success());
+    let data = std::fs::read(node.folder().join("empty.qcow2")).unwrap();
+
+    let client = node.client();
+    let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
+    assert_eq!(image["status"], "queued", "{task}");
+    let message = task["message"].as_str().unwrap();
+    assert!(message.contains("has no room for"), "{message}");
+    assert_nothing_staged(&node).await;
+}
