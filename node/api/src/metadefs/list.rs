@@ -84,9 +84,6 @@ const TAG_SORT_KEYS: [&str; 4] = ["name", "created_at", "updated_at", "id"];
 /// The query parameters for which only the first occurrence counts if they are repeated.
 const SINGLE_VALUE_PARAMETERS: [&str; 4] = ["marker", "limit", "sort_key", "sort_dir"];
 
-/// Maximum number of different names in `resource_types`. Each is looked up in every namespace.
-const MAX_RESOURCE_TYPES: usize = 100;
-
 /// A parsed metadefs list request.
 pub(super) struct Listing {
     /// The name of the last item on the previous page.
@@ -105,13 +102,6 @@ impl Listing {
     /// Parses the query string of `GET /v2/metadefs/namespaces`, or fails with 400.
     pub(super) fn parse_namespace_query(query: &str, limits: &Limits) -> ApiResult<Self> {
         let listing = Self::parse(query, &NAMESPACE_SORT_KEYS, &["public", "private"])?;
-        let types = listing.resource_types.as_ref().map_or(0, BTreeSet::len);
-        if types > MAX_RESOURCE_TYPES {
-            return Err(ApiError::bad_request(format!(
-                "Too many resource types: at most {MAX_RESOURCE_TYPES} can be combined."
-            )));
-        }
-
         let limit = match listing.limit {
             usize::MAX => limits.limit_param_default,
             limit => limit,
@@ -197,12 +187,13 @@ impl Listing {
         if let Some(types) = &self.resource_types {
             let mut kept = Vec::new();
             for namespace in found.drain(..) {
-                for name in types {
-                    let association = view.definition(namespace.id, Kind::ResourceType, name)?;
-                    if association.is_some() {
-                        kept.push(namespace);
-                        break;
-                    }
+                // Read the namespace's own types, so that the cost does not grow with the length of the filter.
+                let associations = view.definitions(namespace.id, Kind::ResourceType)?;
+                if associations
+                    .iter()
+                    .any(|association| types.contains(&association.name))
+                {
+                    kept.push(namespace);
                 }
             }
             *found = kept;

@@ -47,20 +47,20 @@ async fn schema_check_does_not_copy_long_names() {
 }
 
 #[tokio::test]
-async fn resource_types_per_list_are_limited() {
+async fn list_accepts_many_resource_types() {
     let node = Node::start().await;
     let client = node.client();
     let body = json!({"namespace": "n", "resource_type_associations": [{"name": "t99"}]});
     client.post(NAMESPACES, body).await.expect(201);
 
-    // A repeated name counts once.
-    let types: Vec<_> = (0..1000)
-        .map(|number| format!("t{}", number % 100))
-        .collect();
+    let other = json!({"namespace": "o", "resource_type_associations": [{"name": "other"}]});
+    client.post(NAMESPACES, other).await.expect(201);
+
+    let types: Vec<_> = (0..1000).map(|number| format!("t{number}")).collect();
     let path = format!("{NAMESPACES}?resource_types={}", types.join(","));
     let page = client.get(&path).await.expect(200).json();
     assert_eq!(page["namespaces"][0]["namespace"], "n");
-    client.get(&format!("{path},t100")).await.expect(400);
+    assert_eq!(page["namespaces"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test]
