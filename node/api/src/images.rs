@@ -331,6 +331,7 @@ pub(crate) async fn update_image(
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
     let (document, _reserved) = body::read_json_body(request, app).await?;
     let changes = patch::parse_patch(media, document, &app.config.image_format)?;
+    patch::check_location_operations(&changes, app.config.limits.image_location_quota)?;
 
     if changes.is_empty() {
         let image = authorize::find_allowed_image(app, context, id, "get_image").await?;

@@ -16,9 +16,8 @@ use crate::images::location_patch::{BadLocation, LocationChange};
 pub(crate) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \
      application/openstack-images-v2.1-json-patch";
 
-/// Maximum number of operations on locations in one patch. Each can send requests to every store of the image, and the
-/// location quota does not limit a patch that adds and removes in turn.
-const MAX_LOCATION_OPERATIONS: usize = 256;
+/// The number of operations on locations that one patch may have, however low the location quota is.
+const MIN_LOCATION_OPERATIONS: u64 = 256;
 
 /// The reason a patch is rejected. No part of a rejected patch is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -129,20 +128,31 @@ pub(crate) fn parse_patch(
     };
     // Set each value on throwaway attributes, to reject invalid values before the image is read.
     let mut trial = attribute::defaults();
-    let changes = operations
+    operations
         .into_iter()
         .map(|operation| parse_patch_operation(media, operation, &mut trial, formats))
-        .collect::<Result<Vec<_>, _>>()?;
+        .collect()
+}
 
+/// Fails if a patch has more operations on locations than it takes to remove and add as many as the `quota` allows. Each
+/// can send requests to every store of the image, and the quota does not limit a patch that adds and removes in turn.
+pub(crate) fn check_location_operations(
+    changes: &[Change],
+    quota: Option<u64>,
+) -> Result<(), BadPatch> {
+    let Some(quota) = quota else {
+        return Ok(());
+    };
+    let limit = quota.saturating_mul(2).max(MIN_LOCATION_OPERATIONS);
     let on_locations = changes
         .iter()
         .filter(|change| matches!(change, Change::Locations(_)));
-    if on_locations.count() > MAX_LOCATION_OPERATIONS {
+    if on_locations.count() as u64 > limit {
         return Err(malformed_patch_error(format!(
-            "A patch can have at most {MAX_LOCATION_OPERATIONS} operations on locations."
+            "A patch can have at most {limit} operations on locations."
         )));
     }
-    Ok(changes)
+    Ok(())
 }
 
 fn parse_patch_operation(

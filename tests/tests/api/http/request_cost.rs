@@ -10,7 +10,7 @@ async fn location_operations_per_patch_are_limited() {
     let origin = Origin::start().await;
     origin.put("image", "data");
     let setup = Setup::new().http_store("web");
-    let node = setup.set("api.show_multiple_locations", true).start().await;
+    let mut node = setup.set("api.show_multiple_locations", true).start().await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
     let location = json!({"url": origin.faulty_url("ok", "image"), "metadata": {}});
@@ -28,6 +28,13 @@ async fn location_operations_per_patch_are_limited() {
         .await
         .expect(200);
     assert_eq!(image.field("status"), "active");
+
+    // A patch may always replace as many locations as an image can have.
+    node.stop().await;
+    node.configure("limits.image_location_quota", 200);
+    node.restart().await;
+    let patch = json!(vec![&replace; 400]);
+    node.client().patch(&id, patch).await.expect(200);
 }
 
 #[tokio::test]
