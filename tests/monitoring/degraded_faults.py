@@ -112,7 +112,7 @@ def wrong_password(member: Member) -> Iterator[None]:
         wait_until(lambda: member.glimpse(f"cluster transfer {member.name}"), "the member leads again")
     yield
     member.password.write_text(PASSWORD)
-    assert Keystone.refusals == 1, f"the wrong password was sent {Keystone.refusals} times"
+    assert Keystone.refusals in (1, 2), f"the wrong password was sent {Keystone.refusals} times"
 
 
 @dataclass

@@ -25,6 +25,10 @@ pub const ADVICE: &str =
 /// as long.
 const FIRST_WAIT: Duration = Duration::from_secs(15);
 
+/// The wait before the only early retry of a password that has never worked. Only a successful login resets Keystone's
+/// count of failures, so their number matters and not their pace. Two stay below a limit of three.
+const FIRST_WAIT_FOR_NEW_PASSWORD: Duration = Duration::from_secs(60);
+
 /// The first and the longest wait for an application credential or a token.
 const FIRST_WAIT_WITHOUT_LOCKOUT: Duration = Duration::from_secs(2);
 const MAX_WAIT_WITHOUT_LOCKOUT: Duration = Duration::from_secs(15);
@@ -39,6 +43,8 @@ struct LastAttempt {
     retry_at: Instant,
     /// Zero if the login succeeded.
     wait: Duration,
+    /// Whether Keystone has ever accepted the credentials.
+    has_worked: bool,
 }
 
 fn last_attempts() -> MutexGuard<'static, Vec<LastAttempt>> {
@@ -81,15 +87,23 @@ impl LoginId {
             return longer.clamp(FIRST_WAIT_WITHOUT_LOCKOUT, MAX_WAIT_WITHOUT_LOCKOUT);
         }
 
-        // If the password works with another scope, this one probably lacks only a role.
-        let has_worked = attempts
-            .iter()
-            .any(|it| it.id.credentials == self.credentials && it.wait.is_zero());
-        if before.is_some() || has_worked {
+        if self.has_worked(attempts) {
             longer.clamp(FIRST_WAIT, MAX_WAIT)
-        } else {
+        } else if attempts
+            .iter()
+            .any(|it| it.id.credentials == self.credentials)
+        {
             MAX_WAIT
+        } else {
+            FIRST_WAIT_FOR_NEW_PASSWORD
         }
+    }
+
+    /// Returns true if the credentials have worked. If that was with another scope, this one probably lacks only a role.
+    fn has_worked(self, attempts: &[LastAttempt]) -> bool {
+        attempts
+            .iter()
+            .any(|it| it.id.credentials == self.credentials && it.has_worked)
     }
 
     /// Returns true if this login must not be sent now.
@@ -113,6 +127,7 @@ impl LoginId {
         } else {
             self.next_wait(&attempts)
         };
+        let has_worked = is_accepted || self.has_worked(&attempts);
         attempts.retain(|it| it.id != self);
         if attempts.len() >= MAX_LOGINS {
             attempts.remove(0);
@@ -121,6 +136,7 @@ impl LoginId {
             id: self,
             retry_at: Instant::now() + wait,
             wait,
+            has_worked,
         });
     }
 }
@@ -144,10 +160,20 @@ mod tests {
             id,
             retry_at,
             wait: Duration::ZERO,
+            has_worked: true,
         }));
         std::array::from_fn(|_| {
             let wait = id.next_wait(&attempts);
-            attempts.insert(0, LastAttempt { id, retry_at, wait });
+            let has_worked = id.has_worked(&attempts);
+            attempts.insert(
+                0,
+                LastAttempt {
+                    id,
+                    retry_at,
+                    wait,
+                    has_worked,
+                },
+            );
             wait.as_secs()
         })
     }
@@ -171,15 +197,16 @@ mod tests {
             LoginId::new("keystone", &request)
         };
         let system = login("right", Some(LoginScope::System));
-        assert_eq!(waits(system, None), [3600; 3]);
-        assert_eq!(waits(system, Some(login("other", None))), [3600; 3]);
+        assert_eq!(waits(system, None), [60, 3600, 3600]);
+        assert_eq!(waits(system, Some(login("other", None))), [60, 3600, 3600]);
         assert_eq!(waits(system, Some(login("right", None))), [15, 60, 240]);
     }
 
     #[test]
-    fn only_a_login_that_has_worked_is_retried_early() {
+    fn login_that_has_never_worked_is_retried_early_only_once() {
         let id = LoginId::new("keystone", &Value::Null);
         for (status, seconds) in [
+            (401, 60),
             (401, 3600),
             (401, 3600),
             (201, 0),
