@@ -125,6 +125,13 @@ impl Admin {
                 data directory was lost, delete the new one and rejoin (`glimpse cluster join --replace --token TOKEN`)";
             reasons.push(text.to_owned());
         }
+        // A member with peers compares its login with theirs instead.
+        if cluster.is_none_or(|cluster| cluster.others(None).is_empty())
+            && let Some(tokens) = self.app.auth.tokens()
+        {
+            let refusal = tokens.keystone().login_refusal();
+            reasons.extend(refusal.map(|problem| problem.message));
+        }
         if self.app.metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {
             reasons.push("a handler panicked less than a minute ago; see the log".to_owned());
         }

@@ -113,6 +113,14 @@ impl LoginId {
             .any(|it| it.id == self && Instant::now() < it.retry_at)
     }
 
+    /// Returns true if Keystone refused the latest attempt, even if the wait after it has ended.
+    #[doc(hidden)]
+    pub fn was_refused(self) -> bool {
+        last_attempts()
+            .iter()
+            .any(|it| it.id == self && !it.wait.is_zero())
+    }
+
     /// Records the HTTP status of Keystone's response. Only 401 counts towards a lockout.
     pub fn record_status(self, status: u16) {
         let is_accepted = (200..300).contains(&status);

@@ -43,6 +43,13 @@ impl Keystone {
         None
     }
 
+    /// Returns a problem if no token can be validated, because Keystone has refused this client's own login.
+    #[doc(hidden)]
+    pub fn login_refusal(&self) -> Option<Problem> {
+        let is_refused = self.project_token.is_missing_after_refusal();
+        is_refused.then(|| self.describe_failure(&Error::Refused(StatusCode::UNAUTHORIZED)))
+    }
+
     /// Returns why the most recent call for a request failed, if it did.
     #[doc(hidden)]
     pub fn last_failure(&self) -> Option<Problem> {

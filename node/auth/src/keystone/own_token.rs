@@ -152,6 +152,13 @@ impl OwnToken {
         self.login_id().is_refused()
     }
 
+    /// Returns true if there is no usable token, and Keystone refused the latest login.
+    pub(super) fn is_missing_after_refusal(&self) -> bool {
+        let token = self.current.lock().clone();
+        token.is_none_or(|token| !token.is_usable(SystemTime::now()))
+            && self.login_id().was_refused()
+    }
+
     /// Returns the current content of the secret's file. An empty file is probably being written.
     async fn read_secret_file(&self) -> Option<String> {
         let path = if self.config.has_application_credential() && !self.is_system_scoped {

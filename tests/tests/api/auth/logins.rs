@@ -69,6 +69,13 @@ fn keystone_node(port: u16, password: &str) -> Setup {
     with_account("auth", port, password).set("auth.mode", "keystone")
 }
 
+/// Starts a node whose login Keystone refuses, and which therefore is not ready.
+async fn start_refused(setup: Setup) -> Node {
+    let mut node = setup.prepare();
+    restart_until_not_ready(&mut node, "refused the login").await;
+    node
+}
+
 async fn wait_for_login_faults(node: &Node, count: f64) {
     eventually("the metric shows the state of the login", async || {
         (node.metric_with_labels("node_faults", &["login"]).await == count).then_some(())
@@ -76,11 +83,11 @@ async fn wait_for_login_faults(node: &Node, count: f64) {
     .await;
 }
 
-async fn assert_all_checks_report(node: &Node, cause: &str) {
+async fn assert_all_checks_report(node: &Node, cause: &str, is_ready: bool) {
     wait_for_login_faults(node, 1.0).await;
     for (args, code) in [
         (&["check"][..], 0),
-        (&["status"], 0),
+        (&["status"], i32::from(!is_ready)),
         (&["doctor", "node"], 1),
     ] {
         let output = node.command(args).await;
@@ -95,8 +102,8 @@ async fn assert_all_checks_report(node: &Node, cause: &str) {
 async fn refused_password_is_reported_and_not_repeated() {
     let port = free_port();
     let account = start_keystone(port).await;
-    let node = keystone_node(port, "wrong").start().await;
-    assert_all_checks_report(&node, "refused the login").await;
+    let node = start_refused(keystone_node(port, "wrong")).await;
+    assert_all_checks_report(&node, "refused the login", false).await;
     for _ in 0..10 {
         client_with_new_token(&node).list("").await.expect(503);
     }
@@ -113,7 +120,7 @@ async fn refused_password_is_reported_and_not_repeated() {
 async fn reload_retries_login_and_rotation_needs_no_restart() {
     let port = free_port();
     let account = start_keystone(port).await;
-    let node = keystone_node(port, "second").start().await;
+    let node = start_refused(keystone_node(port, "second")).await;
     wait_for_login_faults(&node, 1.0).await;
     account.lock().unwrap().password = "second";
     node.command_ok(&["reload"]).await;
@@ -132,20 +139,20 @@ async fn refused_application_credential_is_retried_without_a_reload() {
     let setup = Setup::new();
     let secret = setup.folder().join("secret");
     fs::write(&secret, "second").unwrap();
-    let node = setup
+    let setup = setup
         .set("auth.mode", "keystone")
         .set("auth.keystone.auth_url", format!("http://127.0.0.1:{port}"))
         .set("auth.keystone.application_credential_id", "0123")
         .set(
             "auth.keystone.application_credential_secret_file",
             secret.to_str().unwrap(),
-        )
-        .start()
-        .await;
+        );
+    let node = start_refused(setup).await;
     wait_for_login_faults(&node, 1.0).await;
 
     account.lock().unwrap().password = "second";
     wait_for_login_faults(&node, 0.0).await;
+    node.admin().get("/ready").await.expect(200);
     client_with_new_token(&node).list("").await.expect(200);
 }
 
@@ -171,7 +178,7 @@ async fn swift_store_repeats_refused_application_credential() {
 async fn unreachable_keystone_is_reported_until_it_returns() {
     let port = free_port();
     let node = keystone_node(port, "right").start().await;
-    assert_all_checks_report(&node, "no connection").await;
+    assert_all_checks_report(&node, "no connection", true).await;
     start_keystone(port).await;
     wait_for_login_faults(&node, 0.0).await;
 }
@@ -194,7 +201,7 @@ async fn unknown_keystone_ca_is_reported() {
             format!("https://{}", server.address()),
         )
         .set("auth.keystone.cafile", other["ca"].clone());
-    assert_all_checks_report(&setup.start().await, "Keystone's certificate").await;
+    assert_all_checks_report(&setup.start().await, "Keystone's certificate", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +212,7 @@ async fn quota_account_is_checked_with_its_own_file() {
         .set("limits.unified", true)
         .start()
         .await;
-    assert_all_checks_report(&node, "cannot read quotas").await;
+    assert_all_checks_report(&node, "cannot read quotas", true).await;
     fs::write(node.folder().join("password"), "right").unwrap();
     wait_for_login_faults(&node, 0.0).await;
 }
