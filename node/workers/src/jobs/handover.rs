@@ -11,21 +11,33 @@ use crate::framework::member_faults::{MemberFaults, Needs};
 
 /// Returns true if another member could run the task, and this one should leave it to them.
 fn should_leave_task(services: &Services, faults: &MemberFaults, task: &Task) -> bool {
-    let plan = &task.made.plan;
-    let is_unfit = match plan.origin() {
-        Source::Web { .. } => {
-            let mut stores = plan.stores.iter();
-            stores.any(|store| faults.should_leave(Needs::Store(store)))
-        }
-        Source::Store | Source::Location { .. } => faults.should_leave(Needs::AllStores),
-        // The data or the caller's token is on one node only.
-        Source::Staged | Source::Region { .. } | Source::Signed { .. } => false,
-    };
-    if !is_unfit || task.run.cancelled {
+    if task.run.cancelled || faults.own.is_empty() {
         return false;
     }
-    let image = services.registry.image_local(task.image).ok().flatten();
-    image.is_some_and(|image| image.import.as_ref().is_none_or(|it| it.staged.is_none()))
+    let Ok(Some(image)) = services.registry.image_local(task.image) else {
+        return false;
+    };
+    if image.import.as_ref().is_some_and(|it| it.staged.is_some()) {
+        return false;
+    }
+
+    let plan = &task.made.plan;
+    let sources = match plan.origin() {
+        Source::Web { .. } => Vec::new(),
+        Source::Store => Vec::from_iter(&image.locations),
+        Source::Location { location, .. } => vec![location],
+        // The data or the caller's token is on one node only.
+        Source::Staged | Source::Region { .. } | Source::Signed { .. } => return false,
+    };
+    // A fault of another store does not count, because the healthy peer may be a site without the task's stores.
+    let mut stores = plan.stores.clone();
+    for location in sources {
+        let named = services.stores.for_location(task.image, location);
+        stores.extend(named.map(|named| named.name.clone()));
+    }
+    stores
+        .iter()
+        .any(|store| faults.should_leave(Needs::Store(store)))
 }
 
 /// The tasks that this node leaves to the others, each with the time since which no other node has run any task.

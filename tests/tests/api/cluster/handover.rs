@@ -213,15 +213,19 @@ async fn shared_fault_does_not_stop_reaper(backend: Backend) {
     site.delete_and_wait(0, &in_bucket).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn only_node_on_database_leaves_no_import_to_others() {
-    let (_database, nodes) = start(Backend::DatabaseWithoutPeers, 1, |setup, _| {
+/// Starts `count` nodes on a database. The first has the store `second`, which the others lack, and the store `bucket`,
+/// which is down. It must copy an image to `second` without waiting for them.
+async fn assert_first_node_copies(count: usize, stores: &[&str]) {
+    let (_database, nodes) = start(Backend::DatabaseWithoutPeers, count, |setup, number| {
+        let setup = setup.set("workers.singleton_lease", "1h");
+        if number > 0 {
+            return setup;
+        }
         let bucket = format!(
             "name = 'bucket'\ntype = 's3'\nretries = 0\nprobe_interval = '200ms'\n\
              s3 = {{endpoint = 'http://127.0.0.1:{}', bucket = 'b', access_key = 'a', secret_key = 's'}}",
             free_port()
         );
-        let setup = setup.set("workers.singleton_lease", "1h");
         setup.add_file_store("second").with_store(bucket.parse().unwrap())
     })
     .await;
@@ -233,13 +237,23 @@ async fn only_node_on_database_leaves_no_import_to_others() {
 
     let client = node.client();
     let id = client.create_active(json!({}), "data").await;
-    let copy = json!({"method": {"name": "copy-image"}, "stores": ["second", "bucket"], "all_stores_must_succeed": false});
+    let copy = json!({"method": {"name": "copy-image"}, "stores": stores, "all_stores_must_succeed": false});
     client.import(&id, copy).await.expect(202);
     eventually("the image is copied", async || {
         let stores = client.show(&id).await.json()["stores"].to_string();
         stores.contains("second").then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_node_on_database_leaves_no_import_to_others() {
+    assert_first_node_copies(1, &["second", "bucket"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fault_of_unrelated_store_delays_no_copy() {
+    assert_first_node_copies(2, &["second"]).await;
 }
 
 async fn notifier_leaves_member_that_cannot_deliver(backend: Backend) {
