@@ -1,4 +1,4 @@
-"""Gives edges the rule and the login for all images of the cloud, as docs/reference/nova.md describes them."""
+"""Gives edges the rule and the login for all images of the cloud, as docs/nova.md describes them."""
 
 import json
 import re
@@ -6,7 +6,7 @@ import re
 from api import AUTH_URL, Client
 from machines import HERE, STATE, Host
 
-MANUAL = (HERE / "../../docs/reference/nova.md").read_text().split("\n## All images of a cloud\n")[1].split("\n## ")[0]
+MANUAL = (HERE / "../../docs/nova.md").read_text().split("\n## Offer tenants' images\n")[1].split("\n## ")[0]
 BLOCKS: dict[str, str] = dict(re.findall(r"```(\w+)\n(.*?)```", MANUAL, re.DOTALL))
 CLOUDS = STATE / "run/all-images.yaml"
 NAME = "image-host"
