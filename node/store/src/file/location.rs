@@ -16,7 +16,7 @@ use std::{
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::{Result, StoreError, key::is_valid_object_key};
+use crate::{Result, StoreError, key::is_safe_path_segment};
 
 /// The characters that are percent-encoded in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -74,7 +74,13 @@ fn key_from_path_under_root(root: &Path, path: &[u8]) -> Option<String> {
     let key = std::str::from_utf8(name).ok()?;
     // Paths are compared by their components, so repeated slashes make no difference.
     let is_in_root = Path::new(OsStr::from_bytes(directory)) == root;
-    (is_in_root && is_valid_object_key(key)).then(|| key.to_owned())
+    (is_in_root && is_object_file_name(key)).then(|| key.to_owned())
+}
+
+/// Returns true for a key, and for a name that someone gave a file by hand, such as `restored.img`. The store's own
+/// files begin with a dot, and a percent sign would give a URL two meanings.
+fn is_object_file_name(name: &str) -> bool {
+    is_safe_path_segment(name) && !name.starts_with('.') && !name.contains('%')
 }
 
 #[cfg(test)]
@@ -114,6 +120,12 @@ mod tests {
         ] {
             assert_eq!(locations.key_from_url(url).unwrap(), "key", "{url}");
         }
+    }
+
+    #[test]
+    fn file_may_be_named_by_hand() {
+        let key = locations().key_from_url("file:///old/restored_disk%201.img");
+        assert_eq!(key.unwrap(), "restored_disk 1.img");
     }
 
     #[test]
@@ -159,7 +171,7 @@ mod tests {
         fn parsed_url_never_escapes_root(tail in "\\PC{0,40}") {
             for prefix in ["file:///var/lib/glance%20images/", "file://", ""] {
                 if let Ok(key) = locations().key_from_url(&format!("{prefix}{tail}")) {
-                    prop_assert!(is_valid_object_key(&key));
+                    prop_assert!(!key.is_empty() && !key.starts_with('.') && !key.contains(['/', '\0']));
                 }
             }
         }
