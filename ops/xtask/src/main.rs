@@ -11,6 +11,7 @@ mod deploy;
 mod differential;
 mod edge;
 mod git;
+mod history;
 mod install;
 mod leaks;
 mod lint;

@@ -1,8 +1,8 @@
 //! The fixed lists of test stages. Each stage is in exactly one list.
 
 use crate::{
-    clients, cloud, console, consumers, database, deploy, differential, edge, install, lint,
-    manual, monitoring, notifications, nova, openapi, package, released, rust_tests, servers,
+    clients, cloud, console, consumers, database, deploy, differential, edge, history, install,
+    lint, manual, monitoring, notifications, nova, openapi, package, released, rust_tests, servers,
     simulation,
     stage::{Job, Stage, is_in_group},
     stores, tempest, upgrade,
@@ -298,6 +298,12 @@ const JOBS: &[Job] = &[
                 description: "Glance and the node serve and delete what the other has stored",
                 needs_servers: true,
                 run: stores::run_exchange_stage,
+            },
+            Stage {
+                name: "history",
+                description: "clouds that Glance 28, 30 and 33 have used are switched to the node, and back",
+                needs_servers: true,
+                run: history::run,
             },
         ],
     },
