@@ -129,7 +129,11 @@ async fn unmounted_store_serves_only_cached_data() {
             // The store opens as soon as it is mounted, without a restart.
             fs::remove_dir(&images).unwrap();
             fs::rename(&aside, &images).unwrap();
-            assert_status(&call(admin, "GET", "/ready", "").await, 200);
+            wait_until("the node is ready", async || {
+                let ready = call(admin, "GET", "/ready", "").await;
+                ready.starts_with("HTTP/1.1 200 ")
+            })
+            .await;
             assert_status(&upload(api, &queued, "data").await, 204);
         })
         .await;
