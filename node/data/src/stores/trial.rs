@@ -127,7 +127,8 @@ impl Trial {
         for location in &image.locations {
             let place = redact_url(&location.url);
             let Some(named) = self.stores.for_location(image.id, location) else {
-                if is_unnamed(&location.store) || has_no_driver(&location.url) {
+                let is_url = location.url.contains("://");
+                if !is_url || is_unnamed(&location.store) || has_no_driver(&location.url) {
                     failures.push(format!("{place}: no configured store can read it"));
                 } else {
                     let name = &location.store;
