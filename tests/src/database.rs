@@ -284,13 +284,34 @@ impl MariaDb {
         Database::from_name(other.server().0.to_owned(), vec![self.port])
     }
 
-    /// Kills the server with `SIGKILL` and waits until its port is closed.
-    pub async fn kill(&self) {
+    fn signal(&self, signal: Signal) {
         let reported = std::fs::read_to_string(self.folder.path().join("mariadb/run/node0.pid"));
         let pid = reported
             .ok()
             .and_then(|reported| Pid::from_raw(reported.split(' ').next()?.parse().ok()?));
-        kill_process(pid.expect("its pid"), Signal::KILL).expect("kill");
+        kill_process(pid.expect("its pid"), signal).expect("kill");
+    }
+
+    /// Copies the files of the running server, as a power cut would leave them now.
+    pub fn save_files(&self) {
+        self.signal(Signal::STOP);
+        let mut copy = Command::new("cp");
+        copy.args(["-a", "mariadb/node0", "saved"]);
+        run(copy.current_dir(self.folder.path()), "");
+        self.signal(Signal::CONT);
+    }
+
+    /// Kills the server, and drops all that it has written since [`Self::save_files`].
+    pub async fn kill_and_lose_later_writes(&self) {
+        self.kill().await;
+        let (folder, data) = (self.folder.path(), "mariadb/node0");
+        std::fs::rename(folder.join(data), folder.join("lost")).expect("the server's files");
+        std::fs::rename(folder.join("saved"), folder.join(data)).expect("the saved files");
+    }
+
+    /// Kills the server with `SIGKILL` and waits until its port is closed.
+    pub async fn kill(&self) {
+        self.signal(Signal::KILL);
         let is_gone = || std::net::TcpStream::connect(("127.0.0.1", self.port)).is_err();
         crate::eventually("the end of MariaDB", async || is_gone().then_some(())).await;
     }

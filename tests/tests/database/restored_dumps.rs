@@ -218,16 +218,18 @@ async fn nodes_serve_a_restored_dump_and_keep_all_data() {
 #[tokio::test]
 #[ignore = "needs MariaDB: cargo xtask test --servers --stage database"]
 async fn nodes_serve_after_a_crash_that_lost_commits() {
-    // The server writes its log only every 45 minutes, so the crash is sure to lose commits.
-    let server =
-        MariaDb::start("innodb-flush-log-at-trx-commit = 0\ninnodb-flush-log-at-timeout = 2700");
+    // A server that flushes its log lazily loses commits in most crashes, but not in all. Earlier files make it certain.
+    let server = MariaDb::start("");
     let database = server.create_database().migrated();
     let cloud = Cloud::start(&database).await;
-    let flush = || database.sql("FLUSH ENGINE LOGS");
-    let (images, _) = Images::change_after(&cloud, flush).await;
+    let (images, _) = Images::change_after(&cloud, || {
+        server.save_files();
+        String::new()
+    })
+    .await;
 
     let crash = async {
-        server.kill().await;
+        server.kill_and_lose_later_writes().await;
         server.restart().await;
         cloud.wait_until_serving_without(&images.created).await;
     };
