@@ -32,6 +32,26 @@ impl<V: StateView> CommandContext<'_, V> {
         quota: Option<u64>,
         task: Option<TaskId>,
     ) -> Decision {
+        // An image that Glance has deleted needs a manifest before it can be copied. Nothing else in it may change.
+        // Earlier releases reject this, so the members of a replicated registry must do the same.
+        if self.view.is_database()
+            && data.status == Status::PendingDelete
+            && let Some(kept) = self.view.image(id)?.filter(|image| image.is_deleted())
+        {
+            super::check_expected_version(Some(expected), kept.version)?;
+            let after = Image {
+                manifest: data.manifest,
+                ..Image::clone(&kept)
+            };
+            if only_adds_manifest(&kept, &after)
+                && *data == ImageData::from_image(&after)
+                && *attributes == after.attributes
+            {
+                let after = self.put_image_keeping_time(kept, after)?;
+                return Ok(image_outcome(after, None));
+            }
+        }
+
         let before = self.require_image_at_version(id, expected)?;
         let from = before.status;
         let to = data.status;

@@ -279,8 +279,17 @@ async fn files_that_glance_would_not_find_are_reported(database: Database) {
         add_glance_image(&database, &image, &url, "local");
     }
 
+    let url = format!("file://{}", node.store_dir().join(id(3)).display());
+    add_glance_image(&database, &id(3), &url, "local");
+    let set = "status = 'pending_delete', deleted = 1, deleted_at = created_at";
+    database.sql(&format!(
+        "UPDATE image_locations SET {set} WHERE image_id = '{0}'; UPDATE images SET {set} WHERE id = '{0}'",
+        id(3)
+    ));
+
     let found = report(&node).await;
     assert!(subjects(&found, "files_elsewhere").starts_with(&id(1)));
+    assert!(subjects(&found, "files_elsewhere").ends_with(&format!("{url} (deleted)")));
     assert!(subjects(&found, "files_in_data_dir").starts_with(&id(2)));
     let text = node.command_ok(&["registry", "unmigrate", "--yes"]).await;
     assert!(text.contains(&id(1)), "{text}");

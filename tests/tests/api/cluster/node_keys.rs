@@ -217,3 +217,52 @@ async fn nodes_connect_again_after_a_dump_from_before_their_keys() {
     let id = store_two_copies(&nodes).await;
     assert_serves(&nodes[1], &id).await;
 }
+
+/// Writes the rows of an image that Glance has stored in `node`'s directory. It is recent, so no audit is due.
+fn add_glance_image(database: &Database, node: &Node, id: &str, status: &str) {
+    let now = jiff::Timestamp::now().strftime("%F %T").to_string();
+    let deletion = match status {
+        "active" => "0, NULL".to_owned(),
+        _ => format!("1, '{now}'"),
+    };
+    let file = node.store_dir().join(id);
+    database.sql(&format!(
+        "INSERT INTO images (id, status, visibility, disk_format, container_format, size, min_disk, min_ram, \
+         protected, os_hidden, created_at, updated_at, deleted, deleted_at) \
+         VALUES ('{id}', '{status}', 'public', 'raw', 'bare', {size}, 0, 0, 0, 0, '{now}', '{now}', {deletion}); \
+         INSERT INTO image_locations (image_id, value, meta_data, status, created_at, deleted, deleted_at) \
+         VALUES ('{id}', 'file://{path}', '{{\"store\": \"local\"}}', '{status}', '{now}', {deletion})",
+        size = DATA.len(),
+        path = file.display(),
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn image_that_glance_has_deleted_gets_a_second_copy() {
+    let id = "00000000-0000-4000-8000-000000000001";
+    let database = Database::sqlite().migrated();
+    let mut nodes = [prepare(&database, "one"), prepare(&database, "two")];
+    nodes[0].restart().await;
+    nodes[0].stop().await;
+    fs::write(nodes[0].store_dir().join(id), DATA).unwrap();
+    add_glance_image(&database, &nodes[0], id, "pending_delete");
+    let deletion = "SELECT status, deleted, deleted_at FROM images";
+    let before = database.sql(deletion);
+
+    for node in &mut nodes {
+        node.configure("workers.reaper.keep_deleted", "1h");
+        connect(node);
+        node.restart().await;
+    }
+
+    wait_for_two_copies(&nodes, id).await;
+    eventually("no finding about copies", async || {
+        let output = nodes[0].command(&["doctor", "copies"]).await;
+        output.stdout.contains("copies: OK").then_some(())
+    })
+    .await;
+    assert_eq!(database.sql(deletion), before);
+    let client = nodes[1].client();
+    client.post_action(id, "restore").await.expect(204);
+    assert_serves(&nodes[1], id).await;
+}

@@ -164,9 +164,11 @@ impl Findings {
             self.add(Kind::StagedData, id.to_string());
         }
 
-        if !matches!(image.status, Status::Active | Status::Deactivated) {
+        // A deleted image can be restored only with its files.
+        if !image.is_deleted() && !matches!(image.status, Status::Active | Status::Deactivated) {
             return;
         }
+        let remark = if image.is_deleted() { " (deleted)" } else { "" };
         // Glance tries each location in turn, so one that it can read is enough.
         let problems: Option<Vec<(Kind, String)>> = image
             .locations
@@ -174,11 +176,11 @@ impl Findings {
             .map(|location| host.location_problem(location))
             .collect();
         for (kind, place) in problems.unwrap_or_default() {
-            self.add(kind, format!("{id}: {place}"));
+            self.add(kind, format!("{id}: {place}{remark}"));
         }
         for copy in image.copies().filter(|copy| copy.defect().is_some()) {
             let place = describe_place(&copy);
-            self.add(Kind::DefectiveCopies, format!("{id}: {place}"));
+            self.add(Kind::DefectiveCopies, format!("{id}: {place}{remark}"));
         }
     }
 
