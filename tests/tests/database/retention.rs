@@ -8,6 +8,7 @@ use crate::{assert_consistent, migration::run_registry_command, on_both};
 on_both!(
     postponed_and_restored_images_keep_their_data,
     import_keeps_pending_deletions,
+    image_with_purged_locations_is_not_restored_and_keeps_its_data,
 );
 
 const LONG_AGO: &str = "2020-01-01 00:00:00";
@@ -80,4 +81,26 @@ async fn import_keeps_pending_deletions(database: Database) {
     client.post_action(&id, "restore").await.expect(204);
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
     assert_consistent(&node).await;
+}
+
+async fn image_with_purged_locations_is_not_restored_and_keeps_its_data(database: Database) {
+    let database = database.migrated();
+    let setup = eager_reaper().set("workers.reaper.keep_deleted", "1h");
+    let mut node = setup.with_database(&database).start().await;
+    let id = node.client().create_active(json!({}), "data").await;
+    node.client().remove(&id).await.expect(204);
+    node.stop().await;
+
+    // This is what Glance's own `db purge` does.
+    database.sql("DELETE FROM image_locations WHERE deleted = 1");
+    node.restart().await;
+    wait_for_scans(&node).await;
+
+    let refusal = node.client().post_action(&id, "restore").await.expect(409);
+    assert!(refusal.text().contains("glimpse doctor orphans"));
+    assert_eq!(database.sql("SELECT status FROM images"), "pending_delete");
+    assert!(node.store_dir().join(&id).exists());
+    let found = node.command(&["doctor", "orphans"]).await.stdout;
+    assert!(found.contains("still retained"), "{found}");
+    assert!(!found.contains("is an orphan"), "{found}");
 }

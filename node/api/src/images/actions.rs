@@ -11,6 +11,15 @@ use crate::{ApiResult, authorize, request::precondition, responses, state::ApiSt
 pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {
     let key = id.parse::<ImageId>().ok().filter(|_| context.is_admin);
     let key = key.ok_or_else(|| ApiError::no_image(id))?;
+
+    let image = app.registry.read().await?.image(key)?;
+    if image.is_some_and(|it| it.is_deleted() && it.locations.is_empty() && it.size > Some(0)) {
+        return Err(ApiError::conflict(
+            "The image cannot be restored, because it has no location. Glance's own purge removes the locations of \
+             deleted images. To find the data and upload it as a new image, run `glimpse doctor orphans` on each node.",
+        ));
+    }
+
     match app.registry.restore_image(key).await {
         Ok(()) => Ok(responses::no_content()),
         Err(Rejected(Rejection::ImageNotFound)) => Err(ApiError::no_image(id)),

@@ -302,7 +302,7 @@ const OPERATIONS: &[Operation] = &[
     api_operation(POST, "images/{id}/actions/restore", "context_is_admin")
         .with_summary("Restore a deleted image whose data is still retained")
         .with_response(204, Nothing)
-        .with_errors(&[400, 404]),
+        .with_errors(&[400, 404, 409]),
     api_operation(GET, "deleted_images", "context_is_admin")
         .with_summary("List deleted images that can be restored")
         .with_parameters(&[

@@ -84,6 +84,8 @@ pub(crate) enum ObjectClass {
     Unrecorded,
     /// The object is on this node's own disk, but the image's recorded copies in this store are on other members.
     Stray,
+    /// The object's image is deleted but still retained, and has lost its locations to Glance's own purge.
+    Retained,
     /// The object's image was deleted, or has neither data nor an upload in progress.
     Leftover,
 }
@@ -110,6 +112,7 @@ pub(crate) fn decide_orphan_removal(
         ObjectClass::Unknown
         | ObjectClass::Uploading
         | ObjectClass::ImageHasData
+        | ObjectClass::Retained
         | ObjectClass::Unrecorded => OrphanAction::Keep,
         ObjectClass::Leftover | ObjectClass::Stray => {
             if is_planted("the grace is ignored") || seen.is_some_and(|seen| seen >= grace) {
@@ -245,6 +248,7 @@ mod tests {
             ObjectClass::Unknown,
             ObjectClass::Uploading,
             ObjectClass::ImageHasData,
+            ObjectClass::Retained,
             ObjectClass::Unrecorded,
         ] {
             for seen in [None, Some(Duration::ZERO), long] {

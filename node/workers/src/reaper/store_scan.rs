@@ -105,6 +105,7 @@ impl StoreItem {
             _ if uploading()? => ObjectClass::Uploading,
             // Another service on the same database is uploading the data.
             Some(image) if image.status == Status::Saving => ObjectClass::Uploading,
+            Some(image) if is_object && image.is_deleted() => ObjectClass::Retained,
             Some(_) => ObjectClass::Leftover,
             // The object is already in the deletion queue, so do not also treat it as an orphan.
             None if view.is_leaving(id, store)? => ObjectClass::ImageHasData,
@@ -152,6 +153,8 @@ pub(super) struct StoreScan {
     unrecorded: ObjectCount,
     /// The keys and URLs of up to [`Report::MOST_FINDINGS`] objects stored under image IDs unknown to the registry.
     unknown_images: Vec<(String, String)>,
+    /// The keys and URLs of up to [`Report::MOST_FINDINGS`] objects of the class [`ObjectClass::Retained`].
+    retained: Vec<(String, String)>,
     /// Up to `max_suspects` quarantined objects. No other field counts them.
     pub(super) quarantined: Vec<Listed>,
     /// See [`StorageContext::keeps_complete_orphans`].
@@ -269,6 +272,13 @@ impl StoreScan {
                     }
                 }
             }
+            OrphanAction::Keep if class == ObjectClass::Retained => {
+                if let StoreItem::Object { key, url } = item
+                    && self.retained.len() < Report::MOST_FINDINGS
+                {
+                    self.retained.push((key, url));
+                }
+            }
             // Count only complete objects as unrecorded: the replicator may still be writing an unfinished one.
             OrphanAction::Keep => {
                 if class == ObjectClass::Unrecorded && matches!(item, StoreItem::Object { .. }) {
@@ -381,6 +391,15 @@ impl StoreScan {
                     FILE NAME` with the image's former formats, project and visibility"),
             )
         }));
+
+        for (key, url) in &self.retained {
+            findings.push(Finding::new(
+                format!("object {key} in store {store}"),
+                "is the data of a deleted image that is still retained, but has no location and cannot be restored",
+                format!("keep it until the retention ends. To recover it: `glimpse store get {url} FILE`, then \
+                    `openstack image create --file FILE NAME` with the image's former formats, project and visibility"),
+            ));
+        }
 
         let orphan = |(item, suspect): (&StoreItem, &SuspectedOrphan)| {
             if suspect.is_surplus {
