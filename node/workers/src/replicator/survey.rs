@@ -11,6 +11,7 @@ use glimpse_data::{
     stores::{location_repair::store_at, named::Stores},
 };
 use glimpse_registry::image::{Image, Location};
+use glimpse_store::StoreError;
 
 use super::{
     copy_count::Outages,
@@ -179,6 +180,28 @@ fn report_partly_shared_stores(roster: &Roster) -> Vec<Finding> {
         .collect()
 }
 
+/// Returns true if an image's only copy is a file that no node has claimed, and every node says that it lacks the file.
+/// The record counts that copy as healthy until the store scanner has confirmed the defect, which can take a day.
+async fn is_unclaimed_file_missing(
+    storage: &StorageContext,
+    roster: &Roster,
+    image: &Image,
+) -> bool {
+    let copies = Vec::from_iter(image.copies());
+    let [copy] = copies.as_slice() else {
+        return false;
+    };
+    if copy.holder().is_some() || !roster.is_per_node_store(&copy.store) {
+        return false;
+    }
+    let Some(named) = storage.stores.for_location(image.id, copy) else {
+        return false;
+    };
+    let store = named.driver_for(copy);
+    let stat = store.stat(&copy.url).await;
+    matches!(stat, Err(StoreError::NotFound))
+}
+
 /// Returns findings for nodes that are down or draining, nodes that a placement rule names but that are not members,
 /// partly shared stores, and images that are lost, are unavailable or have too few copies.
 pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>, StepError> {
@@ -233,7 +256,14 @@ pub async fn diagnose_placement(services: &Arc<Services>) -> Result<Vec<Finding>
     for page in view.pages(PAGE) {
         for image in page? {
             single += usize::from(has_one_copy(&roster, &image));
-            if image.is_lost() && !image.is_deleted() {
+            // During an outage, each look for a file could wait for a timeout.
+            let may_look = short.len() < Report::MOST_FINDINGS && outages == Outages::default();
+            let is_lost = image.is_lost()
+                || may_look && is_unclaimed_file_missing(&storage, &roster, &image).await;
+            if is_lost && image.is_deleted() {
+                continue;
+            }
+            if is_lost {
                 let remedy = "unless a cache still has the data, restore an object from a backup (docs/reference/copies.md)";
                 lost.push(Finding::for_image(
                     image.id,

@@ -266,3 +266,19 @@ async fn image_that_glance_has_deleted_gets_a_second_copy() {
     client.post_action(id, "restore").await.expect(204);
     assert_serves(&nodes[1], id).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_file_of_an_old_image_does_not_count_as_a_copy() {
+    let id = "00000000-0000-4000-8000-000000000001";
+    let database = Database::sqlite().migrated();
+    let nodes = start_two(&database).await;
+    add_glance_image(&database, &nodes[0], id, "active");
+
+    let found = eventually("a finding about the lost image", async || {
+        let found = nodes[1].command(&["doctor", "copies"]).await.stdout;
+        found.contains("no healthy copy is left").then_some(found)
+    })
+    .await;
+    assert!(found.contains(id), "{found}");
+    assert!(!found.contains("healthy copies"), "{found}");
+}

@@ -37,7 +37,8 @@ impl Kind {
             Self::FilesElsewhere => (
                 "files_elsewhere",
                 "Glance on this host cannot read these images, because their files are not here",
-                "Copy each file to the same path on every host of Glance, or mount one directory on all of them.",
+                "Copy each file to the same path on every host of Glance, or mount one directory on all of them. \
+                 A file that `glimpse doctor objects` reports as missing is on no node, and only a backup can replace it.",
             ),
             Self::FilesInDataDir => (
                 "files_in_data_dir",
