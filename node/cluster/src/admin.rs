@@ -448,6 +448,17 @@ fn add_health_to_status(
         }
         node.unreachable = unreachable.contains(&node.name);
         let peer = health.peers.get(&node.name);
+        // Nodes on a database have no log in which they could lag, and only the probes show when one last answered.
+        if handler.uses_database() {
+            if node.raft_id == cluster.members.own_id {
+                (node.behind, node.silent_ms) = (Some(0), Some(0));
+            } else {
+                let probe = cluster.probes.last(node.raft_id);
+                let answered = probe.filter(|probe| probe.error.is_none());
+                node.behind = answered.is_some().then_some(0);
+                node.silent_ms = answered.map(|probe| duration_to_millis(probe.sent_at.elapsed()));
+            }
+        }
         node.far_behind = peer.is_some_and(|peer| peer.far_behind);
         node.not_serving = peer.is_some_and(|peer| peer.reachable && peer.not_serving.is_some())
             || node.raft_id == cluster.members.own_id && cluster.condition().has_left;

@@ -282,3 +282,21 @@ async fn missing_file_of_an_old_image_does_not_count_as_a_copy() {
     assert!(found.contains(id), "{found}");
     assert!(!found.contains("healthy copies"), "{found}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_shows_database_nodes_as_current() {
+    let database = Database::sqlite().migrated();
+    let nodes = start_two(&database).await;
+    store_two_copies(&nodes).await;
+
+    eventually("both nodes are current and in contact", async || {
+        let text = nodes[0]
+            .command_ok(&["cluster", "status", "-o", "json"])
+            .await;
+        let status: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let members = status["nodes"].as_array().unwrap().iter();
+        let current = members.filter(|it| it["behind"] == 0 && it["silent_ms"].is_u64());
+        (current.count() == 2).then_some(())
+    })
+    .await;
+}
