@@ -245,8 +245,8 @@ async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
     let mut found = glimpse_workers::registry_auditor::diagnose_registry(&admin.app).await?;
     let lost = lost_changes::list(&admin.app.registry.read_local(), usize::MAX)?;
     for (id, loss) in lost {
-        let remedy = "repeat the lost changes, and recover the data that `glimpse doctor orphans` lists; it is kept \
-            until you run `glimpse restore --confirm`";
+        let remedy = "repeat the lost changes, and run `glimpse doctor orphans` on each node to recover the data; it is \
+            kept until you run `glimpse restore --confirm`";
         let problem = format!("the database went back in time, and the image {loss}");
         found.push(Finding::new(format!("image {id}"), problem, remedy));
     }

@@ -107,8 +107,14 @@ fn wait_for_database(database: &glimpse_sql::Config) -> Result<(), CommandError>
 /// Compares the database with the stores, and adds to `report` why a node must not start. Changes nothing. Blocks.
 pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, CommandError> {
     let database = database(config)?;
-    let failed =
-        |cause: glimpse_sql::Error| CommandError::Failed(format!("{}: {cause}", database.target));
+    let failed = |cause: glimpse_sql::Error| {
+        // Both commands do the same, and deployment tools run the second one.
+        let cause = cause.to_string().replace(
+            "`glimpse registry migrate`",
+            "`glimpse glance-manage db_sync`",
+        );
+        CommandError::Failed(format!("{}: {cause}", database.target))
+    };
     let cluster_id = block_on(async { glimpse_sql::identify(&database).await.map_err(failed) })?;
     let is_restart = read_cluster_id(&config.node.data_dir)
         .is_ok_and(|id| id.as_deref() == Some(cluster_id.as_str()));

@@ -256,6 +256,9 @@ async fn unfinished_work_is_reported_and_uploads_are_reset(database: Database) {
     assert!(subjects(&found, "notifications").ends_with(" for billing"));
 
     node.stop().await;
+    node.configure("workers.reaper.keep_deleted", "36500d");
+    let found = report(&node).await;
+    assert!(subjects(&found, "retained_images").contains("no period is set"));
     assert_eq!(status(&database, &resumable), "saving");
     let deletion = format!("SELECT status, deleted_at FROM images WHERE id = '{retained}'");
     let before = database.sql(&deletion);

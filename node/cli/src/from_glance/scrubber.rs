@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 use glimpse_config::glance::UNKNOWN_RETENTION_DAYS;
 
 use super::{
+    direct::OWN_GROUP,
     draft::{Draft, format_group_and_option},
     files::{FileLocator, MAX_FILE_BYTES, sorted_conf_files},
     ini::DEFAULT,
@@ -71,7 +72,9 @@ pub(super) fn convert_delayed_delete(options: &Options, files: &FileLocator, dra
                 "is unknown ({cause:#}), so the data of deleted images is kept until you set {KEY} to less than {period}"
             );
             draft.set(KEY, period, &source);
-            draft.report_note(source, why);
+            if options.get_non_empty(OWN_GROUP, KEY).is_none() {
+                draft.report_note(source, why);
+            }
         }
     }
 }

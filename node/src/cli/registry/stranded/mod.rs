@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::{Settings, StoreConfig};
+use glimpse_config::{Settings, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
 use glimpse_data::{holds, key_deletion, stores::hung::find_hung_directories};
 use glimpse_registry::{
     View,
@@ -152,10 +152,12 @@ impl Findings {
         let retention = host.settings.workers.reaper.keep_deleted;
         if image.is_deleted() && !retention.is_zero() {
             let seconds = retention.as_secs();
-            self.add(
-                Kind::RetainedImages,
-                format!("{id}: the retention is {seconds} s"),
-            );
+            let subject = if seconds == UNKNOWN_RETENTION_DAYS * 86_400 {
+                format!("{id}: no period is set, so it is kept indefinitely")
+            } else {
+                format!("{id}: the retention is {seconds} s")
+            };
+            self.add(Kind::RetainedImages, subject);
         }
 
         let import = image.import.as_ref();

@@ -159,3 +159,18 @@ async fn object_without_a_location_is_reported_and_kept() {
         "{report}"
     );
 }
+
+#[tokio::test]
+async fn check_before_db_sync_gives_only_advice_that_applies() {
+    let host = Host::new();
+    host.set_overrides(DELAYED);
+    let report = json_output(&host, &["check"]).await.to_string();
+    assert!(report.contains("kept until you set"), "{report}");
+
+    host.set_overrides(&format!(
+        "{DELAYED}[glimpse]\nworkers.reaper.keep_deleted = 30d\n"
+    ));
+    let report = json_output(&host, &["check"]).await.to_string();
+    assert!(!report.contains("kept until you set"), "{report}");
+    assert!(!report.contains("glimpse registry migrate"), "{report}");
+}
