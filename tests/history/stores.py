@@ -3,6 +3,7 @@
 import importlib
 import uuid
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -73,7 +74,8 @@ class RbdStore(Store):
     def contents(self) -> dict[str, int]:
         sizes = {}
         for name in self.rbd.RBD().list(self.pool):
-            with self.rbd.Image(self.pool, name, read_only=True) as image:
+            # A service that is killed while it creates an image can leave a name without an image.
+            with suppress(self.rbd.ImageNotFound), self.rbd.Image(self.pool, name, read_only=True) as image:
                 sizes[name] = image.size()
         return sizes
 
