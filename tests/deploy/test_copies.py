@@ -89,7 +89,8 @@ def wait_for_copies(kolla, images, copies):
 
 
 def test_glance_runs_on_one_controller(kolla, images):
-    kolla.run("deploy")
+    # The role needs the toolbox to manage the database.
+    kolla.run("deploy", tags="common,glance")
     kolla.expect_serving("uwsgi", kolla.hosts[:1])
     for host in kolla.hosts[1:]:
         assert host.run("podman ps --all --quiet --filter name=glance_api") == ""
