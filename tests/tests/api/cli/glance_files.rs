@@ -126,7 +126,7 @@ async fn node_serves_and_reloads_glance_files() {
     host.set_overrides(
         "[glimpse]\nstores.file.description = fast\napi.show_image_direct_url = True\n",
     );
-    host.expect("serve", 1, "migrate").await;
+    host.expect("serve", 1, "db_sync").await;
     host.sync().await;
     let _node = host.start().await;
 
