@@ -246,7 +246,7 @@ async fn image_that_glance_has_deleted_gets_a_second_copy() {
     nodes[0].stop().await;
     fs::write(nodes[0].store_dir().join(id), DATA).unwrap();
     add_glance_image(&database, &nodes[0], id, "pending_delete");
-    let deletion = "SELECT status, deleted, deleted_at FROM images";
+    let deletion = "SELECT status, deleted, datetime(deleted_at) FROM images";
     let before = database.sql(deletion);
 
     for node in &mut nodes {
