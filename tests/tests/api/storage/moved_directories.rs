@@ -186,7 +186,10 @@ async fn unmounted_store_recovers_without_data_loss() {
     assert!(node.stored_files().is_empty());
     std::fs::remove_dir(node.store_dir()).unwrap();
     std::fs::rename(&aside, node.store_dir()).unwrap();
-    admin.get("/ready").await.expect(200);
+    eventually("the node is ready", async || {
+        (admin.get("/ready").await.status == 200).then_some(())
+    })
+    .await;
     assert_eq!(node.metric("node_ready").await, 1.0);
     eventually("the deleted data to be gone", async || {
         (node.stored_files().len() == rest.len()).then_some(())

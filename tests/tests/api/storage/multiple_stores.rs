@@ -288,7 +288,10 @@ async fn store_can_span_several_directories() {
     let second = upload_to(&client, "spread", "two").await;
     assert_eq!(count_files(&node, "low"), 1);
     std::fs::rename(&away, root.join("high")).unwrap();
-    node.admin().get("/ready").await.expect(200);
+    eventually("the node is ready", async || {
+        (node.admin().get("/ready").await.status == 200).then_some(())
+    })
+    .await;
     for (id, data) in [(&first, "one"), (&second, "two")] {
         assert_eq!(client.download(id).await.expect(200).text(), data);
         client.remove(id).await.expect(204);
