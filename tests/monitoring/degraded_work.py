@@ -53,7 +53,9 @@ class Server(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        Server.events.add((message["event_type"], f"/v2/images/{message['payload'].get('id')}"))
+        # The payload of a failed upload's event is only a message.
+        if isinstance(message["payload"], dict):
+            Server.events.add((message["event_type"], f"/v2/images/{message['payload'].get('id')}"))
         self.respond(b"")
 
 

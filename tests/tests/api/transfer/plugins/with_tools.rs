@@ -262,7 +262,7 @@ async fn disk_larger_than_store_is_refused_before_conversion() {
     assert!(created.unwrap().success());
     let data = std::fs::read(node.folder().join("empty.qcow2")).unwrap();
 
-    let client = node.client();
+    let client = node.client_of(&Persona::member("alpha"));
     let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
     assert_eq!(image["status"], "queued", "{task}");
     let message = task["message"].as_str().unwrap();
