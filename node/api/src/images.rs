@@ -431,7 +431,8 @@ pub(crate) async fn delete_image(
         let expected = conditional.then_some(image.version);
         if !image.attributes.protected {
             deleted::refuse_deletion_without_retention(app, context, &image)?;
-            glimpse_data::stores::objects::refuse_cloned(app, &image.locations).await?;
+            glimpse_data::stores::objects::refuse_cloned_locations(app, image.id, &image.locations)
+                .await?;
         }
 
         if !conditional

@@ -2,7 +2,7 @@
 //! as locations.
 
 use futures_util::future::join_all;
-use glimpse_tests::{Persona, eventually, free_port, random_bytes, sha512_hex};
+use glimpse_tests::{Database, Persona, eventually, free_port, random_bytes, sha512_hex};
 use serde_json::{Value, json};
 
 use crate::{
@@ -52,6 +52,40 @@ async fn rbd_clone_blocks_parent_deletion() {
     assert_serves(&client, &snapshot, &data).await;
     client.remove(&snapshot).await.expect(204);
     rbd.wait_until_empty().await;
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn rbd_clone_blocks_deletion_of_parent_with_old_location() {
+    let (rbd, vms) = tokio::join!(TestBackend::rbd(), TestBackend::rbd());
+    let database = Database::sqlite().migrated();
+    let mut node = setup([&rbd]).with_database(&database).start().await;
+    let data = small_data();
+    let pool = &rbd.name;
+    let earlier_fsid = "00000000-0000-4000-8000-000000000000";
+
+    for metadata in [r#"{"store": "rbd"}"#, "{}"] {
+        let client = uploading_to(&node.client(), "rbd");
+        let id = client.create_active(json!({}), data.clone()).await;
+        run_tool(&format!("rbd clone {pool}/{id}@snap {}/disk", vms.name)).await;
+        node.stop().await;
+        database.sql(&format!(
+            "UPDATE image_locations SET value = 'rbd://{earlier_fsid}/{pool}/{id}/snap', meta_data = '{metadata}' \
+             WHERE image_id = '{id}'"
+        ));
+        node.restart().await;
+
+        // Make the node connect, because only then does it know that the fsid is not its cluster's.
+        let client = uploading_to(&node.client(), "rbd");
+        let other = client.create_active(json!({}), data.clone()).await;
+        client.remove(&other).await.expect(204);
+
+        assert_serves(&client, &id, &data).await;
+        client.remove(&id).await.expect(409);
+        run_tool(&format!("rbd rm {}/disk", vms.name)).await;
+        client.remove(&id).await.expect(204);
+        rbd.wait_until_empty().await;
+    }
 }
 
 #[tokio::test]

@@ -273,7 +273,7 @@ impl<'a> LocationPatcher<'a> {
                 }
 
                 let removed = [data.locations.remove(at)];
-                objects::refuse_cloned(self.app, &removed)
+                objects::refuse_cloned_locations(self.app, image.id, &removed)
                     .await
                     .map_err(|_| BadLocation::InUse)?;
                 let stores = &self.app.stores;

@@ -209,7 +209,7 @@ pub(crate) async fn remove_image_copy_from_store(
 
         let mut data = ImageData::from_image(&image);
         let removed = [data.locations.remove(position)];
-        objects::refuse_cloned(app, &removed).await?;
+        objects::refuse_cloned_locations(app, image.id, &removed).await?;
         proof::check_location_is_removable(&app.stores, data.size, &data.locations, &removed[0])
             .await
             .map_err(BadLocation::from)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use glimpse_cache::{CHUNK_SIZE, Manifest};
 use glimpse_registry::{
     command::UploadedData,
-    image::{Location, ManifestRef},
+    image::{ImageId, Location, ManifestRef},
 };
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
@@ -160,17 +160,39 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
     Ok(removed)
 }
 
-/// Fails with `InUse` if clones prevent the deletion of any of the locations. A store that cannot be queried does
-/// not block the deletion; it will reject the reaper's attempts for as long as clones exist.
+/// Fails with `InUse` if clones prevent the deletion of any of these locations of `image`. A store that cannot be
+/// queried does not block the deletion; it will reject the reaper's attempts for as long as clones exist.
+#[doc(hidden)]
+pub async fn refuse_cloned_locations(
+    plane: &DataPlane,
+    image: ImageId,
+    locations: &[Location],
+) -> Result<(), StoreError> {
+    for location in locations {
+        if let Some(named) = plane.stores.for_location(image, location) {
+            refuse_cloned_object(&named, &location.url).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails with `InUse` if clones prevent the deletion of any of the locations. Without their image's ID, it can ask only
+/// the store that each location names, and misses a URL with an earlier address of that store's server.
 pub async fn refuse_cloned(plane: &DataPlane, locations: &[Location]) -> Result<(), StoreError> {
     for location in locations {
-        if let Some(named) = plane.stores.get(&location.store)
-            && named.store.capabilities().clones
-            && named.health.check().is_ok()
-            && let Ok(true) = named.store.clones_prevent_deletion(&location.url).await
-        {
-            return Err(StoreError::InUse);
+        if let Some(named) = plane.stores.get(&location.store) {
+            refuse_cloned_object(named, &location.url).await?;
         }
+    }
+    Ok(())
+}
+
+async fn refuse_cloned_object(named: &NamedStore, url: &str) -> Result<(), StoreError> {
+    if named.store.capabilities().clones
+        && named.health.check().is_ok()
+        && let Ok(true) = named.store.clones_prevent_deletion(url).await
+    {
+        return Err(StoreError::InUse);
     }
     Ok(())
 }

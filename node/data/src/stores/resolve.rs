@@ -2,15 +2,15 @@
 //!
 //! Glance's locations outlive the configuration that they were written under. A location may name no store or the wrong
 //! one, and its URL may have an earlier address of the store's server. Glance still serves it, so a node must too,
-//! without changing the record. Locations that clients supply never come here: they must pass [`Store::locate`].
+//! without changing the record. Locations that clients supply never come here: they must pass `Store::locate`.
 
-use std::{borrow::Cow, ops::Range, sync::Arc};
+use std::{borrow::Cow, sync::Arc};
 
 use async_trait::async_trait;
-use futures_util::stream::BoxStream;
 use glimpse_registry::image::{Image, ImageId, Location};
 use glimpse_store::{
-    Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Write, projects::Projects,
+    Result, StoreError,
+    layers::{self, Call, Layer, Operation},
 };
 
 use super::{
@@ -105,100 +105,52 @@ impl NamedStore {
             own_url
         };
 
+        let layer = Arc::new(AssumedLocation {
+            recorded_url: url.to_owned(),
+            own_url,
+        });
         Some(Self {
-            store: Arc::new(AssumedStore {
-                inner: Arc::clone(&self.store),
-                recorded_url: url.to_owned(),
-                own_url,
-            }),
+            store: layers::around(Arc::clone(&self.store), layer),
             ..self.clone()
         })
     }
 }
 
-/// A store that is assumed to have an object, although the object's URL does not name the store's server.
-struct AssumedStore {
-    inner: Arc<dyn Store>,
+/// Assumes that a store has an object, although the object's URL does not name the store's server.
+struct AssumedLocation {
     recorded_url: String,
     /// The URL that the object has if it is in this store.
     own_url: String,
 }
 
-impl AssumedStore {
-    fn translate<'a>(&'a self, url: &'a str) -> &'a str {
+#[async_trait]
+impl Layer for AssumedLocation {
+    fn inner_url<'a>(&'a self, url: &'a str) -> &'a str {
         if url == self.recorded_url {
             &self.own_url
         } else {
             url
         }
     }
-}
 
-/// Reports a missing object as a location of another store, because it may well exist on the server that its URL names.
-fn doubt_absence(error: StoreError) -> StoreError {
-    if matches!(error, StoreError::NotFound) {
-        StoreError::BadLocation
-    } else {
-        error
-    }
-}
-
-#[async_trait]
-impl Store for AssumedStore {
-    fn kind(&self) -> &'static str {
-        self.inner.kind()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn projects(&self) -> Option<&dyn Projects> {
-        self.inner.projects()
-    }
-
-    fn urls(&self, key: &str) -> Result<Vec<String>> {
-        self.inner.urls(key)
-    }
-
-    fn object_name(&self, url: &str) -> Option<String> {
-        self.inner.object_name(self.translate(url))
-    }
-
-    async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
-        self.inner.put(key, size).await
-    }
-
-    async fn get(&self, url: &str, range: Range<u64>) -> Result<Pieces> {
-        let pieces = self.inner.get(self.translate(url), range).await;
-        pieces.map_err(doubt_absence)
-    }
-
-    async fn get_part(&self, url: &str, range: Range<u64>, version: &str) -> Result<Pieces> {
-        let url = self.translate(url);
-        let pieces = self.inner.get_part(url, range, version).await;
-        pieces.map_err(doubt_absence)
-    }
-
-    async fn stat(&self, url: &str) -> Result<Stat> {
-        let stat = self.inner.stat(self.translate(url)).await;
-        stat.map_err(doubt_absence)
-    }
-
-    async fn delete(&self, url: &str) -> Result<()> {
-        let deleted = self.inner.delete(self.translate(url)).await;
-        deleted.map_err(doubt_absence)
-    }
-
-    async fn list(&self) -> Result<BoxStream<'static, Result<Listed>>> {
-        self.inner.list().await
+    /// Reports a missing object as a location of another store, because it may well exist on the server that its URL
+    /// names.
+    async fn once<T: Send>(&self, operation: Operation, call: Call<'_, T>) -> Result<T> {
+        let finds_object = matches!(
+            operation,
+            Operation::Stat | Operation::Get | Operation::Delete
+        );
+        match call.await {
+            Err(StoreError::NotFound) if finds_object => Err(StoreError::BadLocation),
+            result => result,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use glimpse_store::{
-        Secret,
+        Secret, Store,
         file::{self, FileStore},
         rbd::{self, RbdStore},
         remote::Settings,

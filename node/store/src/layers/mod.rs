@@ -59,6 +59,12 @@ pub type Open = Box<dyn Fn(Range<u64>) -> Call<'static, Pieces> + Send + Sync>;
 /// Middleware for store calls. The default methods pass each call through unchanged.
 #[async_trait]
 pub trait Layer: Send + Sync + 'static {
+    /// Returns the URL under which the inner store has the object that the caller knows as `url`.
+    #[doc(hidden)]
+    fn inner_url<'a>(&'a self, url: &'a str) -> &'a str {
+        url
+    }
+
     /// Wraps a store call that can run only once, so the layer cannot retry it.
     async fn once<T: Send>(&self, _operation: Operation, call: Call<'_, T>) -> Result<T> {
         call.await
@@ -130,7 +136,7 @@ impl<L: Layer> Layered<Arc<dyn Store>, L> {
     async fn read(&self, url: &str, range: Range<u64>, data: Option<&str>) -> Result<Pieces> {
         let store = Arc::clone(&self.inner);
         let version = data.map(str::to_owned);
-        let object = Arc::new((store, url.to_owned(), version));
+        let object = Arc::new((store, self.layer.inner_url(url).to_owned(), version));
         let open: Open = Box::new(move |range| {
             let object = Arc::clone(&object);
             Box::pin(async move {
@@ -168,11 +174,12 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     fn locate(&self, url: &str) -> Option<Located> {
+        // A client must supply a URL that the inner store itself accepts.
         self.inner.locate(url)
     }
 
     fn object_name(&self, url: &str) -> Option<String> {
-        self.inner.object_name(url)
+        self.inner.object_name(self.layer.inner_url(url))
     }
 
     async fn put(&self, key: &str, size: Option<u64>) -> Result<Box<dyn Write>> {
@@ -190,7 +197,7 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     async fn stat(&self, url: &str) -> Result<Stat> {
-        let call = || self.inner.stat(url);
+        let call = || self.inner.stat(self.layer.inner_url(url));
         self.layer.call(Operation::Stat, &call).await
     }
 
@@ -204,25 +211,29 @@ impl<L: Layer> Store for Layered<Arc<dyn Store>, L> {
     }
 
     async fn has_clones(&self, url: &str) -> Result<bool> {
-        let call = || self.inner.has_clones(url);
+        let call = || self.inner.has_clones(self.layer.inner_url(url));
         self.layer.call(Operation::Stat, &call).await
     }
 
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
-        let call = || self.inner.clones_prevent_deletion(url);
+        let call = || {
+            self.inner
+                .clones_prevent_deletion(self.layer.inner_url(url))
+        };
         self.layer.call(Operation::Stat, &call).await
     }
 
     async fn file_path(&self, url: &str) -> Option<PathBuf> {
-        self.inner.file_path(url).await
+        self.inner.file_path(self.layer.inner_url(url)).await
     }
 
     async fn link(&self, url: &str, key: &str) -> Result<()> {
-        let call = self.inner.link(url, key);
+        let call = self.inner.link(self.layer.inner_url(url), key);
         self.layer.once(Operation::Put, call).await
     }
 
     async fn delete(&self, url: &str) -> Result<()> {
+        let url = self.layer.inner_url(url);
         self.layer.delete(url, &|| self.inner.delete(url)).await
     }
 
