@@ -225,6 +225,46 @@ async fn distribution_archives_are_decompressed() {
     }
 }
 
+/// Returns a small qcow2 file whose disk has `size` bytes. Only `data_bytes` of them are not zero.
+fn compressed_qcow2(size: u64, data_bytes: usize) -> Vec<u8> {
+    let folder = tempfile::tempdir().unwrap();
+    let mut script = format!("qemu-img create -q -f qcow2 disk {size}");
+    if data_bytes > 0 {
+        script += &format!(" && qemu-io -c 'write -q -c -P 7 1M {data_bytes}' disk");
+    }
+    let created = Command::new("sh")
+        .args(["-c", &script])
+        .current_dir(folder.path())
+        .status();
+    assert!(created.unwrap().success());
+    std::fs::read(folder.path().join("disk")).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img: cargo xtask test --stage tools"]
+async fn disk_is_converted_only_if_it_fits_size_cap_and_staging() {
+    const CAP: u64 = 64 << 20;
+    let node = with_plugins(&["image_conversion"])
+        .set("limits.image_size_cap", "64MiB")
+        .set("import.staging_size", "8MiB")
+        .start()
+        .await;
+    let client = node.client_of(&Persona::member("alpha"));
+    for (size, data_bytes, status, expected) in [
+        (CAP + 512, 0, "queued", "exceeds the largest allowed size"),
+        (CAP, 16 * MIB, "queued", "The staging area is full"),
+        // As in Glance, the cap itself is allowed. The holes need no staging space.
+        (CAP, MIB, "active", "Copied 64 MiB"),
+    ] {
+        let data = compressed_qcow2(size, data_bytes);
+        let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
+        assert_eq!(image["status"], status, "{task}");
+        let message = task["message"].as_str().unwrap();
+        assert!(message.contains(expected), "{message}");
+        assert_nothing_staged(&node).await;
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs qemu-img: cargo xtask test --stage tools"]
 async fn disk_larger_than_quota_is_refused_before_conversion() {
@@ -233,12 +273,7 @@ async fn disk_larger_than_quota_is_refused_before_conversion() {
         .start()
         .await;
     let client = node.client_of(&Persona::member("alpha"));
-    let created = Command::new("qemu-img")
-        .args(["create", "-q", "-f", "qcow2", "empty.qcow2", "1T"])
-        .current_dir(node.folder())
-        .status();
-    assert!(created.unwrap().success());
-    let data = std::fs::read(node.folder().join("empty.qcow2")).unwrap();
+    let data = compressed_qcow2(1 << 40, 0);
 
     let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
     assert_eq!(image["status"], "queued", "{task}");
@@ -255,12 +290,7 @@ async fn disk_larger_than_store_is_refused_before_conversion() {
         .set_store_key("thin_provisioning", false)
         .start()
         .await;
-    let created = Command::new("qemu-img")
-        .args(["create", "-q", "-f", "qcow2", "empty.qcow2", "64T"])
-        .current_dir(node.folder())
-        .status();
-    assert!(created.unwrap().success());
-    let data = std::fs::read(node.folder().join("empty.qcow2")).unwrap();
+    let data = compressed_qcow2(64 << 40, 0);
 
     let client = node.client_of(&Persona::member("alpha"));
     let (task, image) = stage_and_import(&client, json!({"disk_format": "qcow2"}), data).await;
