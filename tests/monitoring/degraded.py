@@ -2,10 +2,12 @@
 
 Each scenario has its own cluster, in namespaces as in `run.py`. FAULT:leader and FAULT:follower give one member a fault
 under mixed load and background work. FAULT:database does so on MariaDB, to the member that has the leases. `healthy`
-expects no warning. `uploads:idle` and `uploads:busy` fill all links.
+expects no warning. `uploads:idle` and `uploads:busy` fill all links. `leadership:*` makes two members short of CPU
+while the leader has a store fault. `conversion:DISK` keeps a sound disk busy with a conversion.
 """
 
 import argparse
+import json
 import os
 import re
 import subprocess
@@ -15,12 +17,13 @@ import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 
 import prometheus
-from degraded_cluster import Member, servers_in_balancer, start_cluster
-from degraded_faults import FAULTS, MIB
+from degraded_cluster import Member, servers_in_balancer, shell, start_cluster
+from degraded_faults import FAULTS, MIB, busy_host, limited_cpu, read_only_store, throttled
 from degraded_load import Load, call, create_image, random_disk
 from degraded_work import SETTINGS, Work, expect_no_lost_event
 from lab import Lab, wait_until
@@ -28,6 +31,7 @@ from run import run_isolated
 
 SCENARIOS = [f"{fault}:{role}" for fault in FAULTS for role in ("leader", "follower")]
 SCENARIOS += ["healthy", "uploads:idle", "uploads:busy", "store-read-only:database"]
+SCENARIOS += ["leadership:limited", "leadership:busy", "conversion:store", "conversion:registry"]
 # These need `--full`. A node on a database has no disk for the registry.
 FULL_SCENARIOS = [f"{fault}:database" for fault in FAULTS if not fault.startswith(("registry", "store-read-only"))]
 # Requests that start within this time after a fault may fail.
@@ -37,6 +41,10 @@ MEASURED_SECONDS = 15
 SUCCESSES_IN_A_ROW = 100
 MIN_THROUGHPUT = 0.8
 UPLOADS, UPLOAD_BYTES, BUSY_PROCESSES = 30, 32 * MIB, 20
+# The leadership is watched for this long, and must not change in the last part of that time.
+WATCHED_SECONDS, SETTLED_SECONDS = 75, 40
+# The disk is four times as fast as the slowest one that counts as sound.
+CONVERTED_BYTES, DISK_BYTES_PER_SECOND = 384 * MIB, 16 * MIB
 
 
 def wait_for_report(read: Callable[[], list[str]], pattern: str | None, what: str) -> None:
@@ -160,18 +168,72 @@ def test_uploads(lab: Lab, members: list[Member], is_busy: bool) -> None:
     assert written == 2 * UPLOADS * UPLOAD_BYTES
 
 
+def test_leadership(members: list[Member], short_of_cpu: Callable[[Member], AbstractContextManager[None]]) -> None:
+    leader = choose(members, "leader")
+    first, second = (it for it in members if it is not leader)
+    load = Load(clients=3, pause=0.4)
+
+    with short_of_cpu(first), short_of_cpu(second), read_only_store(leader):
+        wait_until(lambda: "store_writes" in leader.fault_kinds(), "the leader reports its store")
+        # Each election begins a new term, even if its leader is replaced between two polls.
+        began, first_term = time.monotonic(), leader.status()["registry"]["term"]
+        term, changed = first_term, began
+        while time.monotonic() < began + WATCHED_SECONDS:
+            if (current := leader.status()["registry"]["term"]) != term:
+                term, changed = current, time.monotonic()
+            time.sleep(0.5)
+        load.stop()
+
+    print(f"leadership: {term - first_term} elections, the last after {changed - began:.0f} s", flush=True)
+    assert term - first_term <= len(members), "a member has handed over more than once"
+    assert changed < began + WATCHED_SECONDS - SETTLED_SECONDS, "the leadership has not settled"
+    assert any(not it.error for it in load.between(changed + 1, time.monotonic())), "no request has succeeded"
+
+
+def test_conversion(lab: Lab, member: Member, disk: str) -> None:
+    source = lab.directory / "source.qcow2"
+    shell(f"""
+        qemu-img create -q -f qcow2 {source} {CONVERTED_BYTES}
+        qemu-io -c 'write -c -P 7 {MIB} {CONVERTED_BYTES - MIB}' {source}
+    """)
+    send = partial(call, host=member.address)
+    path = json.loads(send("POST", "/v2/images", b'{"disk_format": "qcow2", "container_format": "bare"}'))["self"]
+    send("PUT", f"{path}/stage", source.read_bytes())
+
+    with throttled(disk, member, "bps", DISK_BYTES_PER_SECOND):
+        send("POST", f"{path}/import", b'{"method": {"name": "glance-direct"}}')
+        deadline = time.monotonic() + 300
+        while (image := json.loads(send("GET", path, timeout=120)))["status"] == "importing":
+            # The copy to a peer may fill the link.
+            faults = member.fault_kinds() - {"network"}
+            assert not faults, (faults, member.findings("node"))
+            assert time.monotonic() < deadline, "the import does not end"
+            time.sleep(0.5)
+    assert (image["status"], image["size"]) == ("active", CONVERTED_BYTES), image
+
+
+def settings_for(parts: list[str], lab: Lab) -> str:
+    if parts[0] == "conversion":
+        staging = lab.directory / f"$NAME-{parts[1]}/staging"
+        return f'import = {{plugins = ["image_conversion"], staging_dir = "{staging}"}}\n'
+    return SETTINGS if parts[0] in FAULTS and "benchmark" not in parts else ""
+
+
 def run_inside(scenario: str, lab: Lab) -> None:
     if os.getpid() != 1:
         sys.exit("--inside is only for the script's own use")
     try:
         parts = scenario.split(":")
-        has_work = parts[0] in FAULTS and "benchmark" not in parts
-        members = start_cluster(lab, SETTINGS if has_work else "", on_database="database" in parts)
+        members = start_cluster(lab, settings_for(parts, lab), on_database="database" in parts)
         match parts:
             case ["healthy"]:
                 test_healthy(members)
             case ["uploads", cpus]:
                 test_uploads(lab, members, cpus == "busy")
+            case ["leadership", cpus]:
+                test_leadership(members, busy_host if cpus == "busy" else limited_cpu)
+            case ["conversion", disk]:
+                test_conversion(lab, choose(members, "leader"), disk)
             case [name, role, "benchmark"]:
                 benchmark_fault(members, name, role)
             case [name, role, *mode]:

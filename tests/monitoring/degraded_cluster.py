@@ -60,7 +60,7 @@ class Member:
         self.lab, self.name, self.address = lab, f"node-{number}", f"10.0.0.{number}"
         self.disks = {kind: self.create_disk(kind) for kind in ("store", "registry")}
         self.password = lab.write(f"{self.name}.password", PASSWORD)
-        self.config = lab.write(f"{self.name}.toml", settings + self.settings())
+        self.config = lab.write(f"{self.name}.toml", settings.replace("$NAME", self.name) + self.settings())
 
         # Unlike `ip netns exec`, nsenter keeps the mounts, so the node sees a remount and its control groups.
         namespace = lab.write(f"{self.name}.net", "")
@@ -125,9 +125,16 @@ class Member:
         self.process.terminate()
         self.process.wait(90)
 
+    def status(self) -> Any:
+        return json.loads(request(f"http://{self.address}:9295/status"))
+
     def is_leader(self) -> bool:
-        status = json.loads(request(f"http://{self.address}:9295/status"))
+        status = self.status()
         return bool(status["registry"]["leader"] == status["raft_id"])
+
+    def fault_kinds(self) -> set[str]:
+        metrics = request(f"http://{self.address}:9295/metrics").decode()
+        return set(re.findall(r'node_faults?{.*kind="(\w+)".*} [1-9]', metrics))
 
     def bytes_written(self) -> int:
         """Returns the bytes of image data that the node has written to its store, also for copies that were aborted."""
@@ -136,7 +143,7 @@ class Member:
 
     def cgroup(self, controller: str) -> Path:
         """Moves the node into a new control group. Its name lets `degraded_cleanup.sh` find it."""
-        name = f"{self.lab.directory.parent.name}-{self.lab.directory.name}"
+        name = f"{self.lab.directory.parent.name}-{self.lab.directory.name}-{self.name}"
         group = (CGROUPS if IS_CGROUP_V2 else CGROUPS / controller) / name
         if IS_CGROUP_V2:
             (CGROUPS / "cgroup.subtree_control").write_text("+cpu +io")
@@ -162,6 +169,7 @@ def start_database(lab: Lab) -> str:
 
 
 def start_cluster(lab: Lab, settings: str = "", on_database: bool = False) -> list[Member]:
+    """In `settings`, $NAME stands for each member's name."""
     shell(f"""
         ip link set lo up
         ip link add hub address 02:00:00:00:00:10 up type bridge

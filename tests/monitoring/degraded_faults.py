@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from degraded_cluster import BALANCER, IS_CGROUP_V2, PASSWORD, Keystone, Member, shell
 from lab import fill, wait_until
@@ -42,13 +43,17 @@ def frozen(disk: str, member: Member) -> AbstractContextManager[None]:
     return commands(f"fsfreeze --freeze {member.disks[disk]}", f"fsfreeze --unfreeze {member.disks[disk]}")
 
 
-def slow(disk: str, member: Member) -> AbstractContextManager[None]:
-    """Allows two reads and two writes a second."""
+def throttled(disk: str, member: Member, unit: str, limit: int) -> AbstractContextManager[None]:
+    """Limits both reads and writes. `unit` is "iops" or "bps"."""
     number = member.disks[disk].stat().st_dev
     device, group = f"{os.major(number)}:{os.minor(number)}", member.cgroup("blkio")
     if IS_CGROUP_V2:
-        return commands(*(f"echo {device} riops={limit} wiops={limit} > {group}/io.max" for limit in (2, "max")))
-    return commands(*(f"echo {device} {limit} | tee {group}/blkio.throttle.*_iops_device" for limit in (2, 0)))
+        return commands(*(f"echo {device} r{unit}={it} w{unit}={it} > {group}/io.max" for it in (limit, "max")))
+    return commands(*(f"echo {device} {it} | tee {group}/blkio.throttle.*_{unit}_device" for it in (limit, 0)))
+
+
+def slow(disk: str, member: Member) -> AbstractContextManager[None]:
+    return throttled(disk, member, "iops", 2)
 
 
 def read_only_store(member: Member) -> AbstractContextManager[None]:
@@ -75,10 +80,25 @@ def full(disk: str, free: int, member: Member) -> Iterator[None]:
     filler.unlink()
 
 
-def limited_cpu(member: Member) -> AbstractContextManager[None]:
-    group = member.cgroup("cpu")
+def cpu_quota(group: Path, percent: int) -> AbstractContextManager[None]:
     file, unlimited = ("cpu.max", "max") if IS_CGROUP_V2 else ("cpu.cfs_quota_us", "-1")
-    return commands(f"echo 5000 > {group}/{file}", f"echo {unlimited} > {group}/{file}")
+    return commands(f"echo {percent * 1000} > {group}/{file}", f"echo {unlimited} > {group}/{file}")
+
+
+def limited_cpu(member: Member) -> AbstractContextManager[None]:
+    return cpu_quota(member.cgroup("cpu"), 5)
+
+
+@contextmanager
+def busy_host(member: Member) -> Iterator[None]:
+    """Makes the member compete for the lowest quota that is no fault, so that it looks healthy to its peers."""
+    group, names = member.cgroup("cpu"), [f"{member.name}-busy-{number}" for number in range(4)]
+    with cpu_quota(group, 20):
+        for name in names:
+            member.lab.spawn(name, "sh", "-c", f"echo $$ > {group}/cgroup.procs; while :; do :; done")
+        yield
+        for name in names:
+            member.lab.kill(name)
 
 
 @contextmanager

@@ -388,7 +388,7 @@ const JOBS: &[Job] = &[
             },
             Stage {
                 name: "degraded",
-                description: "one member has a faulty disk, CPU, link or password; uploads fill all links",
+                description: "members have a faulty disk, CPU, link or password; uploads or a conversion keep them busy",
                 needs_servers: true,
                 run: monitoring::run_degraded,
             },
