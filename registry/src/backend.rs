@@ -132,8 +132,10 @@ impl<B: StorageBackend> StorageBackend for PacedBackend<B> {
 }
 
 /// Starts writeback of a range of the file and waits for it. Only a later sync guarantees that the range is durable.
+///
+/// That sync must use a separately opened handle, because each handle is told of a failed write only once.
 #[expect(unsafe_code, reason = "one system call that rustix does not have")]
-fn sync_file_range(file: &File, offset: u64, bytes: u64) {
+pub fn sync_file_range(file: &File, offset: u64, bytes: u64) {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -86,9 +86,9 @@ mod writer;
 
 use glimpse_replication::{Fault, Unavailable};
 
-#[doc(hidden)]
-pub use crate::entry::Entry;
 use crate::outcome::Rejection;
+#[doc(hidden)]
+pub use crate::{backend::sync_file_range, entry::Entry};
 pub use crate::{
     encoding::RECORD_FORMAT,
     entry::encode_command,

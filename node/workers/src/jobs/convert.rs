@@ -21,8 +21,11 @@ use glimpse_data::{
     usage::free_space,
 };
 use glimpse_format::Inspector;
-use glimpse_registry::command::UploadedData;
-use glimpse_store::{StoreError, Stored, Write, sparse::hole_bytes};
+use glimpse_registry::{command::UploadedData, sync_file_range};
+use glimpse_store::{
+    StoreError, Stored, Write,
+    sparse::{hole_bytes, next_data},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -33,6 +36,9 @@ use super::{
     put::{STAGING_FULL, WriteSpec, staging_error_to_job_failure},
     sparse_file,
 };
+
+/// How much of the output is written to the disk at a time.
+const FLUSH_BYTES: u64 = 4 << 20;
 
 impl ImportJob {
     /// Converts the staged file `input` from the format `source` to the configured output format. Stages the result
@@ -227,8 +233,8 @@ impl Write for Output {
         let url = url.ok_or(StoreError::BadLocation)?;
 
         // The sync is a separate call, so that a job that is dropped during it renames nothing.
-        let file = Arc::clone(&self.file);
-        run_blocking(move || file.sync_all()).await?;
+        let (path, file) = (self.dir.output(), Arc::clone(&self.file));
+        run_blocking(move || flush_in_pieces(&path).and_then(|()| file.sync_all())).await?;
         let size = run_blocking(move || self.move_into_staging()).await?;
         Ok(Stored { url, size })
     }
@@ -236,6 +242,19 @@ impl Write for Output {
     async fn abort(self: Box<Self>) -> Result<(), StoreError> {
         Ok(())
     }
+}
+
+/// Writes a file's data to the disk a little at a time. One sync of all of it would make the registry's syncs wait for so
+/// long that their disk, which staging shares by default, counts as hung. Blocks.
+fn flush_in_pieces(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut offset = 0;
+    while let Some(start) = next_data(&file, offset).filter(|start| *start < length) {
+        sync_file_range(&file, start, FLUSH_BYTES);
+        offset = start.saturating_add(FLUSH_BYTES);
+    }
+    Ok(())
 }
 
 async fn run_blocking<T: Send + 'static>(
