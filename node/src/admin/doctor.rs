@@ -28,42 +28,65 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 
 use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
-use crate::{readiness::Found, reports::operations::NamedFinding};
+use crate::{app::App, readiness::Found, reports::operations::NamedFinding};
 
 pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
 
 type CheckResult = Result<Vec<Finding>, StepError>;
 type CheckFn = fn(&Admin) -> BoxFuture<'_, CheckResult>;
 
-/// All checks, by name. Worker-specific checks are implemented in the worker's own module.
-const CHECKS: &[(&str, CheckFn)] = &[
-    (ADVICE, |admin| {
+struct Check {
+    name: &'static str,
+    run: CheckFn,
+    /// Replaces `run` if the request asks for uncertain findings too.
+    run_with_uncertain: Option<CheckFn>,
+    /// Whether the findings are warnings, which do not fail the check.
+    only_warns: bool,
+    /// Returns whether a full run on this node includes the check.
+    is_listed: fn(&App) -> bool,
+}
+
+impl Check {
+    const fn new(name: &'static str, run: CheckFn) -> Self {
+        Self {
+            name,
+            run,
+            run_with_uncertain: None,
+            only_warns: false,
+            is_listed: |_| true,
+        }
+    }
+}
+
+/// All checks. Worker-specific checks are implemented in the worker's own module.
+const CHECKS: &[Check] = &[
+    Check::new(ADVICE, |admin| {
         Box::pin(async { Ok(diagnose_configuration(admin).await) })
     }),
-    ("node", |admin| Box::pin(diagnose_node_health(admin))),
-    ("cluster", |admin| {
+    Check::new("node", |admin| Box::pin(diagnose_node_health(admin))),
+    Check::new("cluster", |admin| {
         Box::pin(async { Ok(super::cluster::diagnose_cluster(&admin.app).await) })
     }),
-    ("workers", |admin| {
+    Check::new("workers", |admin| {
         Box::pin(async {
             let mut found = diagnose_worker_states(admin);
             found.extend(glimpse_workers::diagnose_unattended_work(&admin.app)?);
             Ok(found)
         })
     }),
-    ("sites", |admin| {
+    Check::new("sites", |admin| {
         Box::pin(glimpse_workers::site_replicator::diagnose_sites(&admin.app))
     }),
-    ("cache", |admin| {
+    Check::new("cache", |admin| {
         Box::pin(async { Ok(glimpse_workers::prefetcher::diagnose_pins(&admin.app)) })
     }),
-    ("registry", |admin| {
+    Check::new("registry", |admin| {
         Box::pin(diagnose_registry_and_schema(admin))
     }),
-    ("audit", |admin| {
+    Check::new("audit", |admin| {
         Box::pin(async { Ok(collect_named_workers_findings(admin, &[StoreAuditor::NAME])) })
     }),
-    ("upkeep", |admin| {
+    Check::new("upkeep", |admin| {
         Box::pin(async {
             Ok(collect_named_workers_findings(
                 admin,
@@ -71,31 +94,41 @@ const CHECKS: &[(&str, CheckFn)] = &[
             ))
         })
     }),
-    ("snapshots", |admin| {
+    Check::new("snapshots", |admin| {
         let found = glimpse_workers::snapshotter::diagnose_snapshots(&admin.app, &admin.workers);
         Box::pin(async { Ok(found) })
     }),
-    ("notifications", |admin| {
+    Check::new("notifications", |admin| {
         let found = glimpse_workers::notifier::diagnose_notifications(&admin.app, &admin.workers);
         Box::pin(async { Ok(found) })
     }),
-    ("catalog", |admin| {
+    Check::new("catalog", |admin| {
         let found = super::catalog::diagnose(&admin.app.registry).map_err(StepError::from);
         Box::pin(async { found })
     }),
-    (sizes::NAME, |admin| {
-        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, false).await?) })
-    }),
-    (clones::NAME, |admin| {
-        Box::pin(async { Ok(clones::diagnose(&admin.app)?) })
-    }),
-    ("objects", |admin| {
+    Check {
+        only_warns: true,
+        run_with_uncertain: Some(|admin| {
+            Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, true).await?) })
+        }),
+        ..Check::new("sizes", |admin| {
+            Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, false).await?) })
+        })
+    },
+    Check {
+        only_warns: true,
+        is_listed: clones::applies_to,
+        ..Check::new("clones", |admin| {
+            Box::pin(async { Ok(clones::diagnose(&admin.app)?) })
+        })
+    },
+    Check::new("objects", |admin| {
         Box::pin(glimpse_workers::store_auditor::diagnose_copies(&admin.app))
     }),
-    ("copies", |admin| {
+    Check::new("copies", |admin| {
         Box::pin(glimpse_workers::replicator::diagnose_placement(&admin.app))
     }),
-    ("orphans", |admin| {
+    Check::new("orphans", |admin| {
         Box::pin(glimpse_workers::reaper::diagnose_stores(&admin.app))
     }),
 ];
@@ -107,8 +140,8 @@ pub(crate) fn new_doctor_semaphore() -> Semaphore {
 }
 
 pub(super) async fn list_doctor_checks(State(admin): State<Arc<Admin>>) -> Response {
-    let mut names = Vec::from_iter(CHECKS.iter().map(|(name, _)| *name));
-    names.retain(|name| *name != clones::NAME || clones::applies_to(&admin.app));
+    let listed = CHECKS.iter().filter(|check| (check.is_listed)(&admin.app));
+    let names = Vec::from_iter(listed.map(|check| check.name));
     json(StatusCode::OK, &names)
 }
 
@@ -121,20 +154,19 @@ pub(super) async fn run_doctor_check(
         let message = "checks can be run only from the node's own machine";
         return error_response(StatusCode::FORBIDDEN, message);
     }
-    let Some((_, examine)) = CHECKS.iter().find(|(known, _)| *known == name) else {
+    let Some(check) = CHECKS.iter().find(|check| check.name == name) else {
         return error_response(StatusCode::NOT_FOUND, "there is no such check");
     };
     let Ok(_permit) = admin.examining.try_acquire() else {
         return service_unavailable_response("too many checks are running");
     };
-    let check = if name == sizes::NAME && request.uri().query() == Some("uncertain") {
-        Box::pin(async { Ok(sizes::diagnose(&admin.app.registry, true).await?) })
-    } else {
-        examine(&admin)
+    let run = match (check.run_with_uncertain, request.uri().query()) {
+        (Some(run), Some("uncertain")) => run,
+        _ => check.run,
     };
-    match admin.stopping.run_until_cancelled(check).await {
+    match admin.stopping.run_until_cancelled(run(&admin)).await {
         Some(Ok(findings)) => {
-            let body = build_doctor_report(&admin, &name, findings);
+            let body = build_doctor_report(&admin, check, findings);
             json(StatusCode::OK, &body)
         }
         Some(Err(error)) => service_unavailable_response(error),
@@ -145,17 +177,15 @@ pub(super) async fn run_doctor_check(
 /// Completes the findings of a check with what it could not examine, and with the names of images.
 fn build_doctor_report(
     admin: &Admin,
-    check: &str,
+    check: &Check,
     found: Vec<Finding>,
 ) -> CheckReport<NamedFinding> {
-    let mut findings = coverage::unavailable_store_findings(admin, check);
+    let mut findings = coverage::unavailable_store_findings(admin, check.name);
     findings.extend(found);
-    // Like advice, warnings do not fail the check.
-    let only_warns = check == sizes::NAME || check == clones::NAME;
-    let mut kind = if only_warns { ADVICE } else { check };
+    let mut kind = if check.only_warns { ADVICE } else { check.name };
     if findings.is_empty() {
         kind = ADVICE;
-        findings = coverage::incomplete_check_warnings(admin, check);
+        findings = coverage::incomplete_check_warnings(admin, check.name);
     }
     let mut named = Vec::from_iter(findings.into_iter().map(NamedFinding::from));
     let view = admin.app.registry.read_local();

@@ -16,9 +16,6 @@ use glimpse_workers::Finding;
 
 use crate::app::App;
 
-/// The name of this check.
-pub(super) const NAME: &str = "clones";
-
 /// An image counts as in use for this long after a download.
 const IN_USE: Duration = Duration::from_secs(30 * 24 * 3600);
 

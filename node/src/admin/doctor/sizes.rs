@@ -10,9 +10,6 @@ use glimpse_registry::{
 };
 use glimpse_workers::{Finding, Report};
 
-/// The name of this check.
-pub(super) const NAME: &str = "sizes";
-
 /// The tag with which an operator or owner says that an image is intact.
 const VERIFIED_TAG: &str = "size-verified";
 const REMEDY: &str = "save the disk again and deactivate the image, or tag it size-verified if it is intact; see \
