@@ -89,6 +89,12 @@ impl Target {
         }
     }
 
+    /// Returns the MySQL option file that [`Self::parse`] reads for a URL with this query.
+    #[doc(hidden)]
+    pub fn option_file(query: &str) -> Option<PathBuf> {
+        option_file::path(query)
+    }
+
     /// Returns the database's SQL dialect.
     pub const fn dialect(&self) -> Dialect {
         match self.0 {
@@ -215,6 +221,24 @@ mod tests {
         ] {
             let url = format!("mysql://u@db/g?{query}&read_default_group={group}");
             assert_eq!(format!("{:?}", server_options(&url).get_ssl_mode()), mode);
+        }
+    }
+
+    #[test]
+    fn query_selects_the_option_file() {
+        let in_home = format!(
+            "{}/.my.cnf",
+            std::env::var("HOME").as_deref().unwrap_or("~")
+        );
+        for (query, expected) in [
+            ("charset=utf8&read_default_file=", None),
+            ("read_default_group=g", Some("/etc/my.cnf")),
+            ("read_default_file=%2Fa&read_default_group=g", Some("/a")),
+            ("read_default_group=g&read-default-file=/a", Some("/a")),
+            ("read_default_file=~/.my.cnf", Some(in_home.as_str())),
+        ] {
+            let expected = expected.map(PathBuf::from);
+            assert_eq!(Target::option_file(query), expected, "{query}");
         }
     }
 

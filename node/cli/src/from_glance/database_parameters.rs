@@ -48,7 +48,9 @@ fn convert_query(base: &str, query: &str, source: &str, draft: &mut Draft) -> St
         .filter_map(|parameter| parameter.split_once('='))
         .filter(|(_, value)| !value.is_empty())
         .collect();
-    remove_unreadable_option_file(&mut parameters, source, draft);
+    if let Some(path) = Target::option_file(query) {
+        remove_unreadable_option_file(&path, &mut parameters, source, draft);
+    }
 
     let mut kept = Vec::new();
     for &(name, value) in &parameters {
@@ -79,30 +81,16 @@ fn convert_query(base: &str, query: &str, source: &str, draft: &mut Draft) -> St
 
 /// PyMySQL ignores an option file that it cannot open, whereas `registry.url` must name one that can be read.
 fn remove_unreadable_option_file(
+    path: &Path,
     parameters: &mut Vec<(&str, &str)>,
     source: &str,
     draft: &mut Draft,
 ) {
-    let mut path = None;
-    for &(name, value) in parameters.iter() {
-        if name == "read_default_file" {
-            path = Some(value);
-        } else if name == "read_default_group" {
-            path = path.or(Some("/etc/my.cnf"));
-        }
-    }
-    let Some(path) = path else {
-        return;
-    };
-    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let file = match (path.strip_prefix("~/"), std::env::var_os("HOME")) {
-        (Some(below), Some(home)) => Path::new(&home).join(below),
-        _ => Path::new(&*path).to_owned(),
-    };
-    let Err(cause) = std::fs::File::open(file) else {
+    let Err(cause) = std::fs::File::open(path) else {
         return;
     };
 
+    let path = path.display();
     let why = format!("read_default_file and read_default_group are left out: {path}: {cause}");
     // `from-glance` may run on another host than Glance, where the file can exist.
     if draft.is_for_start {
@@ -110,7 +98,7 @@ fn remove_unreadable_option_file(
     } else {
         draft.report_lost_option(source, why);
     }
-    parameters.retain(|(name, _)| !name.starts_with("read_default_"));
+    parameters.retain(|(name, _)| !name.replace('-', "_").starts_with("read_default_"));
 }
 
 /// Whether PyMySQL would use TLS without verifying the server, which `registry.url` does only on request.

@@ -1,9 +1,14 @@
 //! Reads a MySQL option file as PyMySQL does. Unlike MySQL's own programs, it reads one group, follows no `!include`,
 //! and keeps a `#` inside a value.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Result, anyhow};
+use url::form_urlencoded;
 
 /// The options that PyMySQL reads, each with the URL parameter that has the same meaning.
 const OPTIONS: [(&str, &str); 12] = [
@@ -21,14 +26,34 @@ const OPTIONS: [(&str, &str); 12] = [
     ("ssl_password", "ssl_key_password"),
 ];
 
-/// Returns the options of `group` under the names of their URL parameters.
-pub(super) fn read(path: &str, group: &str) -> Result<BTreeMap<&'static str, String>> {
-    let file = match (path.strip_prefix("~/"), std::env::var_os("HOME")) {
+/// The file that is read if the URL names only a group.
+const DEFAULT_PATH: &str = "/etc/my.cnf";
+
+/// Returns the path of the option file that a URL with this query asks for.
+pub(super) fn path(query: &str) -> Option<PathBuf> {
+    let mut path = None;
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        match name.replace('-', "_").as_str() {
+            _ if value.is_empty() => {}
+            "read_default_file" => path = Some(value),
+            "read_default_group" => path = path.or(Some(Cow::Borrowed(DEFAULT_PATH))),
+            _ => {}
+        }
+    }
+
+    let path = path?;
+    Some(match (path.strip_prefix("~/"), std::env::var_os("HOME")) {
         (Some(below), Some(home)) => PathBuf::from(home).join(below),
-        _ => PathBuf::from(path),
-    };
-    let text = glimpse_text::read(file)
-        .map_err(|cause| anyhow!("refers to {path}, which cannot be read: {cause}"))?;
+        _ => PathBuf::from(&*path),
+    })
+}
+
+/// Returns the options of `group` under the names of their URL parameters.
+pub(super) fn read(path: &Path, group: &str) -> Result<BTreeMap<&'static str, String>> {
+    let text = glimpse_text::read(path).map_err(|cause| {
+        let path = path.display();
+        anyhow!("refers to {path}, which cannot be read: {cause}")
+    })?;
 
     // Every group inherits the options of `[DEFAULT]`.
     let mut options = parse_group(&text, "DEFAULT");

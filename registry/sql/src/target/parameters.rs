@@ -19,9 +19,6 @@ const SUPPORTED: &str = "user password host port database unix_socket read_defau
 const IGNORED: &str = "charset collation plugin use_unicode binary_prefix local_infile client_flag program_name \
     max_allowed_packet autocommit sql_mode connect_timeout read_timeout write_timeout";
 
-/// The file that is read if the URL names only a group.
-const DEFAULT_OPTION_FILE: &str = "/etc/my.cnf";
-
 /// The settings of a connection, by the names of PyMySQL's arguments. No value is empty.
 pub(super) struct Parameters {
     values: BTreeMap<&'static str, String>,
@@ -47,14 +44,13 @@ impl Parameters {
             .keys()
             .any(|name| name.starts_with("ssl") && *name != "ssl_disabled");
 
-        let file = values.get("read_default_file").map(String::as_str);
-        let group = values.get("read_default_group").map(String::as_str);
-        if file.is_some() || group.is_some() {
-            let path = file.unwrap_or(DEFAULT_OPTION_FILE);
-            let options = option_file::read(path, group.unwrap_or("client"))?;
+        if let Some(path) = url.query().and_then(option_file::path) {
+            let group = values.get("read_default_group");
+            let options = option_file::read(&path, group.map_or("client", String::as_str))?;
             ensure!(
                 !options.contains_key("ssl_key_password"),
-                "refers to {path}, which sets ssl-password: decrypt the key, and remove that option"
+                "refers to {}, which sets ssl-password: decrypt the key, and remove that option",
+                path.display()
             );
             for (name, value) in options {
                 values.entry(name).or_insert(value);
