@@ -1,7 +1,7 @@
 """Stage `package`: writes the files of a release and tests them. Needs root, and tests/manual in PYTHONPATH.
 
-The tests run as the first process of new PID, mount and network namespaces, so they reach no other host, and their
-processes, mounts and links disappear when they end.
+All but one of the tests run as the first process of new PID, mount and network namespaces, so they reach no other host,
+and their processes, mounts and links disappear when they end.
 """
 
 import argparse
@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import archives
+import ceph_sources
 import chart
 import chart_upgrade
 import contents
@@ -70,17 +71,19 @@ def passes(test: Test, packages: Packages) -> bool:
     return True
 
 
+def run_selected(tests: list[Test], packages: Packages, words: str) -> list[bool]:
+    return [passes(test, packages) for test in tests if any(word in test.__name__ for word in words.split(","))]
+
+
 def run_inside(packages: Packages, words: str) -> int:
     if os.getpid() != 1:
         sys.exit("--inside is only for the script's own use")
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
     run("ip", "link", "set", "lo", "up")
 
-    def run_group(tests: list[Test]) -> list[bool]:
-        return [passes(test, packages) for test in tests if any(word in test.__name__ for word in words.split(","))]
-
     with ThreadPoolExecutor() as pool:
-        results = [result for group in pool.map(run_group, GROUPS) for result in group]
+        groups = pool.map(lambda tests: run_selected(tests, packages, words), GROUPS)
+        results = [result for group in groups for result in group]
     return 0 if results and all(results) else 1
 
 
@@ -111,6 +114,8 @@ def main() -> int:
         list(pool.map(lambda tree: subprocess.run([ROOT / trees[tree], options.dir / tree], check=True), trees))
     with tempfile.TemporaryDirectory(dir=options.dir) as directory:
         packages = Packages(options.binary, options.dir, Path(directory), *tools)
+        if not all(run_selected([ceph_sources.the_image_takes_librbd_from_a_named_repository], packages, options.only)):
+            return 1
         packages.release()
         if options.release:
             packages.build_released_deb(options.release, options.release_binary)

@@ -3,6 +3,8 @@
 #
 # Installs the Debian packages of the container image into TREE, with their security updates, unless this version of
 # the script has already done so. Needs root and mmdebstrap.
+#
+#   CEPH_SOURCES   an apt .sources file with a repository that has a newer librbd1 (docs/reference/containers.md)
 set -euo pipefail
 
 SUITE=bookworm
@@ -13,16 +15,36 @@ PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,gpgv,python3,sudo,passwd
 USER_ID=42415
 
 tree=$1
-cmp -s "$0" "$tree.script" && exit
+inputs=("$0")
+options=()
+if [[ -n ${CEPH_SOURCES:-} ]]; then
+    inputs+=("$CEPH_SOURCES")
+    # The file does not stay in the image, because its URL may have a password.
+    # shellcheck disable=SC2016
+    options+=(--setup-hook='cp "$CEPH_SOURCES" "$1/etc/apt/sources.list.d/ceph.sources"'
+        --customize-hook='rm "$1/etc/apt/sources.list.d/ceph.sources"')
+fi
+recipe=$(cat "${inputs[@]}" | sha256sum)
+cmp -s - "$tree.script" <<<"$recipe" && exit
 rm -rf --one-file-system "$tree" "$tree.script"
 mkdir -p "$(dirname "$tree")"
-mmdebstrap --quiet --variant=essential --include="$PACKAGES" \
+mmdebstrap --quiet --variant=essential --include="$PACKAGES" "${options[@]}" \
     --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/man/*' \
     --dpkgopt='path-exclude=/usr/share/locale/*' \
     --dpkgopt='path-exclude=/usr/share/doc/*' \
     --dpkgopt='path-include=/usr/share/doc/*/copyright' \
     "$SUITE" "$tree"
+if [[ -n ${CEPH_SOURCES:-} ]]; then
+    # apt silently takes Debian's package if the repository has none for this architecture.
+    version=$(dpkg-query --root="$tree" --show --showformat='${Version}' librbd1)
+    version=${version#*:}
+    case $version in 20.*) needed=20.2.4 ;; *) needed=19.2.6 ;; esac
+    if dpkg --compare-versions "$version" lt "$needed"; then
+        echo "$CEPH_SOURCES offers no librbd1 that reads aes256k keys: found $version, need $needed or later" >&2
+        exit 1
+    fi
+fi
 chroot "$tree" groupadd --gid "$USER_ID" glimpse
 chroot "$tree" useradd --uid "$USER_ID" --gid glimpse --home-dir /var/lib/glimpse --shell /usr/sbin/nologin glimpse
 chroot "$tree" install -d -o glimpse -g glimpse -m 0700 /var/lib/glimpse
@@ -38,4 +60,4 @@ chroot "$tree" install -d /etc/glimpse /var/lib/kolla/config_files /var/log/koll
 : >"$tree/etc/resolv.conf"
 find "$tree/dev" -mindepth 1 -delete
 find "$tree" -xdev -type f -perm /6000 ! -name sudo -exec chmod ug-s {} +
-cp "$0" "$tree.script"
+echo "$recipe" >"$tree.script"

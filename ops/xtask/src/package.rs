@@ -33,7 +33,9 @@ const CONDA_PROGRAMS: [(&str, &str); 2] =
     [("helm", "kubernetes-helm=4.2.0"), ("syft", "syft=1.44.0")];
 
 /// The further programs that the stage needs, each with its Debian package.
-const TEST_PROGRAMS: [(&str, &str); 9] = [
+const TEST_PROGRAMS: [(&str, &str); 11] = [
+    ("apt-ftparchive", "apt-utils"),
+    ("gpg", "gnupg"),
     ("curl", "curl"),
     ("debootstrap", "debootstrap"),
     ("eatmydata", "eatmydata"),

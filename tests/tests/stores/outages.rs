@@ -153,6 +153,29 @@ async fn node_starts_without_ceph_library() {
 
 #[tokio::test]
 #[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
+async fn doctor_names_ceph_key_that_may_be_too_new() {
+    let mut rbd = TestBackend::rbd().await;
+    let key = format!("AgAAAAAAAAAAACAA{}=", "A".repeat(43));
+    let monitors = run_tool("ceph-conf mon_host").await;
+    let conf = NamedTempFile::new().unwrap();
+    let text = format!("[global]\nmon_host = {monitors}\nkey = {key}\n");
+    std::fs::write(conf.path(), text).unwrap();
+    rbd.store["rbd"]["ceph_conf"] = json!(conf.path());
+
+    let node = setup([&rbd]).start().await;
+    let report = eventually("doctor's advice on the key", async || {
+        let report = node.command(&["doctor", "node"]).await.stdout;
+        report.contains("aes256k").then_some(report)
+    })
+    .await;
+    assert!(
+        report.contains("19.2.6") && !report.contains(&key),
+        "{report}"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs Ceph and Swift: cargo xtask test --stage stores"]
 async fn store_operations_recover_after_outage() {
     let s3 = TestBackend::s3()
         .await
