@@ -73,6 +73,13 @@ class RoundTrip:
         tenant.check_and_change()
         tenant.import_and_stage()
 
+    def test_the_guides_check_runs_beside_glance(self, kolla, tenant):
+        before = kolla.start_times()
+        assert kolla.hosts[0].run(guide_command("Check before the switch")).endswith("ok")
+        assert services.sql("show triggers from glance; show tables from glance like 'glimpse%'") == ""
+        assert kolla.start_times() == before
+        tenant.check_and_change()
+
     def test_one_line_switches_to_glimpse(self, kolla, tenant):
         namespaces = tenant.namespaces()
         kolla.select_glimpse()

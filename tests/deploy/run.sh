@@ -5,7 +5,8 @@
 #
 #   DEPLOY_TOOLS   the installed programs, which every user must be able to reach (default /var/cache/glimpse-deploy)
 #   DEPLOY_STATE   the data and the logs, which the tests see as /srv (default /var/tmp/glimpse-deploy)
-#   DEPLOY_SOURCES for test_templates.py: a directory with the checkouts openstack-helm and glance-operator, and helm
+#   DEPLOY_SOURCES for test_templates.py: a directory with helm, and with the checkouts glance-operator, openstack-helm
+#                  and openstack-helm-2026.1 (its tag 2026.1.0)
 set -euo pipefail
 umask 022
 

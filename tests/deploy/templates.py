@@ -91,14 +91,14 @@ def helm_template(chart, *values):
     return {(it["kind"], it["metadata"]["name"]): it for it in documents if it}
 
 
-def render_helm(tls, overrides):
-    """Returns the API's pod, and the files of its secret."""
-    checkout = SOURCES / "openstack-helm"
-    chart = STATE / "charts/glance"
+def render_helm(checkout, tls_files, *overrides):
+    """Returns the API's pod, and the files of its secret and scripts. `tls_files` are the chart's own overrides."""
+    chart = STATE / "charts" / checkout
     if not chart.exists():
-        shutil.copytree(checkout / "glance", chart)
-        shutil.copytree(checkout / "helm-toolkit", chart / "charts/helm-toolkit", dirs_exist_ok=True)
+        shutil.copytree(SOURCES / checkout / "glance", chart)
+        shutil.copytree(SOURCES / checkout / "helm-toolkit", chart / "charts/helm-toolkit", dirs_exist_ok=True)
 
+    tls = bool(tls_files)
     server = {
         "hosts": {"default": VIP, "internal": VIP},
         "service": {"name": "external"},
@@ -108,17 +108,15 @@ def render_helm(tls, overrides):
         "scheme": {"default": "https" if tls else "http"},
         "port": {"api": {"internal": KEYSTONE_PORTS[tls]}},
     }
-    values = [{"storage": "pvc", "endpoints": {"oslo_db": server, "oslo_messaging": server}}]
+    values = [yaml.safe_load((SOURCES / checkout / "values_overrides/glance" / name).read_text()) for name in tls_files]
+    values += [{"storage": "pvc", "endpoints": {"oslo_db": server, "oslo_messaging": server}}]
     values += [{"endpoints": {"identity": server | keystone}}]
-    if tls:
-        for name in ("mariadb-tls", "messaging-tls"):
-            values.append(yaml.safe_load((checkout / f"values_overrides/glance/{name}.yaml").read_text()))
-        values.append({"secrets": {"tls": {"ca": "ca"}}})
 
-    objects = helm_template(chart, *values, overrides)
+    objects = helm_template(chart, *values, *overrides)
     files = {
         name: base64.b64decode(text or "").decode() for name, text in objects["Secret", "glance-etc"]["data"].items()
     }
+    files |= objects["ConfigMap", "glance-bin"]["data"]
     return objects["Deployment", "glance-api"]["spec"]["template"]["spec"], files
 
 

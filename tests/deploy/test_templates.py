@@ -6,6 +6,7 @@ in DEPLOY_SOURCES.
 
 import configparser
 import os
+import shlex
 import shutil
 from types import SimpleNamespace
 
@@ -30,6 +31,15 @@ listen keystone
     bind {VIP}:{templates.KEYSTONE_PORTS[True]} ssl crt {CERTIFICATES}/both.pem
     server keystone {VIP}:{templates.KEYSTONE_PORTS[False]}
 """
+
+# Each has a checkout, that chart's own files for TLS, and our further overrides. After release 2026.1, the chart has
+# lost the container and the volume that its tls.yaml needs.
+HELM_VARIANTS = {
+    "newest": ("openstack-helm", [], []),
+    "newest-tls": ("openstack-helm", ["tls-gateway-and-sidecar.yaml", "mariadb-tls.yaml", "messaging-tls.yaml"], []),
+    "2026.1": ("openstack-helm-2026.1", [], []),
+    "2026.1-tls": ("openstack-helm-2026.1", ["tls.yaml"], ["openstack-helm-tls.yaml"]),
+}
 
 with_and_without_tls = pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 needs_sources = pytest.mark.skipif(not os.environ["DEPLOY_SOURCES"], reason="DEPLOY_SOURCES is not set")
@@ -94,26 +104,42 @@ def test_node_starts_on_kollas_files(host, release, distribution, tls):
     expect_serving(host, f"{scheme}://{config['DEFAULT']['bind_host']}:{config['DEFAULT']['bind_port']}")
 
 
+def passes_probe(host, probe):
+    """Runs a probe of the pod as Kubernetes does, which refuses one with several actions."""
+    (action,) = (name for name in ("exec", "httpGet") if probe.get(name))
+    if action == "exec":
+        command = shlex.join(["podman", "exec", "glance-api", *probe[action]["command"]])
+    else:
+        command = f"curl -fso /dev/null http://{host.address}:{probe[action]['port']}{probe[action]['path']}"
+    return host.run(f"if {command}; then echo passed; fi") == "passed"
+
+
 @needs_sources
-@with_and_without_tls
-def test_node_starts_in_openstack_helms_pod(host, tls):
-    overrides = yaml.safe_load((HERE.parents[1] / "ops/overrides/openstack-helm.yaml").read_text())
-    overrides["images"]["tags"] = dict.fromkeys(overrides["images"]["tags"], GLIMPSE_IMAGE)
-    pod, files = templates.render_helm(tls, overrides)
-    # This container waits for other objects in Kubernetes.
-    pod["initContainers"] = [it for it in pod["initContainers"] if it["name"] != "init"]
+@pytest.mark.parametrize("variant", HELM_VARIANTS)
+def test_node_starts_in_openstack_helms_pod(host, variant):
+    checkout, tls_files, names = HELM_VARIANTS[variant]
+    directory = HERE.parents[1] / "ops/overrides"
+    overrides = [yaml.safe_load((directory / name).read_text()) for name in ["openstack-helm.yaml", *names]]
+    overrides[0]["images"]["tags"] = dict.fromkeys(overrides[0]["images"]["tags"], GLIMPSE_IMAGE)
+    pod, files = templates.render_helm(checkout, tls_files, *overrides)
+    # The other containers wait for objects in Kubernetes, or run nginx.
+    for kind in ("initContainers", "containers"):
+        pod[kind] = [it for it in pod[kind] if it["image"] == GLIMPSE_IMAGE]
     files |= {"ca.crt": CA.read_text(), "tls.crt": CERT.read_text(), "tls.key": KEY.read_text()}
     run_pod(host, pod, files, "glance-api")
-    url = f"http://{host.address}:9292"
-    expect_serving(host, url)
+    # This is the address to which nginx forwards.
+    expect_serving(host, "http://127.0.0.1:9292")
     assert host.run("find /var/lib/containers/pods/glance-tmp -name 'glimpse*'") == ""
 
     # Without its database, the pod is alive and not ready.
-    probes = {name: pod["containers"][0][f"{name}Probe"]["httpGet"]["path"] for name in ("liveness", "readiness")}
+    liveness, readiness = (pod["containers"][0][name] for name in ("livenessProbe", "readinessProbe"))
+    assert passes_probe(host, readiness)
     services.sql("alter user glance@'%' account lock; kill user glance")
-    wait_until(lambda: run(f"curl -so /dev/null -w %{{http_code}} {url}{probes['readiness']}") == "503", "not ready")
-    run(f"curl -fsS {url}{probes['liveness']}")
-    services.sql("alter user glance@'%' account unlock")
+    try:
+        wait_until(lambda: not passes_probe(host, readiness), "the pod is not ready")
+        assert passes_probe(host, liveness)
+    finally:
+        services.sql("alter user glance@'%' account unlock")
 
 
 @needs_sources
