@@ -26,6 +26,8 @@ pub(crate) struct EdgeDetails {
     pub(crate) offline_seconds: Option<u64>,
     pub(crate) link: LinkStatus,
     pub(crate) site: SiteStatus,
+    /// `None` unless the edge is in a sharing group. Its traffic is counted in `site`.
+    pub(crate) sharing: Option<SharingStatus>,
     pub(crate) served_bytes: u64,
     pub(crate) hit_bytes: u64,
     pub(crate) saved_bytes: u64,
@@ -68,6 +70,18 @@ pub(crate) struct SiteStatus {
     pub(crate) peers: Vec<ServerHealth>,
     pub(crate) received_bytes: u64,
     pub(crate) sent_bytes: u64,
+}
+
+/// This host's membership in a sharing group.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SharingStatus {
+    /// The address that the other hosts are given, once it is known.
+    pub(crate) address: Option<String>,
+    pub(crate) group: String,
+    /// How many other hosts the upstream has heard from lately, if it has answered.
+    pub(crate) peers: Option<usize>,
+    /// Why the upstream has not accepted this host.
+    pub(crate) problem: Option<String>,
 }
 
 /// An image that is being read.

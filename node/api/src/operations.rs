@@ -196,6 +196,7 @@ fn router_has_no_unlisted_operations() {
         ("images/{id}/glimpse/v1/hold/chunks", "GET"),
         ("glimpse/v1/events", "POST"),
         ("glimpse/v1/changes", "GET"),
+        ("glimpse/v1/peers", "GET"),
         ("tasks/{id}/actions/cancel", "POST"),
         ("images/{id}/actions/restore", "POST"),
         ("deleted_images", "GET"),

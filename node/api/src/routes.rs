@@ -154,6 +154,9 @@ routes! {
     glimpse/v1/changes: Token [ChunkApi] {
         GET: Refused => chunks::changes::follow_changes(app, &api.edges, caller, query),
     }
+    glimpse/v1/peers: Token [ChunkApi] {
+        GET: Refused => ready(chunks::groups::show_group(app, &api.edges, caller, headers)),
+    }
     images/{id}/stage: Token [Stage] {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
     }

@@ -51,7 +51,14 @@ impl Settings {
     /// Returns the ways in which the node differs from the Glance that it replaces, and [`Config::warnings`].
     pub fn warnings(&self) -> Vec<Problem> {
         let differences = self.glance.iter().flat_map(|report| &report.warnings);
-        differences.cloned().chain(self.config.warnings()).collect()
+        let mut found = Problems(differences.cloned().chain(self.config.warnings()).collect());
+        if !self.extension.edge.sharing.listen.is_empty()
+            && !(self.edge.is_on() && self.edge.nova.instances_path.is_some())
+        {
+            let message = "has no effect, because only an edge with [edge.nova] shares chunks";
+            found.add("edge.sharing.listen", message);
+        }
+        found.0
     }
 }
 

@@ -1,7 +1,10 @@
 //! The logins of the edge itself. NBD listeners, `[edge.nova]` and temporary URLs have no client whose token they could
 //! use, so each logs in with its own credentials and is then authorized like any other client.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use glimpse_client::Login;
 use glimpse_config::cloud::Cloud;
@@ -11,6 +14,9 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::{caller::Caller, data::EdgePlane, error::EdgeError};
 
+/// The client address of the requests that the edge makes for its own host.
+pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
 type ReadCredentials = Arc<dyn Fn() -> anyhow::Result<Cloud> + Send + Sync>;
 
 /// The credentials with which one part of the edge reads images.
@@ -19,6 +25,7 @@ pub(crate) struct Account {
     /// Names the user of the account in the log.
     user: &'static str,
     credentials: ReadCredentials,
+    is_host_login: bool,
     /// The time and result of the latest login.
     latest: tokio::sync::Mutex<Option<(Instant, Result<HeaderMap, AccountError>)>>,
     /// Why the latest login failed, so that each cause is logged once.
@@ -54,8 +61,19 @@ impl Account {
             plane: Arc::clone(plane),
             user,
             credentials: Arc::new(credentials),
+            is_host_login: false,
             latest: tokio::sync::Mutex::default(),
             failure: Mutex::default(),
+        }
+    }
+
+    /// Creates the account of `[edge.nova]`, which also stands for the host in its sharing group.
+    pub(crate) fn for_host(plane: &Arc<EdgePlane>) -> Self {
+        let login = plane.config.edge.nova.clone();
+        let credentials = move || login.cloud().map_err(anyhow::Error::msg);
+        Self {
+            is_host_login: true,
+            ..Self::new(plane, "edge.nova", credentials)
         }
     }
 
@@ -84,7 +102,10 @@ impl Account {
                 latest.insert((Instant::now(), headers)).clone()
             }
         };
-        let caller = self.plane.identify_caller(&headers?, client);
+        let mut caller = self.plane.identify_caller(&headers?, client);
+        if self.is_host_login {
+            caller = caller.for_host_login();
+        }
         Ok(Session { logged_in, caller })
     }
 
@@ -106,6 +127,15 @@ impl Account {
             headers.insert("x-auth-token", token);
         }
         Ok(headers)
+    }
+
+    /// Runs `work` for this host itself. If the token has expired, runs it once more with a new one.
+    pub(crate) async fn run_as_host<T, F: Future<Output = Result<T, EdgeError>>>(
+        &self,
+        work: impl Fn(Arc<Caller>) -> F,
+    ) -> Result<T, AccountError> {
+        let session = Mutex::new(self.get_or_renew_session(LOCALHOST, None).await?);
+        self.run_with_relogin(&session, work).await
     }
 
     /// Runs `work` with the current session. If the token has expired, runs it once more with a new session.

@@ -51,6 +51,8 @@ pub(crate) struct Caller {
     pub(crate) is_oversized: bool,
     /// True if the credentials are the edge's own, used for the client of a temporary URL.
     pub(crate) is_temp_url: bool,
+    /// True if the credentials are those of `[edge.nova]`, which stand for the host itself.
+    pub(crate) is_host_login: bool,
     /// The client's project. An authorization sets it, if the project is known.
     pub(crate) project: OnceLock<Project>,
     /// The continuation token of the download that the client started with this request, and when the edge last
@@ -93,6 +95,7 @@ impl Caller {
             key: hash.finalize().into(),
             is_oversized: hash.count() > MAX_CREDENTIAL_BYTES as u64,
             is_temp_url: false,
+            is_host_login: false,
             address,
             project: OnceLock::new(),
             continuation: Mutex::default(),
@@ -105,6 +108,17 @@ impl Caller {
         Arc::new(Self {
             key: blake3::keyed_hash(&self.key, b"temporary URL").into(),
             is_temp_url: true,
+            project: OnceLock::new(),
+            continuation: Mutex::default(),
+            headers: self.headers.clone(),
+            ..*self
+        })
+    }
+
+    /// Returns a caller with these credentials that stands for the host itself.
+    pub(crate) fn for_host_login(&self) -> Arc<Self> {
+        Arc::new(Self {
+            is_host_login: true,
             project: OnceLock::new(),
             continuation: Mutex::default(),
             headers: self.headers.clone(),

@@ -3,7 +3,9 @@
 
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
-use crate::{Edge, logins::check_logins, reload, upstream::Endpoint};
+use crate::{
+    Edge, logins::check_logins, port_check::find_blocked_port, reload, upstream::Endpoint,
+};
 
 type CheckFn = fn(&Edge) -> Vec<Finding>;
 
@@ -45,6 +47,7 @@ fn check_configuration(edge: &Edge) -> Vec<Finding> {
     let mut found = Vec::from_iter(warnings.map(|it| Finding::new(it.key, it.message, remedy)));
     found.extend(edge.nova.iter().flat_map(|nova| nova.notes()));
     found.extend(check_reload(edge));
+    found.extend(sharing_notes(edge));
     found
 }
 
@@ -90,11 +93,24 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
 }
 
 fn check_site(edge: &Edge) -> Vec<Finding> {
-    let remedy = "start that edge and check its certificate, or remove it from edge.site.peers";
+    Vec::from_iter(find_blocked_port(edge))
+}
+
+/// Returns why chunks may not come from other edges. None of this is a fault of this edge: a host may be switched off,
+/// and the upstream may be upgraded after its edges.
+fn sharing_notes(edge: &Edge) -> Vec<Finding> {
+    let remedy = "if that edge is running, check its port and its certificate";
     let peers = edge.site.iter().flat_map(|site| site.other_peers());
     let down = peers.filter(|(_, is_up)| !is_up);
-    down.map(|(peer, _)| endpoint_down_finding(&peer.endpoint, remedy))
-        .collect()
+    let mut found =
+        Vec::from_iter(down.map(|(peer, _)| endpoint_down_finding(&peer.endpoint, remedy)));
+
+    if let Some(problem) = edge.group.as_ref().and_then(|group| group.status().problem) {
+        let problem = format!("this host cannot join a group: {problem}");
+        let remedy = "it gets all chunks from the upstream until that is solved";
+        found.push(Finding::new("edge.sharing", problem, remedy));
+    }
+    found
 }
 
 fn check_nova(edge: &Edge) -> Vec<Finding> {

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `run`, `service`, `peer_service`, `admin` | The listeners and request routing. |
 //! | `reporter` | The reports to the upstream, for the nodes' list of edges. |
-//! | `doctor`, `status` | The checks of `glimpse doctor`, and the report of `glimpse status`. |
+//! | `doctor`, `port_check`, `status` | The checks of `glimpse doctor`, and the report of `glimpse status`. |
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
@@ -17,7 +17,7 @@
 //! | `persistence` | State that is persisted across restarts. |
 //! | `proxy` | Forwarding of every request that the edge does not answer itself. |
 //! | `authorization` | Checks of whether a client may download an image. |
-//! | `data` | Known images, their chunks and boot sets, verification, and the other edges of the site. |
+//! | `data` | Known images, their chunks and boot sets, verification, and the exchange with other edges. |
 //! | `grants`, `documents` | Cached authorizations, version lists and schemas of the upstream. |
 //! | `upstream` | The upstream's addresses, their health, and the link to them. |
 //! | `caller` | Client identities. |
@@ -48,6 +48,7 @@ mod nova;
 mod offline;
 mod peer_service;
 mod persistence;
+mod port_check;
 mod prefetch;
 mod proxy;
 mod reload;
@@ -88,6 +89,7 @@ pub(crate) struct Edge {
     certificate: Option<Arc<Certificate>>,
     /// The background audit of the cache, unless it is disabled.
     audit: Option<Mutex<CacheAudit>>,
+    port_check: port_check::PortCheck,
     /// Nova's image cache, if `[edge.nova]` is on.
     nova: Option<Arc<nova::NovaCache>>,
 }

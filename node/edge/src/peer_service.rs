@@ -1,13 +1,18 @@
-//! Answers the other edges of the site.
+//! Answers the other edges of the site, or the other hosts of the sharing group.
 //!
-//! The configured addresses are only for discovery. An edge proves that it belongs to the site with its certificate,
-//! and can then get cached chunks without a token.
+//! An edge proves that it belongs to a site with its certificate, and can then get cached chunks without a token. The
+//! configured addresses are only for discovery.
 //!
 //! - `GET /` returns this edge's id for rendezvous hashing, and the digest of its member list in a header.
 //! - `GET /v1/members` returns that list (see `data::membership`).
 //! - `GET /v1/revocations` returns the revoked certificates that this edge knows. `POST` first adds those in the body.
 //! - `GET /v1/chunks/{image}/{tag}/{index}/{digest or -}?{length}` returns the chunk, or 504. With
-//!   `Cache-Control: only-if-cached`, the chunk is not fetched, and `HEAD` checks whether it is cached.
+//!   `Cache-Control: only-if-cached`, the chunk is not fetched, and `HEAD` checks whether it is cached. With
+//!   `Glimpse-Refer`, the response may be 300, with the ids of edges that can send the chunk. `data::sharing` has the
+//!   further headers.
+//!
+//! A host of a group may present any TLS key. It gets an empty response to `GET /`, and a chunk only with a ticket for
+//! that key and that chunk. No chunk is fetched for it.
 
 use std::sync::Arc;
 
@@ -15,11 +20,12 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use bytes::Bytes;
-use glimpse_cache::{Cache, ChunkName, ChunkRef};
+use glimpse_cache::ChunkRef;
+use glimpse_client::header_text;
 use glimpse_http::serve::{Client, Service};
 use glimpse_trace::Span;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Edge,
@@ -27,101 +33,158 @@ use crate::{
         Reader,
         membership::{MEMBERS_DIGEST, MEMBERS_PATH},
         revocation_sync,
-        site::{ONLY_IF_CACHED, REVOCATIONS_PATH},
+        sharing::{
+            Group, REFER, RELAY, TICKET,
+            send::{self, ChunkRequest},
+        },
+        site::{ONLY_IF_CACHED, REVOCATIONS_PATH, Site},
     },
-    upstream::Priority,
 };
 
-/// The HTTP service that answers the other edges of the site.
+/// The HTTP service that answers other edges.
 pub(crate) struct PeerService(pub(super) Arc<Edge>);
 
 impl Service for PeerService {
     async fn answer(&self, request: Request<Body>) -> Response {
         let mut span = Span::peer_server(&request);
         let edge = &self.0;
+        edge.port_check.record_request();
+
         let (head, body) = request.into_parts();
-        if let Some(site) = &edge.site {
-            let revocations = site.tls.revocations();
-            let opened = head.extensions.get::<Client>().map(Client::opened);
-            // The peer's certificate may have been revoked since its handshake, so make it connect again.
-            if revocations
-                .last_added()
-                .is_some_and(|added| opened <= Some(added))
-            {
-                let close = [(header::CONNECTION, "close")];
-                return (StatusCode::MISDIRECTED_REQUEST, close).into_response();
-            }
-            match head.uri.path() {
-                "/" => {
-                    let digest = HeaderValue::from(site.member_list.load().digest);
-                    return ([(MEMBERS_DIGEST, digest)], site.id.to_string()).into_response();
+        let response = match (&edge.site, &edge.group) {
+            (Some(site), _) => {
+                if let Some(response) = answer_about_site(edge, site, &head, body).await {
+                    return response;
                 }
-                MEMBERS_PATH => return site.member_list.load().text.clone().into_response(),
-                REVOCATIONS_PATH => {
-                    let list =
-                        revocation_sync::merge_peer_revocations(&edge.plane, site, body).await;
-                    return list.into_response();
-                }
-                _ => {}
+                span.scope(send_chunk_to_site(edge, site, &head)).await
             }
-        }
-        let response = match span.scope(serve_peer_chunk(edge, &head)).await {
-            Some(bytes) => {
-                edge.metrics.edge_to_site.inc_by(bytes.len() as u64);
-                Response::new(bytes.into())
-            }
-            None => StatusCode::GATEWAY_TIMEOUT.into_response(),
+            (None, _) if head.uri.path() == "/" => return StatusCode::OK.into_response(),
+            (None, Some(group)) => span.scope(send_chunk_to_group(edge, group, &head)).await,
+            (None, None) => None,
         };
+        let response = response.unwrap_or_else(|| StatusCode::GATEWAY_TIMEOUT.into_response());
         span.set_status_code(response.status().as_u16());
         response
     }
 }
 
-async fn serve_peer_chunk(edge: &Edge, head: &Parts) -> Option<Bytes> {
-    let path = head.uri.path().strip_prefix("/v1/chunks/")?;
-    let parts: Vec<_> = path.split('/').collect();
-    let [id, tag, index, name] = parts[..] else {
-        return None;
-    };
-    let digest = |text| <[u8; 32]>::try_from(hex::decode(text).ok()?).ok();
-    let id = id.parse().ok()?;
-    let tag = digest(tag)?;
-    let index = index.parse().ok()?;
-    let len: u32 = head.uri.query()?.parse().ok()?;
-    let name = digest(name).map(ChunkName);
+/// Answers a request of the site unless it is for a chunk.
+async fn answer_about_site(edge: &Edge, site: &Site, head: &Parts, body: Body) -> Option<Response> {
+    // The peer's certificate may have been revoked since its handshake, so make it connect again.
+    let opened = head.extensions.get::<Client>().map(Client::opened);
+    let revoked_at = site.tls.revocations().last_added();
+    if revoked_at.is_some_and(|added| opened <= Some(added)) {
+        let close = [(header::CONNECTION, "close")];
+        return Some((StatusCode::MISDIRECTED_REQUEST, close).into_response());
+    }
 
-    let known = || {
-        let image = edge.images.get(id, &tag);
-        image
-            .filter(|image| index < image.chunk_count())?
-            .known_chunk_entry(index)
-    };
-    match name.map(ChunkRef::Data).or_else(known) {
-        Some(ChunkRef::Zero) if head.method == Method::HEAD => return Some(Bytes::new()),
-        Some(ChunkRef::Data(name)) if head.method == Method::HEAD => {
-            return (edge.cache.count_held(&[name]) == 1).then(Bytes::new);
+    match head.uri.path() {
+        "/" => {
+            let digest = HeaderValue::from(site.member_list.load().digest);
+            Some(([(MEMBERS_DIGEST, digest)], site.id.to_string()).into_response())
         }
-        Some(ChunkRef::Zero) => return Some(Cache::zeros(len as usize)),
-        Some(ChunkRef::Data(name)) => {
-            if let Some(bytes) = edge.cached_chunk(name, len).await {
-                return Some(bytes);
-            }
+        MEMBERS_PATH => Some(site.member_list.load().text.clone().into_response()),
+        REVOCATIONS_PATH => {
+            let list = revocation_sync::merge_peer_revocations(&edge.plane, site, body).await;
+            Some(list.into_response())
         }
-        None => {}
+        _ => None,
+    }
+}
+
+async fn send_chunk_to_group(edge: &Edge, group: &Group, head: &Parts) -> Option<Response> {
+    let permitted = ChunkRequest::parse(head).filter(|request| {
+        let ticket = header_text(&head.headers, TICKET.as_str());
+        let key = head
+            .extensions
+            .get::<Client>()
+            .and_then(Client::certificate);
+        let parts = ticket.zip(key).zip(request.digest);
+        parts.is_some_and(|((ticket, key), digest)| group.accepts_ticket(ticket, key, digest))
+    });
+    match permitted {
+        Some(request) => send::send_if_present(&edge.plane, &request).await,
+        None => Some(StatusCode::FORBIDDEN.into_response()),
+    }
+}
+
+async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Response> {
+    let plane = &edge.plane;
+    let request = ChunkRequest::parse(head)?;
+    if head.method == Method::HEAD {
+        let is_cached = match request.chunk(plane)? {
+            ChunkRef::Zero => true,
+            ChunkRef::Data(name) => plane.cache.count_held(&[name]) == 1,
+        };
+        return is_cached.then(|| StatusCode::OK.into_response());
     }
 
     let cache_control = head.headers.get(header::CACHE_CONTROL);
-    if cache_control.is_some_and(|value| value == ONLY_IF_CACHED) {
-        return None;
+    let may_fetch = cache_control.is_none_or(|value| value != ONLY_IF_CACHED);
+    if !head.headers.contains_key(RELAY) {
+        return send_plain_chunk(edge, head, &request, may_fetch).await;
     }
-    let caller = edge.identify_caller(&head.headers, head.extensions.get::<Client>()?.address());
-    let image = edge.authorizer.authorize(&caller, id).await.ok()?.image;
-    if image.tag != tag || index >= image.chunk_count() {
-        return None;
+    if !may_fetch {
+        return send::send_if_present(plane, &request).await;
     }
 
-    let priority = Priority::Boot.lower_if_requested(&head.headers);
-    let mut reader = Reader::new(&edge.plane, &caller, image, priority);
+    // This edge is the chunk's owner. It serves the first caller, and refers each later one to those before it.
+    if let Some(caller) = header_text(&head.headers, REFER.as_str())
+        && let Some(ids) = site.refer(&request, caller.parse().ok()?)
+    {
+        return Some((StatusCode::MULTIPLE_CHOICES, ids).into_response());
+    }
+    if let Some(chunk) = request.read_cached(plane).await {
+        return Some(send::send_stored(plane, &request, chunk, ()).await);
+    }
+
+    // Respond before the fetch has its turn on the link, so that the caller can tell a busy owner from a dead one.
+    let reader = authorize_fetch(edge, head, &request).await?;
+    let relay = plane.sharing.relays.open(&reader.image, request.index);
+    let follower = relay.follow();
+    let (index, digest) = (request.index, request.digest);
+    let fetch = glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+        if let Ok(chunk) = reader.read_chunk_once_with_digest(index, digest).await {
+            relay.complete(&chunk);
+        }
+    }));
+    let fetch = AbortOnDropHandle::new(fetch);
+    Some(send::send_arriving(plane, &request, follower, fetch))
+}
+
+/// Serves an edge before version 0.2.0, which expects the complete chunk without a frame.
+async fn send_plain_chunk(
+    edge: &Edge,
+    head: &Parts,
+    request: &ChunkRequest,
+    may_fetch: bool,
+) -> Option<Response> {
+    let chunk = match request.read_cached(edge).await {
+        Some(chunk) => chunk,
+        None if may_fetch => {
+            let reader = authorize_fetch(edge, head, request).await?;
+            let read = reader.read_chunk_once_with_digest(request.index, request.digest);
+            read.await.ok()?
+        }
+        None => return None,
+    };
+    edge.metrics.edge_to_site.inc_by(chunk.len() as u64);
+    Some(Response::new(chunk.into()))
+}
+
+/// Returns a reader that fetches with the token in the other edge's request.
+async fn authorize_fetch(edge: &Edge, head: &Parts, request: &ChunkRequest) -> Option<Reader> {
+    let caller = edge.identify_caller(&head.headers, head.extensions.get::<Client>()?.address());
+    let image = edge
+        .authorizer
+        .authorize(&caller, request.id)
+        .await
+        .ok()?
+        .image;
+    if image.tag != request.tag || request.index >= image.chunk_count() {
+        return None;
+    }
+    let mut reader = Reader::new(&edge.plane, &caller, image, request.priority);
     reader.for_peer = true;
-    reader.read_chunk_once_with_digest(index, name).await.ok()
+    Some(reader)
 }

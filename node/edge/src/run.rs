@@ -40,6 +40,7 @@ use crate::{
     clock,
     data::{
         EdgePlane, ImageTable, boots,
+        sharing::{Group, Sharing, group, send::PIECE_BYTES},
         site::{self, Site},
         use_reports,
     },
@@ -49,6 +50,7 @@ use crate::{
     nova::NovaCache,
     peer_service::PeerService,
     persistence::{self, StateSaver},
+    port_check::PortCheck,
     reload,
     reporter::Reporter,
     service::Api,
@@ -108,13 +110,10 @@ impl RunningEdge {
         let stopping = CancellationToken::new();
         let tls = &config.api.tls;
         let mut tasks = JoinSet::new();
-        let mut site_server = None;
-        if let Some(site) = &edge.site {
-            let listen = &config.edge.site.listen;
-            let settings = Settings::api(&config.limits);
-            let server = bind("edge.site.listen", listen, settings, Counters::default())?;
-            let certificate = Arc::new(Certificate::fixed(site.tls.server.clone()));
-            site_server = Some(server.with_tls(certificate, tls.handshake_timeout));
+        let peer_server = bind_peer_listener(&edge)?;
+        if let (Some(server), Some(nova)) = (&peer_server, &edge.nova) {
+            let (plane, port) = (Arc::clone(&edge.plane), server.address().port());
+            tasks.spawn(group::announce_periodically(plane, nova.account(), port).boxed());
         }
 
         if let Some(certificate) = edge.certificate.clone() {
@@ -165,7 +164,7 @@ impl RunningEdge {
         }
         tasks.spawn(log_failing_logins(Arc::clone(&edge)));
 
-        let listeners = spawn_listeners(&edge, api, site_server, &stopping);
+        let listeners = spawn_listeners(&edge, api, peer_server, &stopping);
         Ok(Self {
             edge,
             state_saver,
@@ -232,16 +231,51 @@ impl RunningEdge {
     }
 }
 
+/// Opens the listener for the other edges of the site or the group, if the edge has one of them.
+fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
+    let config = &edge.config;
+    let (key, address, tls) = match (&edge.site, &edge.group) {
+        (Some(site), _) => (
+            "edge.site.listen",
+            config.edge.site.listen.clone(),
+            site.tls.server.clone(),
+        ),
+        (None, Some(group)) => (
+            "edge.sharing.listen",
+            group.listen.to_string(),
+            group.server_tls(),
+        ),
+        (None, None) => return Ok(None),
+    };
+
+    let server = bind(
+        key,
+        &address,
+        Settings::api(&config.limits),
+        Counters::default(),
+    )?;
+    let limited = server.limit_unsent_bytes(PIECE_BYTES as u32);
+    limited.map_err(|cause| ListenError {
+        key,
+        address,
+        cause,
+    })?;
+    let certificate = Arc::new(Certificate::fixed(tls));
+    Ok(Some(
+        server.with_tls(certificate, config.api.tls.handshake_timeout),
+    ))
+}
+
 /// Starts the HTTP listeners. This function is not `async`, so that only this crate compiles their handlers.
 fn spawn_listeners(
     edge: &Arc<Edge>,
     api: Server,
-    site_server: Option<Server>,
+    peer_server: Option<Server>,
     stopping: &CancellationToken,
 ) -> Vec<RunningListener> {
     let mappings = || edge.cache.mappings().clone();
     let mut listeners = vec![api.spawn(Api(Arc::clone(edge)), mappings(), stopping.clone())];
-    if let Some(server) = site_server {
+    if let Some(server) = peer_server {
         let service = PeerService(Arc::clone(edge));
         listeners.push(server.spawn(service, mappings(), stopping.clone()));
     }
@@ -322,6 +356,9 @@ fn build_edge(
         downloads: Slots::for_edge(&config),
         encoder: Encoder::default(),
         site,
+        group: Group::new(&config)
+            .map_err(|cause| StartError::Settings(format!("edge.sharing: {cause}")))?,
+        sharing: Sharing::default(),
         metrics,
         config: LiveConfig::from_settings(config),
     });
@@ -340,6 +377,7 @@ fn build_edge(
         overload_queue: OverloadQueue::default(),
         reloading: Mutex::new(()),
         certificate,
+        port_check: PortCheck::default(),
         audit: audit.map(Mutex::new),
     };
     Ok((Arc::new(edge), StateSaver::new(folder)))

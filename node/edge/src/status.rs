@@ -45,6 +45,7 @@ fn details(edge: &Edge) -> EdgeDetails {
             received_bytes: metrics.edge_from_site.get(),
             sent_bytes: metrics.edge_to_site.get(),
         },
+        sharing: edge.group.as_ref().map(|group| group.status()),
         served_bytes,
         hit_bytes: metrics.edge_hit.get(),
         saved_bytes: served_bytes.saturating_sub(metrics.edge_link.get()),

@@ -417,13 +417,13 @@ metrics! {
     pub edge_hit: Counter = "edge_hit_bytes_total",
         "Bytes of served image data that were already cached when requested";
     pub edge_from_site: Counter = "edge_from_site_bytes_total",
-        "Bytes of chunks received from other edges of the site";
+        "Bytes of chunks received from other edges of the site or of the sharing group";
     pub edge_site_certificate_expiry: Gauge = "edge_site_certificate_expiry_seconds",
         "Expiry of this edge's site certificate, in seconds since the Unix epoch, or 0 if it has none";
     pub edge_site_revoked: Gauge = "edge_site_revoked_certificates",
         "Revoked site certificates that this edge knows and rejects";
     pub edge_to_site: Counter = "edge_to_site_bytes_total",
-        "Bytes of chunks sent to other edges of the site";
+        "Bytes of chunks sent to other edges of the site or of the sharing group";
     pub edge_peers: Gauge = "edge_site_peers",
         "Other edges of the site that are reachable";
     pub edge_rights: Gauge = "edge_rights",

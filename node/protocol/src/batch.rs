@@ -2,10 +2,11 @@
 //! one frame per chunk, in the order requested.
 //!
 //! ```text
-//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros, 3 block delta)   length u32   bytes      numbers are little-endian
+//! index u32   coding u8 (0 plain, 1 zstd, 2 zeros, 3 block delta, 4 referrals)   length u32   bytes
 //! ```
 //!
-//! A block delta ([`crate::blocks`]) is sent only if the request offers a base image ([`crate::delta_base`]).
+//! Numbers are little-endian. A block delta ([`crate::blocks`]) is sent only if the request offers a base image
+//! ([`crate::delta_base`]). Referrals to other hosts, as a JSON list, are sent only to a host that shares chunks.
 
 use std::{sync::Arc, thread::available_parallelism};
 
@@ -18,6 +19,7 @@ use tokio::{sync::Semaphore, task::JoinError};
 use crate::{
     blocks::{BlockIndex, PartialChunk},
     delta_base::BaseOffer,
+    sharing::Referral,
 };
 
 /// Maximum number of chunks in one request.
@@ -30,6 +32,7 @@ const PLAIN: u8 = 0;
 const ZSTD: u8 = 1;
 const ZEROS: u8 = 2;
 const DELTA: u8 = 3;
+const REFERRALS: u8 = 4;
 
 /// The zstd level. At this level one core compresses faster than a 1 Gbit/s link can send.
 const LEVEL: i32 = 1;
@@ -185,11 +188,43 @@ impl Payload {
 }
 
 fn prepend_frame_header(index: u32, coding: u8, payload: Bytes) -> [Bytes; 2] {
+    [frame_header(index, coding, payload.len() as u32), payload]
+}
+
+fn frame_header(index: u32, coding: u8, payload_len: u32) -> Bytes {
     let mut head = BytesMut::with_capacity(HEADER_BYTES);
     head.put_u32_le(index);
     head.put_u8(coding);
-    head.put_u32_le(payload.len() as u32);
-    [head.freeze(), payload]
+    head.put_u32_le(payload_len);
+    head.freeze()
+}
+
+/// Returns the header of a frame that holds the `len` bytes of the chunk at `index` as they are.
+#[doc(hidden)]
+pub fn plain_frame_header(index: u32, len: u32) -> Bytes {
+    frame_header(index, PLAIN, len)
+}
+
+/// Returns true if `bytes` begin a frame that [`decode`] accepts, so that it is of use to any host.
+#[doc(hidden)]
+pub fn is_self_contained(bytes: &[u8]) -> bool {
+    matches!(bytes.get(4), Some(&(PLAIN | ZSTD | ZEROS)))
+}
+
+/// Returns the header and payload of a frame that refers the caller to other hosts for the `len` bytes of the chunk at
+/// `index`. Returns `None` if there are no referrals, or if the chunk is shorter than they are.
+#[doc(hidden)]
+pub fn referrals_frame(index: u32, len: u32, referrals: &[Referral]) -> Option<[Bytes; 2]> {
+    let payload = serde_json::to_vec(referrals).ok()?;
+    (!referrals.is_empty() && payload.len() <= len as usize)
+        .then(|| prepend_frame_header(index, REFERRALS, payload.into()))
+}
+
+/// Returns the referrals in a frame, or `None` if it is of another kind. Malformed ones count as an empty list.
+#[doc(hidden)]
+pub fn decode_referrals(frame: &[u8]) -> Option<Vec<Referral>> {
+    let (head, payload) = frame.split_first_chunk::<HEADER_BYTES>()?;
+    (head[4] == REFERRALS).then(|| serde_json::from_slice(payload).unwrap_or_default())
 }
 
 fn compress_if_worthwhile(chunk: &[u8]) -> Option<Vec<u8>> {

@@ -24,5 +24,9 @@ pub mod image_format;
 pub mod image_use;
 pub mod list_query;
 pub mod properties;
+#[doc(hidden)]
+pub mod referrals;
 pub mod rendezvous;
+#[doc(hidden)]
+pub mod sharing;
 pub mod tickets;

@@ -269,6 +269,11 @@ const OPERATIONS: &[Operation] = &[
         .with_parameters(&[Query("follow", "Must be images")])
         .with_response(200, Lines)
         .with_errors(&[400, 403]),
+    api_operation(GET, "glimpse/v1/peers", "get_images")
+        .with_summary("Announce a host that shares chunks, and show the state of its group")
+        .with_parameters(&[Header("Glimpse-Host", "The host's address and keys")])
+        .with_response(200, Json("peers"))
+        .with_errors(&[400, 403, 409]),
     api_operation(PUT, "images/{id}/stage", "modify_image")
         .with_summary("Stage image data for an import")
         .with_parameters(&[IF_MATCH])

@@ -80,6 +80,11 @@ fn edge_api_json_schemas() -> Value {
             "token": {"type": "string"},
             "expires_in": {"type": "integer", "minimum": 0},
         })),
+        "peers": object_schema(&["peers", "is_unreachable"], json!({
+            "peers": {"type": "integer"},
+            "check": {"type": ["object", "null"]},
+            "is_unreachable": {"type": "boolean"},
+        })),
         "tickets": object_schema(&["tickets"], json!({
             "tickets": {
                 "type": "object",

@@ -4,6 +4,8 @@
 //! A client connects only to a server that holds the key of the name that it asks for. A server only verifies that the
 //! client holds the key that it presents. **Its caller must then check that key with [`KeyTls::name_of`].** It can thus
 //! first ask its source about a key that is new, and tell a stranger why it is refused.
+//!
+//! Peers that meet only briefly can instead use each other's [`fingerprint`] as the name, and keep no list of keys.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,6 +34,7 @@ use super::{TlsConfigs, renewal::tls_configs};
 /// A peer's own key, and the keys that it trusts. A public key is written as its `SubjectPublicKeyInfo` in Base64.
 pub struct KeyTls {
     public_key: String,
+    fingerprint: String,
     verifier: Arc<Verifier>,
     configs: TlsConfigs,
 }
@@ -39,6 +42,15 @@ pub struct KeyTls {
 impl KeyTls {
     /// Uses a private key in PEM format, as `authority::generate_key` makes it. No key is trusted at first.
     pub fn new(private_key: &str) -> Result<Self, String> {
+        Self::build(private_key, false)
+    }
+
+    /// Like [`Self::new`], but the name of a server is the [`fingerprint`] of its key.
+    pub fn named_by_fingerprints(private_key: &str) -> Result<Self, String> {
+        Self::build(private_key, true)
+    }
+
+    fn build(private_key: &str, names_are_fingerprints: bool) -> Result<Self, String> {
         let provider = ring::default_provider();
         let key = PrivateKeyDer::from_pem_slice(private_key.as_bytes());
         let key = key.map_err(|_| "there is no private key in PEM format")?;
@@ -49,11 +61,13 @@ impl KeyTls {
             .ok_or("the key has no public part")?
             .to_vec();
         let public_key = STANDARD.encode(&public);
+        let fingerprint = fingerprint(&public);
 
         // rustls passes a raw key wherever it would pass a certificate.
         let own = CertifiedKey::new(vec![CertificateDer::from(public)], key);
         let verifier = Arc::new(Verifier {
             trusted: RwLock::default(),
+            names_are_fingerprints,
             algorithms: provider.signature_verification_algorithms,
         });
         let configs = tls_configs(
@@ -63,6 +77,7 @@ impl KeyTls {
         );
         Ok(Self {
             public_key,
+            fingerprint,
             verifier,
             configs: configs.map_err(|cause| cause.to_string())?,
         })
@@ -71,6 +86,11 @@ impl KeyTls {
     /// Returns the public key by which the others recognize this peer.
     pub fn public_key(&self) -> &str {
         &self.public_key
+    }
+
+    /// Returns the [`fingerprint`] of this peer's key.
+    pub fn fingerprint(&self) -> &str {
+        &self.fingerprint
     }
 
     /// Replaces the trusted public keys, which are given by name. Connections that are already open stay open.
@@ -95,6 +115,14 @@ impl KeyTls {
     pub fn configs(&self) -> TlsConfigs {
         self.configs.clone()
     }
+}
+
+/// Returns a hash of a `SubjectPublicKeyInfo` that is also a valid DNS name.
+pub fn fingerprint(public_key: &[u8]) -> String {
+    format!(
+        "k{}",
+        hex::encode(&blake3::hash(public_key).as_bytes()[..24])
+    )
 }
 
 #[derive(Debug)]
@@ -127,6 +155,7 @@ impl ResolvesClientCert for OwnKey {
 #[derive(Debug)]
 struct Verifier {
     trusted: RwLock<BTreeMap<String, String>>,
+    names_are_fingerprints: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -152,7 +181,9 @@ impl ServerCertVerifier for Verifier {
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let name = name.to_str().into_owned();
-        if self.trusted.read().get(&name) == Some(&STANDARD.encode(key)) {
+        if (self.names_are_fingerprints && name == fingerprint(key))
+            || self.trusted.read().get(&name) == Some(&STANDARD.encode(key))
+        {
             Ok(ServerCertVerified::assertion())
         } else {
             let cause = format!("the peer does not have the key that is known for {name}");

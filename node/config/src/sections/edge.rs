@@ -1,6 +1,6 @@
 //! `[edge]`: runs the node as a cache in front of another Image API. An edge has no registry and no stores.
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use glimpse_host::values;
 use glimpse_tls::Trust;
@@ -66,6 +66,11 @@ glimpse_text::section! {
         /// The chunks that machines read while booting, pinned within `cache.pinned_size`.
         pub boot_sets: BootSetsConfig => table;
     }
+    extension {
+        /// Compute hosts pass the chunks of Nova's images on to each other. It needs `[edge.nova]` and a Glimpse
+        /// upstream, and is off if `edge.site.listen` is set. See docs/nova.md.
+        pub sharing: SharingConfig => table;
+    }
 }
 
 /// Whether an edge serves an image's data before it has verified the image's hash (`edge.unverified`).
@@ -115,6 +120,36 @@ glimpse_text::section! {
         /// Mutual TLS between edges. Any certificate holder can read the site's whole cache.
         pub tls: ClusterTls => table;
     }
+}
+
+glimpse_text::section! {
+    /// The `[edge.sharing]` section of the configuration.
+    #[doc(hidden)]
+    pub struct SharingConfig {
+        /// IP address and port for the other hosts, such as "0.0.0.0:9394". With 0.0.0.0 or [::] they connect to the
+        /// address from which this host reaches the upstream. If empty, the host shares nothing.
+        pub listen: String => require(is_empty_or_address, "must be an IP address and a port, such as \"0.0.0.0:9394\"");
+        /// Only hosts with the same label share, for example those of one rack or one remote site.
+        pub group: String => require(is_valid_label, "must be at most 63 letters, digits, dots, hyphens and underscores");
+        /// Maximum bytes per second to other hosts. 0 means unlimited.
+        pub rate: u64 = 256 << 20, with "values::size" => edge_reloads;
+    }
+}
+
+#[expect(
+    clippy::ptr_arg,
+    reason = "`require` passes a reference to the key's value"
+)]
+fn is_empty_or_address(listen: &String) -> bool {
+    listen.is_empty() || listen.parse::<SocketAddr>().is_ok()
+}
+
+#[expect(
+    clippy::ptr_arg,
+    reason = "`require` passes a reference to the key's value"
+)]
+fn is_valid_label(label: &String) -> bool {
+    glimpse_protocol::sharing::is_valid_name(label)
 }
 
 glimpse_text::section! {

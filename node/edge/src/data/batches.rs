@@ -7,13 +7,13 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use glimpse_protocol::{batch, delta_base::BaseOffer};
+use glimpse_protocol::{batch, delta_base::BaseOffer, sharing};
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::Reader;
+use super::{Reader, sharing::Sink};
 use crate::{
     error::EdgeError,
     upstream::{LinkPermit, Priority},
@@ -43,15 +43,21 @@ type Reply = (Result<ChunkFrame, EdgeError>, Option<LinkPermit>);
 struct RequestedChunk {
     index: u32,
     permit: Option<LinkPermit>,
+    sink: Option<Sink>,
     reply: oneshot::Sender<Reply>,
 }
 
 impl RequestedChunk {
-    fn new(index: u32, permit: Option<LinkPermit>) -> (Self, oneshot::Receiver<Reply>) {
+    fn new(
+        reader: &Reader,
+        index: u32,
+        permit: Option<LinkPermit>,
+    ) -> (Self, oneshot::Receiver<Reply>) {
         let (reply, receiver) = oneshot::channel();
         let chunk = Self {
             index,
             permit,
+            sink: reader.sink.clone(),
             reply,
         };
         (chunk, receiver)
@@ -143,7 +149,7 @@ pub(super) async fn fetch_chunk_frame(
             .lock()
             .insert(index, overtaken.clone());
     }
-    let (chunk, reply) = RequestedChunk::new(index, permit.take());
+    let (chunk, reply) = RequestedChunk::new(reader, index, permit.take());
     batcher.queue_chunk(reader, chunk);
     let frame = tokio::select! {
         biased;
@@ -166,7 +172,7 @@ pub(super) async fn fetch_chunk_frame_unbatched(
     permit: &mut Option<LinkPermit>,
     offer: Option<Arc<BaseOffer>>,
 ) -> Result<ChunkFrame, EdgeError> {
-    let (chunk, reply) = RequestedChunk::new(index, permit.take());
+    let (chunk, reply) = RequestedChunk::new(reader, index, permit.take());
     request_chunks(reader, VecDeque::from([chunk]), offer).await;
     await_chunk_frame(reply, permit).await
 }
@@ -210,7 +216,20 @@ async fn try_request_chunks(
         unmark_queued(*first);
     }
     let release_permits = || chunks.iter_mut().for_each(|chunk| chunk.permit = None);
-    let response = reader.send_upstream(|| reader.chunk_request(&query), release_permits);
+    let request = || {
+        let mut request = reader.chunk_request(&query);
+        let group = reader
+            .plane
+            .group
+            .as_ref()
+            .filter(|_| reader.takes_referrals);
+        let announcement = group.and_then(|group| group.announcement(&reader.caller));
+        request
+            .headers_mut()
+            .extend(announcement.map(|value| (sharing::HEADER, value)));
+        request
+    };
+    let response = reader.send_upstream(request, release_permits);
     let (head, mut body) = response.await?.into_parts();
     if head.status != StatusCode::OK {
         return Err(EdgeError::UpstreamStatus(head.status));
@@ -218,12 +237,19 @@ async fn try_request_chunks(
     reader.store_renewed_continuation_token(&head.headers);
     for index in indexes {
         unmark_queued(index);
-        let header = body.read_more(Bytes::new(), batch::HEADER_BYTES).await?;
+        let header = body
+            .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
+            .await?;
         let len = batch::frame_len(&header, index, reader.image.chunk_len(index));
-        let bytes = body.read_more(header, len.or(Err(MISSING_CHUNK))?).await?;
-        // Read to the end, so that the connection can be reused and the rate limit applies to the last bytes too.
-        if chunks.len() == 1 && body.next_piece().await?.is_some() {
-            return Err(EdgeError::InvalidResponse("the body is too long"));
+        let sink = chunks.front().and_then(|chunk| chunk.sink.clone());
+        let pass_on = |frame: &[u8]| sink.iter().for_each(|sink| sink.update(frame));
+        let bytes = body
+            .read_more(header, len.or(Err(MISSING_CHUNK))?, pass_on)
+            .await?;
+
+        // The rate limit must apply to the last bytes too.
+        if chunks.len() == 1 {
+            body.expect_end().await?;
         }
         if let Some(chunk) = chunks.pop_front() {
             let offer = offer.clone();

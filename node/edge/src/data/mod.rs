@@ -16,6 +16,7 @@ mod plane;
 mod read_ahead;
 mod reader;
 pub(crate) mod revocation_sync;
+pub(crate) mod sharing;
 pub(crate) mod site;
 mod splitter;
 mod sweep;

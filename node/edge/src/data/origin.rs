@@ -5,68 +5,99 @@ use bytes::Bytes;
 use glimpse_cache::chunk_offset;
 use glimpse_client::header_text;
 use glimpse_http::range::content_range;
-use glimpse_protocol::batch;
+use glimpse_protocol::{batch, sharing::Referral};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{FetchMethod, Reader, batches, sweep};
 use crate::{error::EdgeError, upstream::LinkPermit};
 
-/// Fetches the chunk at `index`. Its length is checked, but its content is not verified yet.
+/// The upstream's answer to a request for a chunk.
+pub(super) enum Fetched {
+    /// The chunk. Its length is checked, but its content is not verified yet.
+    Chunk(Bytes),
+    /// The hosts that can send it. Only a reader that takes referrals gets them.
+    Referrals(Vec<Referral>),
+}
+
+/// Fetches the chunk at `index` for a reader that takes no referrals. Its content is not verified yet.
 pub(super) async fn fetch_upstream_chunk(
     reader: &Reader,
     index: u32,
     mut permit: Option<LinkPermit>,
 ) -> Result<Bytes, EdgeError> {
+    match fetch_chunk_or_referrals(reader, index, &mut permit).await? {
+        Fetched::Chunk(chunk) => Ok(chunk),
+        Fetched::Referrals(_) => Err(batches::MISSING_CHUNK),
+    }
+}
+
+/// Asks the upstream for the chunk at `index`. It acquires a `permit` if there is none.
+pub(super) async fn fetch_chunk_or_referrals(
+    reader: &Reader,
+    index: u32,
+    permit: &mut Option<LinkPermit>,
+) -> Result<Fetched, EdgeError> {
     let (image, upstream) = (&reader.image, &reader.plane.upstream);
     if upstream.is_offline() {
         return Err(EdgeError::Offline);
     }
     if image.fetch_method() != FetchMethod::Whole {
         if permit.is_none() {
-            permit = Some(reader.acquire_upstream_permit(reader.priority).await);
+            *permit = Some(reader.acquire_upstream_permit(reader.priority).await);
         }
         let began = Instant::now();
         if image.fetch_method() == FetchMethod::Chunks {
-            match fetch_chunk_by_index(reader, index, &mut permit).await {
+            match fetch_chunk_by_index(reader, index, permit).await {
                 // The upstream has disabled its chunk API or deleted the image. Fall back to a range request, which
                 // fails only in the second case.
                 Err(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {}
-                result => {
-                    return result
-                        .inspect(|_| upstream.link.adapt_concurrency_to_latency(began.elapsed()));
+                Ok(Fetched::Chunk(chunk)) => {
+                    upstream.link.adapt_concurrency_to_latency(began.elapsed());
+                    return Ok(Fetched::Chunk(chunk));
                 }
+                result => return result,
             }
         }
-        if let Some(bytes) = fetch_chunk_by_range(reader, index, &mut permit).await? {
+        if let Some(bytes) = fetch_chunk_by_range(reader, index, permit).await? {
             upstream.link.adapt_concurrency_to_latency(began.elapsed());
-            return Ok(bytes);
+            return Ok(Fetched::Chunk(bytes));
         }
         image.set_fetch_method(FetchMethod::Whole);
     }
-    drop(permit);
-    sweep::await_chunk_from_full_download(reader, index).await
+    *permit = None;
+    let chunk = sweep::await_chunk_from_full_download(reader, index).await;
+    chunk.map(Fetched::Chunk)
 }
 
 async fn fetch_chunk_by_index(
     reader: &Reader,
     index: u32,
     permit: &mut Option<LinkPermit>,
-) -> Result<Bytes, EdgeError> {
+) -> Result<Fetched, EdgeError> {
     let mut frame = batches::fetch_chunk_frame(reader, index, permit).await?;
-    if batch::is_delta(&frame.bytes) {
-        if let Some(chunk) = reader.rebuild_chunk_from_delta(index, frame).await {
-            return Ok(chunk);
+    let referrals = batch::decode_referrals(&frame.bytes);
+    if referrals.is_some() || batch::is_delta(&frame.bytes) {
+        match referrals {
+            Some(referrals) if reader.takes_referrals => return Ok(Fetched::Referrals(referrals)),
+            // The chunk was in a batch with others that take referrals.
+            Some(_) => {}
+            None => {
+                if let Some(chunk) = reader.rebuild_chunk_from_delta(index, frame).await {
+                    return Ok(Fetched::Chunk(chunk));
+                }
+            }
         }
-        frame = batches::fetch_chunk_frame_unbatched(reader, index, permit, None).await?;
+        let mut reader = reader.clone();
+        reader.takes_referrals = false;
+        frame = batches::fetch_chunk_frame_unbatched(&reader, index, permit, None).await?;
     }
+
     let len = reader.image.chunk_len(index);
     let decoded =
         glimpse_concurrency::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
-    decoded
-        .await
-        .or(Err(EdgeError::Busy))?
-        .or(Err(batches::MISSING_CHUNK))
+    let decoded = decoded.await.or(Err(EdgeError::Busy))?;
+    decoded.map(Fetched::Chunk).or(Err(batches::MISSING_CHUNK))
 }
 
 /// Fetches a chunk with a range request. Returns `None` if the upstream does not support ranges.
@@ -89,7 +120,7 @@ async fn fetch_chunk_by_range(
             .extend(range.map(|range| (header::RANGE, range)));
         request
     };
-    let (head, body) = reader
+    let (head, mut body) = reader
         .send_upstream(make, || *permit = None)
         .await?
         .into_parts();
@@ -114,12 +145,13 @@ async fn fetch_chunk_by_range(
     }
     check_checksum_and_encoding_headers(reader, &head.headers)?;
 
-    let bytes = body.read_all(len as usize).await?;
-    if bytes.len() == len as usize {
-        Ok(Some(bytes))
-    } else {
-        Err(EdgeError::InvalidResponse("the body is too short"))
-    }
+    // Other edges are sent frames, so the data gets a frame's header.
+    let header = batch::plain_frame_header(index, len);
+    let pass_on = |frame: &[u8]| reader.sink.iter().for_each(|sink| sink.update(frame));
+    let frame = body.read_more(header, batch::HEADER_BYTES + len as usize, pass_on);
+    let frame = frame.await?;
+    body.expect_end().await?;
+    Ok(Some(frame.slice(batch::HEADER_BYTES..)))
 }
 
 /// Fails if the upstream's response is compressed or otherwise encoded, or if its `Content-MD5` is not the image's

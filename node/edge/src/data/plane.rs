@@ -9,7 +9,12 @@ use glimpse_http::slots::Slots;
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;
 
-use super::{ImageTable, boots::BootRecorder, site::Site};
+use super::{
+    ImageTable,
+    boots::BootRecorder,
+    sharing::{Group, Sharing},
+    site::Site,
+};
 use crate::{caller::Caller, documents::Documents, grants::AuthorizationCache, upstream::Upstream};
 
 /// The part of an edge's state that all its modules share.
@@ -19,7 +24,10 @@ pub(crate) struct EdgePlane {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) upstream: Upstream,
+    /// An edge has a hand-made site or a sharing group, or neither.
     pub(crate) site: Option<Site>,
+    pub(crate) group: Option<Group>,
+    pub(crate) sharing: Sharing,
     pub(crate) authorizations: AuthorizationCache,
     pub(crate) images: ImageTable,
     pub(crate) boots: BootRecorder,
@@ -32,6 +40,11 @@ impl EdgePlane {
     /// Identifies the client that sent `headers` from `address`.
     pub(crate) fn identify_caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
         Caller::from_headers(&self.authorizations.salt, headers, address)
+    }
+
+    /// Returns how many bytes have come from the upstream and from other edges.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.metrics.edge_link.get() + self.metrics.edge_from_site.get()
     }
 
     /// Returns the maximum lifetime of a cached authorization.

@@ -1,4 +1,4 @@
-//! Gets one chunk for an authorized client, trying the cache, then the other edges of the site, then the upstream.
+//! Gets one chunk for an authorized client, trying the cache, then other edges, then the upstream.
 //! Concurrent readers of a chunk share one fetch.
 
 use std::{
@@ -23,7 +23,13 @@ use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{EdgePlane, FetchMethod, Image, batches::Batcher, origin, transfer::Transfer};
+use super::{
+    EdgePlane, FetchMethod, Image,
+    batches::Batcher,
+    origin,
+    sharing::{self, Sink},
+    transfer::Transfer,
+};
 use crate::{
     caller::Caller,
     error::EdgeError,
@@ -56,6 +62,10 @@ pub(crate) struct Reader {
     pub(crate) for_peer: bool,
     /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
     pub(super) batcher: Option<Arc<Batcher>>,
+    /// True if the upstream may name other hosts instead of sending a chunk.
+    pub(super) takes_referrals: bool,
+    /// Where a chunk from the upstream is put while it arrives, if other edges may want it.
+    pub(super) sink: Option<Sink>,
     pub(super) _transfer: Transfer,
 }
 
@@ -74,6 +84,8 @@ impl Reader {
             priority,
             for_peer: false,
             batcher: None,
+            takes_referrals: false,
+            sink: None,
         }
     }
 
@@ -222,10 +234,21 @@ impl Reader {
         digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
         self.image.check_not_corrupt()?;
-        if let Some(bytes) = self.refetch_at_higher_priority(index).await {
-            return Ok(bytes);
+        if !self.is_requested_at_lower_priority(index) {
+            return self.join_or_start_fetch(index, digest).await;
         }
+        // The earlier request may be nearly complete, so wait for it too.
+        tokio::select! {
+            Some(bytes) = Box::pin(self.refetch_at_higher_priority(index)) => Ok(bytes),
+            fetched = Box::pin(self.join_or_start_fetch(index, digest)) => fetched,
+        }
+    }
 
+    async fn join_or_start_fetch(
+        &self,
+        index: u32,
+        digest: Option<ChunkName>,
+    ) -> Result<Bytes, EdgeError> {
         let known = || {
             digest
                 .map(ChunkRef::Data)
@@ -264,19 +287,18 @@ impl Reader {
         }
     }
 
-    /// If this chunk has already been requested from another edge at a lower priority, requests it again at this
-    /// reader's priority, so as not to wait at the back of that edge's queue. Returns `None` otherwise, or on failure.
-    async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
+    /// Returns true if this chunk has already been requested from another edge at a lower priority than this reader's.
+    fn is_requested_at_lower_priority(&self, index: u32) -> bool {
         let pending = self.image.requested_from_peers.lock().get(&index).copied();
         // Never pass another edge's request on to a third edge, or requests could go in circles.
-        pending.filter(|pending| self.priority < *pending && !self.for_peer)?;
+        !self.for_peer && pending.is_some_and(|pending| self.priority < pending)
+    }
+
+    /// Requests a chunk again at this reader's priority, so as not to wait at the back of another edge's queue.
+    async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
         let reader = self.clone();
         let fetch = || async move {
-            let site = reader.plane.site.as_ref().ok_or(EdgeError::Busy)?;
-            let bytes = site
-                .fetch_chunk_from_peers(&reader, index)
-                .await
-                .ok_or(EdgeError::Busy)?;
+            let bytes = sharing::fetch_chunk(&reader, index, None).await?;
             let stored = reader.store_chunk(index, bytes.clone()).await;
             stored.map(|()| bytes).or(Err(EdgeError::Busy))
         };
@@ -379,31 +401,34 @@ impl Reader {
         tries_peers: bool,
     ) -> Result<Bytes, EdgeError> {
         let mut span = Span::cache_fill(self.image.id, glimpse_cache::chunk_offset(index));
-        let fetch = pin!(self.fetch_from_site_or_upstream(index, permit, tries_peers));
+        let fetch = pin!(self.fetch_from_peers_or_upstream(index, permit, tries_peers));
         let fetched = span.scope(fetch).await;
         span.record(fetched)
     }
 
-    async fn fetch_from_site_or_upstream(
+    async fn fetch_from_peers_or_upstream(
         &self,
         index: u32,
         permit: Option<LinkPermit>,
         tries_peers: bool,
     ) -> Result<Bytes, EdgeError> {
-        if let Some(site) = self.plane.site.as_ref().filter(|_| tries_peers) {
-            let requested = &self.image.requested_from_peers;
-            // Record the request's priority, so that a more urgent reader can ask the other edge again. A caller with a
-            // link permit need not: this edge then owns the chunk, so the request waits in no other edge's queue.
-            if permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
-                requested.lock().insert(index, self.priority);
-            }
-            let fetched = site.fetch_chunk_from_peers(self, index).await;
-            requested.lock().remove(&index);
-            if let Some(bytes) = fetched {
-                return Ok(bytes);
-            }
+        let is_in_site = self.plane.site.is_some();
+        let group = self.plane.group.as_ref();
+        let is_in_group = group.is_some_and(|group| group.applies_to(&self.caller))
+            && self.image.fetch_method() == FetchMethod::Chunks;
+        if !(tries_peers && (is_in_site || is_in_group)) {
+            return origin::fetch_upstream_chunk(self, index, permit).await;
         }
-        origin::fetch_upstream_chunk(self, index, permit).await
+
+        // Record the request's priority, so that a more urgent reader can ask the other edge again. In a site, a caller
+        // with a link permit need not: this edge then owns the chunk, so the request waits in no other edge's queue.
+        let requested = &self.image.requested_from_peers;
+        if is_in_site && permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
+            requested.lock().insert(index, self.priority);
+        }
+        let fetched = Box::pin(sharing::fetch_chunk(self, index, permit)).await;
+        requested.lock().remove(&index);
+        fetched
     }
 }
 
@@ -444,6 +469,14 @@ impl EdgePlane {
         let found = self.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
         found.await.ok().map(|found| found.bytes)
     }
+
+    /// Waits for the fetch of a chunk, if one is running.
+    pub(crate) async fn wait_for_fill(&self, name: ChunkName, len: u32) {
+        if self.cache.count_held(&[name]) == 0 && self.cache.is_cached_or_filling(name) {
+            let fill = self.cache.chunk(name, len, Arc::new(NoSource), Turn::Due);
+            drop(fill.await);
+        }
+    }
 }
 
 /// A chunk source that always fails.
@@ -455,7 +488,7 @@ impl Source for NoSource {
     }
 }
 
-/// Fetches one chunk for the cache after a miss, from another edge of the site or from the upstream.
+/// Fetches one chunk for the cache after a miss, from another edge or from the upstream.
 struct ChunkFill {
     reader: Reader,
     index: u32,

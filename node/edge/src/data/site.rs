@@ -1,36 +1,45 @@
 //! Makes the edges of a site act as one cache. Each chunk has an owner, which every edge can compute on its own by
 //! rendezvous hashing, as in a cluster. Only the owner fetches the chunk over the link, using the token of the client
-//! that needs it. `peer_service` describes the protocol, and `membership` finds out which edges are up.
+//! that needs it. If many edges want the chunk at once, the owner refers them to each other. `sharing` moves the
+//! chunks, `peer_service` describes the protocol, and `membership` finds out which edges are up.
 
 use std::{
     collections::{BTreeSet, HashMap},
     net::SocketAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use axum::body::Body;
-use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::peer_tls::site::SiteTls;
-use glimpse_protocol::rendezvous;
+use glimpse_protocol::{referrals::Tracker, rendezvous};
 use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
+use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tokio::{net::lookup_host, time::timeout};
+use tokio::{
+    net::lookup_host,
+    time::{Instant, timeout},
+};
 
 use super::{
     EdgePlane, FetchMethod, Image, Reader,
     membership::{self, MemberList, Peer},
     revocation_sync::RevocationSync,
+    sharing::send::ChunkRequest,
 };
 use crate::{
     caller,
-    error::EdgeError,
     upstream::{self, Endpoint, PoolKind},
 };
 
 pub(crate) const ONLY_IF_CACHED: &str = "only-if-cached";
 pub(crate) const REVOCATIONS_PATH: &str = "/v1/revocations";
+
+/// For how long an owner refers callers to earlier ones, and for how many chunks. It serves a later caller itself.
+const REFERRAL_PERIOD: Duration = Duration::from_secs(10);
+const MAX_REFERRED_CHUNKS: usize = 4096;
 
 /// This edge's view of its site: its own id and the other edges.
 pub(crate) struct Site {
@@ -39,6 +48,10 @@ pub(crate) struct Site {
     pub(crate) tls: SiteTls,
     pub(super) peers: ArcSwap<Vec<Peer>>,
     pub(crate) member_list: ArcSwap<MemberList>,
+    /// The callers of the chunks that this edge owns.
+    tracker: Mutex<Tracker>,
+    /// Since when at least one other edge has been up.
+    has_peers_since: Mutex<Option<Instant>>,
 }
 
 impl Site {
@@ -48,6 +61,8 @@ impl Site {
             tls,
             peers: ArcSwap::default(),
             member_list: ArcSwap::default(),
+            tracker: Mutex::default(),
+            has_peers_since: Mutex::default(),
         }
     }
 
@@ -80,33 +95,53 @@ impl Site {
         self.rank_peers_for_chunk(image, index).1 == 0
     }
 
-    /// Fetches a chunk from another edge. Returns `None` if this edge has to fetch it over the link itself.
-    pub(crate) async fn fetch_chunk_from_peers(
-        &self,
-        reader: &Reader,
-        index: u32,
-    ) -> Option<Bytes> {
-        let (peers, above) = self.rank_peers_for_chunk(&reader.image, index);
-        let may_delegate = !(reader.for_peer || reader.plane.upstream.is_offline());
-        // Fetches are only ever delegated to higher-ranked edges, so two edges never wait for each other.
-        for owner in &peers[..above] {
-            // It may have been found to be down while this fetch waited for another edge.
-            if may_delegate
-                && owner.is_up()
-                && let Some(bytes) =
-                    fetch_chunk_from_peer(&owner.endpoint, reader, index, false).await
-            {
-                return Some(bytes);
-            }
-        }
-        // Any other edge may still have the chunk, if the image was uploaded through it or it fetched the chunk as a
-        // former owner.
-        let holder = find_peer_with_chunk(&peers, reader, index).await?;
-        fetch_chunk_from_peer(&holder, reader, index, true).await
+    /// Returns the reachable edges that outrank this one as owners of a chunk, best first.
+    pub(super) fn higher_ranked_peers(&self, image: &Image, index: u32) -> Vec<Arc<Endpoint>> {
+        let (peers, above) = self.rank_peers_for_chunk(image, index);
+        let owners = peers.into_iter().take(above);
+        owners.map(|peer| peer.endpoint).collect()
+    }
+
+    /// Returns the other edge with this id if it is up.
+    pub(super) fn find_peer(&self, id: u64) -> Option<Arc<Endpoint>> {
+        let peers = self.peers.load();
+        let found = peers
+            .iter()
+            .find(|peer| peer.id == Some(id) && peer.is_up());
+        found
+            .filter(|_| id != self.id)
+            .map(|peer| Arc::clone(&peer.endpoint))
+    }
+
+    /// Records that the edge `caller` asks this one, the owner, for a chunk. Returns the ids of the edges from which it
+    /// should get the chunk, separated by spaces, or `None` if this edge has to send it.
+    pub(crate) fn refer(&self, request: &ChunkRequest, caller: u64) -> Option<String> {
+        let key = blake3::keyed_hash(&request.tag, &request.index.to_le_bytes()).into();
+        let mut tracker = self.tracker.lock();
+        tracker.expire(REFERRAL_PERIOD, MAX_REFERRED_CHUNKS);
+        let is_up = |id| self.find_peer(id).is_some();
+        let earlier = tracker.refer(key, caller, request.priority.is_urgent(), is_up);
+
+        // The owner heads the chain, so it is the last alternative.
+        let ids = Vec::from_iter(earlier.iter().chain([&self.id]).map(u64::to_string));
+        (!earlier.is_empty()).then(|| ids.join(" "))
+    }
+
+    /// Returns true if another edge has been up during all of the last `period`.
+    pub(crate) fn has_had_peers_for(&self, period: Duration) -> bool {
+        let since = *self.has_peers_since.lock();
+        since.is_some_and(|since| since.elapsed() >= period)
+    }
+
+    fn record_whether_peers_are_up(&self) {
+        let has_peers = self.other_peers().iter().any(|(_, is_up)| *is_up);
+        let mut since = self.has_peers_since.lock();
+        *since = has_peers.then(|| since.unwrap_or_else(Instant::now));
     }
 }
 
-fn build_peer_chunk_request(
+/// Builds a request for a chunk to another edge. It has the reader's credentials unless it is `only_cached`.
+pub(super) fn build_chunk_request(
     method: Method,
     reader: &Reader,
     index: u32,
@@ -128,17 +163,14 @@ fn build_peer_chunk_request(
     request
 }
 
-/// Returns the first of `peers` to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
-async fn find_peer_with_chunk(
-    peers: &[Peer],
-    reader: &Reader,
-    index: u32,
-) -> Option<Arc<Endpoint>> {
+/// Returns the first other edge to report that it has the chunk cached, waiting at most `cache.peer_timeout`.
+pub(super) async fn find_peer_with_chunk(reader: &Reader, index: u32) -> Option<Arc<Endpoint>> {
+    let peers = reader.plane.site.as_ref()?.other_peers();
     let interval = reader.plane.config.edge.health_interval;
     let mut checks = FuturesUnordered::new();
-    for peer in peers {
-        let endpoint = Arc::clone(&peer.endpoint);
-        let request = build_peer_chunk_request(Method::HEAD, reader, index, true);
+    for (peer, _) in peers.into_iter().filter(|(_, is_up)| *is_up) {
+        let endpoint = peer.endpoint;
+        let request = build_chunk_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
         checks.push(glimpse_concurrency::spawn(glimpse_trace::propagate(
             async move {
@@ -161,39 +193,6 @@ async fn find_peer_with_chunk(
     timeout(reader.plane.config.cache.peer_timeout, first)
         .await
         .ok()?
-}
-
-async fn fetch_chunk_from_peer(
-    peer: &Arc<Endpoint>,
-    reader: &Reader,
-    index: u32,
-    only_cached: bool,
-) -> Option<Bytes> {
-    let len = reader.image.chunk_len(index) as usize;
-    let interval = reader.plane.config.edge.health_interval;
-    let fetched = loop {
-        let request = build_peer_chunk_request(Method::GET, reader, index, only_cached);
-        let sent = peer.send(request, PoolKind::Own);
-        match peer.await_with_health_checks(interval, sent).await {
-            Ok(response) if response.status() == StatusCode::OK => {
-                let body = response.into_body().read_all(len);
-                break peer.await_with_health_checks(interval, body).await;
-            }
-            Ok(_) => return None,
-            // Ask the same edge again. Its full download of the image may not have reached this chunk yet, and a new
-            // download by another edge would be no faster.
-            Err(failed)
-                if failed.cause == EdgeError::Timeout
-                    && reader.image.fetch_method() == FetchMethod::Whole => {}
-            Err(failed) => break Err(failed.cause),
-        }
-    };
-    if fetched.is_err() {
-        peer.check_health(None).await;
-    }
-    let bytes = fetched.ok().filter(|bytes| bytes.len() == len)?;
-    reader.plane.metrics.edge_from_site.inc_by(len as u64);
-    Some(bytes)
 }
 
 /// Periodically resolves the site's addresses and checks the health of peers, for as long as the edge runs.
@@ -224,10 +223,12 @@ pub(crate) async fn monitor_peers(plane: Arc<EdgePlane>) {
                 return Some(known[at].clone());
             }
             let tls = ClientConfig::clone(&site.tls.client);
-            Endpoint::new(url, tls, config, None).ok().map(Peer::new)
+            let endpoint = Endpoint::for_peer(url, &config.site.name, tls, config);
+            endpoint.ok().map(Peer::new)
         });
         site.peers.store(Arc::new(peers.collect()));
         membership::check_peer_health(site, config.health_timeout).await;
+        site.record_whether_peers_are_up();
         upstream::sleep_health_interval(config).await;
     }
 }

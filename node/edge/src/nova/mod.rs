@@ -50,7 +50,6 @@ mod update_loop;
 mod uses;
 
 use std::{
-    net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64},
@@ -68,16 +67,13 @@ use tokio::sync::Notify;
 use self::base::BaseDirectory;
 pub(crate) use self::update_loop::NovaCache;
 use crate::{
-    account::{Account, AccountError},
+    account::{Account, AccountError, LOCALHOST},
     authorization::Authorizer,
     caller::Caller,
     data::{EdgePlane, Reader},
     error::EdgeError,
     upstream::Priority,
 };
-
-/// The client address of the requests that the edge makes for Nova.
-const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// How soon the edge notices `glimpse edge leave`.
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,7 +82,7 @@ const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 struct Nova {
     plane: Arc<EdgePlane>,
     authorizer: Arc<Authorizer>,
-    account: Account,
+    account: Arc<Account>,
     config: NovaConfig,
     layout: Layout,
     base: BaseDirectory,
@@ -104,13 +100,11 @@ impl Nova {
     /// Returns `None` if `[edge.nova]` is off.
     fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
         let config = &plane.config.edge.nova;
-        let (instances, login) = (config.instances_path.as_deref()?, config.clone());
+        let instances = config.instances_path.as_deref()?;
         Some(Arc::new(Self {
             plane: Arc::clone(plane),
             authorizer: Arc::clone(authorizer),
-            account: Account::new(plane, "edge.nova", move || {
-                login.cloud().map_err(anyhow::Error::msg)
-            }),
+            account: Arc::new(Account::for_host(plane)),
             layout: Layout::new(instances),
             base: BaseDirectory::new(instances, config),
             evictable: AtomicU64::new(0),
@@ -143,8 +137,7 @@ impl Nova {
         &self,
         work: impl Fn(Arc<Caller>) -> F,
     ) -> Result<T, AccountError> {
-        let session = Mutex::new(self.account.get_or_renew_session(LOCALHOST, None).await?);
-        self.account.run_with_relogin(&session, work).await
+        self.account.run_as_host(work).await
     }
 
     /// Authorizes the login for an image and returns a reader for it. This fetches the manifest if the edge does not

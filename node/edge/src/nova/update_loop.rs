@@ -31,7 +31,7 @@ use super::{
     update::{OfferResults, Outcome, Updater},
     uses,
 };
-use crate::{authorization::Authorizer, data::EdgePlane, reports::NovaStatus};
+use crate::{account::Account, authorization::Authorizer, data::EdgePlane, reports::NovaStatus};
 
 /// How long the mount may take to show that it is running.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,6 +67,11 @@ impl NovaCache {
             report: Mutex::new(report),
             links_removed: CancellationToken::new(),
         }))
+    }
+
+    /// Returns the login of `[edge.nova]`.
+    pub(crate) fn account(&self) -> Arc<Account> {
+        Arc::clone(&self.nova.account)
     }
 
     /// Returns the part `edge.nova` of `/status`.

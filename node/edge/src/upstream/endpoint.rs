@@ -1,4 +1,4 @@
-//! One address of the upstream, or one other edge of the site, with its connection pools and its health.
+//! One address of the upstream, or one other edge, with its connection pools and its health.
 //!
 //! A broken link produces no error, so the edge continually probes with `GET /`. If neither the probe nor any other
 //! request gets a response for `edge.health_timeout`, all requests that wait for this address are aborted and its
@@ -80,7 +80,7 @@ pub(crate) struct SendError {
     pub(super) unsent: bool,
 }
 
-/// A server to which the edge sends requests: one address of the upstream, or another edge of the site.
+/// A server to which the edge sends requests: one address of the upstream, or another edge.
 pub(crate) struct Endpoint {
     /// The base URL, without a trailing slash.
     pub(crate) url: String,
@@ -92,7 +92,7 @@ pub(crate) struct Endpoint {
     http2_only: bool,
     health_timeout: Duration,
     pub(super) response_timeout: Duration,
-    /// The rate limiter and byte counter for responses from the upstream. `None` for another edge of the site.
+    /// The rate limiter and byte counter for responses from the upstream. `None` for another edge.
     link: Option<Arc<Link>>,
     connections: ArcSwap<Connections>,
     /// The reason why the endpoint is down, or `None` if it is up.
@@ -127,10 +127,29 @@ impl Connections {
 }
 
 impl Endpoint {
-    /// Creates an endpoint for one address of the upstream, which has a `link`, or else for another edge of the site,
-    /// whose certificate must be issued for the site's name.
-    pub(crate) fn new(
+    /// Creates an endpoint for one address of the upstream.
+    pub(super) fn for_upstream(
         url: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+        link: &Arc<Link>,
+    ) -> anyhow::Result<Arc<Self>> {
+        Self::new(url, None, tls, config, Some(link))
+    }
+
+    /// Creates an endpoint for another edge, which must prove the name `tls_name`.
+    pub(crate) fn for_peer(
+        url: &str,
+        tls_name: &str,
+        tls: ClientConfig,
+        config: &EdgeConfig,
+    ) -> anyhow::Result<Arc<Self>> {
+        Self::new(url, Some(tls_name), tls, config, None)
+    }
+
+    fn new(
+        url: &str,
+        tls_name: Option<&str>,
         tls: ClientConfig,
         config: &EdgeConfig,
         link: Option<&Arc<Link>>,
@@ -147,8 +166,8 @@ impl Endpoint {
         let mut connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http();
-        if link.is_none() {
-            let name = ServerName::try_from(config.site.name.clone())?;
+        if let Some(name) = tls_name {
+            let name = ServerName::try_from(name.to_owned())?;
             connector = connector.with_server_name_resolver(FixedServerNameResolver::new(name));
         }
         let connector = connector.enable_all_versions().wrap_connector(tcp);
@@ -351,7 +370,8 @@ impl Endpoint {
         result.ok()
     }
 
-    async fn probe(
+    /// Sends `GET /`, and leaves the endpoint's health as it is.
+    pub(crate) async fn probe(
         self: &Arc<Self>,
         via: Option<HeaderValue>,
     ) -> Result<Response<Bytes>, EdgeError> {

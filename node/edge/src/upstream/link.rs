@@ -53,6 +53,11 @@ pub(crate) enum Priority {
 impl Priority {
     const ALL: [Self; 4] = [Self::Boot, Self::Interactive, Self::Bulk, Self::Prefetch];
 
+    /// Returns true if a machine or a person is waiting.
+    pub(crate) fn is_urgent(self) -> bool {
+        self <= Self::Interactive
+    }
+
     /// Returns the value of the `Priority` header (RFC 9218) that passes this priority to another edge.
     pub(crate) fn header_value(self) -> HeaderValue {
         HeaderValue::from_static(["u=1", "u=3", "u=5", "u=7"][self as usize])

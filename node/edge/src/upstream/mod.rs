@@ -19,7 +19,7 @@ use crate::error::EdgeError;
 pub(crate) use self::{
     endpoint::{Endpoint, PoolKind, UploadProgress},
     link::{Link, LinkPermit, Priority},
-    response_body::UpstreamBody,
+    response_body::{SHORT_BODY, UpstreamBody},
 };
 
 /// Whether the upstream is reachable, and when that changed.
@@ -50,7 +50,7 @@ impl Upstream {
         let link = Link::new(&config.link, metrics.edge_link.clone());
         let tls = upstream_tls_config(config).map_err(anyhow::Error::msg)?;
         let urls = std::iter::once(&config.upstream).chain(&config.fallbacks);
-        let endpoints = urls.map(|url| Endpoint::new(url, tls.clone(), config, Some(&link)));
+        let endpoints = urls.map(|url| Endpoint::for_upstream(url, tls.clone(), config, &link));
         Ok(Self {
             endpoints: endpoints.collect::<Result<_, _>>()?,
             link,

@@ -20,6 +20,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Endpoint, Link};
 use crate::error::EdgeError;
 
+/// The error for a body that has ended properly, but too early.
+pub(crate) const SHORT_BODY: EdgeError = EdgeError::InvalidResponse("the body is too short");
+const LONG_BODY: EdgeError = EdgeError::InvalidResponse("the body is too long");
+
 pub(super) fn aborted_error() -> EdgeError {
     EdgeError::Unreachable("it stopped responding".to_owned())
 }
@@ -89,7 +93,7 @@ impl UpstreamBody {
         let mut all = BytesMut::with_capacity(declared.min(max_bytes));
         while let Some(piece) = self.next_piece_enforcing_min_rate().await? {
             if all.len() + piece.len() > max_bytes {
-                return Err(EdgeError::InvalidResponse("the body is too long"));
+                return Err(LONG_BODY);
             }
             all.extend_from_slice(&piece);
         }
@@ -97,19 +101,33 @@ impl UpstreamBody {
     }
 
     /// Returns `start` followed by the next bytes of the body, `len` bytes in all. Fails if the body ends before that
-    /// or arrives too slowly.
-    pub(crate) async fn read_more(&mut self, start: Bytes, len: usize) -> Result<Bytes, EdgeError> {
+    /// or arrives too slowly. `on_progress` gets all bytes so far, whenever there are more.
+    pub(crate) async fn read_more(
+        &mut self,
+        start: Bytes,
+        len: usize,
+        mut on_progress: impl FnMut(&[u8]),
+    ) -> Result<Bytes, EdgeError> {
         let mut all = BytesMut::with_capacity(len);
         all.extend_from_slice(&start);
         while all.len() < len {
             if self.unread.is_empty() {
                 let piece = self.next_piece_enforcing_min_rate().await?;
-                self.unread = piece.ok_or(EdgeError::InvalidResponse("the body is too short"))?;
+                self.unread = piece.ok_or(SHORT_BODY)?;
             }
             let taken = self.unread.len().min(len - all.len());
             all.extend_from_slice(&self.unread.split_to(taken));
+            on_progress(&all);
         }
         Ok(all.freeze())
+    }
+
+    /// Reads to the end of the body, so that the connection can be reused. Fails if there are further bytes.
+    pub(crate) async fn expect_end(&mut self) -> Result<(), EdgeError> {
+        match self.next_piece().await? {
+            Some(_) => Err(LONG_BODY),
+            None => Ok(()),
+        }
     }
 
     async fn next_piece_enforcing_min_rate(&mut self) -> Result<Option<Bytes>, EdgeError> {

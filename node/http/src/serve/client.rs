@@ -5,7 +5,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Instant,
@@ -28,6 +28,7 @@ struct Connection {
     /// The address as text, formatted once because every request logs it.
     address_text: String,
     opened: Instant,
+    certificate: OnceLock<Vec<u8>>,
     /// True if the connection timed out because the client accepted no data.
     slow: AtomicBool,
     /// True if data to be sent could not be read from disk.
@@ -56,6 +57,7 @@ impl Client {
             address,
             address_text: address.to_string(),
             opened: Instant::now(),
+            certificate: OnceLock::new(),
             slow: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
             aborted,
@@ -72,6 +74,16 @@ impl Client {
     /// Returns when the connection was accepted, which is before its TLS handshake.
     pub fn opened(&self) -> Instant {
         self.0.opened
+    }
+
+    pub(super) fn set_certificate(&self, certificate: &[u8]) {
+        self.0.certificate.get_or_init(|| certificate.to_vec());
+    }
+
+    /// Returns the certificate or raw public key that the client presented in the TLS handshake.
+    #[doc(hidden)]
+    pub fn certificate(&self) -> Option<&[u8]> {
+        self.0.certificate.get().map(Vec::as_slice)
     }
 
     /// Sends an interim response, which hyper does not support. `head` is the status line and the headers, including

@@ -220,6 +220,11 @@ impl<S: Service> ListenerState<S> {
                 Err(cause) => return Err(failed(FailureCause::Handshake(cause))),
             },
         };
+        if let Stream::Tls(tls) = &stream
+            && let Some([certificate, ..]) = tls.get_ref().1.peer_certificates()
+        {
+            client.set_certificate(certificate);
+        }
         let mut stream = CountedStream::new(
             stream,
             &self.counters,

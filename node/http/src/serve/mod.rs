@@ -223,6 +223,14 @@ impl Server {
         self
     }
 
+    /// Keeps at most about `bytes` of unsent data in each connection's socket, so that the order in which the service
+    /// produces data is the order in which it crosses the link.
+    #[doc(hidden)]
+    pub fn limit_unsent_bytes(&self, bytes: u32) -> io::Result<()> {
+        // Accepted connections inherit the option.
+        socket2::SockRef::from(&self.listener).set_tcp_notsent_lowat(bytes)
+    }
+
     /// Also listens on a Unix socket, which shares the same limits and does not use TLS.
     pub fn with_socket(mut self, path: &Path, mode: Option<u32>) -> io::Result<Self> {
         self.socket = Some(SocketFile::bind(path, mode)?);

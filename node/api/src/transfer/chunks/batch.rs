@@ -1,7 +1,9 @@
 //! `GET .../chunks?at=3,4,9`: returns selected chunks of an image, one frame per chunk. [`glimpse_protocol::batch`]
-//! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas.
+//! defines the format. If the request offers a base image ([`delta_base`]), frames may hold block deltas. If it comes
+//! from a host that shares chunks, they may hold referrals to other hosts.
 
 use std::{
+    collections::VecDeque,
     io,
     sync::{Arc, Weak},
     time::Duration,
@@ -11,7 +13,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use glimpse_auth::Context;
-use glimpse_cache::{CHUNK_SIZE, ChunkRef};
+use glimpse_cache::{CHUNK_SIZE, ChunkRef, chunk_len};
 use glimpse_data::{
     base_indexes::BaseStatus,
     download::{
@@ -36,7 +38,7 @@ use http::{header, request::Parts};
 
 use super::{
     continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image,
-    wait_to_download,
+    groups::Applicant, wait_to_download,
 };
 use crate::{ApiResult, responses, state::ApiState};
 
@@ -69,7 +71,20 @@ pub(crate) async fn serve_chunk_batch(
         }
         return Ok(deltas_accepted_response());
     }
-    stream_requested_chunks(app, edges, context, &image, request, offer, slot).await
+    let options = BatchOptions {
+        offer,
+        applicant: Applicant::from_request(context, &request.headers),
+    };
+    stream_requested_chunks(app, edges, context, &image, request, options, slot).await
+}
+
+/// What a caller accepts instead of whole chunks.
+#[derive(Default)]
+pub(super) struct BatchOptions<'a> {
+    /// The base image for block deltas.
+    offer: Option<BaseOffer>,
+    /// The caller as a host that takes referrals.
+    applicant: Option<Applicant<'a>>,
 }
 
 /// Responds with the chunks that `request` lists. The caller must have authorized the request.
@@ -79,7 +94,7 @@ pub(super) async fn stream_requested_chunks(
     context: &Context,
     image: &Arc<Image>,
     request: &Parts,
-    offer: Option<BaseOffer>,
+    options: BatchOptions<'_>,
     slot: Slot,
 ) -> ApiResult {
     let known = app.data.manifests.get_or_build(image, app).await?;
@@ -95,6 +110,21 @@ pub(super) async fn stream_requested_chunks(
         last_use::record_image_use(app, image.id);
     }
 
+    // Refer the host first, so that the node reads only the chunks that it has to send.
+    let referrals = VecDeque::from_iter(indexes.iter().map(|index| {
+        let applicant = options.applicant.as_ref()?;
+        let chunk = (image.id, *index, known.manifest.chunk(*index).name()?);
+        let referrals = edges.groups.refer(applicant, chunk, is_urgent(request));
+        batch::referrals_frame(
+            *index,
+            chunk_len(known.manifest.length(), *index),
+            &referrals,
+        )
+    }));
+    let to_send = indexes.iter().zip(&referrals);
+    let to_send =
+        Vec::from_iter(to_send.filter_map(|(index, frame)| frame.is_none().then_some(*index)));
+
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
             ReadPriority::Part
@@ -108,13 +138,13 @@ pub(super) async fn stream_requested_chunks(
     let used = request.extensions.get::<Arc<ChunkUse>>();
     let used = used.cloned().unwrap_or_default();
     let etag = known.etag.clone();
-    let chunks = reader.chunks(&indexes, used, slot).await;
+    let chunks = reader.chunks(&to_send, used, slot).await;
     let chunks = chunks.map_err(|error| unreadable(app, &error))?;
 
     let renewed =
         continuation::renew_continuation_token(app, edges, image, &request.headers, &indexes).await;
     let mut base = None;
-    if let Some(offer) = offer
+    if let Some(offer) = options.offer
         && let BaseStatus::Ready(index) =
             delta_base_status(app, context, image, &offer, Duration::ZERO).await
     {
@@ -125,6 +155,7 @@ pub(super) async fn stream_requested_chunks(
         base,
         edges: Arc::clone(edges),
         loaded: known,
+        referrals,
         chunks,
     };
     let frames = stream::try_unfold(frames, |mut frames| async move {
@@ -138,6 +169,12 @@ pub(super) async fn stream_requested_chunks(
         .headers_mut()
         .extend(renewed.map(|token| (CONTINUATION, token)));
     Ok(responses::with_header(response, header::ETAG, etag))
+}
+
+/// Returns true unless the request's priority (RFC 9218) is that of an edge's copy or prefetch.
+fn is_urgent(request: &Parts) -> bool {
+    let priority = request.headers.get("priority");
+    priority.is_none_or(|priority| priority != "u=5" && priority != "u=7")
 }
 
 /// Returns whether `image` can be sent as deltas against the offered base. A base that the caller may not download
@@ -166,11 +203,16 @@ struct Frames {
     base: Option<(Weak<BlockIndex>, Arc<BaseOffer>)>,
     edges: Arc<EdgeApiState>,
     loaded: Arc<LoadedManifest>,
+    /// For each remaining chunk, the frame with its referrals, or `None` if it is the next one of `chunks`.
+    referrals: VecDeque<Option<[Bytes; 2]>>,
     chunks: ChunkStream,
 }
 
 impl Frames {
     async fn next_frame(&mut self) -> io::Result<Option<[Bytes; 2]>> {
+        if let Some(frame) = self.referrals.pop_front().flatten() {
+            return Ok(Some(frame));
+        }
         let Some((index, chunk)) = self.chunks.next_chunk().await.map_err(io::Error::other)? else {
             return Ok(None);
         };

@@ -1,4 +1,4 @@
-//! The state of the endpoints that serve edges: chunk batches, boot sets, holds and event streams.
+//! The state of the endpoints that serve edges: chunk batches, boot sets, holds, event streams and groups of hosts.
 
 use std::sync::{Arc, Weak};
 
@@ -8,7 +8,7 @@ use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::events::SharedSnapshot;
+use super::{events::SharedSnapshot, groups::Groups};
 
 /// State shared by all requests from edges.
 pub(crate) struct EdgeApiState {
@@ -30,6 +30,7 @@ pub(crate) struct EdgeApiState {
     /// so this reference is weak and the snapshot is freed when the last stream ends.
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
+    pub(super) groups: Groups,
     pub(super) boot_set_lock: Mutex<()>,
     /// Lets one boot report per project wait for `boot_set_lock`, so that projects take turns.
     pub(super) boot_reports: ProjectSemaphores,
@@ -59,6 +60,7 @@ impl EdgeApiState {
             continuation_keys_lock: Mutex::default(),
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
+            groups: Groups::default(),
             boot_set_lock: Mutex::default(),
             boot_reports: ProjectSemaphores::new(1),
             hold_lock: Mutex::default(),

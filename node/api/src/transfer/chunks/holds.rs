@@ -78,7 +78,8 @@ pub(crate) async fn serve_chunks_by_hold_token(
     if slot.has_waited() {
         (_, image) = require_hold(app, id, request).await?;
     }
-    batch::stream_requested_chunks(app, edges, &context, &image, request, None, slot).await
+    let options = batch::BatchOptions::default();
+    batch::stream_requested_chunks(app, edges, &context, &image, request, options, slot).await
 }
 
 /// Returns the hold that the request's token names and its image, or fails with 403.

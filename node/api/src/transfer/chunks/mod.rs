@@ -4,7 +4,7 @@
 //! name an image that it may download. Edges use this API to fetch chunks (`batch`), share boot sets (`boot_sets`), and
 //! learn when a cached authorization may have become invalid (`tickets`, `events`, `subscribers`). With
 //! `continuation`, a download through an edge outlives its auth token. With `holds`, an edge can finish fetching an
-//! image that has been deleted. `changes` tells it of new images.
+//! image that has been deleted. `changes` tells it of new images. `groups` lets hosts get chunks from each other.
 
 mod batch;
 pub(crate) mod boot_sets;
@@ -14,6 +14,7 @@ pub(crate) mod continuation_keys;
 pub(crate) mod edges;
 mod events;
 mod expansion;
+pub(crate) mod groups;
 pub(crate) mod holds;
 mod subscribers;
 pub(crate) mod tickets;

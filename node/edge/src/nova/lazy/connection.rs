@@ -33,7 +33,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often the edge checks whether a waiting open makes progress.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The bytes from the upstream in one interval that count as progress. Health checks and errors are smaller.
+/// The bytes from the upstream and other edges in one interval that count as progress. Health checks and errors are smaller.
 pub(super) const MIN_PROGRESS_BYTES: u64 = 16 << 10;
 
 /// Maximum number of chunks that one connection fetches for waiting reads. Further requests stay in the socket.
@@ -113,9 +113,9 @@ async fn report_fetch_progress_to_mount(image: &LazyImage) -> Infallible {
     let nova = &image.shared.nova;
     // The mount gives an image that was used before a longer time by itself.
     while !image.has_reserved_disk_space() {
-        let before = nova.plane.metrics.edge_link.get();
+        let before = nova.plane.received_bytes();
         sleep(PROGRESS_INTERVAL).await;
-        if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {
+        if nova.plane.received_bytes() - before >= MIN_PROGRESS_BYTES {
             let layout = nova.layout.clone();
             let name = image.name;
             // If this fails, the open times out and the mount logs that.

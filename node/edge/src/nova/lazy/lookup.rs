@@ -169,9 +169,9 @@ impl LazyImages {
 /// Keeps the mount waiting while data arrives over a slow link. The mount limits the total time.
 async fn report_progress(nova: &Nova, stream: &mut TcpStream) -> Infallible {
     loop {
-        let before = nova.plane.metrics.edge_link.get();
+        let before = nova.plane.received_bytes();
         sleep(PROGRESS_INTERVAL).await;
-        if nova.plane.metrics.edge_link.get() - before >= MIN_PROGRESS_BYTES {
+        if nova.plane.received_bytes() - before >= MIN_PROGRESS_BYTES {
             drop(stream.write_u8(LOOKUP_PROGRESS).await);
         }
     }

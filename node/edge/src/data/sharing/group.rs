@@ -1,0 +1,307 @@
+//! This host's membership in a sharing group (`[edge.sharing]`).
+//!
+//! The host makes a new TLS key and a new secret at each start, and tells the upstream of both with each chunk request
+//! that it makes with the login of `[edge.nova]`. It keeps no list of the other hosts: each referral names a peer's
+//! address and key, and carries a ticket that only the upstream and that peer can have signed.
+
+use std::{
+    collections::VecDeque,
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use glimpse_cache::ChunkName;
+use glimpse_concurrency::retries::backoff;
+use glimpse_config::{
+    EdgeConfig, Settings,
+    peer_tls::{
+        authority::generate_key,
+        keys::{KeyTls, fingerprint},
+    },
+};
+use glimpse_protocol::sharing::{self, Announcement, Complaint, GroupState, Host};
+use http::{HeaderValue, Method, StatusCode, Uri};
+use parking_lot::Mutex;
+use rustls::{ClientConfig, ServerConfig};
+use tokio::{
+    net::{UdpSocket, lookup_host},
+    time::{Instant, sleep, timeout},
+};
+
+use super::history::AVOIDANCE;
+use crate::{
+    account::{Account, AccountError},
+    caller::Caller,
+    data::EdgePlane,
+    error::EdgeError,
+    reports::SharingStatus,
+    upstream::Endpoint,
+};
+
+/// The pause between announcements doubles from the first value to the second.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after the upstream has refused an announcement, as Glance does.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
+
+const MAX_RESPONSE_BYTES: usize = 1024;
+
+/// Maximum number of peers to which connections are kept.
+const MAX_ENDPOINTS: usize = 32;
+
+/// After this many peers in a row have not responded, the host asks for no referrals for a while.
+const MAX_UNREACHABLE_PEERS: u32 = 3;
+
+/// This host's identity in its group, and what it knows of the group.
+pub(crate) struct Group {
+    pub(crate) listen: SocketAddr,
+    label: String,
+    tls: KeyTls,
+    secret: String,
+    started: Instant,
+    config: EdgeConfig,
+    /// The peers that were used last, latest first.
+    endpoints: Mutex<VecDeque<(Host, Arc<Endpoint>)>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The address that the other hosts are given. `None` until it is known.
+    address: Option<SocketAddr>,
+    complaint: Option<(Complaint, Instant)>,
+    unreachable_peers: u32,
+    /// The result of the latest announcement.
+    response: Option<Result<GroupState, String>>,
+}
+
+impl Group {
+    /// Returns `None` unless the configuration turns sharing on. A hand-made site takes precedence.
+    pub(crate) fn new(settings: &Settings) -> Result<Option<Self>, String> {
+        let (edge, sharing) = (&settings.edge, &settings.extension.edge.sharing);
+        let listen = sharing.listen.parse::<SocketAddr>().ok();
+        let is_possible = edge.site.listen.is_empty() && edge.nova.instances_path.is_some();
+        let Some(listen) = listen.filter(|_| is_possible) else {
+            return Ok(None);
+        };
+
+        let key = generate_key().map_err(|cause| cause.to_string())?;
+        Ok(Some(Self {
+            listen,
+            label: sharing.group.clone(),
+            tls: KeyTls::named_by_fingerprints(&key)?,
+            secret: hex::encode(rand::random::<[u8; 24]>()),
+            started: Instant::now(),
+            config: edge.clone(),
+            endpoints: Mutex::default(),
+            state: Mutex::default(),
+        }))
+    }
+
+    pub(crate) fn server_tls(&self) -> Arc<ServerConfig> {
+        self.tls.configs().server
+    }
+
+    /// Returns true if the chunks that are fetched for `caller` may come from other hosts. The upstream puts a host into
+    /// the group of the login that announces it, so no other login may be used for that.
+    pub(crate) fn applies_to(&self, caller: &Caller) -> bool {
+        let state = self.state.lock();
+        let is_cut_off =
+            state.unreachable_peers >= MAX_UNREACHABLE_PEERS && state.recent_complaint().is_some();
+        caller.is_host_login && state.address.is_some() && !is_cut_off
+    }
+
+    /// Returns the header with which `caller` announces this host, or `None` if it must not.
+    pub(crate) fn announcement(&self, caller: &Caller) -> Option<HeaderValue> {
+        let state = self.state.lock();
+        let announcement = Announcement {
+            host: Host {
+                address: state.address.filter(|_| caller.is_host_login)?,
+                key: self.tls.fingerprint().to_owned(),
+            },
+            group: self.label.clone(),
+            secret: self.secret.clone(),
+            uptime: self.started.elapsed().as_secs(),
+            complaint: state.recent_complaint().cloned(),
+        };
+        announcement.to_header_value()
+    }
+
+    /// Returns true if the upstream has issued `ticket` to the holder of the TLS key `client_key`, for this chunk.
+    pub(crate) fn accepts_ticket(&self, ticket: &str, client_key: &[u8], chunk: ChunkName) -> bool {
+        let uptime = self.started.elapsed().as_secs();
+        sharing::is_valid_ticket(
+            ticket,
+            &self.secret,
+            uptime,
+            &fingerprint(client_key),
+            chunk,
+        )
+    }
+
+    /// Returns the connections to a host, which accept only that host's key.
+    pub(super) fn endpoint(&self, host: &Host) -> Option<Arc<Endpoint>> {
+        let mut endpoints = self.endpoints.lock();
+        let known = endpoints.iter().position(|(known, _)| known == host);
+        let endpoint = match known.and_then(|position| endpoints.remove(position)) {
+            Some((_, endpoint)) => endpoint,
+            None if host.is_valid() => {
+                let tls = ClientConfig::clone(&self.tls.configs().client);
+                let url = format!("https://{}", host.address);
+                Endpoint::for_peer(&url, &host.key, tls, &self.config).ok()?
+            }
+            None => return None,
+        };
+        endpoints.push_front((host.clone(), Arc::clone(&endpoint)));
+        endpoints.truncate(MAX_ENDPOINTS);
+        Some(endpoint)
+    }
+
+    /// Tells the upstream, with the next requests, that a peer has failed.
+    pub(super) fn complain(&self, host: &Host, is_unreachable: bool) {
+        let complaint = Complaint {
+            host: host.clone(),
+            is_unreachable,
+        };
+        let mut state = self.state.lock();
+        let is_repeated = state
+            .complaint
+            .as_ref()
+            .is_some_and(|(last, _)| last.host == *host);
+        if is_unreachable && !is_repeated {
+            state.unreachable_peers = state.unreachable_peers.saturating_add(1);
+        }
+        state.complaint = Some((complaint, Instant::now()));
+    }
+
+    /// Notes that a peer has responded.
+    pub(super) fn record_response(&self) {
+        self.state.lock().unreachable_peers = 0;
+    }
+
+    /// Returns true if the upstream has heard from another host that it cannot reach this one.
+    pub(crate) fn is_reported_unreachable(&self) -> bool {
+        matches!(&self.state.lock().response, Some(Ok(group)) if group.is_unreachable)
+    }
+
+    pub(crate) fn status(&self) -> SharingStatus {
+        let state = self.state.lock();
+        let response = state.response.clone().transpose();
+        SharingStatus {
+            address: state.address.map(|address| address.to_string()),
+            group: self.label.clone(),
+            peers: response.clone().ok().flatten().map(|group| group.peers),
+            problem: response.err(),
+        }
+    }
+
+    /// Announces this host once, and checks the port of the peer that the upstream names.
+    async fn announce(&self, plane: &EdgePlane, caller: &Caller) -> Result<GroupState, EdgeError> {
+        let request = || {
+            let mut request =
+                caller.build_authenticated_request(Method::GET, "/v2/glimpse/v1/peers");
+            let announcement = self.announcement(caller);
+            request
+                .headers_mut()
+                .extend(announcement.map(|it| (sharing::HEADER, it)));
+            request
+        };
+        let body = plane.upstream.get(request, MAX_RESPONSE_BYTES).await?;
+        let state: GroupState = serde_json::from_slice(&body).or(Err(
+            EdgeError::InvalidResponse("it does not describe a group"),
+        ))?;
+
+        if let Some(host) = &state.check
+            && let Some(endpoint) = self.endpoint(host)
+        {
+            match timeout(self.config.health_timeout, endpoint.probe(None)).await {
+                Ok(Ok(_)) => self.record_response(),
+                Ok(Err(_)) | Err(_) => self.complain(host, true),
+            }
+        }
+        Ok(state)
+    }
+
+    /// Finds the address that the other hosts are given. It is looked up again and again, because an edge may start
+    /// before its network, and a load balancer hides the address from the upstream.
+    async fn update_address(&self, port: u16) -> io::Result<()> {
+        let mut ip = self.listen.ip();
+        if ip.is_unspecified() {
+            let route = source_address(&self.config.upstream, ip.is_ipv4());
+            ip = timeout(self.config.health_timeout, route).await??;
+        }
+        self.state.lock().address = Some(SocketAddr::new(ip, port));
+        Ok(())
+    }
+}
+
+impl State {
+    /// Returns the last complaint for long enough that the next regular announcement carries it.
+    fn recent_complaint(&self) -> Option<&Complaint> {
+        let (complaint, at) = self.complaint.as_ref()?;
+        (at.elapsed() < AVOIDANCE.max(INTERVAL) + FIRST_PAUSE).then_some(complaint)
+    }
+}
+
+/// Returns the address from which this host reaches `url`. It sends nothing.
+async fn source_address(url: &str, needs_ipv4: bool) -> io::Result<IpAddr> {
+    let uri = Uri::try_from(url).map_err(io::Error::other)?;
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let mut failure = io::Error::other("the upstream has no IPv4 address");
+    for target in lookup_host((host, uri.port_u16().unwrap_or(443))).await? {
+        let any = match target {
+            SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            SocketAddr::V6(_) if needs_ipv4 => continue,
+            SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
+        };
+        let socket = UdpSocket::bind((any, 0)).await?;
+        match socket.connect(target).await {
+            Ok(()) => return Ok(socket.local_addr()?.ip()),
+            Err(cause) => failure = cause,
+        }
+    }
+    Err(failure)
+}
+
+/// Announces this host, whose listener has `port`, for as long as the edge runs. Sharing itself needs only the address.
+/// The announcements let the hosts check each other's ports before any image is booted.
+pub(crate) async fn announce_periodically(plane: Arc<EdgePlane>, account: Arc<Account>, port: u16) {
+    let Some(group) = &plane.group else {
+        return;
+    };
+    for round in 0.. {
+        let mut pause = backoff(round, FIRST_PAUSE, INTERVAL);
+        let response = match group.update_address(port).await {
+            Ok(()) => {
+                let plane = &*plane;
+                let announce =
+                    |caller: Arc<Caller>| async move { group.announce(plane, &caller).await };
+                account.run_as_host(announce).await.map_err(|error| {
+                    let (problem, is_refusal) = describe_failure(&error);
+                    if is_refusal {
+                        pause = PAUSE_AFTER_REFUSAL;
+                    }
+                    problem
+                })
+            }
+            Err(cause) => Err(format!("this host's address is unknown: {cause}")),
+        };
+        group.state.lock().response = Some(response);
+        sleep(pause).await;
+    }
+}
+
+/// Returns why an announcement has failed, and whether repeating it soon would be useless.
+fn describe_failure(error: &AccountError) -> (String, bool) {
+    match error {
+        AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::NOT_FOUND)) => {
+            let problem = "the upstream is not Glimpse 0.2.0 or later, or its chunk API is off";
+            (problem.to_owned(), true)
+        }
+        AccountError::Edge(cause) => (cause.to_string(), cause.is_denial()),
+        // Failed logins can lock the account.
+        AccountError::Login => (error.to_string(), true),
+    }
+}

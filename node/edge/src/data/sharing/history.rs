@@ -1,0 +1,63 @@
+//! What an edge remembers of its recent fetches: how long they took, and which peers have failed.
+
+use std::{collections::VecDeque, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How many durations of each kind are remembered. The longest counts as the usual one.
+const MAX_DURATIONS: usize = 8;
+
+/// The bounds of the interval at which a fetch is checked, and its value before any chunk has arrived.
+const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(200);
+const MIN_BACKGROUND_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+const FIRST_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a peer is avoided after it has failed, and how many are.
+pub(super) const AVOIDANCE: Duration = Duration::from_secs(30);
+const MAX_AVOIDED_PEERS: usize = 32;
+
+#[derive(Default)]
+pub(super) struct History {
+    /// The latest durations of background fetches, and of urgent ones.
+    durations: [Mutex<VecDeque<Duration>>; 2],
+    /// The URLs of the peers that have failed, latest first.
+    failures: Mutex<VecDeque<(String, Instant)>>,
+}
+
+impl History {
+    pub(super) fn record_duration(&self, is_urgent: bool, took: Duration) {
+        let mut durations = self.durations[usize::from(is_urgent)].lock();
+        durations.push_front(took);
+        durations.truncate(MAX_DURATIONS);
+    }
+
+    /// Returns how long a chunk usually takes, within bounds.
+    pub(super) fn check_interval(&self, is_urgent: bool) -> Duration {
+        let durations = self.durations[usize::from(is_urgent)].lock();
+        let usual = durations.iter().max().copied().unwrap_or(FIRST_INTERVAL);
+        let min = if is_urgent {
+            MIN_URGENT_INTERVAL
+        } else {
+            MIN_BACKGROUND_INTERVAL
+        };
+        usual.clamp(min, MAX_INTERVAL)
+    }
+
+    /// Avoids a peer for a while. Returns false if it was avoided already.
+    pub(super) fn record_failure(&self, url: &str) -> bool {
+        let is_new = !self.is_avoided(url);
+        let mut failures = self.failures.lock();
+        failures.retain(|(other, _)| other != url);
+        failures.push_front((url.to_owned(), Instant::now()));
+        failures.truncate(MAX_AVOIDED_PEERS);
+        is_new
+    }
+
+    pub(super) fn is_avoided(&self, url: &str) -> bool {
+        let failures = self.failures.lock();
+        let mut failures = failures.iter();
+        failures.any(|(other, at)| other == url && at.elapsed() < AVOIDANCE)
+    }
+}
