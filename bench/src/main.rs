@@ -1,6 +1,6 @@
-//! `glimpse-bench` contains two tools.
+//! The checkout's `glimpse-bench` contains two tools.
 //!
-//! The first is a load harness for operators of image services. Its code is in `harness` and its manual is `README.md`.
+//! The first is the load harness for operators, from the crate in `bench/harness`. The packages contain only that.
 //!
 //! The second is a set of side-by-side benchmarks that compare Glimpse with baseline systems on the same machine, using
 //! interleaved rounds and reporting medians. For example, `glimpse-bench node` installs and starts Glance and nginx,
@@ -14,7 +14,6 @@ mod baseline;
 mod etcd;
 mod glance;
 mod glimpse;
-mod harness;
 mod idle_poll;
 mod keystone;
 mod load;
@@ -32,6 +31,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
+use glimpse_harness as harness;
 
 /// Load-test an Image API service, or benchmark Glimpse against other systems
 #[derive(Parser)]

@@ -2,7 +2,6 @@
 //! use are read from `/proc`.
 
 use std::{
-    collections::HashMap,
     fs::{self, File},
     net::TcpStream,
     os::unix::process::CommandExt,
@@ -12,6 +11,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+pub(crate) use glimpse_harness::process::{
+    cpu_seconds, ended_children_cpu_seconds, own_cpu_seconds, process_tree, rss, rss_anon,
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// A running child process, which is stopped on drop.
@@ -112,54 +114,6 @@ impl Drop for Process {
     }
 }
 
-/// Returns the PIDs of a process and all its descendants.
-pub(crate) fn process_tree(root: u32) -> Vec<u32> {
-    let mut parents = HashMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        if let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>()
-            && let Some(parent) = stat_field(pid, 1)
-        {
-            parents.insert(pid, u32::try_from(parent).unwrap_or(0));
-        }
-    }
-    let mut all = vec![root];
-    let mut next = 0;
-    while let Some(&pid) = all.get(next) {
-        all.extend(parents.iter().filter(|&(_, &p)| p == pid).map(|(&c, _)| c));
-        next += 1;
-    }
-    all
-}
-
-/// Returns a numeric field of `/proc/PID/stat`. Field 0 is the process state.
-fn stat_field(pid: u32, field: usize) -> Option<u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    text.rsplit_once(") ")?
-        .1
-        .split(' ')
-        .nth(field)?
-        .parse()
-        .ok()
-}
-
-/// Returns the user and system CPU seconds of a process and its descendants, as accounted by the scheduler.
-pub(crate) fn cpu_seconds(root: u32) -> f64 {
-    process_tree(root).into_iter().map(own_cpu_seconds).sum()
-}
-
-/// Returns the user and system CPU seconds of a process, excluding its descendants.
-pub(crate) fn own_cpu_seconds(pid: u32) -> f64 {
-    let ticks = stat_field(pid, 11).unwrap_or(0) + stat_field(pid, 12).unwrap_or(0);
-    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
-}
-
-/// Returns the user and system CPU seconds of the children that this process has waited for.
-pub(crate) fn ended_children_cpu_seconds() -> f64 {
-    let pid = std::process::id();
-    let ticks = stat_field(pid, 13).unwrap_or(0) + stat_field(pid, 14).unwrap_or(0);
-    ticks as f64 / rustix::param::clock_ticks_per_second() as f64
-}
-
 /// Returns the bytes that a process has written to disks, including those that are still in the page cache.
 pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{pid}/io"))?;
@@ -167,31 +121,6 @@ pub(crate) fn written_bytes(pid: u32) -> Result<u64> {
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes: "));
     Ok(bytes.context("the kernel does not count writes")?.parse()?)
-}
-
-/// Returns the anonymous resident memory of a process and its descendants, in bytes.
-pub(crate) fn rss_anon(root: u32) -> u64 {
-    resident_bytes(root, "RssAnon:")
-}
-
-/// Returns the total resident memory of a process and its descendants, in bytes. Shared pages are counted once per
-/// process.
-pub(crate) fn rss(root: u32) -> u64 {
-    resident_bytes(root, "VmRSS:")
-}
-
-fn resident_bytes(root: u32, kind: &str) -> u64 {
-    let of = |pid: u32| {
-        let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let line = text.lines().find_map(|l| l.strip_prefix(kind))?;
-        line.trim()
-            .strip_suffix(" kB")?
-            .trim()
-            .parse::<u64>()
-            .ok()
-            .map(|kib| kib * 1024)
-    };
-    process_tree(root).into_iter().filter_map(of).sum()
 }
 
 /// Pins every thread of a process and its descendants to one CPU, or allows all CPUs if `cpu` is `None`.

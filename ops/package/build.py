@@ -1,6 +1,7 @@
-"""Builds the deb, the rpm, the tarball and the container image from a glimpse binary. `cargo xtask package` runs this.
+"""Builds the deb, the rpm, the tarball and the container image from built binaries. `cargo xtask package` runs this.
 
-All four start from one file tree (`install_files`), and each format changes only what its conventions require.
+All four start from one file tree (`install_files` and `install_harness`), and each format changes only what its
+conventions require.
 """
 
 import argparse
@@ -25,9 +26,9 @@ HERE = Path(__file__).resolve().parent
 OPS = HERE.parent
 ZSH_COMPLETIONS = "usr/share/zsh/site-functions"
 COMPLETIONS = {
-    "bash": "usr/share/bash-completion/completions/glimpse",
-    "fish": "usr/share/fish/vendor_completions.d/glimpse.fish",
-    "zsh": f"{ZSH_COMPLETIONS}/_glimpse",
+    "bash": "usr/share/bash-completion/completions/{program}",
+    "fish": "usr/share/fish/vendor_completions.d/{program}.fish",
+    "zsh": ZSH_COMPLETIONS + "/_{program}",
 }
 # Patterns below ops/, and the directory in which their files are installed.
 FILES = {
@@ -88,11 +89,28 @@ def write(path: Path, content: str | bytes, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
+def install_program(binary: Path, name: str, tree: Path) -> None:
+    """Installs a stripped copy of `binary` as `name`, with its completions and manual pages."""
+    program = tree / "usr/bin" / name
+    program.parent.mkdir(parents=True, exist_ok=True)
+    run("strip", "--remove-section=.comment", "-o", program, binary)
+    program.chmod(0o755)
+
+    for shell, path in COMPLETIONS.items():
+        write(tree / path.format(program=name), run(program, "completions", shell) + "\n")
+    pages = tree / "usr/share/man/man1"
+    pages.mkdir(parents=True, exist_ok=True)
+    run(program, "man", pages)
+    run("gzip", "-9n", *pages.glob("*.1"))
+
+
+def install_harness(options: argparse.Namespace, tree: Path) -> None:
+    """Installs the load harness. In a checkout, the name glimpse-bench belongs to the program with the suites."""
+    install_program(options.harness or options.binary.with_name("glimpse-harness"), "glimpse-bench", tree)
+
+
 def install_files(binary: Path, tree: Path) -> None:
-    glimpse = tree / "usr/bin/glimpse"
-    glimpse.parent.mkdir(parents=True)
-    run("strip", "--remove-section=.comment", "-o", glimpse, binary)
-    glimpse.chmod(0o755)
+    install_program(binary, "glimpse", tree)
 
     for pattern, directory in FILES.items():
         sources = [path for path in OPS.glob(pattern) if "test" not in path.stem]
@@ -110,13 +128,6 @@ def install_files(binary: Path, tree: Path) -> None:
     for source in manual.files():
         write(tree / manual.DIRECTORY / source.relative_to(OPS.parent), source.read_bytes())
 
-    for shell, path in COMPLETIONS.items():
-        write(tree / path, run(glimpse, "completions", shell) + "\n")
-    pages = tree / "usr/share/man/man1"
-    pages.mkdir(parents=True)
-    run(glimpse, "man", pages)
-    run("gzip", "-9n", *pages.iterdir())
-
 
 def build_deb(build: Build, tree: Path) -> Path:
     (tree / ZSH_COMPLETIONS).rename(tree / "usr/share/zsh/vendor-completions")
@@ -132,7 +143,8 @@ def build_deb(build: Build, tree: Path) -> Path:
     write(tree.parent / "debian/control", "")
     control = tree / "DEBIAN"
     control.mkdir()
-    libraries = run("dpkg-shlibdeps", "-O", tree / "usr/bin/glimpse", cwd=tree.parent).removeprefix("shlibs:Depends=")
+    programs = sorted((tree / "usr/bin").iterdir())
+    libraries = run("dpkg-shlibdeps", "-O", *programs, cwd=tree.parent).removeprefix("shlibs:Depends=")
     architecture = run("dpkg", "--print-architecture")
     size = run("du", "-sk", "--apparent-size", tree).split()[0]
     files = sorted(str(path.relative_to(tree)) for path in tree.rglob("*") if path.is_file())
@@ -245,6 +257,7 @@ def argument_parser(description: str | None) -> argparse.ArgumentParser:
     """Returns a parser for the options that this script shares with release.py."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--binary", type=absolute, required=True, help="the glimpse binary; a stripped copy is packed")
+    parser.add_argument("--harness", type=absolute, help="the glimpse-harness binary [default: next to --binary]")
     parser.add_argument("--output", type=absolute, required=True, help="the directory for the packages")
     parser.add_argument("--revision", type=int, default=1, help="the revision of the deb and the rpm")
     parser.add_argument("--maintainer", default="Glimpse maintainers <maintainers@glimpse.invalid>")
@@ -267,6 +280,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir=build.output) as directory:
         files = Path(directory, "files")
         install_files(options.binary, files)
+        install_harness(options, files)
         print(*build_formats(build, files, dict.fromkeys(formats)), sep="\n")
 
 

@@ -1,4 +1,4 @@
-"""Asks cargo which crates the glimpse binary links. The licence notices and the SBOM both start from this list."""
+"""Asks cargo which crates the packaged binaries link. The licence notices and the SBOM both start from this list."""
 
 import json
 import os
@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-# The crate of the binary.
-PROGRAM = "glimpse-node"
+# The crates of the binaries.
+PROGRAMS = ("glimpse-node", "glimpse-harness")
 
 
 @dataclass
@@ -46,7 +46,8 @@ def linked_crates() -> dict[str, Crate]:
     }
 
     # `cargo metadata` merges the features of the whole workspace. `cargo tree` resolves them as the build does.
-    tree = cargo("tree", f"--package={PROGRAM}", "--edges=normal,no-proc-macro", "--prefix=depth", "--color=never")
+    packages = [f"--package={program}" for program in PROGRAMS]
+    tree = cargo("tree", *packages, "--edges=normal,no-proc-macro", "--prefix=depth", "--color=never")
     linked: dict[str, Crate] = {}
     ancestors: list[Crate] = []
     for depth, name, version in re.findall(r"^(\d+)(\S+) v(\S+)", tree, re.MULTILINE):

@@ -56,11 +56,12 @@ fi
 %dir /etc/glimpse
 %config(noreplace) %attr(0640, root, glimpse) /etc/glimpse/*.toml
 /usr/bin/glimpse
+/usr/bin/glimpse-bench
 /usr/lib/systemd/system/*.service
 /usr/lib/systemd/system/*.timer
 /usr/share/glimpse
-/usr/share/bash-completion/completions/glimpse
-/usr/share/fish/vendor_completions.d/glimpse.fish
-/usr/share/zsh/site-functions/_glimpse
+/usr/share/bash-completion/completions/glimpse*
+/usr/share/fish/vendor_completions.d/glimpse*.fish
+/usr/share/zsh/site-functions/_glimpse*
 %doc /usr/share/man/man1/*
 %license /usr/share/licenses/glimpse

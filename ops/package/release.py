@@ -1,5 +1,6 @@
 """Writes all files of a release into a new directory. `cargo xtask release` runs this."""
 
+import argparse
 import os
 import platform
 import shutil
@@ -11,7 +12,18 @@ from pathlib import Path
 import manual
 import notices
 import sbom
-from build import FORMATS, Build, absolute, argument_parser, build_formats, create_archive, install_files, run, write
+from build import (
+    FORMATS,
+    Build,
+    absolute,
+    argument_parser,
+    build_formats,
+    create_archive,
+    install_files,
+    install_harness,
+    run,
+    write,
+)
 from crates import ROOT
 
 
@@ -22,16 +34,17 @@ def build_chart(build: Build, helm: Path, work: Path) -> None:
     run(helm, "package", chart, "--version", build.version, "--app-version", build.version, cwd=build.output)
 
 
-def write_release(build: Build, binary: Path, helm: Path, syft: Path, unchecked: list[str], work: Path) -> None:
-    name = f"glimpse-{build.version}"
-    write(build.output / f"{name}-{platform.machine()}.cdx.json", sbom.render(syft, build.version))
-    checks = "\n".join(f"- {check}" for check in unchecked) or "None."
+def write_release(build: Build, options: argparse.Namespace, work: Path) -> None:
+    binary, name = options.binary, f"glimpse-{build.version}"
+    write(build.output / f"{name}-{platform.machine()}.cdx.json", sbom.render(options.syft, build.version))
+    checks = "\n".join(f"- {check}" for check in options.unchecked) or "None."
     write(build.output / "RELEASE.md", build.fill("RELEASE.md.in", BUILD=run(binary, "--version"), UNCHECKED=checks))
 
     files = work / "files"
     install_files(binary, files)
+    install_harness(options, files)
     shutil.copy(files / "usr/share/glimpse" / notices.FILE_NAME, build.output)
-    build_chart(build, helm, work)
+    build_chart(build, options.helm, work)
     build_formats(build, files, FORMATS)
     create_archive(build, files / manual.DIRECTORY, f"{name}-manual")
 
@@ -52,7 +65,7 @@ def main() -> None:
     options.output.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".incomplete-", dir=options.output.parent) as work:
         build = Build.from_options(options, Path(work, "output"))
-        write_release(build, options.binary, options.helm, options.syft, options.unchecked, Path(work))
+        write_release(build, options, Path(work))
         run("sync", build.output, *build.output.iterdir())
         build.output.rename(options.output)
     print(*sorted(options.output.iterdir()), sep="\n")

@@ -1,4 +1,4 @@
-"""Makes the CycloneDX software bill of materials (SBOM) of the glimpse binary, with Syft."""
+"""Makes the CycloneDX software bill of materials (SBOM) of the packaged binaries, with Syft."""
 
 import json
 import os
@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from crates import PROGRAM, Crate, linked_crates
+from crates import PROGRAMS, Crate, linked_crates
 
 # The C libraries that crates bundle: name, licence, and the file and the pattern that give the library's version.
 BUNDLED = {
@@ -59,12 +59,14 @@ def render(syft: Path, version: str) -> str:
     product["type"] = "application"
 
     # Add what a lock file does not record.
+    programs = []
     for component in document["components"]:
         crate = crates[f"{component['name']} {component['version']}"]
         if crate.license:
             component["licenses"] = [{"expression": crate.license}]
         if crate.name in BUNDLED:
             component["components"] = [bundled_library(crate)]
-        if crate.name == PROGRAM:
-            document["dependencies"].append({"ref": product["bom-ref"], "dependsOn": [component["bom-ref"]]})
+        if crate.name in PROGRAMS:
+            programs.append(component["bom-ref"])
+    document["dependencies"].append({"ref": product["bom-ref"], "dependsOn": programs})
     return json.dumps(document, indent=2) + "\n"

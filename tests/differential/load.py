@@ -25,7 +25,7 @@ BUSY = 4
 def run(bench, service, *words):
     """The exit code of a run, what it said, and its outcome, if it came so far."""
     outcome = os.path.join(service.folder, "outcome.json")
-    command = [bench, "run", *words, "--endpoint", service.url, "--json", outcome]
+    command = [bench, "run", *words, "--endpoint", service.url, "--token=", "--json", outcome]
     done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                           text=True, timeout=240)
     print(done.stdout)

@@ -21,6 +21,12 @@ CONTENTS = [
     "/usr/share/bash-completion/completions/glimpse",
     "/usr/share/fish/vendor_completions.d/glimpse.fish",
     "/_glimpse",
+    "/usr/bin/glimpse-bench",
+    "/usr/share/man/man1/glimpse-bench.1.gz",
+    "/usr/share/man/man1/glimpse-bench-run.1.gz",
+    "/usr/share/bash-completion/completions/glimpse-bench",
+    "/usr/share/fish/vendor_completions.d/glimpse-bench.fish",
+    "/_glimpse-bench",
     "/usr/share/glimpse/configuration.md",
     "/usr/share/glimpse/glimpse.example.toml",
     "/usr/share/glimpse/prometheus/alerts.yml",
@@ -73,3 +79,7 @@ def the_tarball_is_complete_and_its_binary_runs(packages: Packages) -> None:
     run(glimpse, "check", "--config", tree / "etc/glimpse/glimpse.toml")
     refusal = run(glimpse, "check", "--config", tree / "etc/glimpse/edge.toml", code=2)
     expect("edge.upstream" in refusal, "an edge needs its upstream to be set")
+
+    harness = tree / "usr/bin/glimpse-bench"
+    expect("standard" in run(harness, "scenarios"), "the load harness runs")
+    expect("unrecognized subcommand" in run(harness, "node", "--help", code=2), "it has no benchmark suite")

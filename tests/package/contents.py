@@ -13,8 +13,8 @@ from machine import expect
 from markdown import ROOT, read_page
 
 NOTICES = "THIRD-PARTY-NOTICES.txt"
-# For tests, benchmarks, build scripts, macros and other platforms.
-NOT_LINKED = {"proptest", "plotters", "cc", "serde_derive", "windows-sys", "glimpse-xtask"}
+# For tests, benchmark suites, build scripts, macros and other platforms.
+NOT_LINKED = {"proptest", "glimpse-bench", "cc", "serde_derive", "windows-sys", "glimpse-xtask"}
 # Notices that no crate has in its own top-level licence file.
 PHRASES = {
     "jemalloc": "Jason Evans",
@@ -63,8 +63,9 @@ def the_sbom_and_the_notices_cover_what_the_binary_links(packages: Packages) -> 
     needed = {reference for entry in sbom["dependencies"] for reference in entry["dependsOn"]}
     expect(needed == {crate["bom-ref"] for crate in crates}, "the dependency graph has every crate")
 
-    # The binary's panic messages name source files, which gives a list that does not come from cargo.
-    paths = re.findall(rb"/registry/src/[\w.-]+/([\w.+-]+)/src/", packages.binary.read_bytes())
+    # The binaries' panic messages name source files, which gives a list that does not come from cargo.
+    binaries = packages.binary.read_bytes() + packages.binary.with_name("glimpse-harness").read_bytes()
+    paths = re.findall(rb"/registry/src/[\w.-]+/([\w.+-]+)/src/", binaries)
     missing = {path.decode() for path in paths} - {f"{crate['name']}-{crate['version']}" for crate in crates}
     expect(paths and not missing, f"the SBOM has the crates that the binary names: {missing}")
 
@@ -100,3 +101,4 @@ def every_package_has_the_manual_and_the_notices(packages: Packages) -> None:
     for tree in (deb, rpm, tarball, unpack(packages) / "rootfs"):
         run("diff", "--recursive", manual, tree / "usr/share/glimpse/manual")
         run("cmp", packages.find(NOTICES), tree / "usr/share/glimpse" / NOTICES)
+        run(tree / "usr/bin/glimpse-bench", "--version")

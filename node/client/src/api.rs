@@ -100,6 +100,31 @@ impl Client {
         &self.base
     }
 
+    /// Returns the current token.
+    #[doc(hidden)]
+    pub fn token(&self) -> Option<HeaderValue> {
+        self.token.lock().clone()
+    }
+
+    /// Returns the whole lifetime of the current token, if a login issued it.
+    #[doc(hidden)]
+    pub fn token_lifetime(&self) -> Option<Duration> {
+        *self.keystone.as_ref()?.lifetime.lock()
+    }
+
+    /// Logs in again and uses the new token. Does nothing without Keystone.
+    #[doc(hidden)]
+    pub async fn renew_token(&self) -> Result<(), String> {
+        if let Some(keystone) = &self.keystone {
+            let (token, _) = keystone
+                .fetch_token_and_catalog()
+                .await
+                .map_err(|error| error.to_string())?;
+            *self.token.lock() = Some(token);
+        }
+        Ok(())
+    }
+
     /// Starts building a request for a path of the API, with the current token if there is one.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let url = format!("{}{path}", self.base);
@@ -127,11 +152,7 @@ impl Client {
             Some(keystone)
                 if response.status() == StatusCode::UNAUTHORIZED && keystone.can_renew() =>
             {
-                let (token, _) = keystone
-                    .fetch_token_and_catalog()
-                    .await
-                    .map_err(|error| error.to_string())?;
-                *self.token.lock() = Some(token);
+                self.renew_token().await?;
                 request().send().await.map_err(format_request_error)
             }
             _ => Ok(response),

@@ -1,6 +1,6 @@
 //! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
@@ -9,6 +9,8 @@ use glimpse_keystone::{
     token::TokenFields,
 };
 use http::{HeaderValue, StatusCode};
+use jiff::Timestamp;
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -33,6 +35,8 @@ pub struct Keystone {
     pub(crate) url: String,
     /// The ID of the token's project, once it is known. A token can have none.
     pub(crate) project: OnceLock<Option<String>>,
+    /// The lifetime of the last token that a login returned.
+    pub(crate) lifetime: Mutex<Option<Duration>>,
     /// The JSON body of the login request, or `None` if the client uses `supplied_token` without logging in.
     request: Option<Value>,
     /// The token supplied in the settings, if any.
@@ -63,6 +67,7 @@ impl Login {
             url,
             request,
             project: OnceLock::new(),
+            lifetime: Mutex::new(None),
             supplied_token: given,
             service: cloud
                 .text(&["image_service_type"])
@@ -162,6 +167,13 @@ impl Login {
     }
 }
 
+/// Returns how long a token is valid. Both times come from Keystone, so this machine's clock does not matter.
+fn token_lifetime(token: &Value) -> Option<Duration> {
+    let issued: Timestamp = token["issued_at"].as_str()?.parse().ok()?;
+    let expires: Timestamp = token["expires_at"].as_str()?.parse().ok()?;
+    expires.duration_since(issued).try_into().ok()
+}
+
 impl Keystone {
     /// Logs in and returns the new token and the service catalog. If the settings supply a token that needs no login,
     /// returns that token and fetches only the catalog.
@@ -219,6 +231,7 @@ impl Keystone {
                 let fields = TokenFields::new(&body);
                 self.project
                     .get_or_init(|| fields.project_id.map(str::to_owned));
+                *self.lifetime.lock() = token_lifetime(&body["token"]);
                 fields.catalog
             }
             None => &body["catalog"],

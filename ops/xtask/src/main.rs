@@ -15,6 +15,7 @@ mod history;
 mod install;
 mod leaks;
 mod lint;
+mod load_test;
 mod manual;
 mod monitoring;
 mod notifications;

@@ -13,7 +13,7 @@ use crate::{
     command, consumers,
     stage::{Budget, Outcome},
     tools, upgrade,
-    workspace::Workspace,
+    workspace::{SHIPPED_HARNESS, Workspace},
 };
 
 const FORMATS: [&str; 4] = ["deb", "rpm", "tarball", "image"];
@@ -49,7 +49,7 @@ const TEST_PROGRAMS: [(&str, &str); 11] = [
 
 #[derive(Args)]
 pub(crate) struct Package {
-    /// Pack this binary instead of building one with profile `dist`
+    /// Pack this binary instead of building one with profile `dist`. If `glimpse-harness` lies next to it, pack that too
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
     /// Build only this format (can be repeated). The image needs root
@@ -80,11 +80,21 @@ pub(crate) fn build(options: &Package) -> Result<()> {
     if options.binary.is_none() {
         workspace.build_dist()?;
     }
+    let beside = options
+        .binary
+        .as_ref()
+        .map(|binary| binary.with_file_name(SHIPPED_HARNESS));
+    let harness = match beside.filter(|path| path.is_file()) {
+        Some(path) => path,
+        None => workspace.build_dist_harness()?,
+    };
+
     let built = workspace.dist_binary();
     let mut script = Command::new("python3");
     script.arg(workspace.path("ops/package/build.py"));
     script.arg("--binary");
     script.arg(options.binary.as_ref().unwrap_or(&built));
+    script.arg("--harness").arg(harness);
     script.arg("--output").arg(workspace.folder("packages")?);
     script.arg("--revision").arg(options.revision.to_string());
     for format in &options.format {
@@ -118,6 +128,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     }
 
     workspace.build()?;
+    workspace.build_shipped_harness()?;
     for (program, package) in TEST_PROGRAMS {
         tools::ensure_program(program, package)?;
     }

@@ -1,4 +1,4 @@
-//! `cargo xtask release`, which builds the binary of a release. `ops/package/release.py` writes the files.
+//! `cargo xtask release`, which builds the binaries of a release. `ops/package/release.py` writes the files.
 //!
 //! The command runs no tests. The GitHub workflow starts it only after every job has passed.
 
@@ -66,12 +66,14 @@ pub(crate) fn build(options: &Release) -> Result<()> {
             .args(["clean", "--workspace", "--profile=dist"]),
     )?;
     workspace.build_dist()?;
+    let harness = workspace.build_dist_harness()?;
     ensure!(
         git::clean_head(&workspace.root) == Some(commit),
         "the checkout changed during the build"
     );
 
     script.arg("--binary").arg(workspace.dist_binary());
+    script.arg("--harness").arg(harness);
     script.arg("--output").arg(&output);
     script.arg("--maintainer").arg(maintainer.trim());
     for (check, reason) in &unchecked {

@@ -8,7 +8,7 @@ use crate::{
     command,
     stage::{Budget, Outcome},
     tools,
-    workspace::Workspace,
+    workspace::{SUITES, Workspace},
 };
 
 /// Name filters for the property tests, which feed random input to a parser or a format.
@@ -167,16 +167,6 @@ pub(crate) fn run_damage_stage(workspace: &Workspace, budget: Budget) -> Result<
     Ok(Outcome::Passed)
 }
 
-/// Tests the load harness: what it reports about the node and about itself.
-pub(crate) fn run_harness_stage(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
-    workspace.build()?;
-    let mut harness = black_box_command(workspace);
-    // Each test puts load on its own node. In parallel they would distort each other's measurements.
-    harness.args(["--test", "harness", "--", "--test-threads", "1"]);
-    command::run_tests(&mut harness, 15, &[])?;
-    Ok(Outcome::Passed)
-}
-
 /// Runs the crates' property tests with more cases, and sends malicious random requests to a node.
 pub(crate) fn run_fuzz_stage(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
     workspace.build()?;
@@ -201,11 +191,18 @@ pub(crate) fn run_fuzz_stage(workspace: &Workspace, budget: Budget) -> Result<Ou
 
 /// Returns a `cargo test` command for the crates' own tests.
 ///
-/// Like [`black_box_command`], it always selects the whole workspace. A different set of crates would enable different
-/// features, and cargo would rebuild most dependencies.
+/// Like [`black_box_command`], it selects the whole workspace. A different set of crates would enable different
+/// features, and cargo would rebuild most dependencies. Only the benchmark suites are left out, which enable none.
 pub(crate) fn crate_test_command(workspace: &Workspace) -> Command {
     let mut cargo = workspace.cargo();
-    cargo.args(["test", "--workspace", "--lib", "--bins"]);
+    cargo.args([
+        "test",
+        "--workspace",
+        "--exclude",
+        SUITES,
+        "--lib",
+        "--bins",
+    ]);
     for name in &workspace.tests {
         cargo.args(["--test", name]);
     }

@@ -2,8 +2,8 @@
 
 use crate::{
     clients, cloud, console, consumers, database, deploy, differential, edge, history, install,
-    lint, manual, monitoring, notifications, nova, openapi, package, released, rust_tests, servers,
-    simulation,
+    lint, load_test, manual, monitoring, notifications, nova, openapi, package, released,
+    rust_tests, servers, simulation,
     stage::{Job, Stage, is_in_group},
     stores, tempest, upgrade,
 };
@@ -108,9 +108,9 @@ const JOBS: &[Job] = &[
             },
             Stage {
                 name: "harness",
-                description: "the load harness against the node",
+                description: "the load harness against the node; the tests of the benchmark suites",
                 needs_servers: false,
-                run: rust_tests::run_harness_stage,
+                run: load_test::run_harness_stage,
             },
             Stage {
                 name: "fuzz",
@@ -304,6 +304,12 @@ const JOBS: &[Job] = &[
                 description: "clouds that Glance 28, 30 and 33 have used are switched to the node, and back",
                 needs_servers: true,
                 run: history::run,
+            },
+            Stage {
+                name: "load-test",
+                description: "the load harness on links of known rate, with expiring tokens, and from the deb against Glance",
+                needs_servers: true,
+                run: load_test::run,
             },
         ],
     },

@@ -26,12 +26,19 @@ pub(crate) struct Workspace {
 /// as for `cargo test`, so that no crate is compiled twice.
 const TEST_FEATURES: [&str; 2] = ["--workspace", "--examples"];
 
-/// The crates whose tests exercise a node from the outside.
-const BLACK_BOX: [&str; 2] = ["glimpse-tests", "glimpse-bench"];
+/// The crate and the binary of the benchmark suites. That binary also has the commands of the load harness.
+pub(crate) const SUITES: &str = "glimpse-bench";
 
-/// The crates that are not part of the product.
-const DEVELOPMENT: [&str; 4] = [
-    "glimpse-bench",
+/// The crate and the binary of the load harness alone, which the packages install as `glimpse-bench`.
+pub(crate) const SHIPPED_HARNESS: &str = "glimpse-harness";
+
+/// The crates whose tests exercise a node from the outside.
+const BLACK_BOX: [&str; 3] = ["glimpse-tests", SUITES, SHIPPED_HARNESS];
+
+/// The crates that are not part of the `glimpse` binary, and that offer no Rust API.
+const DEVELOPMENT: [&str; 5] = [
+    SUITES,
+    SHIPPED_HARNESS,
     "glimpse-released",
     "glimpse-tests",
     "glimpse-xtask",
@@ -107,20 +114,35 @@ impl Workspace {
         command::run(&mut self.debug_build_command("glimpse"))
     }
 
-    /// Path of the load harness binary.
+    /// Path of the binary with the benchmark suites and the load harness.
     pub(crate) fn harness_binary(&self) -> PathBuf {
-        self.target.join("debug").join("glimpse-bench")
+        self.target.join("debug").join(SUITES)
     }
 
     /// Builds [`Workspace::harness_binary`].
     pub(crate) fn build_harness(&self) -> Result<()> {
-        command::run(&mut self.debug_build_command("glimpse-bench"))
+        command::run(&mut self.debug_build_command(SUITES))
     }
 
     /// Builds [`Workspace::harness_binary`] with its own code optimized. Its dependencies are those of the tests.
     pub(crate) fn build_optimized_harness(&self) -> Result<()> {
-        let mut cargo = self.debug_build_command("glimpse-bench");
-        command::run(cargo.arg("--config=profile.dev.package.glimpse-bench.opt-level=2"))
+        let mut cargo = self.debug_build_command(SUITES);
+        for package in [SUITES, SHIPPED_HARNESS] {
+            cargo.arg(format!(
+                "--config=profile.dev.package.{package}.opt-level=2"
+            ));
+        }
+        command::run(&mut cargo)
+    }
+
+    /// Path of the debug build of the load harness without the suites.
+    pub(crate) fn shipped_harness_binary(&self) -> PathBuf {
+        self.target.join("debug").join(SHIPPED_HARNESS)
+    }
+
+    /// Builds [`Workspace::shipped_harness_binary`].
+    pub(crate) fn build_shipped_harness(&self) -> Result<()> {
+        command::run(&mut self.debug_build_command(SHIPPED_HARNESS))
     }
 
     /// Returns the command that builds a binary with the profile and the features of the tests.
@@ -137,8 +159,20 @@ impl Workspace {
 
     /// Builds [`Workspace::dist_binary`].
     pub(crate) fn build_dist(&self) -> Result<()> {
+        self.build_dist_program("glimpse")
+    }
+
+    /// Builds the load harness with profile `dist`, and returns its path.
+    pub(crate) fn build_dist_harness(&self) -> Result<PathBuf> {
+        self.build_dist_program(SHIPPED_HARNESS)?;
+        Ok(self.dist_binary().with_file_name(SHIPPED_HARNESS))
+    }
+
+    fn build_dist_program(&self, binary: &str) -> Result<()> {
         let mut cargo = self.cargo();
-        cargo.args(["build", "--profile=dist", "--package", "glimpse-node"]);
+        cargo.args(["build", "--profile=dist", "--bin", binary]);
+        // Both programs are built with the features of both, so that their shared dependencies are compiled once.
+        cargo.args(["--package", "glimpse-node", "--package", SHIPPED_HARNESS]);
         command::run(&mut cargo)
     }
 
@@ -215,7 +249,7 @@ fn cargo() -> Command {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::{collections::BTreeSet, fs, path::Path};
 
     use super::Workspace;
     use crate::command;
@@ -285,6 +319,22 @@ mod tests {
                 "{unit} is compiled twice; add the missing features to ops/xtask/Cargo.toml"
             );
         }
+    }
+
+    #[test]
+    fn leaving_out_the_suites_changes_no_features() {
+        let units = |selection: &str| -> BTreeSet<String> {
+            let mut cargo = super::cargo();
+            cargo.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]"]);
+            let tree = command::output(cargo.args(selection.split(' '))).unwrap();
+            tree.lines()
+                .map(|line| line.trim_end_matches(" (*)").to_owned())
+                .collect()
+        };
+        let without_suites = units("--workspace --exclude=glimpse-bench");
+        let workspace = units("--workspace");
+        let twice: Vec<_> = without_suites.difference(&workspace).collect();
+        assert!(twice.is_empty(), "these are compiled twice: {twice:?}");
     }
 
     #[test]

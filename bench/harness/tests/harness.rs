@@ -8,12 +8,13 @@
 // Clippy's exemption for tests covers only the test functions, not their helpers.
 #![allow(clippy::expect_used)]
 
-use std::{
-    fs::Permissions, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio, time::Duration,
-};
+use std::{path::Path, process::Stdio, time::Duration};
 
-use glimpse_tests::{Fault, FaultProxy, Node, Setup, Signal, eventually, free_port};
-use serde_json::Value;
+use glimpse_tests::{
+    Fault, FaultProxy, Keystone, Node, PASSWORD, Setup, Signal, TestCertificate, eventually,
+    free_port, mock_server, random_bytes,
+};
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpListener,
@@ -30,16 +31,39 @@ struct RunOutput {
 }
 
 fn bench_command(words: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_glimpse-bench"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_glimpse-harness"));
+    // The developer's own `OS_*` variables would make it log in to a real cloud.
+    command.env_clear().env("PATH", "/usr/bin:/bin");
     command.args(words).stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
+/// Returns the command for a line of arguments, directed at `node`.
+fn command_for(node: &Node, line: &str) -> Command {
+    let mut command = bench_command(&Vec::from_iter(line.split(' ')));
+    command.arg(format!("--endpoint=http://{}", node.address()));
+    command.current_dir(node.folder());
+    command
+}
+
+/// Returns the command for a line of arguments, directed at a cloud with this entry in `clouds.yaml`.
+fn command_for_cloud(folder: &Path, cloud: &Value, line: &str) -> Command {
+    let file = folder.join("clouds.yaml");
+    std::fs::write(&file, json!({"clouds": {"test": cloud}}).to_string()).expect("a file");
+    let mut command = bench_command(&Vec::from_iter(line.split(' ')));
+    command
+        .arg("--os-cloud=test")
+        .env("OS_CLIENT_CONFIG_FILE", file);
+    command.current_dir(folder);
+    command
+}
+
 async fn run_program(words: &[&str]) -> RunOutput {
-    let output = bench_command(words)
-        .output()
-        .await
-        .expect("the program starts");
+    run_command(bench_command(words)).await
+}
+
+async fn run_command(mut command: Command) -> RunOutput {
+    let output = command.output().await.expect("the program starts");
     let text = [output.stdout, output.stderr].concat();
     RunOutput {
         code: output.status.code(),
@@ -176,7 +200,7 @@ async fn benchmark_run_writes_json_and_html_reports() {
     assert!(!report.contains("secret") && !found.to_string().contains("secret"));
     assert!(is_empty(&node).await);
 
-    // The same seed produces the same requests, so that runs can be compared.
+    // Without a seed, each run has the same requests, so that runs can be compared.
     let again = folder.join("again.json").display().to_string();
     let words = words.map(|word| if word == files[0] { &again } else { word });
     run_program(&words).await.assert_success();
@@ -235,6 +259,7 @@ async fn every_single_endpoint_scenario_runs() {
     let node = Node::start().await;
     let endpoint = format!("http://{}", node.address());
     for scenario in [
+        "standard",
         "cold-storm",
         "warm-storm",
         "mixed",
@@ -328,7 +353,7 @@ async fn crossed_benchmark_threshold_gives_nonzero_exit_code() {
 #[tokio::test]
 async fn counting_origin_reports_read_amplification() {
     // Configure the node with the example from the manual.
-    let manual = include_str!("../README.md");
+    let manual = include_str!("../../../docs/load-test.md");
     let mut blocks = manual.split("```\n");
     let config = blocks.find(|block| block.starts_with("[api]"));
     let config = config.expect("a configuration");
@@ -546,39 +571,229 @@ async fn interrupted_benchmark_restarts_server_it_stopped() {
     assert!(started.exists());
 }
 
+/// Starts a run that would last an hour, and waits until it has created its two images and its marker.
+async fn start_long_run(node: &Node) -> Child {
+    let count = async || node.client().list_all("").await.len();
+    let before = count().await;
+    let mut command = command_for(
+        node,
+        "run ranges --duration 1h --rate 5 --images 2 --size 1MiB",
+    );
+    let running = command.stderr(Stdio::null()).spawn().expect("it starts");
+    eventually("its images", async || {
+        (count().await == before + 3).then_some(())
+    })
+    .await;
+    running
+}
+
 #[tokio::test]
-async fn images_of_aborted_runs_are_removed() {
+async fn clean_removes_only_images_of_finished_runs() {
     let node = Node::start().await;
-    let endpoint = format!("http://{}", node.address());
-    let words = [
-        "run",
-        "ranges",
-        "--endpoint",
-        &endpoint,
-        "--duration",
-        "1h",
-        "--images",
-        "2",
-        "--size",
-        "1MiB",
-    ];
-    for signal in [Signal::TERM, Signal::KILL] {
-        let mut running = bench_command(&words)
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("it starts");
-        eventually("its images", async || {
-            (!is_empty(&node).await).then_some(())
-        })
-        .await;
-        send_signal(&running, signal);
-        let status = running.wait().await.expect("its end");
-        assert_eq!(status.code(), (signal == Signal::TERM).then_some(1));
-        assert_eq!(is_empty(&node).await, signal == Signal::TERM);
+    let client = node.client();
+    // These have some signs of the harness, but not all.
+    let run = "glimpse-bench-0123456789ab";
+    let (name, tags) = (format!("{run}-1"), ["glimpse-bench", run]);
+    for record in [
+        json!({"name": "mine", "visibility": "private", "tags": tags}),
+        json!({"name": name, "visibility": "private", "tags": ["glimpse-bench"]}),
+        json!({"name": name, "visibility": "public", "tags": tags}),
+    ] {
+        client.create(record).await.expect(201);
     }
-    let cleaned = run_program(&["clean", "--endpoint", &endpoint]).await;
+    let foreign = client.list_all("").await;
+    let mut in_progress = start_long_run(&node).await;
+    let to_spare = client.list_all("").await;
+
+    let mut killed = start_long_run(&node).await;
+    killed.kill().await.expect("its end");
+    let keep = "run ranges --duration 1s --images 2 --size 1MiB --keep";
+    run_command(command_for(&node, keep)).await.assert_success();
+
+    let cleaned = run_command(command_for(&node, "clean")).await;
     assert_eq!(cleaned.code, Some(0), "{}", cleaned.output);
+    assert!(
+        cleaned.output.contains("5 images removed"),
+        "{}",
+        cleaned.output
+    );
+    assert_eq!(client.list_all("").await, to_spare);
+
+    // An interrupted run removes its own images.
+    send_signal(&in_progress, Signal::TERM);
+    assert_eq!(in_progress.wait().await.expect("its end").code(), Some(1));
+    assert_eq!(client.list_all("").await, foreign);
+}
+
+#[tokio::test]
+async fn each_cold_storm_reads_the_store_in_full() {
+    let node = Node::start().await;
+    let read = async || {
+        node.metric_with_labels("store_bytes_total", &["read"])
+            .await
+    };
+    let mut reads = Vec::new();
+    for seed in ["", "", " --seed 5", " --seed 5"] {
+        let before = read().await;
+        let line = format!("run cold-storm --duration 1s --size 2MiB{seed}");
+        run_command(command_for(&node, &line))
+            .await
+            .assert_success();
+        reads.push(read().await - before);
+    }
+
+    // A repeated seed repeats the data, which the cache then holds.
+    let size = f64::from(2 << 20);
+    assert!(reads[..3].iter().all(|bytes| *bytes >= size), "{reads:?}");
+    assert!(reads[3] < size, "{reads:?}");
+}
+
+#[tokio::test]
+async fn existing_image_is_verified_and_never_changed() {
+    let node = Node::start().await;
+    let client = node.client();
+    let id = client
+        .create_active(json!({}), random_bytes((2 << 20) + 1234, 1))
+        .await;
+    let record = client.show(&id).await.json();
+    for scenario in ["ranges", "boot", "cache-full"] {
+        let line = format!("run {scenario} --duration 1s --rate 4 --image {id}");
+        let ran = run_command(command_for(&node, &line))
+            .await
+            .assert_success();
+        assert!(ran.output.contains(" 0 failed"), "{}", ran.output);
+    }
+    for scenario in ["standard", "metadata", "cold-storm"] {
+        let ran = run_command(command_for(&node, &format!("run {scenario} --image {id}"))).await;
+        assert!(ran.output.contains("remove --image"), "{}", ran.output);
+    }
+
+    // The first bit is flipped in the read before the run, and the second in a measured one.
+    for (offset, complaint) in [
+        (1 << 20, "does not match its checksum"),
+        (3 << 20, "4096 BYTES DID NOT MATCH"),
+    ] {
+        let proxy = FaultProxy::start(node.address(), Fault::Flip, offset, 1).await;
+        let url = proxy.url();
+        let mut words = vec!["run", "cache-full", "--duration", "2s", "--in-flight", "1"];
+        words.extend(["--image", &id, "--endpoint", &url]);
+        let ran = run_program(&words).await;
+        assert_eq!(ran.code, Some(1), "{}", ran.output);
+        assert!(ran.output.contains(complaint), "{}", ran.output);
+    }
+
+    assert_eq!(client.show(&id).await.json(), record);
+    assert_eq!(client.list_all("").await, [id]);
+}
+
+#[tokio::test]
+async fn quota_is_checked_before_any_image_is_created() {
+    let endpoint = mock_server("content-type: application/json", |method, target| {
+        let usage = json!({"usage": {
+            "image_count_total": {"limit": 10, "usage": 5},
+            "image_size_total": {"limit": 1000, "usage": 900},
+        }});
+        match (method, target) {
+            ("GET", "/v2/info/usage") => (200, usage.to_string()),
+            ("GET", _) => (200, json!({"images": []}).to_string()),
+            _ => (500, String::new()),
+        }
+    })
+    .await;
+    for (options, code, message) in [
+        ("--images 5 --size 1MiB", 1, "needs 6 images"),
+        ("--images 2 --size 51MiB", 1, "needs 102 MiB"),
+        (
+            "--images 4 --size 25MiB --dry-run",
+            0,
+            "creates 4 images with 100 MiB",
+        ),
+    ] {
+        let line = format!("run ranges --endpoint {endpoint} {options}");
+        let ran = run_program(&Vec::from_iter(line.split(' '))).await;
+        assert_eq!(ran.code, Some(code), "{}", ran.output);
+        assert!(ran.output.contains(message), "{}", ran.output);
+    }
+}
+
+#[tokio::test]
+async fn ramp_stops_at_its_cap_or_at_a_threshold() {
+    let node = Node::start().await;
+    let ramp = "ramp ranges --rate 4 --duration 1s --images 1 --size 2MiB --data disk";
+    let capped = format!("{ramp} --arrivals burst --max-rate 8 --json ramp.json --html ramp.html");
+    let ran = run_command(command_for(&node, &capped))
+        .await
+        .assert_success();
+    assert!(
+        ran.output.contains("held is 8.00 requests"),
+        "{}",
+        ran.output
+    );
+    let found = read_json(&node.folder().join("ramp.json"));
+    let steps = found["ramp"].as_array().unwrap().iter();
+    let rates: Vec<f64> = steps.filter_map(|step| step["rate"].as_f64()).collect();
+    assert_eq!(rates, [4.0, 6.0, 8.0]);
+
+    let ran = run_command(command_for(
+        &node,
+        &format!("{ramp} --fail completion.max>1us"),
+    ))
+    .await;
+    assert!(matches!(ran.code, Some(3 | 4)), "{}", ran.output);
+    assert!(ran.output.contains("Not even the first"), "{}", ran.output);
     assert!(is_empty(&node).await);
+}
+
+#[tokio::test]
+async fn cloud_supplies_endpoint_and_private_ca() {
+    let setup = Setup::new();
+    let (certificate, key) = TestCertificate::generate().write(setup.folder());
+    let setup = setup.set("api.tls.cert", certificate.display().to_string());
+    let node = setup
+        .set("api.tls.key", key.display().to_string())
+        .start()
+        .await;
+    let endpoint = format!("https://{}", node.address());
+    let mut cloud = json!({"auth_type": "none", "auth": {"endpoint": endpoint}});
+    let line = "run metadata --duration 1s --images 2";
+
+    let untrusted = run_command(command_for_cloud(node.folder(), &cloud, line)).await;
+    assert_eq!(untrusted.code, Some(1), "{}", untrusted.output);
+    cloud["cacert"] = json!(certificate);
+    run_command(command_for_cloud(node.folder(), &cloud, line))
+        .await
+        .assert_success();
+}
+
+#[tokio::test]
+#[ignore = "needs Keystone: cargo xtask test --stage load-test"]
+async fn run_outlives_its_token() {
+    let mut keystone = Keystone::start().await;
+    keystone.create_user("tester", "load", &["member"]).await;
+    let node = keystone.setup().start().await;
+    let endpoint = format!("http://{}", node.address());
+    keystone
+        .add_image_endpoint("public", "RegionOne", &endpoint)
+        .await;
+    keystone.shorten_tokens(8).await;
+    let older_token = keystone.token("tester", "load").await;
+
+    let cloud = json!({"auth": {
+        "auth_url": keystone.url(), "username": "tester", "password": PASSWORD, "project_name": "load",
+        "user_domain_id": "default", "project_domain_id": "default",
+    }});
+    let line = "run standard --duration 20s --size 1MiB --json run.json";
+    run_command(command_for_cloud(node.folder(), &cloud, line))
+        .await
+        .assert_success();
+    let found = read_json(&node.folder().join("run.json"));
+    assert_eq!(found["failures"], json!({}));
+
+    // The node does refuse a token of that age.
+    let with_token = |token: &str| node.client().with_header("x-auth-token", token);
+    with_token(&older_token).get("/v2/images").await.expect(401);
+    let current = keystone.token("tester", "load").await;
+    assert!(with_token(&current).list_all("").await.is_empty());
 }
 
 #[tokio::test]
@@ -607,31 +822,4 @@ async fn benchmark_self_check_detects_short_server_stalls() {
         return;
     }
     panic!("this machine was too busy {ATTEMPTS} times");
-}
-
-/// Runs the short form of the profile-guided build's workload against `binary`.
-async fn train(binary: &str, folder: &Path) -> RunOutput {
-    let folder = folder.display().to_string();
-    run_program(&["train", "--quick", "--glimpse", binary, "--dir", &folder]).await
-}
-
-#[tokio::test]
-async fn pgo_training_succeeds_without_leftover_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let ran = train(&std::env::var("GLIMPSE_BIN").unwrap(), folder.path()).await;
-    assert_eq!(ran.code, Some(0), "{}", ran.output);
-    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
-}
-
-#[tokio::test]
-async fn pgo_training_fails_on_abnormal_node_exit() {
-    let folder = tempfile::tempdir().unwrap();
-    let wrapper = folder.path().join("glimpse");
-    let binary = std::env::var("GLIMPSE_BIN").unwrap();
-    let script = format!("#!/bin/sh\ntrap : TERM\n'{binary}' \"$@\"\nexit 7\n");
-    std::fs::write(&wrapper, script).unwrap();
-    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
-    let ran = train(wrapper.to_str().unwrap(), folder.path()).await;
-    assert_eq!(ran.code, Some(1), "{}", ran.output);
-    assert!(ran.output.contains("exit status: 7"), "{}", ran.output);
 }

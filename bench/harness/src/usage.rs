@@ -4,8 +4,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::target::{Address, redact_url};
-use crate::process;
+use super::{login::Connection, process, target::redact_url};
 
 /// Where one server's CPU and memory use is read from.
 #[derive(Debug, Clone)]
@@ -32,13 +31,16 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    /// Fails if any source cannot be read. `address` supplies the trusted CA certificates.
-    pub(crate) async fn from_sources(sources: Vec<Source>, address: &Address) -> Result<Self> {
+    /// Fails if any source cannot be read. `connection` supplies the trusted CA certificates.
+    pub(crate) async fn from_sources(
+        sources: Vec<Source>,
+        connection: &Connection,
+    ) -> Result<Self> {
         let urls = sources.iter().filter_map(|source| match source {
             Source::Metrics(url) => Some(url.clone()),
             Source::Process(_) => None,
         });
-        let client = address.client(&urls.collect::<Vec<_>>())?;
+        let client = connection.client(&urls.collect::<Vec<_>>())?;
         let client = client.timeout(Duration::from_secs(2));
         let usage = Self {
             last: vec![None; sources.len()],

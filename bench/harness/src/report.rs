@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use super::{
     outcome::{Latency, Outcome, Sample},
     plot::{Axis, Plot, PlotSeries, percentile_points, time_series},
-    summary::{format_number, summary_lines},
+    summary::{describe_step, format_number, ramp_verdict, summary_lines},
 };
 
 /// Maximum number of lines that a reader can tell apart in one plot.
@@ -28,11 +28,22 @@ figure { margin: 1.5em 0; } figcaption span { margin-right: 1.2em; white-space: 
 figcaption i { display: inline-block; width: 1.1em; height: .25em; margin-right: .4em; vertical-align: middle; }
 svg { display: block; width: 100%; min-width: 640px; height: auto; } svg text { fill: var(--ink); } svg [stroke='#000000'] { stroke: var(--ink); }
 .scroll { overflow-x: auto; }
+.overview { width: 100%; } .overview th { opacity: 1; width: 26%; } .overview td:last-child { width: 20%; font-weight: 600; }
+.overview div { font-size: .9em; margin: .2em 0; } .overview i { display: block; height: .6em; min-width: 2px; }
+i.before { background: rgb(0,114,178); } i.after { background: rgb(213,94,0); }
+@media print { * { print-color-adjust: exact; } figure, tr { break-inside: avoid; } }
 ";
 
 /// Writes the report of a run.
 pub(crate) fn write(outcome: &Outcome, file: &Path) -> Result<()> {
     let mut body = String::new();
+    if let Some(verdict) = ramp_verdict(outcome) {
+        writeln!(body, "<p class=\"verdict\">{verdict}</p>")?;
+        render_table(&mut body, outcome.ramp.iter().map(describe_step))?;
+        let rate = format_number(outcome.requests.due as f64 / outcome.seconds);
+        writeln!(body, "<h2>The step at {rate} requests per second</h2>")?;
+    }
+
     let requests = &outcome.requests;
     writeln!(
         body,
@@ -127,7 +138,8 @@ fn render_latencies(html: &mut String, outcome: &Outcome) -> Result<()> {
     for (name, one) in &outcome.latencies {
         write!(
             html,
-            "<tr><td>{name}</td><td class=\"n\">{}</td>",
+            "<tr><td>{}</td><td class=\"n\">{}</td>",
+            escape_html(name),
             one.count
         )?;
         for value in [one.mean, one.p50, one.p90, one.p99, one.p99_9, one.max] {

@@ -25,16 +25,17 @@ use tokio::{
 use super::{
     EXIT_BOTTLENECK, EXIT_FAILED,
     arrivals::{ArrivalRate, Arrivals},
-    content::Content,
+    content::{DataKind, ImageData},
     drive::{Load, ScheduledRequest},
     histogram::LatencyHistogram,
+    login::Connection,
     origin::{self, Origin},
     population::ImageFactory,
     recorder::Recorder,
-    request::{Image, RequestTimings},
+    request::{Expected, Image, RequestTimings},
     scenario::Operation,
     summary::format_number,
-    target::{Address, Target},
+    target::Target,
 };
 
 const DURATION: Duration = Duration::from_secs(6);
@@ -50,13 +51,13 @@ const CLOSED_LOOP_PAUSE: Duration = Duration::from_millis(1);
 /// Runs the self-check, prints the result and returns the exit code.
 pub(crate) async fn run() -> Result<ExitCode> {
     let origin = Origin::start(([127, 0, 0, 1], 0).into()).await?;
-    let target = Arc::new(Target::new(&Address::from_endpoint(origin.root.clone()))?);
-    let content = Content(1);
+    let target = Arc::new(Target::new(Connection::anonymous(origin.root.clone()))?);
+    let content = ImageData::random(1);
     let size = 1 << 20;
     let image = Image {
         id: origin::image_id_for(content, size),
         size,
-        content,
+        expected: Expected::Generated(content),
     };
     let pace = ArrivalRate {
         rate: RATE,
@@ -72,7 +73,8 @@ pub(crate) async fn run() -> Result<ExitCode> {
     let begin = Instant::now() + Duration::from_millis(50);
     let load = Arc::new(Load {
         target: Arc::clone(&target),
-        image_factory: ImageFactory::new(&target, 1),
+        image_factory: ImageFactory::new(&target, 1, DataKind::Random),
+        upload_size: 0,
         images: vec![image.clone()],
         boot: Vec::new(),
         timeout: Duration::from_secs(10),

@@ -1,6 +1,6 @@
 //! An HTTP store that serves generated content and counts the bytes read from it.
 //!
-//! Each file's name encodes its content key and size, so the server stores nothing. The files use the Image API's
+//! Each file's name encodes the key, kind and size of its data, so the server stores nothing. The files use the Image API's
 //! download paths, so the server can also stand in for a well-behaved image service when the harness itself is tested.
 
 use std::{
@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum as _;
 use http::{
     Method, Request, Response, StatusCode,
     header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, RANGE},
@@ -23,8 +24,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, sync::RwLock};
 
 use super::{
-    content::{Content, ContentBody},
-    request::Image,
+    content::{ContentBody, DataKind, ImageData},
+    request::NewImage,
 };
 
 /// The origin server. It runs until the program exits.
@@ -81,8 +82,8 @@ impl Origin {
     }
 
     /// Returns the URL of an image's content on this server.
-    pub(crate) fn url(&self, image: &Image) -> String {
-        let id = image_id_for(image.content, image.size);
+    pub(crate) fn url(&self, image: &NewImage) -> String {
+        let id = image_id_for(image.data, image.size);
         format!("{}/v2/images/{id}/file", self.root)
     }
 
@@ -93,12 +94,12 @@ impl Origin {
 }
 
 /// Returns the image ID under which the origin serves `size` bytes of `content`.
-pub(crate) fn image_id_for(content: Content, size: u64) -> String {
-    format!("{:016x}-{size}", content.0)
+pub(crate) fn image_id_for(content: ImageData, size: u64) -> String {
+    format!("{:016x}-{}-{size}", content.key, content.kind.name())
 }
 
 fn serve_content(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response<ContentBody> {
-    let nothing = Content(0).body(0..0, Arc::clone(sent));
+    let nothing = ImageData::random(0).body(0..0, Arc::clone(sent));
     let mut answer = Response::new(nothing);
     let Some((content, size)) = parse_path(request.uri().path()) else {
         *answer.status_mut() = StatusCode::NOT_FOUND;
@@ -133,14 +134,16 @@ fn serve_content(request: &Request<Incoming>, sent: &Arc<AtomicU64>) -> Response
     answer
 }
 
-/// Extracts the content key and size from a request path.
-fn parse_path(path: &str) -> Option<(Content, u64)> {
+/// Extracts the data and its size from a request path.
+fn parse_path(path: &str) -> Option<(ImageData, u64)> {
     let id = path.strip_prefix("/v2/images/")?.strip_suffix("/file")?;
-    let (key, size) = id.split_once('-')?;
-    Some((
-        Content(u64::from_str_radix(key, 16).ok()?),
-        size.parse().ok()?,
-    ))
+    let (key, rest) = id.split_once('-')?;
+    let (kind, size) = rest.split_once('-')?;
+    let data = ImageData {
+        key: u64::from_str_radix(key, 16).ok()?,
+        kind: DataKind::from_str(kind, false).ok()?,
+    };
+    Some((data, size.parse().ok()?))
 }
 
 /// Parses a `Range` header with a single satisfiable range. Returns `None` for anything else, and the whole file is

@@ -1,7 +1,9 @@
 //! Prints the result of a run, and the list of scenarios, to the terminal.
 
+use glimpse_host::values::format_size;
+
 use super::{
-    outcome::Outcome,
+    outcome::{Outcome, RampStep},
     scenario::{Images, SCENARIOS},
 };
 
@@ -43,6 +45,45 @@ pub(crate) fn print(outcome: &Outcome) {
         };
         println!("{:<24} {verdict} ({value})", judged.rule);
     }
+    if let Some(verdict) = ramp_verdict(outcome) {
+        println!("\n{verdict}");
+    }
+}
+
+/// Returns the rate of a ramp's step and its result.
+pub(crate) fn describe_step(step: &RampStep) -> (String, String) {
+    let mut result = match &step.problem {
+        Some(problem) => format!("did not hold ({problem})"),
+        None => "held".to_owned(),
+    };
+    if step.mib_per_second > 0.0 {
+        result += &format!(", {} MiB/s", format_number(step.mib_per_second));
+    }
+    if let Some(p99) = step.completion_p99 {
+        result += &format!(", p99 {} ms", format_number(p99));
+    }
+    (format!("{} requests/s", format_number(step.rate)), result)
+}
+
+/// Returns the conclusion of a ramp, or `None` for any other run.
+pub(crate) fn ramp_verdict(outcome: &Outcome) -> Option<String> {
+    let steps = &outcome.ramp;
+    if steps.is_empty() {
+        return None;
+    }
+    if outcome.wrong_bytes > 0 {
+        return Some("The ramp was stopped, because the service sent wrong bytes.".to_owned());
+    }
+    let Some(best) = steps.iter().rfind(|step| step.problem.is_none()) else {
+        return Some("Not even the first rate held. Start with a lower --rate.".to_owned());
+    };
+
+    let rate = format_number(best.rate);
+    let mut verdict = format!("The highest rate that held is {rate} requests per second.");
+    if steps.iter().all(|step| step.problem.is_none()) {
+        verdict += " The ramp ended at --max-rate, so the service may sustain more.";
+    }
+    Some(verdict)
 }
 
 /// Returns the labelled one-line results that both the terminal summary and the HTML report show.
@@ -133,15 +174,17 @@ pub(crate) fn print_scenarios() {
         } else {
             "at random".to_owned()
         };
+        let size = format_size(scenario.size);
         let images = match scenario.images {
-            Images::WithData(count) => format!("{count} images"),
+            Images::WithData(count) => format!("{count} images of {size}"),
             Images::MetadataOnly(count) => format!("{count} records"),
-            Images::OneForEachBurst => "one image per burst".to_owned(),
+            Images::OneForEachBurst => format!("one image of {size} per burst"),
         };
         println!("{}\n    {}", scenario.name, scenario.description);
         println!(
-            "    By default {} requests per second, {come}; {images}.\n",
-            scenario.rate
+            "    By default {} requests per second for {} s, {come}; {images}.\n",
+            scenario.rate,
+            scenario.duration.as_secs()
         );
     }
 }

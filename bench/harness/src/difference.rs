@@ -165,7 +165,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::harness::histogram::LatencyHistogram;
+    use crate::histogram::LatencyHistogram;
 
     /// Builds `slices` slices of 100 requests that take about one to two times `micros`. Each slice differs slightly.
     fn synthetic_latency(micros: u64, seed: u64, slices: usize) -> Latency {

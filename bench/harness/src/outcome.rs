@@ -1,4 +1,4 @@
-//! The result of a run, in the form in which it is saved as JSON. `bench/README.md` explains each value.
+//! The result of a run, in the form in which it is saved as JSON. `docs/reference/load-test.md` explains each value.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -15,6 +15,9 @@ const FORMAT: u32 = 1;
 pub(crate) struct Outcome {
     pub(crate) format: u32,
     pub(crate) scenario: String,
+    /// The tag of the run, or of each run that was merged.
+    #[serde(default)]
+    pub(crate) runs: Vec<String>,
     /// Start of the run, in seconds since the Unix epoch.
     pub(crate) began: u64,
     /// Length of the period in which requests were due, excluding the warm-up.
@@ -37,6 +40,20 @@ pub(crate) struct Outcome {
     pub(crate) store: Option<Store>,
     pub(crate) generator: Generator,
     pub(crate) thresholds: Vec<ThresholdResult>,
+    /// The steps of a ramp, in the order in which they ran.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ramp: Vec<RampStep>,
+}
+
+/// The result of one rate of a ramp.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct RampStep {
+    /// The requests that were due per second.
+    pub(crate) rate: f64,
+    pub(crate) mib_per_second: f64,
+    pub(crate) completion_p99: Option<f64>,
+    /// Why the step did not hold, or null if it held.
+    pub(crate) problem: Option<String>,
 }
 
 /// The request counts of a run.
@@ -52,6 +69,9 @@ pub(crate) struct Requests {
     pub(crate) held: u64,
     /// Number of times a request was retried at another endpoint after a failure.
     pub(crate) retries: u64,
+    /// Successful requests that were still running when the scheduled period ended.
+    #[serde(default)]
+    pub(crate) unfinished: u64,
 }
 
 /// Latency statistics for one phase of one operation.
@@ -117,7 +137,7 @@ impl Sample {
 
     /// Returns the total image data received and sent, in MiB.
     pub(crate) fn transferred_mib(&self) -> f64 {
-        (self.received_bytes + self.sent_bytes) as f64 / 1_048_576.0
+        self.received_bytes.saturating_add(self.sent_bytes) as f64 / 1_048_576.0
     }
 }
 
@@ -200,6 +220,11 @@ impl Outcome {
     pub(crate) fn write(&self, file: &Path) -> Result<()> {
         let text = serde_json::to_vec(self)?;
         std::fs::write(file, text).with_context(|| format!("writing {}", file.display()))
+    }
+
+    /// Returns the value of a setting, or a dash if the run did not have it.
+    pub(crate) fn setting(&self, name: &str) -> &str {
+        self.settings.get(name).map_or("-", String::as_str)
     }
 
     /// Returns the histogram of a phase, either across all operations (`first-byte`) or for one

@@ -5,17 +5,78 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::content::Content;
+use super::{
+    content::ImageData,
+    existing::{self, Blocks},
+};
 
 /// The number of bytes that must have arrived to complete the `first-mib` phase.
 const FIRST_MIB_BYTES: u64 = 1 << 20;
 
-/// An image whose content the harness generates and can verify.
+/// An image that the harness has created, and whose data it generates.
+#[derive(Debug, Clone)]
+pub(crate) struct NewImage {
+    pub(crate) id: String,
+    pub(crate) size: u64,
+    pub(crate) data: ImageData,
+}
+
+/// An image that the harness can read and verify.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     pub(crate) id: String,
     pub(crate) size: u64,
-    pub(crate) content: Content,
+    pub(crate) expected: Expected,
+}
+
+/// What a read of an image is compared with.
+#[derive(Debug, Clone)]
+pub(crate) enum Expected {
+    Generated(ImageData),
+    /// The digest of each block of an existing image.
+    Digests(Arc<[u64]>),
+}
+
+impl From<NewImage> for Image {
+    fn from(image: NewImage) -> Self {
+        Self {
+            id: image.id,
+            size: image.size,
+            expected: Expected::Generated(image.data),
+        }
+    }
+}
+
+/// Verifies the pieces of one response.
+pub(crate) struct Verifier<'a> {
+    expected: &'a Expected,
+    offset: u64,
+    blocks: Blocks,
+}
+
+impl<'a> Verifier<'a> {
+    pub(crate) fn new(image: &'a Image, offset: u64) -> Self {
+        Self {
+            expected: &image.expected,
+            offset,
+            blocks: Blocks::new(offset, image.size),
+        }
+    }
+
+    /// Counts the wrong bytes in the next piece. If a block's digest differs, all its bytes count.
+    pub(crate) fn count_mismatches(&mut self, piece: &[u8]) -> u64 {
+        let mut wrong = 0;
+        match self.expected {
+            Expected::Generated(data) => wrong = data.count_mismatches(self.offset, piece),
+            Expected::Digests(digests) => self.blocks.feed(piece, |index, block| {
+                if digests.get(index) != Some(&existing::digest(block)) {
+                    wrong += block.len() as u64;
+                }
+            }),
+        }
+        self.offset += piece.len() as u64;
+        wrong
+    }
 }
 
 /// Why a request failed.

@@ -21,7 +21,7 @@ use super::{
     boot,
     population::{ImageFactory, TAG},
     recorder::Recorder,
-    request::{Failure, Image, RequestTimings},
+    request::{Failure, Image, NewImage, RequestTimings},
     scenario::Operation,
     target::Target,
 };
@@ -36,6 +36,8 @@ pub(crate) type ScheduledRequest = (Duration, Operation);
 pub(crate) struct Load {
     pub(crate) target: Arc<Target>,
     pub(crate) image_factory: ImageFactory,
+    /// Size of each image that a request uploads.
+    pub(crate) upload_size: u64,
     pub(crate) images: Vec<Image>,
     pub(crate) boot: Vec<boot::Read>,
     /// How long a request may take, measured from its due time.
@@ -132,7 +134,7 @@ impl Load {
         number: usize,
         ask: Operation,
         watch: &mut RequestTimings,
-    ) -> Result<Option<Image>, Failure> {
+    ) -> Result<Option<NewImage>, Failure> {
         let image = |number: u32| &self.images[number as usize];
         let target = &self.target;
         match ask {
@@ -151,8 +153,7 @@ impl Load {
             }
             Operation::Upload | Operation::Create => {
                 let number = (self.images.len() + number) as u64;
-                let size = self.images.first().map_or(0, |image| image.size);
-                let image = self.image_factory.create(number, size).await?;
+                let image = self.image_factory.create(number, self.upload_size).await?;
                 if ask == Operation::Upload {
                     target.upload(&image).await?;
                 }
@@ -202,17 +203,18 @@ impl Load {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::harness::target::Address;
+    use crate::{content::DataKind, login::Connection};
 
     #[tokio::test]
     async fn waiting_for_permit_marks_request_as_delayed() {
         const SLOTS: u32 = 4;
         // Nothing listens on this port, so requests fail quickly.
-        let nobody = Address::from_endpoint("http://127.0.0.1:1".to_owned());
-        let target = Arc::new(Target::new(&nobody).unwrap());
+        let nobody = Connection::anonymous("http://127.0.0.1:1".to_owned());
+        let target = Arc::new(Target::new(nobody).unwrap());
         let begin = Instant::now();
         let load = Arc::new(Load {
-            image_factory: ImageFactory::new(&target, 1),
+            image_factory: ImageFactory::new(&target, 1, DataKind::Random),
+            upload_size: 0,
             target,
             images: Vec::new(),
             boot: Vec::new(),

@@ -2,24 +2,32 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
 use glimpse_host::values::{format_size, parse_duration, parse_size};
 use glimpse_replication::random::Random;
+use jiff::Timestamp;
 
 use super::{
     arrivals::{ArrivalRate, Arrivals},
+    content::DataKind,
     drive::ScheduledRequest,
     faults::Commands,
+    login::Address,
     scenario::{ChoiceInputs, Images, Operation, SCENARIOS, Scenario},
-    target::{Address, redact_url},
     thresholds::Threshold,
     usage::Source,
 };
 
+/// The seed of the request schedule if `--seed` is not given.
+const DEFAULT_SCHEDULE_SEED: u64 = 1;
+
+/// How far ahead `--start-at` may be, in seconds.
+const MAX_START_DELAY: i64 = 86_400;
+
 /// The options of a run.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Load scenario. `glimpse-bench scenarios` describes each one
     #[arg(value_parser = PossibleValuesParser::new(SCENARIOS.iter().map(|one| one.name)))]
     pub(crate) scenario: String,
@@ -27,34 +35,45 @@ pub(crate) struct Options {
     pub(crate) address: Address,
     /// Request schedule: poisson, burst, or trace:FILE with one time in seconds per line
     #[arg(long)]
-    arrivals: Option<Arrivals>,
+    pub(crate) arrivals: Option<Arrivals>,
     /// Average number of requests per second
     #[arg(long)]
-    rate: Option<f64>,
+    pub(crate) rate: Option<f64>,
     /// Number of requests in each burst
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     burst: Option<u32>,
-    /// Duration of the measurement
-    #[arg(long, default_value = "30s", value_parser = parse_duration)]
-    pub(crate) duration: Duration,
+    /// Duration of the measurement [default: 30s, or 2m for standard]
+    #[arg(long, value_parser = parse_duration)]
+    duration: Option<Duration>,
+    /// Create the images, and then wait until this time, in Unix seconds or as 2030-01-31T12:00:00Z. Use it to run on
+    /// several machines at once
+    #[arg(long, value_name = "TIME", value_parser = parse_start_time)]
+    pub(crate) start_at: Option<Timestamp>,
     /// Send unmeasured requests for this long before the measurement
     #[arg(long, value_parser = parse_duration)]
     pub(crate) warm_up: Option<Duration>,
     /// Number of images to create for the run
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     images: Option<u32>,
-    /// Size of each image
-    #[arg(long, default_value = "64MiB", value_parser = parse_size)]
-    pub(crate) size: u64,
+    /// Size of each image that is created [default: 64MiB, or 16MiB for standard]
+    #[arg(long, value_parser = parse_size)]
+    size: Option<u64>,
+    /// Kind of data in the images that are created
+    #[arg(long, value_name = "KIND", value_enum, default_value = "random")]
+    pub(crate) data: DataKind,
+    /// Read this existing image instead of creating images. It is never changed
+    #[arg(long, value_name = "ID", conflicts_with_all = ["images", "origin"])]
+    pub(crate) image: Option<String>,
     /// Maximum number of concurrent requests. Further requests wait, and their latency includes the wait
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) in_flight: u32,
     /// Fail a request that has not finished this long after its scheduled time
     #[arg(long, default_value = "1m", value_parser = parse_duration)]
     pub(crate) timeout: Duration,
-    /// Random seed. The same seed gives the same requests at the same times
-    #[arg(long, default_value_t = 1)]
-    pub(crate) seed: u64,
+    /// Random seed. The same seed gives the same requests at the same times, and the same image data [default: the
+    /// same requests, but new data in each run]
+    #[arg(long)]
+    seed: Option<u64>,
     /// Boot trace to replay, with an offset and a length in bytes on each line
     #[arg(long, value_name = "FILE")]
     pub(crate) boot_trace: Option<PathBuf>,
@@ -64,6 +83,9 @@ pub(crate) struct Options {
     /// Do not delete the images after the run
     #[arg(long)]
     pub(crate) keep: bool,
+    /// Say what the run would create and check the quota, but create nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     #[command(flatten)]
     pub(crate) commands: Commands,
     /// PID or PID file of a local server process, whose CPU and memory use are read from /proc
@@ -72,6 +94,13 @@ pub(crate) struct Options {
     /// Prometheus metrics URL from which a server's CPU and memory use are read
     #[arg(long, value_name = "URL")]
     metrics: Vec<String>,
+    #[command(flatten)]
+    pub(crate) reporting: Reporting,
+}
+
+/// How a result is judged, and where it is written.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Reporting {
     /// Exit with 3 if this condition is true, such as 'first-byte.p99 > 50ms'
     #[arg(long, value_name = "THRESHOLD")]
     pub(crate) fail: Vec<Threshold>,
@@ -88,21 +117,64 @@ pub(crate) struct ResolvedScenario {
     pub(crate) scenario: &'static Scenario,
     pub(crate) arrivals: Arrivals,
     pub(crate) arrival_rate: ArrivalRate,
+    /// Length of the measurement, without the warm-up.
+    pub(crate) duration: Duration,
     pub(crate) images: u32,
     /// Size of each image in bytes, or 0 if the images have only metadata.
     pub(crate) size: u64,
+    /// Size of each image that a request uploads.
+    pub(crate) upload_size: u64,
     pub(crate) plan: Arc<[ScheduledRequest]>,
 }
 
+fn parse_start_time(text: &str) -> Result<Timestamp, String> {
+    let time = match text.parse() {
+        Ok(seconds) => Timestamp::from_second(seconds),
+        Err(_) => text.parse(),
+    };
+    let time = time.map_err(|_| "expected Unix seconds, or a time such as 2030-01-31T12:00:00Z")?;
+    let delay = time.as_second() - Timestamp::now().as_second();
+    if !(1..=MAX_START_DELAY).contains(&delay) {
+        return Err(format!("{time} is not within the next 24 hours"));
+    }
+    Ok(time)
+}
+
+fn random_seed() -> u64 {
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    high ^ low
+}
+
 impl Options {
-    /// Validates the options, applies the defaults and generates the request schedule.
-    pub(crate) fn resolve(&self) -> Result<ResolvedScenario> {
-        let scenario = Scenario::find(&self.scenario).context("no such scenario")?;
+    /// Gives a run with a common start time its own schedule. Otherwise all machines would send each request at the
+    /// same moment.
+    pub(crate) fn separate_from_other_machines(&mut self) {
+        if self.start_at.is_some() {
+            self.seed.get_or_insert_with(random_seed);
+        }
+    }
+
+    /// Returns a seed for the image data. It is new unless `--seed` is given, so that no cache holds the data already.
+    pub(crate) fn data_seed(&self) -> u64 {
+        self.seed.unwrap_or_else(random_seed)
+    }
+
+    /// Validates the options, applies the defaults and generates the request schedule. `existing_size` is the size of
+    /// the image that `--image` names.
+    pub(crate) fn resolve(&self, existing_size: Option<u64>) -> Result<ResolvedScenario> {
+        let scenario = Scenario::find(&self.scenario)?;
+        let duration = self.duration.unwrap_or(scenario.duration);
+        let upload_size = self.size.unwrap_or(scenario.size);
         self.commands
             .check(scenario.fault, self.address.endpoints.len())?;
         ensure!(
-            self.size > 0,
+            upload_size > 0,
             "--size must be greater than 0; for images without data, use the metadata scenario"
+        );
+        ensure!(
+            existing_size.is_none() || scenario.only_reads_its_images(),
+            "the scenario {} needs images of its own; remove --image",
+            scenario.name
         );
         let arrivals = self.arrivals.clone().unwrap_or(if scenario.bursts {
             Arrivals::Burst
@@ -116,13 +188,16 @@ impl Options {
         let pace = ArrivalRate {
             rate: self.rate.unwrap_or(scenario.rate),
             burst: self.burst.unwrap_or(scenario.burst),
-            duration: self.duration + self.warm_up.unwrap_or_default(),
+            duration: duration + self.warm_up.unwrap_or_default(),
         };
-        let mut numbers = Random::new(self.seed);
+        let mut numbers = Random::new(self.seed.unwrap_or(DEFAULT_SCHEDULE_SEED));
         let come = arrivals.generate(&pace, &mut numbers)?;
         let bursts = come.last().map_or(0, |last| last.burst + 1);
         let (images, size) = match scenario.images {
-            Images::WithData(count) => (self.images.unwrap_or(count), self.size),
+            Images::WithData(count) => match existing_size {
+                Some(size) => (1, size),
+                None => (self.images.unwrap_or(count), upload_size),
+            },
             Images::MetadataOnly(count) => (self.images.unwrap_or(count), 0),
             Images::OneForEachBurst => {
                 let count = self.images.unwrap_or(bursts);
@@ -131,7 +206,7 @@ impl Options {
                     enough,
                     "--images must be at least {bursts}, so that each burst reads a cold image"
                 );
-                (count, self.size)
+                (count, upload_size)
             }
         };
         let counted = self.origin.is_some();
@@ -150,7 +225,7 @@ impl Options {
         });
         let mut plan: Vec<ScheduledRequest> = choose.collect();
         if scenario.scan {
-            let third = self.duration / 3;
+            let third = duration / 3;
             let begin = self.warm_up.unwrap_or_default() + third;
             plan.extend(
                 (0..images).map(|image| (begin + third * image / images, Operation::Scan(image))),
@@ -161,8 +236,10 @@ impl Options {
             scenario,
             arrivals,
             arrival_rate: pace,
+            duration,
             images,
             size,
+            upload_size,
             plan: plan.into(),
         })
     }
@@ -177,12 +254,14 @@ impl Options {
 
     /// Returns the settings to show in the report, keyed by command-line option. They never include a token or
     /// password.
-    pub(crate) fn settings(&self, settled: &ResolvedScenario) -> BTreeMap<String, String> {
+    pub(crate) fn settings(
+        &self,
+        settled: &ResolvedScenario,
+        endpoints: String,
+    ) -> BTreeMap<String, String> {
         let mut all = BTreeMap::new();
         let mut add = |name: &str, value: String| drop(all.insert(name.to_owned(), value));
-        let endpoints = self.address.endpoints.iter();
-        let endpoints: Vec<String> = endpoints.map(|url| redact_url(url)).collect();
-        add("endpoint", endpoints.join(" "));
+        add("endpoint", endpoints);
         add("arrivals", settled.arrivals.to_string());
         if !matches!(settled.arrivals, Arrivals::Trace(_)) {
             add("rate", settled.arrival_rate.rate.to_string());
@@ -190,17 +269,28 @@ impl Options {
         if settled.arrivals == Arrivals::Burst {
             add("burst", settled.arrival_rate.burst.to_string());
         }
-        add("duration", format!("{}s", self.duration.as_secs_f64()));
+        add("duration", format!("{}s", settled.duration.as_secs_f64()));
         if let Some(time) = self.warm_up {
             add("warm-up", format!("{}s", time.as_secs_f64()));
         }
-        add("images", settled.images.to_string());
+        if let Some(time) = self.start_at {
+            add("start-at", time.to_string());
+        }
+        match &self.image {
+            Some(id) => add("image", id.clone()),
+            None => add("images", settled.images.to_string()),
+        }
         if settled.size > 0 {
             add("size", format_size(settled.size));
         }
+        if self.data != DataKind::Random {
+            add("data", self.data.name().to_owned());
+        }
         add("in-flight", self.in_flight.to_string());
         add("timeout", format!("{}s", self.timeout.as_secs_f64()));
-        add("seed", self.seed.to_string());
+        if let Some(seed) = self.seed {
+            add("seed", seed.to_string());
+        }
         if let Some(file) = &self.boot_trace {
             add("boot-trace", file.display().to_string());
         }
@@ -226,7 +316,7 @@ mod tests {
     fn resolve_args(words: &str) -> Result<ResolvedScenario> {
         let words = ["run"].into_iter().chain(words.split(' '));
         let program = Program::try_parse_from(words.chain(["--endpoint", "http://image"]))?;
-        program.options.resolve()
+        program.options.resolve(None)
     }
 
     #[test]

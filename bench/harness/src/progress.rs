@@ -1,12 +1,21 @@
-//! Progress bars, shown on standard error if it is a terminal.
+//! Progress on standard error: bars on a terminal, and plain lines elsewhere.
 
-use std::{borrow::Cow, time::Duration};
+use std::{io::Write as _, time::Duration};
 
+use glimpse_text::terminal::escape_inline;
 use indicatif::{ProgressBar, ProgressStyle};
 
+/// Prints a line. Unlike `eprintln!` it ignores errors, so a run still cleans up after its SSH connection has dropped.
+pub(crate) fn say(line: &str) {
+    drop(writeln!(std::io::stderr(), "{}", escape_inline(line)));
+}
+
 /// Returns a progress bar for `count` steps.
-pub(crate) fn step_bar(what: impl Into<Cow<'static, str>>, count: u64) -> ProgressBar {
+pub(crate) fn step_bar(what: &'static str, count: u64) -> ProgressBar {
     let bar = ProgressBar::new(count).with_message(what);
+    if bar.is_hidden() {
+        say(&format!("{what}: {count}"));
+    }
     apply_style(bar, "{msg} [{bar:30}] {pos} of {len}, {eta} left")
 }
 

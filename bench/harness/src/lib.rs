@@ -2,26 +2,37 @@
 //! experienced.
 //!
 //! A run passes through the modules in this order:
-//! 1. `options` decides which requests are sent (`scenario`) and when (`arrivals`).
-//! 2. `run` creates the images (`population`) from self-verifying `content`.
+//! 1. `login` finds the service, and `options` decides which requests are sent (`scenario`) and when (`arrivals`).
+//! 2. `run` checks the `footprint`, and creates the images (`population`) from self-verifying `content`.
 //! 3. `drive` starts each request when it is due, and `target` sends it over HTTP.
 //! 4. `recorder` and `sampler` collect the measurements, and `outcome` holds the final result.
+//! 5. `cleanup` removes the images.
+//!
+//! The public items are only for this crate's binary and for the benchmark suites in `bench`.
 
 mod arrivals;
 mod boot;
+mod cleanup;
 mod compare;
+mod compare_page;
 mod content;
 mod difference;
 mod drive;
+mod existing;
 mod faults;
+mod footprint;
 mod generator;
 mod histogram;
+mod login;
+mod merge;
 mod options;
 mod origin;
 mod outcome;
 mod plot;
 mod population;
+pub mod process;
 mod progress;
+mod ramp;
 mod recorder;
 mod report;
 mod request;
@@ -39,9 +50,12 @@ use std::{fs::File, path::Path, process::ExitCode, sync::Arc};
 use anyhow::{Context, Result};
 use clap::Subcommand;
 
-pub(crate) use content::Content;
-pub(crate) use run::wait_for_interrupt;
-use target::{Address, Target};
+pub use content::Content;
+use login::Address;
+use options::Reporting;
+use outcome::Outcome;
+pub use run::wait_for_interrupt;
+use target::Target;
 
 /// Exit code: the load generator was the bottleneck, so the results measure the generator itself.
 const EXIT_BOTTLENECK: u8 = 4;
@@ -53,14 +67,26 @@ const EXIT_FAILED: u8 = 1;
 
 /// The subcommands of the load harness.
 #[derive(Subcommand)]
-pub(crate) enum Command {
+pub enum Command {
     /// Run a load scenario against an Image API service and report the latencies
     ///
     /// Exit codes: 1 for wrong bytes, no successful request, or an error while running, writing the results or cleaning
     /// up; 3 if a threshold was crossed; 4 if the harness was the bottleneck, which makes the results unreliable.
     #[command(after_help = "Example:\n  \
-        glimpse-bench run ranges --endpoint http://127.0.0.1:9292 --html ranges.html")]
+        glimpse-bench run standard --os-cloud mycloud --html report.html")]
     Run(Box<options::Options>),
+    /// Raise the request rate step by step, and report the highest rate that held
+    ///
+    /// --rate is the first rate, and --duration the length of each step. A step holds if no request fails, no --fail
+    /// threshold is crossed, and the service keeps up. Exit codes: as for run, and 3 if the first step does not hold.
+    #[command(after_help = "Example:\n  \
+        glimpse-bench ramp ranges --os-cloud mycloud --fail 'completion.p99 > 100ms'")]
+    Ramp(Box<ramp::RampOptions>),
+    /// Combine the results of several machines that ran with the same --start-at
+    ///
+    /// Exit codes: as for run, and 1 if the results cannot be merged.
+    #[command(after_help = "Example:\n  glimpse-bench merge one.json two.json --html report.html")]
+    Merge(merge::MergeOptions),
     /// List the scenarios and their defaults
     #[command(after_help = "Example:\n  glimpse-bench scenarios")]
     Scenarios,
@@ -77,31 +103,33 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  glimpse-bench self-check")]
     SelfCheck,
     /// Delete the images that earlier runs left behind
-    #[command(after_help = "Example:\n  glimpse-bench clean --endpoint http://127.0.0.1:9292")]
+    ///
+    /// The images of runs that are still in progress stay, on whichever machine those run. Finding them takes up to 30
+    /// seconds.
+    #[command(after_help = "Example:\n  glimpse-bench clean --os-cloud mycloud")]
     Clean(Address),
 }
 
 impl Command {
+    /// Runs the command and returns its exit code.
     #[tokio::main]
-    pub(crate) async fn run(self) -> Result<ExitCode> {
+    pub async fn run(self) -> Result<ExitCode> {
         match self {
-            Self::Run(options) => {
-                for file in options.json.iter().chain(&options.html) {
-                    check_writable(file)?;
-                }
-                let (outcome, removed) = options.run().await?;
-                summary::print(&outcome);
-                let json = options.json.iter().map(|file| outcome.write(file));
-                let html = options.html.iter();
-                let html = html.map(|file| report::write(&outcome, file));
-                let mut code = exit_code(&outcome);
-                // A failure in one of these steps does not prevent the others.
-                for error in json.chain(html).chain([removed]).filter_map(Result::err) {
-                    eprintln!("bench: {error:#}");
-                    code = EXIT_FAILED;
-                }
-                Ok(ExitCode::from(code))
+            Self::Run(mut options) => {
+                options.separate_from_other_machines();
+                options
+                    .execute(async |mut prepared, settled| {
+                        options.measure(&mut prepared, &settled).await
+                    })
+                    .await
             }
+            Self::Ramp(ramp) => {
+                ramp.check()?;
+                ramp.run
+                    .execute(async |prepared, settled| ramp.search(prepared, settled).await)
+                    .await
+            }
+            Self::Merge(merge) => Ok(publish(&merge.run()?, &merge.reporting, Ok(()))),
             Self::Scenarios => {
                 summary::print_scenarios();
                 Ok(ExitCode::SUCCESS)
@@ -109,13 +137,28 @@ impl Command {
             Self::Compare(options) => Ok(ExitCode::from(options.run()?)),
             Self::SelfCheck => self_check::run().await,
             Self::Clean(address) => {
-                let target = Arc::new(Target::new(&address)?);
-                let removed = population::remove(&target, population::TAG).await?;
-                println!("{removed} images removed");
+                let target = Arc::new(Target::new(address.log_in().await?)?);
+                cleanup::clean(&target).await?;
                 Ok(ExitCode::SUCCESS)
             }
         }
     }
+}
+
+/// Prints and writes a result, and returns the exit code. `removed` is the result of the cleanup.
+fn publish(outcome: &Outcome, reporting: &Reporting, removed: Result<()>) -> ExitCode {
+    summary::print(outcome);
+    let json = reporting.json.iter().map(|file| outcome.write(file));
+    let html = reporting.html.iter();
+    let html = html.map(|file| report::write(outcome, file));
+
+    // A failure in one of these steps does not prevent the others.
+    let mut code = exit_code(outcome);
+    for error in json.chain(html).chain([removed]).filter_map(Result::err) {
+        eprintln!("bench: {error:#}");
+        code = EXIT_FAILED;
+    }
+    ExitCode::from(code)
 }
 
 /// Checks before a run that its result can be written to `file`. Leaves the file system unchanged.
@@ -130,12 +173,15 @@ fn check_writable(file: &Path) -> Result<()> {
 }
 
 /// Returns the exit code for a run. If several apply, the most serious one wins.
-fn exit_code(outcome: &outcome::Outcome) -> u8 {
+fn exit_code(outcome: &Outcome) -> u8 {
+    let first_step = outcome.ramp.first();
+    let is_crossed = outcome.thresholds.iter().any(|one| one.crossed)
+        || first_step.is_some_and(|step| step.problem.is_some());
     if outcome.wrong_bytes > 0 || outcome.requests.succeeded == 0 {
         EXIT_FAILED
     } else if outcome.generator.bottleneck.is_some() {
         EXIT_BOTTLENECK
-    } else if outcome.thresholds.iter().any(|one| one.crossed) {
+    } else if is_crossed {
         EXIT_THRESHOLD
     } else {
         0

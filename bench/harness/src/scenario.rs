@@ -1,5 +1,8 @@
 //! The named scenarios. Each defines a mix of requests and the defaults for their arrival pattern and images.
 
+use std::time::Duration;
+
+use anyhow::{Context, Result};
 use glimpse_replication::random::Random;
 
 use super::arrivals::{Arrival, random_fraction};
@@ -79,12 +82,17 @@ pub(crate) struct Scenario {
     pub(crate) bursts: bool,
     pub(crate) rate: f64,
     pub(crate) burst: u32,
+    pub(crate) duration: Duration,
     pub(crate) images: Images,
+    /// Size of each image in bytes.
+    pub(crate) size: u64,
     /// Whether every image is read once before the run, to warm the caches.
     pub(crate) warm: bool,
     /// Whether an extra client downloads every image once, in order, during the middle third of the run.
     pub(crate) scan: bool,
     pub(crate) fault: Fault,
+    /// Whether requests change properties of the images.
+    updates: bool,
     choose: fn(&mut ChoiceInputs<'_>) -> Operation,
 }
 
@@ -125,9 +133,15 @@ impl Scenario {
         (self.choose)(choice)
     }
 
+    /// Returns whether an existing image can replace the scenario's own: it neither changes them nor needs them cold.
+    pub(crate) fn only_reads_its_images(&self) -> bool {
+        self.warm && !self.updates
+    }
+
     /// Looks up a scenario by name.
-    pub(crate) fn find(name: &str) -> Option<&'static Self> {
-        SCENARIOS.iter().find(|scenario| scenario.name == name)
+    pub(crate) fn find(name: &str) -> Result<&'static Self> {
+        let found = SCENARIOS.iter().find(|scenario| scenario.name == name);
+        found.context("no such scenario")
     }
 }
 
@@ -137,15 +151,36 @@ const RANGES: Scenario = Scenario {
     bursts: false,
     rate: 200.0,
     burst: 1,
+    duration: Duration::from_secs(30),
     images: Images::WithData(8),
+    size: 64 << 20,
     warm: true,
     scan: false,
     fault: Fault::None,
+    updates: false,
     choose: |choice| choice.random_range(64 << 10),
 };
 
 /// All scenarios.
-pub(crate) const SCENARIOS: [Scenario; 10] = [
+pub(crate) const SCENARIOS: [Scenario; 11] = [
+    // Results of different versions are compared, so this mix must not change.
+    Scenario {
+        name: "standard",
+        description: "A light mix that Glance can serve too, for comparing two services: 30 % of the requests show an \
+            image, 20 % list a page, 10 % change a property, 25 % download an image, 15 % upload one.",
+        rate: 5.0,
+        duration: Duration::from_secs(120),
+        size: 16 << 20,
+        updates: true,
+        choose: |choice| match choice.rng.below(100) {
+            0..30 => Operation::Show(choice.uniform_image()),
+            30..50 => Operation::List,
+            50..60 => Operation::Update(choice.uniform_image()),
+            60..85 => Operation::Download(choice.zipf_image()),
+            _ => Operation::Upload,
+        },
+        ..RANGES
+    },
     Scenario {
         name: "cold-storm",
         description: "Bursts of downloads, each of an image that was never read, as when many machines start at once. \
@@ -204,6 +239,7 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
             10 % create an image and delete it.",
         rate: 100.0,
         images: Images::MetadataOnly(200),
+        updates: true,
         warm: false,
         choose: |choice| match choice.rng.below(100) {
             0..60 => Operation::Show(choice.uniform_image()),
@@ -243,8 +279,6 @@ pub(crate) const SCENARIOS: [Scenario; 10] = [
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
@@ -262,6 +296,7 @@ mod tests {
                         rng: &mut numbers,
                     });
                     assert!(Operation::NAMES.contains(&ask.name()));
+                    assert!(scenario.updates || !matches!(ask, Operation::Update(_)));
                     match ask {
                         Operation::Range(image, offset, length) => {
                             assert!(image < images && length > 0 && offset + length <= size);

@@ -93,6 +93,7 @@ impl Recorder {
                 found.requests.succeeded += 1;
                 found.reads.extend_from_slice(reads);
                 let now = due + took;
+                found.requests.unfinished += u64::from(now > self.duration);
                 found.longest_gap = found
                     .longest_gap
                     .max(now.saturating_sub(found.last_success));

@@ -2,7 +2,6 @@
 //! the next endpoint when one is unavailable.
 
 use std::{
-    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -12,62 +11,18 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use reqwest::{
-    Body, Client, ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url,
-    header::{CONTENT_TYPE, HeaderMap, HeaderValue, RANGE},
+    Body, Client, Method, RequestBuilder, Response, StatusCode, Url,
+    header::{CONTENT_TYPE, RANGE},
 };
 use serde_json::Value;
 
-use super::request::{Failure, Image, RequestTimings, Traffic};
+use super::{
+    login::Connection,
+    request::{Failure, Image, NewImage, RequestTimings, Traffic, Verifier},
+};
 
 /// Maximum size of a JSON response body, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-
-/// The endpoints of the service, and the credentials for it.
-#[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Address {
-    /// Image API URL. If repeated, the endpoints are used in turn, as by a load balancer
-    #[arg(long = "endpoint", value_name = "URL", required = true)]
-    pub(crate) endpoints: Vec<String>,
-    /// Token to send as X-Auth-Token [default: OS_TOKEN, if set]
-    #[arg(long)]
-    pub(crate) token: Option<String>,
-    /// PEM file of CA certificates for the endpoints and metrics URLs [default: the system's CAs]
-    #[arg(long, value_name = "FILE")]
-    pub(crate) ca_cert: Option<PathBuf>,
-}
-
-impl Address {
-    /// Returns the address of a single endpoint that needs no token.
-    pub(crate) fn from_endpoint(endpoint: String) -> Self {
-        Self {
-            endpoints: vec![endpoint],
-            token: Some(String::new()),
-            ca_cert: None,
-        }
-    }
-
-    /// Returns an HTTP client builder configured for the servers at `urls`.
-    pub(crate) fn client(&self, urls: &[String]) -> Result<ClientBuilder> {
-        glimpse_host::tls::use_ring();
-        let builder = Client::builder()
-            .user_agent(concat!("glimpse-bench/", env!("CARGO_PKG_VERSION")))
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .http1_only()
-            // Close idle connections before the server does. Otherwise its close could race with a new request.
-            .pool_idle_timeout(Duration::from_secs(5))
-            .connect_timeout(Duration::from_secs(5));
-        Ok(if let Some(path) = &self.ca_cert {
-            let text = glimpse_text::read_pem(path).with_context(|| path.display().to_string())?;
-            builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(text.as_bytes())?)
-        } else if urls.iter().all(|url| url.starts_with("http:")) {
-            // Plain HTTP needs no certificates, so skip loading the system's.
-            builder.tls_certs_only([])
-        } else {
-            builder
-        })
-    }
-}
 
 /// Formats a URL for display, without any user name or password.
 pub(crate) fn redact_url(url: &str) -> String {
@@ -83,6 +38,7 @@ pub(crate) fn redact_url(url: &str) -> String {
 /// A client for the service under test, with its traffic counters.
 pub(crate) struct Target {
     client: Client,
+    pub(crate) connection: Connection,
     endpoints: Vec<String>,
     next_endpoint: AtomicUsize,
     pub(crate) traffic: Traffic,
@@ -90,28 +46,36 @@ pub(crate) struct Target {
 
 impl Target {
     /// Creates the client without opening any connection.
-    pub(crate) fn new(address: &Address) -> Result<Self> {
-        let mut headers = HeaderMap::new();
-        let token = address.token.clone();
-        let token = token.or_else(|| std::env::var("OS_TOKEN").ok());
-        if let Some(token) = token.filter(|token| !token.is_empty()) {
-            let mut token = HeaderValue::from_str(&token).context("invalid token")?;
-            token.set_sensitive(true);
-            headers.insert("x-auth-token", token);
-        }
-        let client = address.client(&address.endpoints)?.default_headers(headers);
+    pub(crate) fn new(connection: Connection) -> Result<Self> {
+        let client = connection.client(&connection.endpoints)?;
         let mut endpoints = Vec::new();
-        for (number, text) in address.endpoints.iter().enumerate() {
+        for (number, text) in connection.endpoints.iter().enumerate() {
             Url::parse(text).with_context(|| format!("endpoint {}", number + 1))?;
             let root = text.trim_end_matches('/');
             endpoints.push(root.strip_suffix("/v2").unwrap_or(root).to_owned());
         }
         Ok(Self {
             client: client.build()?,
+            connection,
             endpoints,
             next_endpoint: AtomicUsize::new(0),
             traffic: Traffic::default(),
         })
+    }
+
+    /// Returns the endpoints for display, without any user name or password.
+    pub(crate) fn describe_endpoints(&self) -> String {
+        let endpoints = self.connection.endpoints.iter();
+        Vec::from_iter(endpoints.map(|url| redact_url(url))).join(" ")
+    }
+
+    /// Starts a request with the current token.
+    fn request(&self, method: Method, url: String) -> RequestBuilder {
+        let request = self.client.request(method, url);
+        match self.connection.token() {
+            Some(token) => request.header("x-auth-token", token),
+            None => request,
+        }
     }
 
     /// Returns the number of endpoints.
@@ -122,7 +86,9 @@ impl Target {
     /// Returns whether the given endpoint responds to an image list request with status 200.
     pub(crate) async fn is_responding(&self, endpoint: usize) -> bool {
         let url = format!("{}/v2/images?limit=1", self.endpoints[endpoint]);
-        let answer = self.client.get(url).timeout(Duration::from_secs(5));
+        let answer = self
+            .request(Method::GET, url)
+            .timeout(Duration::from_secs(5));
         answer
             .send()
             .await
@@ -166,7 +132,7 @@ impl Target {
         } else {
             "application/json"
         };
-        let mut request = self.client.request(method, url);
+        let mut request = self.request(method, url);
         if let Some(body) = body {
             request = request.header(CONTENT_TYPE, kind).body(body.to_string());
         }
@@ -186,19 +152,25 @@ impl Target {
     }
 
     /// Uploads an image's content.
-    pub(crate) async fn upload(&self, image: &Image) -> Result<(), Failure> {
+    pub(crate) async fn upload(&self, image: &NewImage) -> Result<(), Failure> {
         let mut turns = self.rotation();
         loop {
             let url = format!("{}/v2/images/{}/file", turns.endpoint(), image.id);
             let sent = Arc::clone(&self.traffic.sent);
-            let body = image.content.body(0..image.size, sent);
-            let request = self.client.put(url).body(Body::wrap(body));
+            let body = image.data.body(0..image.size, sent);
+            let request = self.request(Method::PUT, url).body(Body::wrap(body));
             let request = request.header(CONTENT_TYPE, "application/octet-stream");
             let done = send(request).await;
             if !turns.should_retry(&done) {
                 return done.map(drop);
             }
         }
+    }
+
+    /// Starts the download of a whole image, and leaves its verification to the caller.
+    pub(crate) async fn open_download(&self, id: &str) -> Result<Response, Failure> {
+        let url = format!("{}/v2/images/{id}/file", self.rotation().endpoint());
+        send(self.request(Method::GET, url)).await
     }
 
     /// Reads an image and verifies every byte. `part` is the offset and length of a range; without it, the whole image
@@ -227,7 +199,7 @@ impl Target {
         watch: &mut RequestTimings,
     ) -> Result<(), Failure> {
         let (offset, length) = part.unwrap_or((0, image.size));
-        let mut request = self.client.get(url);
+        let mut request = self.request(Method::GET, url);
         if part.is_some() {
             request = request.header(RANGE, format!("bytes={offset}-{}", offset + length - 1));
         }
@@ -235,10 +207,11 @@ impl Target {
         if part.is_some() && answer.status() != StatusCode::PARTIAL_CONTENT {
             return Err(Failure::new("range ignored"));
         }
+        let mut verifier = Verifier::new(image, offset);
         let mut got = 0;
         let mut wrong = 0;
         while let Some(piece) = answer.chunk().await? {
-            wrong += image.content.count_mismatches(offset + got, &piece);
+            wrong += verifier.count_mismatches(&piece);
             got += piece.len() as u64;
             watch.record_progress(got);
             self.traffic.received.fetch_add(piece.len() as u64, Relaxed);
@@ -259,7 +232,7 @@ impl Target {
     /// Checks that every endpoint serves the Image API, so that a bad address is reported before the run starts.
     pub(crate) async fn check_endpoints(&self) -> Result<()> {
         for (number, endpoint) in self.endpoints.iter().enumerate() {
-            let answer = self.client.get(format!("{endpoint}/v2/images?limit=1"));
+            let answer = self.request(Method::GET, format!("{endpoint}/v2/images?limit=1"));
             let answer = answer.timeout(Duration::from_secs(20)).send().await;
             let status = answer
                 .with_context(|| format!("endpoint {}", number + 1))?
@@ -322,7 +295,7 @@ mod tests {
         ] {
             assert_eq!(redact_url(url), expected);
         }
-        let wrong = Target::new(&Address::from_endpoint(
+        let wrong = Target::new(Connection::anonymous(
             "http://operator:secret@image:many".to_owned(),
         ));
         let error = format!("{:#}", wrong.err().unwrap());

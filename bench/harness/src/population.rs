@@ -1,5 +1,4 @@
-//! Creates the images of a run through the standard Image API and removes them afterwards. The images are identified by
-//! their tags.
+//! Creates the images of a run through the standard Image API. `cleanup` finds them again by their names and tags.
 
 use std::{
     sync::Arc,
@@ -12,15 +11,18 @@ use serde_json::json;
 use tokio::{task::JoinSet, time::timeout};
 
 use super::{
-    content::Content,
+    content::{DataKind, ImageData, derive_key},
     origin::Origin,
     progress,
-    request::{Failure, Image, RequestTimings},
+    request::{Failure, Image, NewImage, RequestTimings},
     target::Target,
 };
 
 /// The tag on every image that the harness creates.
 pub(crate) const TAG: &str = "glimpse-bench";
+
+/// Number of hexadecimal digits that follow [`TAG`] in the tag of a run.
+pub(crate) const RUN_ID_DIGITS: usize = 12;
 
 /// Number of images that are created, read or removed concurrently.
 const CONCURRENCY: usize = 4;
@@ -29,7 +31,7 @@ const CONCURRENCY: usize = 4;
 const MIN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// Timeout for a short request, and the base timeout for a transfer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates images that carry the tags of one run.
 #[derive(Clone)]
@@ -37,43 +39,58 @@ pub(crate) struct ImageFactory {
     /// The tag that is unique to this run.
     pub(crate) tag: String,
     seed: u64,
+    kind: DataKind,
     target: Arc<Target>,
 }
 
 impl ImageFactory {
-    pub(crate) fn new(target: &Arc<Target>, seed: u64) -> Self {
+    pub(crate) fn new(target: &Arc<Target>, seed: u64, kind: DataKind) -> Self {
         // The tag selects the images to remove, so it must differ between runs even if the seed is the same.
         let run = uuid::Uuid::new_v4().simple().to_string();
         Self {
-            tag: format!("{TAG}-{}", &run[..12]),
+            tag: format!("{TAG}-{}", &run[..RUN_ID_DIGITS]),
             seed,
+            kind,
             target: Arc::clone(target),
         }
     }
 
-    /// Creates an image record without data. The image's content is derived from the seed and `number`.
-    pub(crate) async fn create(&self, number: u64, size: u64) -> Result<Image, Failure> {
+    /// Gives the images that are created from now on other data than the earlier ones with the same numbers.
+    pub(crate) fn change_data(&mut self) {
+        self.seed = derive_key(self.seed, u64::MAX);
+    }
+
+    /// Creates an image record without data, and returns its ID. Its name is the run's tag and `suffix`.
+    pub(crate) async fn create_record(
+        &self,
+        suffix: &str,
+        further_tag: Option<&str>,
+    ) -> Result<String, Failure> {
+        let mut tags = vec![TAG, self.tag.as_str()];
+        tags.extend(further_tag);
         let body = json!({
-            "name": format!("{}-{number}", self.tag),
+            "name": format!("{}-{suffix}", self.tag),
             "disk_format": "raw",
             "container_format": "bare",
             "visibility": "private",
-            "tags": [TAG, self.tag],
+            "tags": tags,
         });
         let answer = self
             .target
             .call(Method::POST, "/v2/images", Some(&body))
             .await?;
         let id = answer["id"].as_str().ok_or_else(|| Failure::new("no id"))?;
-        Ok(Image {
-            id: id.to_owned(),
-            size,
-            content: Content(
-                self.seed
-                    .wrapping_add(number)
-                    .wrapping_mul(0xD6E8_FEB8_6659_FD93),
-            ),
-        })
+        Ok(id.to_owned())
+    }
+
+    /// Creates an image without uploading its data, which is derived from the seed and `number`.
+    pub(crate) async fn create(&self, number: u64, size: u64) -> Result<NewImage, Failure> {
+        let id = self.create_record(&number.to_string(), None).await?;
+        let data = ImageData {
+            key: derive_key(self.seed, number),
+            kind: self.kind,
+        };
+        Ok(NewImage { id, size, data })
     }
 
     /// Creates all images of a run. If `size` is 0 they get no data. Otherwise each gets a location at `origin` if
@@ -105,12 +122,7 @@ impl ImageFactory {
         let mut all = all.await.context("creating an image")?;
         bar.finish_and_clear();
         all.sort_by_key(|(number, _)| *number);
-        Ok(all.into_iter().map(|(_, image)| image).collect())
-    }
-
-    /// Removes all images that this run created.
-    pub(crate) async fn remove_all(&self) -> Result<()> {
-        remove(&self.target, &self.tag).await.map(drop)
+        Ok(all.into_iter().map(|(_, image)| image.into()).collect())
     }
 }
 
@@ -137,60 +149,9 @@ pub(crate) async fn read_all(target: &Arc<Target>, images: &[Image]) -> Result<(
     Ok(())
 }
 
-/// Counts the existing images that the harness created, up to one page of 1000.
-pub(crate) async fn count_leftovers(target: &Target) -> Result<usize> {
-    Ok(list_tagged(target, TAG).await?.len())
-}
-
-/// Removes all images with `tag` and returns how many were removed.
-pub(crate) async fn remove(target: &Arc<Target>, tag: &str) -> Result<usize> {
-    let mut removed = 0;
-    // Always fetch the first page of the image list: once its images are deleted, the next ones move up to it.
-    loop {
-        let ids = list_tagged(target, tag).await?;
-        if ids.is_empty() {
-            return Ok(removed);
-        }
-        let bar = progress::step_bar("removing images", ids.len() as u64);
-        let outcomes = run_concurrently(ids, |id| {
-            let target = Arc::clone(target);
-            let bar = bar.clone();
-            async move {
-                let path = format!("/v2/images/{id}");
-                let done =
-                    timeout(REQUEST_TIMEOUT, target.call(Method::DELETE, &path, None)).await?;
-                bar.inc(1);
-                // An image that is already gone counts as removed.
-                anyhow::Ok(done.err().filter(|failure| failure.kind != "status 404"))
-            }
-        });
-        let outcomes = outcomes.await?;
-        bar.finish_and_clear();
-        let tried = outcomes.len();
-        let failures: Vec<Failure> = outcomes.into_iter().flatten().collect();
-        // Give up only if every deletion on this page failed. Otherwise the failed images are listed again and retried.
-        if let Some(failure) = failures.first()
-            && failures.len() == tried
-        {
-            bail!("{tried} images could not be removed: {failure}");
-        }
-        removed += tried - failures.len();
-    }
-}
-
-async fn list_tagged(target: &Target, tag: &str) -> Result<Vec<String>> {
-    let path = format!("/v2/images?tag={tag}&limit=1000");
-    let page = timeout(REQUEST_TIMEOUT, target.call(Method::GET, &path, None)).await??;
-    let images = page["images"]
-        .as_array()
-        .context("the response has no image list")?;
-    let ids = images.iter().filter_map(|image| image["id"].as_str());
-    Ok(ids.map(str::to_owned).collect())
-}
-
 /// Adds `url` as the image's location and waits until the image is active. Tries the older `PATCH` call first and falls
 /// back to the newer `POST` to `locations`.
-async fn add_location(target: &Target, image: &Image, url: &str) -> Result<()> {
+async fn add_location(target: &Target, image: &NewImage, url: &str) -> Result<()> {
     let path = format!("/v2/images/{}", image.id);
     let value = json!({"url": url, "metadata": {}});
     let older = json!([{"op": "add", "path": "/locations/-", "value": value}]);
@@ -231,7 +192,7 @@ fn transfer_timeout(size: u64) -> Duration {
 }
 
 /// Runs `work` on every item with limited concurrency, and stops at the first error.
-async fn run_concurrently<I, T, F>(
+pub(crate) async fn run_concurrently<I, T, F>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> F,
 ) -> Result<Vec<T>>

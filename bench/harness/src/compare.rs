@@ -3,24 +3,23 @@
 use std::{collections::BTreeSet, path::PathBuf, str::FromStr};
 
 use anyhow::{Context, Result, ensure};
+use glimpse_text::terminal::escape_inline;
 
 use super::{
-    EXIT_BOTTLENECK, EXIT_THRESHOLD,
+    EXIT_BOTTLENECK, EXIT_THRESHOLD, compare_page,
     difference::{ComparisonRow, compare, unmatched_statistics},
     outcome::Outcome,
-    plot::{Axis, Plot, percentile_points},
-    report::{self, escape_html},
     summary::{format_number, summary_lines},
 };
 
 /// The runs to compare, and the thresholds.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Results of the earlier run, as written by `run --json`
     before: PathBuf,
     /// Results of the later run
     after: PathBuf,
-    /// Write a report with plots to this HTML file
+    /// Write a page with plots to this HTML file. It calls each run by the name of its results file
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Exit with 3 if a p50, p90 or p99 latency grew by more than this with 95 % confidence, or is missing from one
@@ -86,22 +85,54 @@ impl Limit {
     }
 }
 
-impl Options {
-    /// Compares the two runs, prints the result and returns the exit code.
-    pub(crate) fn run(&self) -> Result<u8> {
-        let before = Outcome::read(&self.before)?;
-        let after = Outcome::read(&self.after)?;
-        let rows = compare(&before.latencies, &after.latencies)?;
-        let alone = unmatched_statistics(&before.latencies, &after.latencies);
-        let remarks = comparison_warnings(&before, &after);
-        for remark in &remarks {
-            println!("{remark}");
+/// Two runs, and how they differ.
+pub(crate) struct Comparison {
+    pub(crate) before: Outcome,
+    pub(crate) after: Outcome,
+    pub(crate) rows: Vec<ComparisonRow>,
+    /// The statistics that only one run has.
+    alone: Vec<String>,
+    /// Warnings about anything that makes the comparison less meaningful.
+    pub(crate) remarks: Vec<String>,
+}
+
+impl Comparison {
+    fn new(before: Outcome, after: Outcome) -> Result<Self> {
+        Ok(Self {
+            rows: compare(&before.latencies, &after.latencies)?,
+            alone: unmatched_statistics(&before.latencies, &after.latencies),
+            remarks: comparison_warnings(&before, &after),
+            before,
+            after,
+        })
+    }
+
+    /// Returns whether the harness was the bottleneck in either run.
+    pub(crate) fn is_unreliable(&self) -> bool {
+        self.before.generator.bottleneck.is_some() || self.after.generator.bottleneck.is_some()
+    }
+
+    /// Summarizes the comparison, with its reservations.
+    pub(crate) fn verdict(&self) -> String {
+        let mut verdict = verdict(&self.rows);
+        if self.is_unreliable() {
+            verdict += " The result is unreliable, because the harness was the bottleneck.";
+        }
+        if !self.alone.is_empty() {
+            verdict += " Some request types have latencies in only one run.";
+        }
+        verdict
+    }
+
+    fn print(&self) {
+        for remark in &self.remarks {
+            println!("{}", escape_inline(remark));
         }
         println!(
             "\n{:<30} {:>9} {:>9} {:>9}   95 % within",
             "", "before", "after", "change"
         );
-        for row in &rows {
+        for row in &self.rows {
             let (before, after) = (format_number(row.before), format_number(row.after));
             let (figure, change) = (&row.statistic, row.change);
             let interval = format_interval(row);
@@ -111,30 +142,35 @@ impl Options {
             );
         }
         println!("\n{:<22} {:<50} after", "", "before");
-        for [name, before, after] in point_statistics(&before, &after) {
+        for [name, before, after] in point_statistics(&self.before, &self.after) {
             println!("{name:<22} {before:<50} {after}");
         }
-        let runs = [&before, &after];
-        let spoilt = runs.iter().any(|run| run.generator.bottleneck.is_some());
-        let mut verdict = verdict(&rows);
-        if spoilt {
-            verdict += " The result is unreliable, because the harness was the bottleneck.";
-        }
-        if !alone.is_empty() {
-            verdict += " Some request types have latencies in only one run.";
-        }
-        println!("\n{verdict}");
+        println!("\n{}", self.verdict());
+    }
+}
+
+impl Options {
+    /// Compares the two runs, prints the result and returns the exit code.
+    pub(crate) fn run(&self) -> Result<u8> {
+        let comparison =
+            Comparison::new(Outcome::read(&self.before)?, Outcome::read(&self.after)?)?;
+        comparison.print();
         if let Some(file) = &self.html {
-            let body = render_html(&before, &after, &rows, &remarks, &verdict)?;
-            report::write_page(
-                file,
-                &format!("Two runs compared: {}", after.scenario),
-                &body,
-            )?;
+            // The page calls each run by the name of its file.
+            let names = match [&self.before, &self.after].map(|path| path.file_stem()?.to_str()) {
+                [Some(before), Some(after)] if before != after => [before, after],
+                _ => ["before", "after"],
+            };
+            compare_page::write(&comparison, names, file)?;
         }
-        let mut code = if spoilt { EXIT_BOTTLENECK } else { 0 };
+
+        let mut code = if comparison.is_unreliable() {
+            EXIT_BOTTLENECK
+        } else {
+            0
+        };
         for limit in &self.fail {
-            for crossed in limit.violations(&rows, &alone)? {
+            for crossed in limit.violations(&comparison.rows, &comparison.alone)? {
                 println!("{crossed}");
                 code = code.max(EXIT_THRESHOLD);
             }
@@ -143,7 +179,7 @@ impl Options {
     }
 }
 
-fn format_interval(row: &ComparisonRow) -> String {
+pub(crate) fn format_interval(row: &ComparisonRow) -> String {
     match row.interval {
         Some((low, high)) => format!("{low:+.1}% to {high:+.1}%"),
         None => "-".to_owned(),
@@ -168,7 +204,7 @@ fn verdict(rows: &[ComparisonRow]) -> String {
 }
 
 /// Returns the name, earlier value and later value of each statistic that has no confidence interval.
-fn point_statistics(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
+pub(crate) fn point_statistics(before: &Outcome, after: &Outcome) -> Vec<[String; 3]> {
     let (one, other) = (summary_lines(before), summary_lines(after));
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in one.iter().chain(&other) {
@@ -202,13 +238,9 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
     let names = before.settings.keys().chain(after.settings.keys());
     let names: BTreeSet<&String> = names.collect();
     for name in names {
-        let value = |run: &Outcome| run.settings.get(name).cloned().unwrap_or("-".to_owned());
-        if value(before) != value(after) {
-            all.push(format!(
-                "{name}: {} before, {} after.",
-                value(before),
-                value(after)
-            ));
+        let (earlier, later) = (before.setting(name), after.setting(name));
+        if earlier != later {
+            all.push(format!("{name}: {earlier} before, {later} after."));
         }
     }
     for (which, run, other) in [("earlier", before, after), ("later", after, before)] {
@@ -221,6 +253,12 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
                 "In the {which} run the harness was the bottleneck: {why}."
             ));
         }
+        if run.wrong_bytes > 0 {
+            all.push(format!(
+                "In the {which} run the service sent {} wrong bytes.",
+                run.wrong_bytes
+            ));
+        }
         let requests = run.requests;
         if requests.failed > 0 {
             let (failed, due) = (requests.failed, requests.due);
@@ -230,68 +268,6 @@ fn comparison_warnings(before: &Outcome, after: &Outcome) -> Vec<String> {
         }
     }
     all
-}
-
-fn render_html(
-    before: &Outcome,
-    after: &Outcome,
-    rows: &[ComparisonRow],
-    remarks: &[String],
-    verdict: &str,
-) -> Result<String> {
-    let class = if rows.iter().any(|row| row.verdict() == "slower") {
-        "verdict bad"
-    } else {
-        "verdict"
-    };
-    let mut html = format!("<p class=\"{class}\">{}</p>\n", escape_html(verdict));
-    for remark in remarks {
-        html += &format!("<p>{}</p>\n", escape_html(remark));
-    }
-    html += "<div class=\"scroll\"><table><tr><th>milliseconds</th><th class=\"n\">before</th><th class=\"n\">after</th>\
-             <th class=\"n\">change</th><th>95 % within</th><th></th></tr>\n";
-    for row in rows {
-        let class = match row.verdict() {
-            "slower" => "bad",
-            "faster" => "good",
-            _ => "",
-        };
-        html += &format!(
-            "<tr><td>{}</td><td class=\"n\">{}</td><td class=\"n\">{}</td><td class=\"n\">{:+.1} %</td><td>{}</td>\
-             <td class=\"{class}\">{}</td></tr>\n",
-            row.statistic,
-            format_number(row.before),
-            format_number(row.after),
-            row.change,
-            format_interval(row),
-            row.verdict()
-        );
-    }
-    html += "</table></div>\n";
-    html += "<h2>Other results</h2>\n<div class=\"scroll\"><table><tr><th></th><th>before</th><th>after</th></tr>\n";
-    for row in point_statistics(before, after) {
-        let [name, before, after] = row.map(|text| escape_html(&text));
-        html += &format!("<tr><th>{name}</th><td>{before}</td><td>{after}</td></tr>\n");
-    }
-    html += "</table></div>\n";
-    for (name, earlier) in &before.latencies {
-        let Some(later) = after.latencies.get(name) else {
-            continue;
-        };
-        let lines = vec![
-            percentile_points("before", &earlier.histogram),
-            percentile_points("after", &later.histogram),
-        ];
-        html += &Plot {
-            title: &format!("{name}: latency by percentile, ms"),
-            x: Axis::Percentile,
-            logarithmic: true,
-            lines,
-            marks: &[],
-        }
-        .render_html()?;
-    }
-    Ok(html)
 }
 
 #[cfg(test)]

@@ -5,8 +5,7 @@ use std::{
     time::Instant,
 };
 
-use super::{drive::Load, origin::Origin, outcome::Sample, usage::Usage};
-use crate::process;
+use super::{drive::Load, origin::Origin, outcome::Sample, process, usage::Usage};
 
 /// Collects the samples of one run.
 pub(crate) struct Sampler {
