@@ -11,6 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
+use jiff::Timestamp;
 use tokio::{
     runtime::Handle,
     signal::unix::{SignalKind, signal},
@@ -184,9 +185,7 @@ impl Options {
             return Ok(Instant::now() + START_DELAY);
         };
 
-        let left = SystemTime::from(time)
-            .duration_since(SystemTime::now())
-            .ok();
+        let left = Duration::try_from(time.duration_since(Timestamp::now())).ok();
         let left = left.context("the images were not ready at --start-at; choose a later time")?;
         let start = Instant::now() + left;
         progress::say(&format!("waiting {} s until {time}", left.as_secs()));

@@ -1,5 +1,5 @@
 //! Stages `harness` and `load-test`, which test the load harness: first against nodes alone, and then with real links,
-//! Keystone and Glance (`tests/load`).
+//! Keystone and Glance (`tests/load-test`).
 
 use std::process::Command;
 
@@ -48,7 +48,7 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     for name in ["network", "comparison"] {
         let mut script = Command::new(&python);
         script.arg("-B");
-        script.arg(workspace.path(format!("tests/load/{name}.py")));
+        script.arg(workspace.path(format!("tests/load-test/{name}.py")));
         script.arg(workspace.binary());
         script.arg(workspace.shipped_harness_binary());
         command::run(script.arg(workspace.empty_folder(&format!("load-{name}"))?))?;
