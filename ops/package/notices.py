@@ -1,4 +1,4 @@
-"""Collects the licence notices of the third-party code in the glimpse binary.
+"""Collects the licence notices of the third-party code in the packaged binaries.
 
 Every licence and NOTICE file of a crate is copied unchanged, at any depth. That includes those of bundled code, whose
 licence the crate's manifest often omits.
@@ -16,7 +16,7 @@ from crates import ROOT, Crate, linked_crates
 FILE_NAME = "THIRD-PARTY-NOTICES.txt"
 INTRODUCTION = """Third-party software in Glimpse
 
-The glimpse binary contains the crates below, the code that they bundle, and the Rust standard library. The source code
+The Glimpse binaries contain the crates below, the code that they bundle, and the Rust standard library. The source code
 of each crate is available unchanged from crates.io, under this name and version. Where a choice of licences is offered,
 all their texts are included. The Zstandard library is used under its BSD licence.
 """

@@ -635,7 +635,8 @@ async fn each_cold_storm_reads_the_store_in_full() {
     let mut reads = Vec::new();
     for seed in ["", "", " --seed 5", " --seed 5"] {
         let before = read().await;
-        let line = format!("run cold-storm --duration 1s --size 2MiB{seed}");
+        // The images are kept, because this node would drop the chunks of a deleted image and so hide repeated data.
+        let line = format!("run cold-storm --duration 1s --size 2MiB --keep{seed}");
         run_command(command_for(&node, &line))
             .await
             .assert_success();
