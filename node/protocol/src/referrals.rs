@@ -88,14 +88,15 @@ impl Tracker {
             is_usable(caller.host) && (caller.is_urgent || !is_urgent || !caller.may_be_receiving())
         }));
 
-        // The alternatives precede the chosen host, so they do not depend on it.
+        // The alternatives precede the chosen host, so they do not depend on it. They are its nearest predecessors,
+        // because all hosts of a chain look for an alternative at the same time, and must not all ask the same one.
         let mut referrals = Vec::new();
         let mut depth = 0;
         if let Some(parent) = choose_parent(&candidates) {
             candidates[parent].children = candidates[parent].children.saturating_add(1);
             depth = candidates[parent].depth_of_child();
-            referrals.extend([parent, parent.saturating_sub(1), 0].map(|at| candidates[at].host));
-            referrals.dedup();
+            let nearest = candidates[..=parent].iter().rev().take(MAX_REFERRALS);
+            referrals.extend(nearest.map(|caller| caller.host));
         }
 
         // Keep the start of the chain, where it will branch, and its end, where it continues.
@@ -151,7 +152,7 @@ mod tests {
     fn callers_form_a_chain_with_earlier_hosts_as_alternatives() {
         let mut tracker = Tracker::default();
         let referrals = [1, 2, 3, 4, 5].map(|host| tracker.refer(CHUNK, host, true, |_| true));
-        let expected: [&[u64]; 5] = [&[], &[1], &[2, 1], &[3, 2, 1], &[4, 3, 1]];
+        let expected: [&[u64]; 5] = [&[], &[1], &[2, 1], &[3, 2, 1], &[4, 3, 2]];
         assert_eq!(referrals, expected);
         assert_eq!(tracker.refer(CHUNK, 5, true, |host| host != 4), [3, 2, 1]);
         assert!(tracker.refer([2; 32], 1, true, |_| true).is_empty());

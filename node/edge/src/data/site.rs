@@ -14,7 +14,10 @@ use arc_swap::ArcSwap;
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use glimpse_config::peer_tls::site::SiteTls;
-use glimpse_protocol::{referrals::Tracker, rendezvous};
+use glimpse_protocol::{
+    referrals::{MAX_REFERRALS, Tracker},
+    rendezvous,
+};
 use http::{HeaderValue, Method, Request, StatusCode, header::CACHE_CONTROL};
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -122,8 +125,9 @@ impl Site {
         let is_up = |id| self.find_peer(id).is_some();
         let earlier = tracker.refer(key, caller, request.priority.is_urgent(), is_up);
 
-        // The owner heads the chain, so it is the last alternative.
-        let ids = Vec::from_iter(earlier.iter().chain([&self.id]).map(u64::to_string));
+        // The owner heads the chain.
+        let chain = earlier.iter().chain([&self.id]).take(MAX_REFERRALS);
+        let ids = Vec::from_iter(chain.map(u64::to_string));
         (!earlier.is_empty()).then(|| ids.join(" "))
     }
 

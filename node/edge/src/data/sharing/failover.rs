@@ -5,7 +5,7 @@
 //! the chain, which send the chunk only if they have more of it. Only the edge that has reason to suspect its own
 //! source asks the upstream, so a slow upstream is not asked again by every edge.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     CLEAR_LEAD_BYTES,
+    history::MAX_INTERVAL,
     relay::{Availability, Progress, Relay, Sink},
 };
 use crate::error::EdgeError;
@@ -23,10 +24,14 @@ use crate::error::EdgeError;
 /// How often peers may ask this edge to start one chunk again.
 const MAX_RESTARTS: u32 = 3;
 
-/// After this time without progress, and at least [`STALLED_CHECKS`] checks, an edge no longer waits for the edges before
-/// it in the chain to solve the problem.
-const MIN_STALL_TIME: Duration = Duration::from_secs(3);
-const STALLED_CHECKS: u32 = 4;
+/// The range from which [`Timing::stall_time`] is drawn. All edges of a chain stall together, and the first one that gives
+/// up helps all behind it. If they gave up together, they would overload an upstream that is already slow.
+pub(super) const STALL_TIMES: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+
+/// A new connection to a peer takes about this many round trips until its response. A referral shows how long one takes
+/// under the present load.
+const ROUND_TRIPS_TO_RESPONSE: u32 = 3;
+
 /// The bytes between two checks that count as progress.
 const MIN_PROGRESS_BYTES: usize = 4 << 10;
 
@@ -99,6 +104,8 @@ pub(super) trait Transport: Sync {
 pub(super) struct Timing {
     /// How often the transfer is checked. It is slow if the rest would take more than twice as long.
     pub(super) check_interval: Duration,
+    /// After this time without progress, the edge no longer waits for those before it in the chain to find a source.
+    pub(super) stall_time: Duration,
     /// True if the edge that fetches from the upstream may be waiting for its turn on the link. Fetching the chunk a
     /// second time would then only load the link further.
     pub(super) waits_for_link: bool,
@@ -261,9 +268,13 @@ impl<'a, T: Transport> Failover<'a, T> {
     }
 
     fn handle_outcome(&mut self, position: usize, outcome: Outcome<T::Peer>) {
-        let source = self.attempts.remove(position).source;
+        let Attempt { source, began, .. } = self.attempts.remove(position);
         match (outcome, source) {
-            (Outcome::Referrals(holders), source) => self.follow_referrals(source, holders),
+            (Outcome::Referrals(holders), source) => {
+                let response_time = MAX_INTERVAL.min(began.elapsed() * ROUND_TRIPS_TO_RESPONSE);
+                self.timing.check_interval = self.timing.check_interval.max(response_time);
+                self.follow_referrals(source, holders);
+            }
             (Outcome::Restart, source) if self.restarts < MAX_RESTARTS => {
                 self.restarts += 1;
                 // This edge is already in the chain, and another referral would put it behind its own followers.
@@ -354,8 +365,7 @@ impl<'a, T: Transport> Failover<'a, T> {
             return std::mem::take(&mut self.origins).pop_back();
         }
 
-        let stall_time = MIN_STALL_TIME.max(self.timing.check_interval * STALLED_CHECKS);
-        let is_stalled = is_holder && self.progressed_at.elapsed() >= stall_time;
+        let is_stalled = is_holder && self.progressed_at.elapsed() >= self.timing.stall_time;
         let is_silent = !has_responded && (is_holder || may_bypass);
         (is_stalled || is_silent).then(|| self.origins.pop_front())?
     }

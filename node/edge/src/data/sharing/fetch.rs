@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::{
     AHEAD_OF, REFER, RELAY, STORED, Sink, TICKET,
-    failover::{Failover, Fault, Outcome, Source, Timing, Transport},
+    failover::{Failover, Fault, Outcome, STALL_TIMES, Source, Timing, Transport},
     relay::Availability,
 };
 use crate::{
@@ -58,6 +58,7 @@ pub(in crate::data) async fn fetch_chunk(
     let is_urgent = reader.priority.is_urgent();
     let timing = Timing {
         check_interval: plane.sharing.history.check_interval(is_urgent),
+        stall_time: rand::random_range(STALL_TIMES),
         // Only a boot's reads have permits of their own on the link of a chunk's owner.
         waits_for_link: plane.site.is_some()
             && (reader.priority != Priority::Boot
@@ -177,7 +178,7 @@ impl Requests<'_> {
 
     fn usable_peers(&self, peers: impl Iterator<Item = Peer>) -> Outcome<Peer> {
         let history = &self.reader.plane.sharing.history;
-        let peers = peers.take(MAX_REFERRALS + 1);
+        let peers = peers.take(MAX_REFERRALS);
         let usable = peers.filter(|peer| !history.is_avoided(&peer.endpoint.url));
         Outcome::Referrals(usable.collect())
     }

@@ -11,7 +11,7 @@ const MAX_DURATIONS: usize = 8;
 /// The bounds of the interval at which a fetch is checked, and its value before any chunk has arrived.
 const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(200);
 const MIN_BACKGROUND_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(5);
 const FIRST_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a peer is avoided after it has failed, and how many are.

@@ -22,10 +22,7 @@ mod simulation;
 use http::HeaderName;
 
 pub(super) use self::fetch::fetch_chunk;
-pub(crate) use self::{
-    group::Group,
-    relay::{Relay, Sink},
-};
+pub(crate) use self::{group::Group, relay::Sink};
 use self::{history::History, relay::Relays, send::Sender};
 
 /// In a request, asks for the chunk as a frame that may be sent while it arrives. In a response, says that this is
