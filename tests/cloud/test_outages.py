@@ -80,7 +80,7 @@ def test_a_first_lazy_boot_falls_back_to_a_download(admin, host, outage):
     image = offer_lazily(admin, host)
     user = Client()
     with contextlib.ExitStack() as cleanup, steady_heartbeat(host):
-        # After a timeout, the mount hides all unused images for 30 s. The next scenario therefore gets a new mount.
+        # The mount remembers a timeout for 30 s. The next scenario therefore gets a new mount.
         cleanup.callback(host.stop_mount)
         if outage == "edge_killed":
             host.stop("edge")

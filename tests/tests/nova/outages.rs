@@ -55,11 +55,31 @@ async fn nova_finds_no_entry_when_edge_is_unresponsive() {
             host.link.pause_after(0);
         }
         assert!(!host.nova_finds(&first).await);
-        // The next boot does not wait again.
+        // The next boot waits only briefly.
         let error = open(host.nova.entry(&second)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound);
     };
     tokio::join!(check(true), check(false));
+}
+
+#[tokio::test]
+#[ignore = "needs FUSE and root"]
+async fn timeout_of_one_image_does_not_hide_the_others() {
+    let host = Host::start(true).await;
+    let data = random_bytes(4 * MIB, 14);
+    let first = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    let second = host.upload_to_nova_cache("lazy", "raw", &data).await;
+    host.edge.signal(Signal::STOP);
+    assert!(!host.nova_finds(&first).await);
+    host.edge.signal(Signal::CONT);
+
+    eventually("Nova finds the other image", async || {
+        host.nova_finds(&second).await.then_some(())
+    })
+    .await;
+    // The first is still hidden, so the other has not merely outlasted a common pause.
+    assert!(!host.nova_finds(&first).await);
+    assert_block(&open(host.nova.entry(&second)).await.unwrap(), &data, 0).await;
 }
 
 /// Offers a lazy image on an edge that notices a silent link before an open times out, but withdraws no offer.

@@ -16,7 +16,7 @@ use std::{
 use glimpse_cache::overlapping_chunks;
 use glimpse_concurrency::spawn_blocking;
 use glimpse_registry::image::ImageId;
-use parking_lot::{MappedMutexGuard, Mutex};
+use parking_lot::MappedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -24,6 +24,7 @@ use super::{
     connection::{Connection, Subject},
     direct::DirectReader,
     is_backing_file_unused,
+    timeouts::{STALL_TIMEOUT, Timeouts},
 };
 use crate::{
     chunk_map::{ChunkMap, ChunkState, MapState},
@@ -31,31 +32,7 @@ use crate::{
     source::OpenImage,
 };
 
-/// How long an image's first open waits while the edge makes no progress. Nova opens the file in its own process, where
-/// eventlet lets nothing else run meanwhile, and it sends a heartbeat every 10 s.
-pub(super) const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The limit for any open, also while the edge makes progress. It is half of Nova's `service_down_time`. An image that
-/// guests depend on always gets this long, because after a reboot they may start before the edge.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long unused images stay hidden after an open has timed out, so that the next boots do not wait too.
-const HIDE_AFTER_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-
-/// When a lookup or an open of any image last timed out.
-#[derive(Default)]
-pub(super) struct OpenTimeouts(Mutex<Option<Instant>>);
-
-impl OpenTimeouts {
-    pub(super) fn record(&self) {
-        *self.0.lock() = Some(Instant::now());
-    }
-
-    pub(super) fn has_recent(&self) -> bool {
-        self.0
-            .lock()
-            .is_some_and(|time| time.elapsed() < HIDE_AFTER_TIMEOUT)
-    }
-}
 
 pub(super) struct LazyImage {
     pub(super) name: ImageName,
@@ -63,7 +40,7 @@ pub(super) struct LazyImage {
     reader: DirectReader,
     map: ChunkMap,
     connection: Connection,
-    timeouts: Arc<OpenTimeouts>,
+    timeouts: Arc<Timeouts>,
     /// For each chunk, whether the edge has been told that it was read.
     reported: Box<[AtomicBool]>,
 }
@@ -122,7 +99,7 @@ impl LazyImage {
             let current = self.metadata(|image| image.map.file()).await?.modified()?;
             if modified.replace(current) != Some(current) {
                 last_progress = Instant::now();
-            } else if last_progress.elapsed() >= FIRST_OPEN_TIMEOUT {
+            } else if last_progress.elapsed() >= STALL_TIMEOUT {
                 return Ok(());
             }
             sleep(PROGRESS_INTERVAL).await;
@@ -173,11 +150,13 @@ impl OpenImage for LazyImage {
     }
 
     async fn confirm(self: Arc<Self>) -> io::Result<()> {
+        let began = Instant::now();
+        let limit = self.timeouts.open_limit(self.name);
         tokio::select! {
             result = self.wait_until_opened() => result,
-            stalled = timeout(OPEN_TIMEOUT, self.wait_until_first_open_stalls()) => {
+            stalled = timeout(limit, self.wait_until_first_open_stalls()) => {
                 stalled.unwrap_or(Ok(()))?;
-                self.timeouts.record();
+                self.timeouts.record_timeout(self.name, began.elapsed());
                 Err(io::Error::other("the edge is down, or gets no data from its upstream in time"))
             }
         }

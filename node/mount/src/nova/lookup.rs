@@ -21,16 +21,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{NovaView, connection::connect_to, image::FIRST_OPEN_TIMEOUT, is_backing_file_unused};
+use super::{NovaView, connection::connect_to, is_backing_file_unused, timeouts::LookupLimits};
 use crate::{
     layout::ImageName,
     source::Admission,
     wire::{self, LOOKUP_PROGRESS, LOOKUP_READY},
 };
 
-/// The limit for a lookup while the edge makes progress. With the open that follows, it stays below Nova's
-/// `service_down_time` less one heartbeat.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(18);
 /// The longest pause between two lookups of one scan.
 const SCAN_PAUSE: Duration = Duration::from_millis(500);
 /// How many names are remembered for each thread. With eventlet, the lookups of concurrent boots alternate in one.
@@ -66,44 +63,66 @@ impl NovaView {
     /// Returns the wait for the edge's answer, or `None` if the image's files alone decide the lookup. That is so for a
     /// used image, and with an edge up to release 8cb8618e, which makes all files in advance.
     pub(super) fn ask_edge(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
-        let path = self.layout.lookup_socket();
         let found = self.find_file(name);
-        if found.is_ok_and(|(_, metadata)| !is_backing_file_unused(&metadata))
-            || self.metadata(&path).is_err()
-        {
+        if found.is_ok_and(|(_, metadata)| !is_backing_file_unused(&metadata)) {
             return Ok(None);
+        }
+        let path = self.layout.lookup_socket();
+        if self.metadata(&path).is_err() {
+            return self.admit_without_asking();
         }
 
         let name: ImageName = name.parse().map_err(|_| Errno::NOENT)?;
-        if self.timeouts.has_recent() || self.lookups.record(thread, name, Instant::now()) {
+        let limits = self.timeouts.lookup_limits(name).ok_or(Errno::NOENT)?;
+        if self.lookups.record(thread, name, Instant::now()) {
             return Err(Errno::NOENT.into());
         }
         let Ok(socket) = connect_to(&self.layout, &path) else {
-            return Ok(None);
+            return self.admit_without_asking();
         };
 
         let lookups = Arc::clone(&self.lookups);
         let timeouts = Arc::clone(&self.timeouts);
         Ok(Some(Box::pin(async move {
-            let answer = timeout(LOOKUP_TIMEOUT, read_answer(socket, name)).await;
-            let answer = answer.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            let began = Instant::now();
+            let answer = ask(socket, name, limits).await;
             // The wait is not a pause of the thread.
             lookups.record(thread, name, Instant::now());
-            if matches!(&answer, Err(cause) if cause.kind() == io::ErrorKind::TimedOut) {
-                tracing::warn!(image = %name.id, "the edge did not check the image in time, so it is left to Nova");
-                timeouts.record();
+
+            match &answer {
+                Ok(()) => timeouts.record_ready(name, began.elapsed()),
+                Err(cause) if cause.kind() == io::ErrorKind::TimedOut => {
+                    tracing::warn!(image = %name.id, "the edge did not check the image in time, so it is left to Nova");
+                    timeouts.record_timeout(name, began.elapsed());
+                }
+                Err(_) => {}
             }
             answer.map_err(|_| io::Error::from(Errno::NOENT))
         })))
     }
+
+    /// Hides an unused image after any timeout. Only its open could show whether the edge works, and would fail the boot.
+    fn admit_without_asking(&self) -> io::Result<Option<Admission>> {
+        if self.timeouts.has_recent_timeout() {
+            return Err(Errno::NOENT.into());
+        }
+        Ok(None)
+    }
 }
 
 /// Succeeds if the edge can serve the image.
-async fn read_answer(socket: OwnedFd, name: ImageName) -> io::Result<()> {
-    let mut stream = UnixStream::from_std(socket.into())?;
-    stream.write_all(&wire::encode_open(name)).await?;
+async fn ask(socket: OwnedFd, name: ImageName, limits: LookupLimits) -> io::Result<()> {
+    let exchange = async {
+        let mut stream = UnixStream::from_std(socket.into())?;
+        stream.write_all(&wire::encode_open(name)).await?;
+        read_answer(stream, limits.without_progress).await
+    };
+    timeout(limits.in_all, exchange).await?
+}
+
+async fn read_answer(mut stream: UnixStream, stall_timeout: Duration) -> io::Result<()> {
     loop {
-        match timeout(FIRST_OPEN_TIMEOUT, stream.read_u8()).await?? {
+        match timeout(stall_timeout, stream.read_u8()).await?? {
             LOOKUP_PROGRESS => {}
             LOOKUP_READY => return Ok(()),
             _ => return Err(io::ErrorKind::InvalidData.into()),

@@ -11,6 +11,7 @@ mod standby;
 mod start;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 
 use std::{
     collections::HashMap,
@@ -29,9 +30,10 @@ use tokio::runtime::Handle;
 
 pub use self::start::{mount_nova, mount_nova_at, mount_nova_with_standby, run_standby};
 use self::{
-    image::{LazyImage, OpenTimeouts},
+    image::LazyImage,
     lookup::RecentLookups,
     standby::{InheritedFile, Standby},
+    timeouts::Timeouts,
 };
 use crate::{
     chunk_map::ChunkMap,
@@ -56,7 +58,7 @@ struct NovaView {
     runtime: Handle,
     /// The open images. All open files of one image share one connection to the edge.
     open: Mutex<HashMap<BackingFile, Weak<LazyImage>>>,
-    timeouts: Arc<OpenTimeouts>,
+    timeouts: Arc<Timeouts>,
     lookups: Arc<RecentLookups>,
     standby: Arc<Standby>,
 }
@@ -212,9 +214,7 @@ impl Source for NovaView {
     /// Hides an unused image while the edge cannot fill it. Nova then finds no cached file, and downloads the image.
     fn lookup(&self, _: &Self::Node, name: &str) -> io::Result<(Self::Node, Attributes)> {
         let (backing, metadata) = self.find_file(name)?;
-        if is_backing_file_unused(&metadata)
-            && (self.timeouts.has_recent() || !connection::is_edge_listening(&self.layout))
-        {
+        if is_backing_file_unused(&metadata) && !connection::is_edge_listening(&self.layout) {
             return Err(Errno::NOENT.into());
         }
         let node = Some(backing);

@@ -7,13 +7,14 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use glimpse_registry::image::ImageId;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{UnixListener, UnixStream},
 };
 
-use super::{BackingFile, LazyImage, NovaView};
+use super::{BackingFile, LazyImage, NovaView, timeouts::STALL_TIMEOUT};
 use crate::{
     chunk_map::{self, ChunkMap, ChunkState},
     layout::{ImageName, Layout},
@@ -242,4 +243,47 @@ async fn image_open_times_out_despite_progress_reports() {
     }
     assert!(opening.is_finished());
     assert!(opening.await.unwrap().is_err());
+}
+
+fn other_image(number: u8) -> ImageName {
+    ImageName::new(ImageId([number; 16]), &[0; 32])
+}
+
+#[tokio::test]
+async fn edge_is_asked_for_other_images_after_a_timeout() {
+    let host = Host::new();
+    let edge = UnixListener::bind(host.view.layout.lookup_socket()).unwrap();
+    let slow = other_image(1);
+    host.view.timeouts.record_timeout(slow, STALL_TIMEOUT);
+    assert!(host.view.admit(&slow.to_string(), 1).is_err());
+
+    let wait = host.view.admit(NAME, 2).unwrap().unwrap();
+    let (mut stream, _) = edge.accept().await.unwrap();
+    let answer = [wire::LOOKUP_PROGRESS, wire::LOOKUP_READY];
+    stream.write_all(&answer).await.unwrap();
+    wait.await.unwrap();
+    assert!(host.view.admit(&slow.to_string(), 3).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_edge_is_asked_only_twice() {
+    let host = Host::new();
+    let _edge = UnixListener::bind(host.view.layout.lookup_socket()).unwrap();
+    for number in [1, 2] {
+        let name = other_image(number).to_string();
+        let wait = host.view.admit(&name, number.into()).unwrap().unwrap();
+        assert!(wait.await.is_err());
+        // Nova's second look does not wait again.
+        assert!(host.view.admit(&name, number.into()).is_err());
+    }
+    assert!(host.view.admit(NAME, 3).is_err());
+}
+
+#[tokio::test]
+async fn any_timeout_hides_unused_images_of_an_edge_without_lookups() {
+    let host = Host::new();
+    assert!(host.view.admit(NAME, 1).unwrap().is_none());
+    let timeouts = &host.view.timeouts;
+    timeouts.record_timeout(other_image(1), STALL_TIMEOUT);
+    assert!(host.view.admit(NAME, 1).is_err());
 }
