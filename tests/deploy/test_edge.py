@@ -45,6 +45,14 @@ def changes(output):
     return [int(count) for count in re.findall(r"changed=(\d+)", output)]
 
 
+def sharing(host):
+    return json.loads(host.run("glimpse edge status -o json"))["edge"].get("sharing")
+
+
+def listeners(host):
+    return host.run("ss -Hltnp sport = :9394")
+
+
 @pytest.fixture(scope="module")
 def cloud():
     """Replaces the fixture of conftest.py, because these tests need neither Keystone nor the image."""
@@ -80,6 +88,13 @@ def test_next_boot_is_lazy(cloud):
         host.boot_lazily(image)
 
 
+def test_hosts_listen_for_each_other(cloud):
+    wait_until(lambda: all(sharing(host)["address"] for host in cloud), "the hosts know their addresses")
+    for host, other in (cloud, reversed(cloud)):
+        assert sharing(other)["address"] == f"{other.address}:9394"
+        host.run(f"timeout 10 bash -c ': </dev/tcp/{other.address}/9394'")
+
+
 def test_second_run_changes_nothing(cloud):
     before = [host.main_pids() for host in cloud]
     assert changes(run_role()) == [0, 0]
@@ -90,6 +105,24 @@ def test_invalid_setting_is_not_written(cloud):
     output = run_role("--limit package1", code=2, glimpse_edge_settings={"edge.nova.budget": "much"})
     assert "edge.nova.budget" in output
     assert changes(output) == [0]
+
+
+def test_sharing_follows_settings_and_avoids_a_taken_port(cloud):
+    host = cloud[1]
+    run_role("--limit package1", glimpse_edge_settings=SETTINGS | {"edge.sharing.listen": ""})
+    assert sharing(host) is None
+    assert listeners(host) == ""
+
+    host.run("systemd-run --unit other systemd-socket-activate --listen 9394 true")
+    wait_until(lambda: host.run("ss -Hltn sport = :9394 | grep ."), "another program has the port")
+    assert "Sharing stays off" in run_role("--limit package1")
+    assert sharing(host) is None
+
+    host.run("systemctl stop other")
+    run_role("--limit package1", glimpse_edge_settings=SETTINGS | {"edge.sharing.group": "rack-1"})
+    assert sharing(host)["group"] == "rack-1"
+    assert "glimpse" in listeners(host)
+    host.expect_guests_read()
 
 
 def test_guests_survive_recreated_containers(cloud):

@@ -65,6 +65,31 @@
   no_log: true
   when: glimpse_edge_login | length > 0
 
+- name: Read the version
+  ansible.builtin.command: glimpse --version
+  register: _glimpse_version
+  changed_when: false
+  check_mode: false
+  # A dry run has not installed the package.
+  failed_when: _glimpse_version.rc != 0 and not ansible_check_mode
+
+# The edge would not start, and guests with incomplete images would wait for it.
+- name: Look for another program on the port for sharing
+  ansible.builtin.shell: |
+    pid() { systemctl show --value --property MainPID "$1"; }
+    ss -Hltnp sport = :{{ _glimpse_sharing_port }} | grep -v -e "pid=$(pid glimpse-edge-nova)," -e "pid=$(pid glimpse-edge),"
+  register: _glimpse_port_user
+  changed_when: false
+  check_mode: false
+  failed_when: false
+
+- name: Warn that this host will not share
+  ansible.builtin.debug:
+    msg: >-
+      Sharing stays off, because another program listens on port {{ _glimpse_sharing_port }}.
+      Set edge.sharing.listen in glimpse_edge_settings to another port, or to "".
+  when: _glimpse_wants_default_sharing and _glimpse_port_user.stdout | length > 0
+
 - name: Write the configuration
   ansible.builtin.template:
     src: edge.toml.j2

@@ -20,3 +20,17 @@ _glimpse_settings:
   edge.nova.credentials: "{{ '/etc/glimpse/edge-clouds.yaml' if glimpse_edge_login else '' }}"
   edge.nova.cloud: "{{ 'host' if glimpse_edge_login else '' }}"
   edge.nova.nova_config: "{{ '/etc/glimpse/nova.conf' if _glimpse_is_kolla else '/etc/nova/nova.conf' }}"
+
+_glimpse_sharing_port: 9394
+# Versions before 0.2.0 refuse to start with a key in `edge.sharing`.
+_glimpse_knows_sharing: "{{ not _glimpse_version.stdout | default('') is match('glimpse 0[.]1[.]') }}"
+# A site has its own listener. A table can also be given as a whole, and TOML then allows no further key in it.
+_glimpse_wants_default_sharing: >-
+  {{ _glimpse_knows_sharing
+     and 'edge.sharing.listen' not in glimpse_edge_settings
+     and 'edge.sharing' not in glimpse_edge_settings
+     and not glimpse_edge_settings.get('edge.site.listen')
+     and not glimpse_edge_settings.get('edge.site', {}).get('listen') }}
+_glimpse_sharing_settings: >-
+  {{ {'edge.sharing.listen': '0.0.0.0:' ~ _glimpse_sharing_port}
+     if _glimpse_wants_default_sharing and not _glimpse_port_user.stdout else {} }}
