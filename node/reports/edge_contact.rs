@@ -19,6 +19,9 @@ pub(crate) struct EdgeReport {
     pub(crate) problems: Vec<String>,
     /// The number of problems, including those that are not listed.
     pub(crate) problem_count: usize,
+    /// The bytes that have come from other edges and from the upstream since the edge started.
+    pub(crate) peer_bytes: Option<u64>,
+    pub(crate) upstream_bytes: Option<u64>,
 }
 
 impl EdgeReport {
@@ -32,6 +35,8 @@ impl EdgeReport {
             version: shorten(&self.version, MAX_LABEL_BYTES),
             problems: problems.map(|it| shorten(it, MAX_PROBLEM_BYTES)).collect(),
             problem_count: self.problem_count.max(self.problems.len()),
+            peer_bytes: self.peer_bytes,
+            upstream_bytes: self.upstream_bytes,
         }
     }
 }

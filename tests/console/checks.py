@@ -38,7 +38,7 @@ class Scene:
             (node, "cache", ["Cached images", "rocky-9.6-base", "% average"]),
             (node, "images", [DEBIAN, RESEARCH, "Visibility"]),
             (node, f"image?id={debian}", [debian, "healthy", "48 chunks"]),
-            (node, "edges", ["edge-1", "1 of 1 edge connected"]),
+            (node, "edges", ["edge-1", "1 of 1 edge connected", "From peers"]),
             (node, "workers", ["reaper", "store-auditor", "Verifies every byte", "Findings"]),
             (node, "tasks", ["Running", "Ended"]),
             (self.edge, "overview", ["Online", "Link to the upstream", "/s average"]),

@@ -124,6 +124,8 @@ mod tests {
                 version: String::new(),
                 problems: Vec::new(),
                 problem_count: 0,
+                peer_bytes: None,
+                upstream_bytes: None,
             },
             address: None,
             project: project.map(str::to_owned),

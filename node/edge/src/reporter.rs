@@ -1,4 +1,4 @@
-//! Tells a Glimpse upstream this edge's name, version and problems, which the nodes' console lists.
+//! Tells a Glimpse upstream this edge's name, version, problems and traffic, which the nodes' console lists.
 
 #[path = "../../reports/edge_contact.rs"]
 mod report;
@@ -97,5 +97,7 @@ fn collect(edge: &Edge, directory_id: &str) -> EdgeReport {
         version: build::join_version_and_commit(build::VERSION, build::commit()),
         problems: problems.collect(),
         problem_count: findings.len(),
+        peer_bytes: Some(edge.metrics.edge_from_site.get()),
+        upstream_bytes: Some(edge.metrics.edge_link.get()),
     }
 }

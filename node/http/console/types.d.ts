@@ -89,6 +89,8 @@ export interface Store {
 
 export interface Endpoint { url: string; up: boolean; cause: string | null }
 
+export interface Sharing { address: string | null; group: string; peers: number | null; problem: string | null }
+
 export interface EdgeSummary extends CommonSummary {
   kind: "edge";
   status: CommonStatus & {
@@ -97,6 +99,7 @@ export interface EdgeSummary extends CommonSummary {
       offline_seconds: number | null;
       link: { bytes: number; parallel: number; in_flight: number; waiting: number; rate: number };
       site: { peers: Endpoint[]; received_bytes: number; sent_bytes: number };
+      sharing: Sharing | null;
       served_bytes: number;
       saved_bytes: number;
       images: number;
@@ -190,7 +193,15 @@ export interface Usage extends SpaceList {
 }
 
 export interface EdgeContact {
-  report: { name: string; host: string; version: string; problems: string[]; problem_count: number };
+  report: {
+    name: string;
+    host: string;
+    version: string;
+    problems: string[];
+    problem_count: number;
+    peer_bytes: number | null;
+    upstream_bytes: number | null;
+  };
   address: string | null;
   age_seconds: number;
 }

@@ -6,7 +6,9 @@ use indicatif::{BinaryBytes, HumanDuration};
 
 use crate::{
     output::{append_cause, format_columns},
-    reports::edge::{AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth},
+    reports::edge::{
+        AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth, SharingStatus,
+    },
 };
 
 /// The most rows for Nova's images in one state. An edge can offer tens of thousands.
@@ -48,6 +50,11 @@ pub(crate) fn format_edge_status(status: &EdgeStatus) -> String {
         let received = BinaryBytes(edge.site.received_bytes);
         let sent = BinaryBytes(edge.site.sent_bytes);
         row("site", format!("{received} received, {sent} sent"));
+    }
+    if let Some(sharing) = &edge.sharing {
+        row("sharing", format_sharing(sharing));
+        row("from peers", format_bytes_from_peers(edge));
+        row("to peers", BinaryBytes(edge.site.sent_bytes).to_string());
     }
 
     let mut served = BinaryBytes(edge.served_bytes).to_string();
@@ -151,6 +158,29 @@ fn format_link(link: &LinkStatus) -> String {
         "{received} received, {limit}; {} of {} chunks in flight, {} waiting",
         link.in_flight, link.parallel, link.waiting
     )
+}
+
+fn format_sharing(sharing: &SharingStatus) -> String {
+    let mut line = match (&sharing.problem, sharing.peers) {
+        (Some(problem), _) => return append_cause("not in a group", problem),
+        (None, None) => "waiting for the upstream".to_owned(),
+        (None, Some(1)) => "with 1 other host".to_owned(),
+        (None, Some(peers)) => format!("with {peers} other hosts"),
+    };
+    if !sharing.group.is_empty() {
+        line += &format!(", in group {}", sharing.group);
+    }
+    if let Some(address) = &sharing.address {
+        line += &format!(", on {address}");
+    }
+    line
+}
+
+fn format_bytes_from_peers(edge: &EdgeDetails) -> String {
+    let bytes = edge.site.received_bytes;
+    let total = bytes.saturating_add(edge.link.bytes).max(1);
+    let percent = bytes as f64 / total as f64 * 100.0;
+    format!("{}, {percent:.1} % of all received", BinaryBytes(bytes))
 }
 
 fn format_server_health(server: &ServerHealth) -> String {

@@ -2,7 +2,7 @@
 
 import { get } from "../api.js";
 import { html } from "../dom.js";
-import { count, plural } from "../format.js";
+import { count, percent, plural, size } from "../format.js";
 import { ago, badge, clipped, heading, muted, notice, panel, table } from "../widgets.js";
 
 /** @import { Child, EdgeContact, EdgeList, NodeSummary, Page } from "../types.js" */
@@ -30,6 +30,12 @@ function problems({ report: { problems: listed, problem_count: total } }) {
   return [listed.map((text) => html("div", {}, html("bdi", {}, text))), more > 0 && muted(`and ${count(more)} more`)];
 }
 
+/** @type {(edge: EdgeContact) => Child} */
+function fromPeers({ report: { peer_bytes: peers, upstream_bytes: upstream } }) {
+  if (!peers) return muted(size(peers));
+  return `${size(peers)} (${percent(peers / (peers + (upstream ?? 0)))})`;
+}
+
 /** @type {Page<NodeSummary>} */
 export const edges = {
   title: "Edges",
@@ -50,6 +56,7 @@ export const edges = {
         ["State", state],
         ["Address", ({ address }) => clipped(address), "narrow"],
         ["Version", ({ report }) => clipped(report.version), "narrow"],
+        ["From peers", fromPeers, "number"],
         ["Last contact", ({ age_seconds }) => ago(now - age_seconds, now), "number"],
         ["Problems", problems, "prose"],
       ], MAX_ROWS)),

@@ -1,4 +1,4 @@
-// The first page of an edge: the link to its upstream, its traffic, and the other edges of its site.
+// The first page of an edge: the link to its upstream, its traffic, and the other edges of its site or group.
 
 import { count, duration, percent, plural, rate, size } from "../format.js";
 import { rangeLinks, trafficPlots, trafficSamples } from "../traffic.js";
@@ -6,13 +6,25 @@ import {
   badge, code, columns, facts, heading, notReadyReasons, panel, readiness, table, tiles, warningCount, warningPanel,
 } from "../widgets.js";
 
-/** @import { EdgeSummary, Endpoint, Page } from "../types.js" */
+/** @import { EdgeSummary, Endpoint, Page, Sharing } from "../types.js" */
 
 /** @type {(endpoints: Endpoint[], whenEmpty: string) => Element} */
 const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
   ["Address", ({ url }) => code(url)],
   ["State", ({ up, cause }) => (up ? badge("up", "good") : [badge("down", "bad"), " ", cause]), "prose"],
 ]);
+
+/** @type {(edge: EdgeSummary["status"]["edge"], sharing: Sharing) => Element} */
+function sharingPanel({ site, link: { bytes } }, { address, group, peers, problem }) {
+  const received = site.received_bytes;
+  return panel("Sharing with other hosts", "", facts([
+    ["Other hosts", problem === null ? peers !== null && count(peers) : [badge("not in a group", "warn"), " ", problem]],
+    ["Group", group],
+    ["This host's address", address !== null && code(address)],
+    ["Received from them", `${size(received)}, ${percent(received / Math.max(received + bytes, 1))} of all received`],
+    ["Sent to them", size(site.sent_bytes)],
+  ]));
+}
 
 /** @type {Page<EdgeSummary>} */
 export const link = {
@@ -41,7 +53,7 @@ export const link = {
           ["Requests in flight", `${edge.link.in_flight} of ${edge.link.parallel}`],
           ["Requests waiting", count(edge.link.waiting)],
         ]), endpointTable(edge.upstream, "")),
-        panel("Other edges of the site", "", facts([
+        edge.sharing ? sharingPanel(edge, edge.sharing) : panel("Other edges of the site", "", facts([
           ["Received from them", size(site.received_bytes)],
           ["Sent to them", size(site.sent_bytes)],
         ]), endpointTable(site.peers, "This edge knows no other edges."))),

@@ -55,6 +55,20 @@ pub(super) async fn fetched_by(edges: &[Node]) -> usize {
 }
 
 #[tokio::test]
+async fn stopped_peer_does_not_fail_doctor() {
+    let upstream = UpstreamNode::start().await;
+    let authority = TestAuthority::generate();
+    let mut edges = start_site(&upstream, &[&authority; 2]).await;
+    wait_for_peers(&edges[0], 1).await;
+    edges[1].kill();
+    wait_for_peers(&edges[0], 0).await;
+
+    let doctor = ["doctor", "configuration", "site"];
+    let shown = edges[0].command_ok(&doctor).await;
+    assert!(shown.contains("is down"), "{shown}");
+}
+
+#[tokio::test]
 async fn link_carries_each_chunk_once_for_whole_site() {
     for upstream in [
         UpstreamNode::start().await,

@@ -198,6 +198,7 @@ async fn report_of_an_edge_is_bounded_and_replaces_its_previous_one() {
     let list = read(&node, "/console/api/edges").await;
     assert_eq!(list["edges"].as_array().unwrap().len(), 1);
     assert_eq!(list["edges"][0]["report"]["problem_count"], 20);
+    assert!(list["edges"][0]["report"]["peer_bytes"].is_null());
     let text = list.to_string();
     assert!(text.len() < 2500 && !text.contains("\\n"), "{text}");
 }
