@@ -17,8 +17,9 @@ const endpointTable = (endpoints, whenEmpty) => table(endpoints, whenEmpty, [
 /** @type {(edge: EdgeSummary["status"]["edge"], sharing: Sharing) => Element} */
 function sharingPanel({ site, link: { bytes } }, { address, group, peers, problem }) {
   const received = site.received_bytes;
+  const hosts = peers !== null && count(peers);
   return panel("Sharing with other hosts", "", facts([
-    ["Other hosts", problem === null ? peers !== null && count(peers) : [badge("not in a group", "warn"), " ", problem]],
+    ["Other hosts", problem === null ? hosts : [badge("not in a group", "warn"), " ", problem]],
     ["Group", group],
     ["This host's address", address !== null && code(address)],
     ["Received from them", `${size(received)}, ${percent(received / Math.max(received + bytes, 1))} of all received`],
