@@ -1,14 +1,14 @@
 //! The combined MD5 and SHA-512 compression function, which interleaves the two over whole blocks.
 //!
 //! Each MD5 step depends on the previous one, and SHA-512 rounds are nearly as serial, so either alone leaves most of a
-//! core idle. Here the MD5 steps run on the scalar units while the SHA-512 rounds run on the vector units, and both
-//! together take about as long as either alone. The schedules of the next blocks are computed between the rounds of the
-//! current ones. The code must use no 512-bit register, because on Skylake a single one lowers the clock rate.
+//! core idle. Interleaved, both together take about as long as either alone. The schedules of the next blocks are
+//! computed between the rounds of the current ones. The code must use no 512-bit register, because on Skylake a single
+//! one lowers the clock rate.
 
 use std::hint::black_box;
 
 use crate::{
-    avx2_rounds, avx512_rounds, md5_steps,
+    avx2_rounds, avx512_rounds, md5_steps, scalar_rounds,
     schedule::{LANES, ROUNDS},
 };
 
@@ -58,15 +58,18 @@ macro_rules! compression_function {
                 for (lane, block) in (0..LANES).zip(group) {
                     let sha512_before = sha512;
                     // Each half is one MD5 block of 64 steps, 40 SHA-512 rounds, and 8 rows of the next schedules.
-                    for (half, bytes) in block.as_chunks().0.iter().enumerate() {
-                        // `black_box` keeps the words in memory, where a step reads them at no extra cost.
+                    for (half, bytes) in (0..2).zip(block.as_chunks().0) {
                         let words = if ZEROS {
                             &md5_steps::CONSTANTS_BY_WORD
                         } else {
                             &md5_steps::add_md5_round_constants(bytes)
                         };
-                        let words = black_box(words);
+                        // This keeps the words on the stack, where reading them costs no instruction and no register.
+                        black_box(words);
                         let md5_before = md5;
+                        // Both are in range already. Without this, the compiler tracks their multiples in registers
+                        // that the scalar rounds need, which costs those rounds a seventh of their rate.
+                        let (half, lane) = (half % 2, lane % LANES);
 
                         for_40_rounds!(round, {
                             for step in round * 8 / 5..(round + 1) * 8 / 5 {
@@ -101,3 +104,4 @@ macro_rules! compression_function {
 
 compression_function!(with_avx512, avx512_rounds, "avx512f,avx512vl,avx2,bmi1");
 compression_function!(with_avx2, avx2_rounds, "avx2,bmi1");
+compression_function!(with_bmi2, scalar_rounds, "avx2,bmi1,bmi2");

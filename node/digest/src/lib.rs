@@ -1,8 +1,7 @@
 //! Computes MD5 and SHA-512 of the same bytes in one pass on one core.
 //!
-//! These hashes are most of the cost of an upload. [`OnePass`] requires x86-64 with AVX2, and [`Timings`] tells
-//! whether it is faster than the libraries on this machine. The libraries also process the final blocks here, and the
-//! tests compare all results with them.
+//! These hashes are most of the cost of an upload. [`OnePass`] requires x86-64 with AVX2. The hash libraries process
+//! the final blocks, and the tests compare all results with them.
 //!
 //! This is a separate crate so that its `unsafe` code is isolated and so that debug builds can optimize it.
 //!
@@ -18,8 +17,11 @@ mod avx2_rounds;
 mod avx512_rounds;
 mod compress;
 mod md5_steps;
+mod scalar_rounds;
 mod schedule;
 mod timing;
+
+use std::sync::LazyLock;
 
 use bytemuck::cast;
 
@@ -34,11 +36,11 @@ const RUN_BLOCKS: usize = 2048;
 enum InstructionSet {
     Avx512,
     Avx2,
+    Bmi2,
 }
 
 impl InstructionSet {
-    /// All instruction sets, fastest first.
-    const ALL: [Self; 2] = [Self::Avx512, Self::Avx2];
+    const ALL: [Self; 3] = [Self::Avx512, Self::Avx2, Self::Bmi2];
 }
 
 /// An incremental hasher that computes both MD5 and SHA-512.
@@ -53,11 +55,12 @@ pub struct OnePass {
 }
 
 impl OnePass {
-    /// Creates a hasher, or returns `None` if the CPU lacks the required instructions.
+    /// Creates a hasher, or returns `None` if the CPU lacks the required instructions. The first call blocks for a few
+    /// milliseconds, to find the fastest ones.
     pub fn new() -> Option<Self> {
-        InstructionSet::ALL
-            .into_iter()
-            .find_map(Self::from_instructions)
+        static FASTEST: LazyLock<Option<InstructionSet>> =
+            LazyLock::new(timing::find_fastest_instructions);
+        Self::from_instructions((*FASTEST)?)
     }
 
     fn from_instructions(instructions: InstructionSet) -> Option<Self> {
@@ -69,6 +72,7 @@ impl OnePass {
                     && is_x86_feature_detected!("avx512vl")
             }
             InstructionSet::Avx2 => has_avx2,
+            InstructionSet::Bmi2 => has_avx2 && is_x86_feature_detected!("bmi2"),
         };
         is_supported.then(|| Self {
             instructions,
@@ -139,6 +143,8 @@ impl OnePass {
                 (InstructionSet::Avx512, true) => compress::with_avx512::<true>,
                 (InstructionSet::Avx2, false) => compress::with_avx2::<false>,
                 (InstructionSet::Avx2, true) => compress::with_avx2::<true>,
+                (InstructionSet::Bmi2, false) => compress::with_bmi2::<false>,
+                (InstructionSet::Bmi2, true) => compress::with_bmi2::<true>,
             };
             // SAFETY: Only `from_instructions` creates `Self`, and it checks that the CPU has all required features.
             unsafe { compress(&mut self.md5, &mut self.sha512, run) }

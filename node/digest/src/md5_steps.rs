@@ -1,4 +1,4 @@
-//! The steps of MD5 (RFC 1321). They run on the scalar units, which the SHA-512 rounds leave idle.
+//! The steps of MD5 (RFC 1321). They run on the scalar units.
 
 use std::arch::{
     asm,

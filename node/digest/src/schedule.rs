@@ -7,7 +7,7 @@ use std::arch::x86_64::{
     _mm256_unpackhi_epi64, _mm256_unpacklo_epi64, _mm256_xor_si256,
 };
 
-use bytemuck::{cast, cast_slice};
+use bytemuck::cast;
 
 use crate::compress::BLOCK;
 
@@ -31,22 +31,21 @@ const fn lane_constants(less: u64) -> [[u64; LANES]; ROUNDS] {
 /// The schedules of up to [`LANES`] blocks, with one block in each lane.
 pub(crate) struct MessageSchedule<const LESS: u64> {
     words: [__m256i; ROUNDS],
-    sums: [__m256i; ROUNDS],
+    sums: [[u64; LANES]; ROUNDS],
 }
 
 impl<const LESS: u64> MessageSchedule<LESS> {
     pub(crate) fn new() -> Self {
-        let zeros = [cast([0_u64; LANES]); ROUNDS];
         Self {
-            words: zeros,
-            sums: zeros,
+            words: [cast([0_u64; LANES]); ROUNDS],
+            sums: [[0; LANES]; ROUNDS],
         }
     }
 
     /// Returns a block's schedule word plus the round's constant, minus `LESS`.
     #[inline(always)]
     pub(crate) fn word_plus_round_constant(&self, round: usize, lane: usize) -> u64 {
-        cast_slice(&self.sums)[round * LANES + lane]
+        self.sums[round][lane]
     }
 
     /// Sets the words of the first 16 rounds from the first blocks. `blocks` must not be empty.
@@ -85,7 +84,8 @@ impl<const LESS: u64> MessageSchedule<LESS> {
     #[target_feature(enable = "avx2")]
     fn set_words(&mut self, round: usize, words: __m256i) {
         self.words[round] = words;
-        self.sums[round] = _mm256_add_epi64(words, cast(const { &lane_constants(LESS) }[round]));
+        let constants = cast(const { &lane_constants(LESS) }[round]);
+        self.sums[round] = cast(_mm256_add_epi64(words, constants));
     }
 }
 

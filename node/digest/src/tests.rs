@@ -72,7 +72,8 @@ fn combined_hasher_is_available_with_avx2() {
 }
 
 #[test]
-fn hashing_uses_two_threads_only_if_faster() {
+#[expect(deprecated, reason = "tests a released function")]
+fn timings_prefer_two_threads_only_if_faster() {
     for (one_pass, cores, expected) in [
         (90, 64, true),
         (105, 64, true),
@@ -92,29 +93,6 @@ fn hashing_uses_two_threads_only_if_faster() {
             expected,
             "{timings:?}, {cores} cores"
         );
-    }
-}
-
-#[test]
-fn timing_is_repeated_before_choosing_two_threads() {
-    let timings = |one_pass, libraries| Timings {
-        one_pass: Duration::from_micros(one_pass),
-        md5: Duration::from_micros(libraries),
-        sha512: Duration::from_micros(libraries),
-    };
-    for (first, later, expected_retries, is_one_pass) in [
-        (timings(90, 100), timings(200, 100), 0, true),
-        (timings(200, 100), timings(90, 100), 1, true),
-        // A disturbed measurement of the libraries must not make the combined routine win.
-        (timings(200, 100), timings(200, 300), 5, false),
-    ] {
-        let mut retries = 0;
-        let best = first.retry_unless_one_pass_wins(64, || {
-            retries += 1;
-            Some(later)
-        });
-        assert_eq!(best.unwrap().prefers_one_pass(64), is_one_pass, "{best:?}");
-        assert_eq!(retries, expected_retries, "{best:?}");
     }
 }
 

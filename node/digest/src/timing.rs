@@ -1,7 +1,4 @@
-//! Times the combined MD5 and SHA-512 routine and the libraries, and predicts which finishes an upload sooner.
-//!
-//! The CPU's features do not decide this. On some CPUs, vector instructions take twice as long as scalar ones, and two
-//! threads with the libraries are faster. Those threads use more CPU time in total, so they need idle cores.
+//! Times the compression functions, because the CPU's features do not tell which is the fastest.
 
 use std::{
     hint::black_box,
@@ -10,7 +7,7 @@ use std::{
 
 use ring::digest::{Context, SHA512};
 
-use crate::OnePass;
+use crate::{InstructionSet, OnePass};
 
 /// Number of bytes that each hash processes per sample. A sample is much shorter than a scheduler's time slice.
 pub const SAMPLE_BYTES: usize = 32 << 10;
@@ -18,10 +15,24 @@ pub const SAMPLE_BYTES: usize = 32 << 10;
 /// Number of samples of each hash. Interruptions and cold caches only add time, so the shortest sample counts.
 const SAMPLES: usize = 12;
 
-/// Maximum number of further measurements before two threads are chosen.
-const MAX_RETRIES: usize = 5;
+/// Returns the instruction set that hashes fastest on this CPU, or `None` if it supports none.
+pub(crate) fn find_fastest_instructions() -> Option<InstructionSet> {
+    let data = black_box(vec![0x5a_u8; SAMPLE_BYTES]);
+    let mut candidates: Vec<_> = InstructionSet::ALL
+        .into_iter()
+        .filter_map(OnePass::from_instructions)
+        .map(|hasher| (hasher, Duration::MAX))
+        .collect();
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+    // The candidates take turns, so that other work on the machine disturbs all of them alike.
+    for _ in 0..SAMPLES {
+        for (hasher, best) in &mut candidates {
+            record_best_time(best, || black_box(hasher).update(&data));
+        }
+    }
+    let (fastest, _) = candidates.into_iter().min_by_key(|(_, best)| *best)?;
+    Some(fastest.instructions)
+}
 
 /// The time that each implementation takes for [`SAMPLE_BYTES`].
 #[derive(Debug, Clone, Copy)]
@@ -57,36 +68,9 @@ impl Timings {
         Some(best)
     }
 
-    /// Like [`Self::measure`], but measures again for up to about 0.1 s while two threads seem faster on `cores` cores.
-    /// Work on the core's other hardware thread can briefly halve the rate of [`OnePass`], but hardly slows MD5.
-    #[doc(hidden)]
-    pub fn measure_with_retries(cores: usize) -> Option<Self> {
-        Self::measure()?.retry_unless_one_pass_wins(cores, || {
-            std::thread::sleep(RETRY_INTERVAL);
-            Self::measure()
-        })
-    }
-
-    /// Keeps the shortest time of each implementation, until [`OnePass`] is preferred or no retries are left.
-    pub(crate) fn retry_unless_one_pass_wins(
-        mut self,
-        cores: usize,
-        mut measure: impl FnMut() -> Option<Self>,
-    ) -> Option<Self> {
-        for _ in 0..MAX_RETRIES {
-            if self.prefers_one_pass(cores) {
-                break;
-            }
-            let again = measure()?;
-            self.one_pass = self.one_pass.min(again.one_pass);
-            self.md5 = self.md5.min(again.md5);
-            self.sha512 = self.sha512.min(again.sha512);
-        }
-        Some(self)
-    }
-
     /// Returns false if two threads with the libraries would finish an upload over 10 % sooner on `cores` cores. A
     /// smaller gain may be noise, and is not worth their additional CPU time.
+    #[deprecated = "uploads use `OnePass` whenever the CPU supports it"]
     pub fn prefers_one_pass(&self, cores: usize) -> bool {
         let [one_pass, md5, sha512] =
             [self.one_pass, self.md5, self.sha512].map(|time| time.as_secs_f64());

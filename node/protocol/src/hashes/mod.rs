@@ -144,7 +144,7 @@ fn make_hashing_closure(
 pub struct ImageHashers(HashThread<Option<pair::Pair>>);
 
 impl ImageHashers {
-    /// Starts the first thread, which starts a second one if that is faster.
+    /// Starts the first thread, which starts a second one unless it can compute both hashes in one pass.
     pub fn start(algorithm: Algorithm) -> io::Result<Self> {
         Self::start_with_capacity(algorithm, QUEUE_CAPACITY)
     }

@@ -1,7 +1,5 @@
-//! Computes MD5 and the configured hash of the same data, in one pass or on two threads.
-//!
-//! For SHA-512, a timing of up to about 0.1 s chooses between the two. It runs once per process, on the hash thread
-//! that first needs the result, so it delays neither the startup nor the async runtime.
+//! Computes MD5 and the configured hash of the same data: in one pass if that hash is SHA-512 and the CPU allows it, and
+//! otherwise on two threads.
 
 use bytes::Bytes;
 
@@ -10,7 +8,7 @@ use super::{Algorithm, HashThread, QUEUE_CAPACITY, make_hashing_closure};
 /// The MD5 digest and the digest of the configured algorithm.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
 
-/// Hashes all pieces in the fastest way. It blocks, and returns `None` if a second thread cannot start or has died.
+/// Hashes all pieces. It blocks, and returns `None` if a second thread cannot start or has died.
 pub(super) fn compute_md5_and_hash(
     algorithm: Algorithm,
     pieces: &mut dyn Iterator<Item = Bytes>,
@@ -20,8 +18,10 @@ pub(super) fn compute_md5_and_hash(
         return Some((md5.clone(), md5));
     }
     #[cfg(target_arch = "x86_64")]
-    if algorithm == Algorithm::Sha512 && *PREFERS_ONE_PASS {
-        return hash_in_one_pass(pieces);
+    if algorithm == Algorithm::Sha512
+        && let Some(both) = glimpse_digest::OnePass::new()
+    {
+        return Some(hash_in_one_pass(both, pieces));
     }
     hash_on_two_threads(algorithm, pieces)
 }
@@ -49,38 +49,15 @@ pub(super) fn hash_on_two_threads(
     Some((result.blocking_recv().ok()?, hash))
 }
 
-/// Computes MD5 and SHA-512 on this thread. Returns `None` if the CPU lacks the required instructions.
+/// Computes MD5 and SHA-512 on this thread.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn hash_in_one_pass(pieces: &mut dyn Iterator<Item = Bytes>) -> Option<Pair> {
-    let mut both = glimpse_digest::OnePass::new()?;
+fn hash_in_one_pass(
+    mut both: glimpse_digest::OnePass,
+    pieces: &mut dyn Iterator<Item = Bytes>,
+) -> Pair {
     for piece in pieces {
         both.update(&piece);
     }
     let (md5, sha512) = both.finish();
-    Some((md5.to_vec(), sha512.to_vec()))
+    (md5.to_vec(), sha512.to_vec())
 }
-
-/// Whether [`hash_in_one_pass`] is available and is the better choice on this machine.
-#[cfg(target_arch = "x86_64")]
-static PREFERS_ONE_PASS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let timings = glimpse_digest::Timings::measure_with_retries(cores);
-    let is_one_pass = timings.is_some_and(|timings| timings.prefers_one_pass(cores));
-    let rate = |time: std::time::Duration| {
-        (glimpse_digest::SAMPLE_BYTES as f64 / time.as_secs_f64() / 1e6) as u64
-    };
-    let method = if is_one_pass {
-        "one pass"
-    } else {
-        "two threads"
-    };
-    tracing::info!(
-        method,
-        cores,
-        one_pass_mb_per_second = timings.map(|timings| rate(timings.one_pass)),
-        md5_mb_per_second = timings.map(|timings| rate(timings.md5)),
-        sha512_mb_per_second = timings.map(|timings| rate(timings.sha512)),
-        "chose how to compute MD5 and SHA-512"
-    );
-    is_one_pass
-});

@@ -41,10 +41,8 @@ fn one_pass_matches_two_thread_hashing() {
             md5::Md5::digest(&data).to_vec(),
             sha2::Sha512::digest(&data).to_vec(),
         );
-        #[cfg(target_arch = "x86_64")]
-        if let Some(hashes) = pair::hash_in_one_pass(&mut pieces()) {
-            assert_eq!(hashes, expected, "{length} bytes");
-        }
+        let hashes = pair::compute_md5_and_hash(Algorithm::Sha512, &mut pieces());
+        assert_eq!(hashes.as_ref(), Some(&expected), "{length} bytes");
         let hashes = pair::hash_on_two_threads(Algorithm::Sha512, &mut pieces());
         assert_eq!(hashes, Some(expected), "{length} bytes");
     }

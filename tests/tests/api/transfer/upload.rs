@@ -342,24 +342,6 @@ async fn expect_100_continue_is_answered() {
     assert_eq!(client.download(&id).await.expect(200).text(), "data");
 }
 
-#[cfg(target_arch = "x86_64")]
-#[tokio::test]
-async fn hash_implementation_choice_is_logged_once() {
-    const CHOICE: &str = "chose how to compute MD5 and SHA-512";
-    let node = Setup::new().set("log.level", "info").start().await;
-    let client = node.client();
-    assert!(!node.log().contains(CHOICE));
-    for seed in 0..2 {
-        let data = random_bytes(2 * MIB + 385, seed);
-        let id = client.create_active(json!({}), data.clone()).await;
-        let image = client.show(&id).await.expect(200).json();
-        assert_eq!(image["checksum"], md5_hex(&data));
-        assert_eq!(image["os_hash_value"], sha512_hex(&data));
-    }
-    node.wait_for_log(CHOICE).await;
-    assert_eq!(node.log().matches(CHOICE).count(), 1);
-}
-
 #[tokio::test]
 async fn rejection_reaches_client_sending_large_body() {
     const PIECES: usize = 128;
