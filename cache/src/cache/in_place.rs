@@ -42,7 +42,7 @@ impl Cache {
     ) -> io::Result<Bytes> {
         let offset = file.offset_of(part).ok_or(io::ErrorKind::InvalidInput)?;
         if self.pool.supports_sendfile()
-            && let Some(name) = file.count_copy(offset)
+            && let Some(name) = file.count_copy(offset, part.len())
             && let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned()
         {
             let cache = Arc::clone(self);

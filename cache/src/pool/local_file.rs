@@ -38,9 +38,12 @@ const READ_BYTES: usize = 128 << 10;
 const MAX_KERNEL_READ_AHEAD: u32 = 64;
 
 /// After this many copies from a chunk, it is offered to the disk tier, which is sent without copying. One pass over an
-/// image in ranges of 64 KiB stays below it. Short copies count fully, because their two system calls slow down 4 KiB
-/// ranges by over a quarter.
+/// image in ranges of 64 KiB stays below it.
 const OFTEN_COPIED: u64 = 24;
+
+/// Shorter copies do not count. A socket copies such ranges from the disk tier too, so moving the chunk there would
+/// cost far more than it saves.
+const MIN_COUNTED_BYTES: usize = 32 << 10;
 
 /// An open image file, and when each of its chunks was verified.
 #[doc(hidden)]
@@ -150,12 +153,6 @@ impl LocalFile {
         self.offset_of(slice).is_some()
     }
 
-    /// Returns whether the chunk at `index` was copied so often that the disk tier probably has it.
-    pub fn is_often_copied(&self, index: u32) -> bool {
-        let chunk = self.chunks.get(index as usize);
-        chunk.is_some_and(|chunk| chunk.copies.load(Ordering::Relaxed) >= OFTEN_COPIED)
-    }
-
     /// Returns where in the file a slice of its mapping begins.
     pub(crate) fn offset_of(&self, slice: &[u8]) -> Option<u64> {
         let start = self.map.bytes(0..1).as_ptr().addr();
@@ -163,8 +160,11 @@ impl LocalFile {
         (offset < self.length).then_some(offset)
     }
 
-    /// Counts a copy from `offset`. Returns the chunk's digest if it is time to offer it to the disk tier.
-    pub(crate) fn count_copy(&self, offset: u64) -> Option<ChunkName> {
+    /// Counts a copy of `len` bytes from `offset`. Returns the chunk's digest if it is time to offer it to the disk tier.
+    pub(crate) fn count_copy(&self, offset: u64, len: usize) -> Option<ChunkName> {
+        if len < MIN_COUNTED_BYTES {
+            return None;
+        }
         let chunk = self.chunks.get(chunk_index(offset) as usize)?;
         let copies = chunk.copies.fetch_add(1, Ordering::Relaxed) + 1;
         chunk

@@ -11,7 +11,7 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use super::{reader::ImageReader, recents::RecentDownload, sequential::SequentialStream};
 use crate::{manifests::LoadedManifest, plane::DataPlane};
 
-/// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in `file` or the cache.
+/// Returns the chunk at `index` and records the hit, if the chunk is all zeros or ready in the cache or in `file`.
 pub(super) fn read_cached_chunk(
     plane: &DataPlane,
     known: &LoadedManifest,
@@ -21,21 +21,14 @@ pub(super) fn read_cached_chunk(
 ) -> Option<Bytes> {
     let (bytes, tier) = match known.manifest.chunk(index) {
         ChunkRef::Zero => (Cache::zeros(known.manifest.chunk_len(index) as usize), None),
-        ChunkRef::Data(name) => {
-            let cached = || plane.cache.get_from(name);
-            let in_place = || {
-                Some((
-                    plane.cache.get_local_file_chunk(file?, index)?,
-                    Whereabouts::Disk,
-                ))
-            };
-            let (bytes, tier) = if file.is_some_and(|file| file.is_often_copied(index)) {
-                cached().or_else(in_place)?
-            } else {
-                in_place().or_else(cached)?
-            };
-            (bytes, Some(tier))
-        }
+        // The cache comes first, because the end of a response must be copied from the file.
+        ChunkRef::Data(name) => match plane.cache.get_from(name) {
+            Some((bytes, tier)) => (bytes, Some(tier)),
+            None => (
+                plane.cache.get_local_file_chunk(file?, index)?,
+                Some(Whereabouts::Disk),
+            ),
+        },
     };
     chunks.record_hit(index, tier);
     Some(bytes)

@@ -125,14 +125,12 @@ impl CachedRanges {
         chunks: &ChunkUse,
     ) -> Option<[Bytes; 2]> {
         let manifest = &known.manifest;
-        let file = self.file.as_ref().and_then(Weak::upgrade);
         let may_copy = range.end - range.start <= local_files::MAX_COPY_BYTES as u64;
-        if let Some(file) = &file
-            && !may_copy
-            && !indexes.clone().all(|index| file.is_often_copied(index))
-        {
-            return None;
-        }
+        let file = self
+            .file
+            .as_ref()
+            .filter(|_| may_copy)
+            .and_then(Weak::upgrade);
 
         let read = |index: u32| {
             let chunk = accounting::read_cached_chunk(
@@ -148,9 +146,6 @@ impl CachedRanges {
             let Some(file) = file.as_ref().filter(|file| file.contains(&part)) else {
                 return Some(part);
             };
-            if !may_copy {
-                return None;
-            }
             let cache = &self.reader.plane.cache;
             let copy = cache.copy_from_local_file(file, &part).ok()?;
             (!file.was_modified_since_open()).then_some(copy)

@@ -10,8 +10,8 @@
 //!
 //! A socket refers to the file's pages until the client has read them, so a write or a truncation also changes bytes
 //! that were already sent. The end of each response is therefore copied, and the file is checked after the last copy.
-//! By then, the earlier bytes have left the socket. A chunk that is copied often enters the disk tier, whose pages need
-//! no copy.
+//! By then, the earlier bytes have left the socket. A chunk from which long ranges are often copied enters the disk
+//! tier, whose pages need no copy.
 
 pub(crate) mod table;
 

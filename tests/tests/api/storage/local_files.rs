@@ -88,10 +88,16 @@ async fn local_image_is_served_without_writing_to_cache() {
 }
 
 #[tokio::test]
-async fn often_copied_chunk_is_sent_from_the_cache() {
+async fn only_frequent_long_ranges_bring_a_chunk_into_the_cache() {
     let node = setup().start().await;
     let client = node.client();
     let (id, data) = upload(&node, SIZE).await;
+    for _ in 0..100 {
+        assert!(client.range(&id, "bytes=0-4095").await.expect(206).body == data.slice(..4096));
+    }
+    assert_cache_is_empty(&node).await;
+
+    let prepared = node.metric("http_prepared_responses_total").await;
     let range = format!("bytes={MIB}-{}", 2 * MIB - 1);
     let read = async || {
         assert!(client.range(&id, &range).await.expect(206).body == data.slice(MIB..2 * MIB));
@@ -99,7 +105,7 @@ async fn often_copied_chunk_is_sent_from_the_cache() {
     // A prepared read never copies a range of this length.
     eventually("the range uses a prepared read", async || {
         read().await;
-        (node.metric("http_prepared_responses_total").await > 0.0).then_some(())
+        (node.metric("http_prepared_responses_total").await > prepared).then_some(())
     })
     .await;
     assert_eq!(node.metric("cache_used_slots").await, 1.0);
