@@ -9,7 +9,7 @@
 //! The bridges and links are in a separate namespace, so a sender notices a congested or broken link only through TCP.
 //! Links have a rate limit and a queue. A link's delay, if it has one, comes from the process `delay_line.py`, because
 //! not every kernel has netem. The namespaces are anonymous and disappear with their last user. The machine's own
-//! namespace is never modified.
+//! namespace is never modified. Hosts use CUBIC congestion control, as Linux distributions do.
 
 use std::{
     fs::File,
@@ -58,12 +58,6 @@ impl Host {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
             work()
         })
-    }
-
-    /// Makes this host's new connections use CUBIC congestion control instead of the machine's default.
-    pub(crate) fn use_cubic(&self) -> Result<()> {
-        self.run("ip route replace 10.9.0.0/16 dev eth0 congctl cubic")
-            .map(drop)
     }
 
     /// Runs shell commands on this host and returns their output.
@@ -201,7 +195,10 @@ ip link set dev {port} master {bridge} up\n{}",
             shaped(&port)
         ))?;
         host.run(&format!(
-            "ip link set dev lo up\nip address add {}/16 dev eth0\nip link set dev eth0 up\n{}",
+            "ip link set dev lo up
+ip address add {}/16 dev eth0
+ip link set dev eth0 up
+ip route replace 10.9.0.0/16 dev eth0 congctl cubic\n{}",
             host.address,
             shaped("eth0")
         ))?;

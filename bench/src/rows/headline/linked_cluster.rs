@@ -23,13 +23,6 @@ use crate::{
 /// The rate of each node's link, in both directions. It is low, so that the shared cores are not the limit.
 pub(super) const LINK_MBITS: u32 = 100;
 
-/// The TCP congestion control of all hosts.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CongestionControl {
-    MachineDefault,
-    Cubic,
-}
-
 pub(super) struct LinkedCluster {
     nodes: Vec<(Glimpse, Host)>,
     /// The host of the clients and of S3. Its link has no limit.
@@ -39,21 +32,9 @@ pub(super) struct LinkedCluster {
 
 impl LinkedCluster {
     /// Starts `count` nodes that keep images in `s3`, or else on their own disks.
-    pub(super) fn start(
-        build: &Options,
-        count: usize,
-        s3: Option<&ServerStore>,
-        congestion: CongestionControl,
-    ) -> Result<Self> {
+    pub(super) fn start(build: &Options, count: usize, s3: Option<&ServerStore>) -> Result<Self> {
         let network = Network::new()?;
-        let configure = |host: Host| -> Result<Host> {
-            if congestion == CongestionControl::Cubic {
-                host.use_cubic()?;
-            }
-            Ok(host)
-        };
-
-        let clients = configure(network.add_host()?)?;
+        let clients = network.add_host()?;
         let mut stores = String::new();
         if let Some(s3) = s3 {
             s3.empty()?;
@@ -69,7 +50,7 @@ impl LinkedCluster {
         fs::create_dir(&dir)?;
         let mut nodes: Vec<(Glimpse, Host)> = Vec::new();
         for number in 0..count {
-            let host = configure(network.add_limited_host(LINK_MBITS)?)?;
+            let host = network.add_limited_host(LINK_MBITS)?;
             let data = dir.join(format!("node-{number}"));
             let settings = format!(
                 "[auth]\nallow_insecure = true\n[cache]\nsize = \"2GiB\"\n[cluster]\nlisten = \"{}:9393\"\n{stores}",

@@ -41,15 +41,7 @@ const GROUPS: [Group; 10] = [
         stores::measure_cold_downloads,
     ),
     (
-        &[
-            "scale-1",
-            "scale-3",
-            "scale-5",
-            "scale-9",
-            "scale-cubic",
-            "scale-s3",
-            "scale-s3-cubic",
-        ],
+        &["scale-1", "scale-3", "scale-5", "scale-9", "scale-s3"],
         scale_out::measure,
     ),
     (&["warm", "ranges-4k", "ranges", "tls"], warm::measure),
@@ -90,6 +82,9 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
     let ids = Vec::from_iter(GROUPS.iter().flat_map(|(ids, _)| *ids).copied());
     arguments.suite.check_rows(&ids)?;
     ensure!(arguments.suite.rounds > 0, "--rounds must be at least 1");
+    if arguments.profile.is_some() && !arguments.suite.quick {
+        require_cubic()?;
+    }
     let run = Run::new(arguments.suite, arguments.resume)?;
     super::curl::install()?;
     for (ids, measure) in GROUPS {
@@ -106,6 +101,16 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
         println!("the page is written only with --profile and without --quick");
     }
     Ok(!run.has_failed.get())
+}
+
+/// Fails unless connections use the congestion control of Linux distributions, which published figures assume.
+fn require_cubic() -> Result<()> {
+    let algorithm = fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control")?;
+    ensure!(
+        algorithm.trim() == "cubic",
+        "published figures need CUBIC; run `sysctl -w net.ipv4.tcp_congestion_control=cubic`"
+    );
+    Ok(())
 }
 
 impl Run {

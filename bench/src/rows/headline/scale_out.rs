@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::{
     Figure, Goal, Run,
-    linked_cluster::{CongestionControl, LINK_MBITS, LinkedCluster},
+    linked_cluster::{LINK_MBITS, LinkedCluster},
 };
 use crate::rows::{curl, edge::join_thread, stores::ServerStore, write_random};
 
@@ -37,29 +37,16 @@ const PAYLOAD_SHARE: f64 = 1448.0 / 1514.0;
 
 pub(super) fn measure(run: &Run) -> Result<()> {
     for (id, count) in SIZES {
-        measure_cluster(run, id, count, None, CongestionControl::MachineDefault);
+        measure_cluster(run, id, count, None);
     }
-    measure_cluster(run, "scale-cubic", 5, None, CongestionControl::Cubic);
-
-    if run.is_selected("scale-s3") || run.is_selected("scale-s3-cubic") {
+    if run.is_selected("scale-s3") {
         let s3 = ServerStore::s3(&run.options)?;
-        for (id, congestion) in [
-            ("scale-s3", CongestionControl::MachineDefault),
-            ("scale-s3-cubic", CongestionControl::Cubic),
-        ] {
-            measure_cluster(run, id, 5, Some(&s3), congestion);
-        }
+        measure_cluster(run, "scale-s3", 5, Some(&s3));
     }
     Ok(())
 }
 
-fn measure_cluster(
-    run: &Run,
-    id: &str,
-    count: usize,
-    s3: Option<&ServerStore>,
-    congestion: CongestionControl,
-) {
+fn measure_cluster(run: &Run, id: &str, count: usize, s3: Option<&ServerStore>) {
     run.measure_row(id, |rounds| {
         let bytes = run.options.object_bytes() / 32;
         let mut files = Vec::new();
@@ -72,7 +59,7 @@ fn measure_cluster(
         let rates = rounds.once().compare(
             &run.builds,
             |build| {
-                let cluster = LinkedCluster::start(build, count, s3, congestion)?;
+                let cluster = LinkedCluster::start(build, count, s3)?;
                 cluster
                     .clients
                     .enter(|| apply_loads(&cluster, &files, bytes))
@@ -82,13 +69,9 @@ fn measure_cluster(
 
         let nodes = if count == 1 { "node" } else { "nodes" };
         let store = if s3.is_some() { " on S3" } else { "" };
-        let tcp = match congestion {
-            CongestionControl::MachineDefault => "",
-            CongestionControl::Cubic => ", CUBIC",
-        };
         Ok(Vec::from_iter(LOADS.iter().enumerate().map(
             |(index, (load, goal))| {
-                let what = format!("{load}, {count} {nodes}{store}{tcp}");
+                let what = format!("{load}, {count} {nodes}{store}");
                 Figure::new(&what, "MB/s", rates.map(|rates| rates[index]))
                     .with_peer(&format!("links of {LINK_MBITS} Mbit/s"))
                     .with_goal(Goal::AtLeast(*goal))
