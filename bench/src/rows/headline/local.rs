@@ -135,7 +135,7 @@ fn compare_first_downloads(
         let url = create_image(node)?;
         curl::upload(&url, file)?;
         for entry in fs::read_dir(data.join("images"))? {
-            drop_pages(&[entry?.path()])?;
+            make_cold(entry?.path())?;
         }
         let before = process::written_bytes(pid)?;
         let seconds = download(pid, &url)?;
@@ -149,7 +149,7 @@ fn compare_first_downloads(
         &run.builds,
         |build| with_new_node(build, from_node),
         || {
-            drop_pages(&[file.to_owned()])?;
+            make_cold(file.to_owned())?;
             let url = format!("http://{}/object", nginx.api.address());
             Ok(Download {
                 seconds: download(nginx.process.pid(), &url)?,
@@ -166,6 +166,13 @@ fn compare_first_downloads(
         Figure::new("Written by the node, with its log", "MiB", written)
             .with_goal(Goal::AtMost(MAX_WRITTEN_MIB)),
     ])
+}
+
+/// Reads `file` and drops it from the page cache, so that each server fills memory that was just freed. A virtual
+/// machine can take ten times as long to fill memory that has been idle, because its host must provide it first.
+fn make_cold(file: PathBuf) -> Result<()> {
+    std::io::copy(&mut fs::File::open(&file)?, &mut std::io::sink())?;
+    drop_pages(&[file])
 }
 
 /// Writes the test file of the slower rows. With 384 MiB, it still exceeds the default `cache.large_image_size`.
