@@ -1,6 +1,8 @@
 //! The checks that `glimpse doctor` runs on an edge. Apart from trying the logins and reading Nova's directories and
 //! configuration, they use only state that the edge has in memory. Their results have the same form as those of a node.
 
+use std::sync::Arc;
+
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
 use crate::{
@@ -92,22 +94,29 @@ fn check_upstream(edge: &Edge) -> Vec<Finding> {
     found
 }
 
+/// Reports a blocked port, and peers that are running but do not agree with this edge about a certificate.
 fn check_site(edge: &Edge) -> Vec<Finding> {
-    Vec::from_iter(find_blocked_port(edge))
+    let remedy = "check both edges' certificates, or remove that edge from edge.site.peers";
+    let refusing = down_peers(edge).filter(|endpoint| endpoint.has_failed_tls());
+    let found = refusing.map(|endpoint| endpoint_down_finding(&endpoint, remedy));
+    found.chain(find_blocked_port(edge)).collect()
+}
+
+fn down_peers(edge: &Edge) -> impl Iterator<Item = Arc<Endpoint>> {
+    let peers = edge.site.iter().flat_map(|site| site.other_peers());
+    peers.filter_map(|(peer, is_up)| (!is_up).then_some(peer.endpoint))
 }
 
 /// Returns why chunks may not come from other edges. None of this is a fault of this edge: a host may be switched off,
 /// and the upstream may be upgraded after its edges.
 fn sharing_notes(edge: &Edge) -> Vec<Finding> {
-    let remedy = "if that edge is running, check its port and its certificate";
-    let peers = edge.site.iter().flat_map(|site| site.other_peers());
-    let down = peers.filter(|(_, is_up)| !is_up);
-    let mut found =
-        Vec::from_iter(down.map(|(peer, _)| endpoint_down_finding(&peer.endpoint, remedy)));
+    let remedy = "start that edge, or open its port if it is running";
+    let silent = down_peers(edge).filter(|endpoint| !endpoint.has_failed_tls());
+    let mut found = Vec::from_iter(silent.map(|endpoint| endpoint_down_finding(&endpoint, remedy)));
 
     if let Some(problem) = edge.group.as_ref().and_then(|group| group.status().problem) {
-        let problem = format!("this host cannot join a group: {problem}");
-        let remedy = "it gets all chunks from the upstream until that is solved";
+        let problem = format!("this host cannot announce itself: {problem}");
+        let remedy = "until that is solved, its port is not checked, and it may get no chunks from other hosts";
         found.push(Finding::new("edge.sharing", problem, remedy));
     }
     found

@@ -198,6 +198,14 @@ impl Endpoint {
         self.down_reason.lock().clone()
     }
 
+    /// Returns true if the endpoint is down because one side has rejected the other's certificate. The HTTP client
+    /// passes rustls's errors on only as text.
+    pub(crate) fn has_failed_tls(&self) -> bool {
+        let is_tls =
+            |cause: &str| cause.contains("peer certificate") || cause.contains("fatal alert");
+        self.down_reason.lock().as_deref().is_some_and(is_tls)
+    }
+
     /// Treats the endpoint as up until a health check fails.
     pub(crate) fn assume_up(&self) {
         self.set_down_reason(None);

@@ -28,7 +28,9 @@ use crate::{
     wire::{self, LOOKUP_PROGRESS, LOOKUP_READY},
 };
 
-/// The longest pause between two lookups of one scan.
+/// The longest pause between the first two lookups of a scan, and between its later ones. Two lookups alone are weak
+/// evidence, because they may be two boots.
+const FIRST_SCAN_PAUSE: Duration = Duration::from_millis(200);
 const SCAN_PAUSE: Duration = Duration::from_millis(500);
 /// How many names are remembered for each thread. With eventlet, the lookups of concurrent boots alternate in one.
 const REMEMBERED_NAMES: usize = 4;
@@ -43,13 +45,14 @@ impl RecentLookups {
         let mut threads = self.0.lock();
         threads.retain(|_, (time, _)| now.duration_since(*time) < SCAN_PAUSE);
         let (time, names) = threads.entry(thread).or_insert((now, VecDeque::new()));
-        *time = now;
+        let pause = now.duration_since(std::mem::replace(time, now));
         if names.contains(&name) {
             return false;
         }
+        let is_scan = names.len() > 1 || (names.len() == 1 && pause < FIRST_SCAN_PAUSE);
         names.push_front(name);
         names.truncate(REMEMBERED_NAMES);
-        names.len() > 1
+        is_scan
     }
 
     /// Forgets the threads whose latest lookup has led to an open.
@@ -149,6 +152,14 @@ mod tests {
         assert!(!lookups.record(2, name(5), now), "another thread");
         lookups.record_open(name(5));
         assert!(!lookups.record(2, name(6), now), "the next boot");
+        assert!(
+            !lookups.record(2, name(7), now + FIRST_SCAN_PAUSE),
+            "a third boot"
+        );
+        assert!(
+            lookups.record(2, name(8), now + 2 * FIRST_SCAN_PAUSE),
+            "a slow scan"
+        );
         assert!(!lookups.record(1, name(7), now + SCAN_PAUSE));
     }
 }

@@ -300,6 +300,10 @@ fn describe_failure(error: &AccountError) -> (String, bool) {
             let problem = "the upstream is not Glimpse 0.2.0 or later, or its chunk API is off";
             (problem.to_owned(), true)
         }
+        AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)) => {
+            let problem = "its login may not GET /v2/glimpse/v1/peers; check its access rules";
+            (problem.to_owned(), true)
+        }
         AccountError::Edge(cause) => (cause.to_string(), cause.is_denial()),
         // Failed logins can lock the account.
         AccountError::Login => (error.to_string(), true),
