@@ -41,7 +41,6 @@ mod raft_sender;
 mod rejoining;
 mod removal;
 mod rollback;
-mod send_retry;
 mod snapshots;
 mod spare_connections;
 mod token;

@@ -17,8 +17,6 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::send_retry::SendRetry;
-
 thread_local! {
     static IS_RAFT_THREAD: Cell<bool> = const { Cell::new(false) };
 }
@@ -47,7 +45,6 @@ pub(crate) fn spawn<T: Send + 'static>(
 pub(crate) struct MovableSocket {
     socket: TcpStream,
     has_moved: bool,
-    retry: SendRetry,
 }
 
 impl MovableSocket {
@@ -55,12 +52,7 @@ impl MovableSocket {
         Self {
             socket,
             has_moved: false,
-            retry: SendRetry::default(),
         }
-    }
-
-    fn poll_retry(&mut self, context: &mut Context<'_>) {
-        self.retry.poll(&self.socket, context);
     }
 }
 
@@ -75,7 +67,6 @@ impl AsyncRead for MovableSocket {
             self.socket = TcpStream::from_std(duplicate.into())?;
             self.has_moved = true;
         }
-        self.poll_retry(context);
         Pin::new(&mut self.socket).poll_read(context, buffer)
     }
 }
@@ -94,12 +85,7 @@ impl AsyncWrite for MovableSocket {
         context: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.socket).poll_write_vectored(context, data);
-        if let Poll::Ready(Ok(bytes)) = written {
-            self.retry.record_write(bytes);
-        }
-        self.poll_retry(context);
-        written
+        Pin::new(&mut self.socket).poll_write_vectored(context, data)
     }
 
     fn is_write_vectored(&self) -> bool {
