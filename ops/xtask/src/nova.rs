@@ -52,9 +52,10 @@ pub(crate) fn run_mount_stage(workspace: &Workspace, _budget: Budget) -> Result<
         "page_cache::",
         "qcow2::",
         "settings::",
+        "site::",
         "standby::",
     ];
-    command::run_tests(&mut tests, 52, &modules)?;
+    command::run_tests(&mut tests, 54, &modules)?;
     Ok(Outcome::Passed)
 }
 

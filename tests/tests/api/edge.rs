@@ -16,6 +16,7 @@ mod offline;
 mod operating;
 mod projects;
 mod proxy;
+mod sharing;
 mod site;
 mod site_certificates;
 mod third_party_upstreams;

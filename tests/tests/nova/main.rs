@@ -21,6 +21,7 @@ mod page_cache;
 mod qcow2;
 mod sequences;
 mod settings;
+mod site;
 mod standby;
 mod upgrade;
 

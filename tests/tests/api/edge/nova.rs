@@ -30,18 +30,18 @@ use super::{
 };
 use crate::operations::usage::last_use;
 
-const SEED_ALL: &str = "{ mode = 'seed' }";
+pub(super) const SEED_ALL: &str = "{ mode = 'seed' }";
 
 /// Nova's instances directory.
-struct Instances(TempDir);
+pub(super) struct Instances(TempDir);
 
 impl Instances {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(TempDir::new().unwrap())
     }
 
     /// Returns the configuration of an edge with these comma-separated rules.
-    fn edge_setup(&self, upstream: &str, rules: &str) -> Setup {
+    pub(super) fn edge_setup(&self, upstream: &str, rules: &str) -> Setup {
         let mut table: toml::Table = format!("rules = [{rules}]").parse().unwrap();
         edge_setup(upstream)
             .set("edge.nova.instances_path", self.0.path().to_str().unwrap())
@@ -57,11 +57,11 @@ impl Instances {
         path
     }
 
-    fn entry(&self, id: &str) -> PathBuf {
+    pub(super) fn entry(&self, id: &str) -> PathBuf {
         self.path(&format!("_base/{}", entry_name(id)))
     }
 
-    fn own_files(&self) -> usize {
+    pub(super) fn own_files(&self) -> usize {
         fs::read_dir(self.path(".glimpse/seeds")).unwrap().count()
     }
 
@@ -120,7 +120,7 @@ async fn image_status(edge: &Node, id: &str) -> Option<Value> {
 }
 
 /// Waits until the image has this state, with `reason` in its reason.
-async fn wait_for_state(edge: &Node, id: &str, state: &str, reason: &str) {
+pub(super) async fn wait_for_state(edge: &Node, id: &str, state: &str, reason: &str) {
     eventually(&format!("{id} is {state} {reason}"), async || {
         let image = image_status(edge, id).await?;
         (image["state"] == state
