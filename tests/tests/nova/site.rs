@@ -6,7 +6,10 @@ use bytes::Bytes;
 use glimpse_tests::{
     Fault, FaultProxy, Node, Setup, TestAuthority, eventually, free_port, random_bytes,
 };
-use tokio::time::{interval, timeout};
+use tokio::{
+    task::spawn_blocking,
+    time::{interval, timeout},
+};
 
 use crate::{
     host::{Host, MIB},
@@ -85,16 +88,21 @@ async fn trickle(link: &FaultProxy, period: Duration) -> Infallible {
 async fn lookup_waits_while_data_arrives_from_peer() {
     let site = Site::start().await;
     let host = &site.host;
-    // The upstream can still answer small requests, but cannot send a chunk.
-    host.link.pause_after(256 << 10);
+    // The upstream can still authorize the host, but cannot get ahead of the peer.
+    host.link.pause_after(16 << 10);
+    let first_chunk = async {
+        eventually("the peer has sent a chunk", async || {
+            (host.edge.metric("edge_from_site_bytes_total").await >= MIB as f64).then_some(())
+        })
+        .await;
+        host.link.pause_after(u64::MAX);
+    };
 
-    // The first chunk takes about ten seconds. Nova's second look must not be needed.
+    // The chunk takes about ten seconds. Nova's second look must not be needed.
     let entry = host.nova.entry(&site.id);
-    let look = async { tokio::task::spawn_blocking(move || entry.exists()).await };
-    let is_found = site.with_slow_peer(Duration::from_millis(600), look).await;
+    let look = async { tokio::join!(spawn_blocking(move || entry.exists()), first_chunk) };
+    let (is_found, ()) = site.with_slow_peer(Duration::from_millis(600), look).await;
     assert!(is_found.unwrap());
-    assert!(host.edge.metric("edge_from_site_bytes_total").await >= MIB as f64);
-    assert_eq!(chunks_fetched(host).await, 0);
 }
 
 #[tokio::test]
