@@ -8,7 +8,7 @@ mod delta;
 mod fuse;
 mod guest;
 mod images;
-mod mounts;
+pub(super) mod mounts;
 mod nova;
 mod tools;
 

@@ -6,6 +6,7 @@
 
 mod boot;
 pub(super) mod client;
+pub(super) mod fleet;
 mod invalidation;
 mod nbd;
 pub(super) mod network;

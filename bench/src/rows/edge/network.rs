@@ -60,6 +60,17 @@ impl Host {
         })
     }
 
+    /// Returns the bytes that a host with a limited port has sent, including all headers and retransmissions.
+    pub(crate) fn bytes_sent(&self) -> Result<u64> {
+        self.bytes_queued_on("eth0")
+    }
+
+    fn bytes_queued_on(&self, device: &str) -> Result<u64> {
+        let all: Value =
+            serde_json::from_str(&self.run(&format!("tc -s -j qdisc show dev {device}"))?)?;
+        all[0]["bytes"].as_u64().context("tc tells no bytes")
+    }
+
     /// Runs shell commands on this host and returns their output.
     fn run(&self, commands: &str) -> Result<String> {
         self.enter(|| process::output(Command::new("sh").args(["-ec", commands])))
@@ -232,9 +243,8 @@ impl Site<'_> {
     }
 
     fn bytes_through(&self, direction: &str) -> Result<u64> {
-        let show = format!("tc -s -j qdisc show dev {direction}{}", self.number);
-        let all: Value = serde_json::from_str(&self.network.bridge_host.run(&show)?)?;
-        all[0]["bytes"].as_u64().context("tc tells no bytes")
+        let device = format!("{direction}{}", self.number);
+        self.network.bridge_host.bytes_queued_on(&device)
     }
 
     /// Limits the link to `megabits` Mbit/s in each direction.

@@ -4,6 +4,8 @@
 //! binary, so a row can be repeated alone and two builds never share a table.
 
 mod figure;
+mod fleet;
+mod fleet_plot;
 mod glance;
 mod linked_cluster;
 mod local;
@@ -28,7 +30,11 @@ use crate::Options;
 /// The IDs of rows that share their servers, and the function that measures those that are selected.
 type Group = (&'static [&'static str], fn(&Run) -> Result<()>);
 
-const GROUPS: [Group; 10] = [
+const GROUPS: [Group; 11] = [
+    (
+        &["fleet-1", "fleet-8", "fleet-24", "fleet-48"],
+        fleet::measure,
+    ),
     (&["publish", "publish-rbd"], glance::measure_publishing),
     (&["glance"], glance::measure_requests),
     (&["upload", "upload-four"], local::measure_uploads),

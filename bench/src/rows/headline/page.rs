@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Figure, plot, results::Results, scale_plot};
+use super::{Figure, fleet_plot, plot, results::Results, scale_plot};
 
 const PAGE: &str = "docs/performance.md";
 const README: &str = "README.md";
@@ -28,6 +28,7 @@ fn table_of(id: &str) -> &'static str {
         BOOTS => BOOTS,
         "publish" | "publish-rbd" | "glance" => "glance",
         "import" => "import",
+        _ if id.starts_with("fleet-") => "fleet",
         _ if id.starts_with("scale-") => "scale",
         _ => "limits",
     }
@@ -63,6 +64,9 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
         } else if table == "scale" {
             text += "![Throughput against the number of nodes](scale-out.svg)\n\n";
             files.push(("docs/scale-out.svg", scale_plot::draw(&rows)));
+        } else if table == "fleet" {
+            text += "![The slowest boot against the number of hosts](fleet.svg)\n\n";
+            files.push(("docs/fleet.svg", fleet_plot::draw(&rows)));
         }
         text += Figure::TABLE_HEAD;
         text.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
@@ -230,6 +234,20 @@ mod tests {
         .unwrap();
         assert!(read(&root, "docs/scale-out.svg").contains("72,285 320,185"));
         assert_eq!(other_tables(), before);
+    }
+
+    #[test]
+    fn fleet_rows_are_plotted_with_hollow_projections() {
+        let (root, results) = copy_pages();
+        for (id, seconds) in [("fleet-1", 1.0), ("fleet-24", 10.0)] {
+            let boot = figure("s", seconds, seconds).with_peer("others");
+            results.save(id, &vec![boot; 3]).unwrap();
+        }
+        write(root.path(), &results, "dist", &["fleet-1", "fleet-24"]).unwrap();
+        let plot = read(&root, "docs/fleet.svg");
+        assert!(plot.contains("60,310 290,220") && plot.contains("60,130 290,130"));
+        assert_eq!(plot.matches("r=\"4\" fill=\"white\"").count(), 2);
+        assert!(read(&root, PAGE).contains("| `fleet-24` | Sample | 10.0 s |"));
     }
 
     #[test]
