@@ -99,10 +99,8 @@ impl Tracker {
             referrals.extend(nearest.map(|caller| caller.host));
         }
 
-        // Keep the start of the chain, where it will branch, and its end, where it continues.
         if callers.len() >= MAX_CALLERS {
-            let exhausted = callers.iter().position(|caller| caller.children >= 2);
-            callers.remove(exhausted.unwrap_or(MAX_CALLERS - MAX_REFERRALS));
+            callers.remove(least_useful_caller(callers));
         }
         callers.push(Caller {
             host,
@@ -138,6 +136,19 @@ fn choose_parent(candidates: &[&mut Caller]) -> Option<usize> {
     let branches = (0..last).filter(has_room);
     let best = branches.min_by_key(|at| (candidates[*at].children, candidates[*at].depth));
     best.or(Some(last))
+}
+
+/// Returns the position of the caller to forget. The last ones are needed because the chain continues there, and those
+/// near its start because it will branch there.
+fn least_useful_caller(callers: &[Caller]) -> usize {
+    let older = callers.iter().enumerate().rev().skip(MAX_REFERRALS - 1);
+    let worst = older.max_by_key(|(_, caller)| {
+        (
+            caller.children >= 2 || !caller.may_be_receiving(),
+            caller.depth,
+        )
+    });
+    worst.map_or(0, |(position, _)| position)
 }
 
 #[cfg(test)]

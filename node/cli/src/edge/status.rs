@@ -162,7 +162,7 @@ fn format_link(link: &LinkStatus) -> String {
 
 fn format_sharing(sharing: &SharingStatus) -> String {
     let mut line = match (&sharing.problem, sharing.peers) {
-        (Some(problem), _) => return append_cause("not in a group", problem),
+        (Some(problem), _) => return append_cause("not announced", problem),
         (None, None) => "waiting for the upstream".to_owned(),
         (None, Some(1)) => "with 1 other host".to_owned(),
         (None, Some(peers)) => format!("with {peers} other hosts"),

@@ -19,7 +19,7 @@ function sharingPanel({ site, link: { bytes } }, { address, group, peers, proble
   const received = site.received_bytes;
   const hosts = peers !== null && count(peers);
   return panel("Sharing with other hosts", "", facts([
-    ["Other hosts", problem === null ? hosts : [badge("not in a group", "warn"), " ", problem]],
+    ["Other hosts", problem === null ? hosts : [badge("not announced", "warn"), " ", problem]],
     ["Group", group],
     ["This host's address", address !== null && code(address)],
     ["Received from them", `${size(received)}, ${percent(received / Math.max(received + bytes, 1))} of all received`],

@@ -65,6 +65,12 @@ struct Member {
     unreachable_at: Option<Instant>,
 }
 
+impl Member {
+    fn is_running(&self) -> bool {
+        self.announced_at.elapsed() < RUNNING_TIME
+    }
+}
+
 /// A host that has made a request, and the project of its login.
 pub(super) struct Applicant<'a> {
     project: &'a str,
@@ -113,7 +119,7 @@ impl Groups {
         let key = key.update(group.as_bytes()).finalize().into();
         let peers = tracker.refer(key, id, is_urgent, |peer| {
             let peer = hosts.get(&peer);
-            peer.is_some_and(|peer| !is_within(peer.complaint_at, SUSPENSION))
+            peer.is_some_and(|peer| peer.is_running() && !is_within(peer.complaint_at, SUSPENSION))
         });
 
         let peers = peers.iter().filter_map(|peer| hosts.get(peer));
@@ -134,8 +140,7 @@ impl Groups {
         // Each host checks the next one in a ring, so that all ports are checked at a constant cost for each.
         let ring = hosts.range(id..).skip(1).chain(hosts.range(..id));
         let mut peers = ring.map(|(_, peer)| peer).filter(|peer| {
-            peer.announcement.group == applicant.announcement.group
-                && peer.announced_at.elapsed() < RUNNING_TIME
+            peer.announcement.group == applicant.announcement.group && peer.is_running()
         });
         let check = peers.next().map(|peer| peer.announcement.host.clone());
         Some(GroupState {
