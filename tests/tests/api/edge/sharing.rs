@@ -285,7 +285,7 @@ async fn hosts_fetch_alone_from_upstream_without_chunk_api() {
 
     eventually("doctor says why nothing is shared", async || {
         let shown = hosts[0].edge.command_ok(&["doctor"]).await;
-        shown.contains("cannot join a group").then_some(())
+        shown.contains("cannot announce itself").then_some(())
     })
     .await;
 }
