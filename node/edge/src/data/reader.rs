@@ -414,8 +414,11 @@ impl Reader {
     ) -> Result<Bytes, EdgeError> {
         let is_in_site = self.plane.site.is_some();
         let group = self.plane.group.as_ref();
+        // Nothing but the digest protects against a host of the group. An image from before a switch from Glance may
+        // have none.
         let is_in_group = group.is_some_and(|group| group.applies_to(&self.caller))
-            && self.image.fetch_method() == FetchMethod::Chunks;
+            && self.image.fetch_method() == FetchMethod::Chunks
+            && self.image.chunk_digest(index).is_some();
         if !(tries_peers && (is_in_site || is_in_group)) {
             return origin::fetch_upstream_chunk(self, index, permit).await;
         }
