@@ -5,6 +5,9 @@
 //! the chain, which send the chunk only if they have more of it. Only the edge that has reason to suspect its own
 //! source asks the upstream, so a slow upstream is not asked again by every edge.
 
+#[cfg(test)]
+mod tests;
+
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -254,7 +257,13 @@ impl<'a, T: Transport> Failover<'a, T> {
     }
 
     /// Ends an attempt, and reports its peer if that has not responded in time or `is_slow`.
-    fn abandon(&self, attempt: Attempt<'a, T::Peer>, is_slow: bool) {
+    fn abandon(&mut self, attempt: Attempt<'a, T::Peer>, is_slow: bool) {
+        // The source that replaces the upstream may yet stall.
+        if matches!(attempt.source, Source::Upstream { .. }) {
+            self.origins
+                .push_back(Source::Upstream { may_refer: false });
+        }
+
         let Some(peer) = attempt.source.peer() else {
             return;
         };
@@ -286,7 +295,13 @@ impl<'a, T: Transport> Failover<'a, T> {
                     .peer()
                     .inspect(|peer| self.transport.report_fault(peer, fault));
             }
-            (Outcome::UpstreamFailed(error), _) => self.error = error,
+            (Outcome::UpstreamFailed(error), source) => {
+                self.error = error;
+                // The caller cannot retry while this fetch waits for a peer, which may be frozen.
+                if !self.attempts.is_empty() {
+                    self.origins.push_back(without_referrals(source));
+                }
+            }
             (Outcome::Chunk(_) | Outcome::Restart | Outcome::NotAhead | Outcome::Missing, _) => {}
         }
     }

@@ -1,0 +1,84 @@
+//! Fetches whose sources answer in a given order.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::{Failover, Fault, Outcome, Relay, Sink, Source, Timing, Transport};
+use crate::error::EdgeError;
+
+const CHUNK: &[u8] = b"0123456789";
+const NEVER: Duration = Duration::from_secs(3600);
+
+const TIMING: Timing = Timing {
+    check_interval: Duration::from_millis(200),
+    stall_time: Duration::from_secs(3),
+    waits_for_link: false,
+};
+
+/// The source that a request must go to, how long it takes, and how it ends.
+type Step = (&'static str, Duration, Outcome<u8>);
+
+struct Script(Mutex<VecDeque<Step>>);
+
+impl Transport for Script {
+    type Peer = u8;
+
+    fn request(&self, source: Source<u8>, _: Option<usize>, _: Sink) -> BoxFuture<'_, Outcome<u8>> {
+        let (expected, delay, outcome) = self.0.lock().pop_front().expect("no further request");
+        let name = match source {
+            Source::Holder(_) => "holder",
+            Source::Owner { .. } => "owner",
+            Source::Search => "search",
+            Source::Upstream { .. } => "upstream",
+        };
+        assert_eq!(name, expected);
+        sleep(delay).map(move |()| outcome).boxed()
+    }
+
+    fn report_fault(&self, _: &u8, _: Fault) {}
+}
+
+fn chunk() -> Outcome<u8> {
+    Outcome::Chunk(Bytes::from_static(CHUNK))
+}
+
+/// Checks that a fetch which begins with `first` makes exactly these requests, and gets the chunk.
+async fn assert_fetch(timing: Timing, first: Source<u8>, steps: Vec<Step>) {
+    let mut origins = vec![first];
+    if matches!(origins[0], Source::Search) {
+        origins.push(Source::Upstream { may_refer: false });
+    }
+    let script = Script(Mutex::new(steps.into()));
+    let fetch = Failover::new(&script, Relay::new(0, 10, None), timing, origins);
+    let (fetched, _) = timeout(NEVER / 2, fetch.run()).await.unwrap().unwrap();
+    assert_eq!(fetched, CHUNK);
+    assert!(script.0.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_upstream_is_asked_again_while_peer_is_frozen() {
+    let failure = Outcome::UpstreamFailed(EdgeError::Busy);
+    let steps = vec![
+        ("upstream", Duration::ZERO, Outcome::Referrals(vec![1])),
+        ("holder", NEVER, Outcome::Missing),
+        ("upstream", Duration::ZERO, failure),
+        ("upstream", Duration::ZERO, chunk()),
+    ];
+    assert_fetch(TIMING, Source::Upstream { may_refer: true }, steps).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn upstream_is_asked_again_if_peer_that_replaced_it_is_frozen() {
+    let late = Duration::from_millis(300);
+    let steps = vec![
+        ("search", late, Outcome::Referrals(vec![1])),
+        ("upstream", NEVER, Outcome::Missing),
+        ("holder", NEVER, Outcome::Missing),
+        ("upstream", Duration::ZERO, chunk()),
+    ];
+    assert_fetch(TIMING, Source::Search, steps).await;
+}
