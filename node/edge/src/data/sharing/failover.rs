@@ -112,6 +112,8 @@ pub(super) struct Timing {
     /// True if the edge that fetches from the upstream may be waiting for its turn on the link. Fetching the chunk a
     /// second time would then only load the link further.
     pub(super) waits_for_link: bool,
+    /// False if the upstream sends only whole images. It is then asked only after all other sources have failed.
+    pub(super) upstream_has_ranges: bool,
 }
 
 struct Attempt<'a, P> {
@@ -376,13 +378,15 @@ impl<'a, T: Transport> Failover<'a, T> {
 
         // If a peer is merely slow, only this edge leaves it, so nothing is gained by asking the site's next owner.
         let is_next_to_upstream = !is_holder || self.follows_first_holder;
-        if has_responded && (self.is_stored_at_peer || (may_bypass && is_next_to_upstream)) {
+        let is_peer_slow = self.is_stored_at_peer || (may_bypass && is_next_to_upstream);
+        if has_responded && is_peer_slow && self.timing.upstream_has_ranges {
             return std::mem::take(&mut self.origins).pop_back();
         }
 
         let is_stalled = is_holder && self.progressed_at.elapsed() >= self.timing.stall_time;
         let is_silent = !has_responded && (is_holder || may_bypass);
-        (is_stalled || is_silent).then(|| self.origins.pop_front())?
+        let may_ask_next = self.timing.upstream_has_ranges || self.origins.len() > 1;
+        (may_ask_next && (is_stalled || is_silent)).then(|| self.origins.pop_front())?
     }
 }
 

@@ -56,13 +56,14 @@ pub(in crate::data) async fn fetch_chunk(
 ) -> Result<Bytes, EdgeError> {
     let plane = &reader.plane;
     let is_urgent = reader.priority.is_urgent();
+    let upstream_has_ranges = reader.image.fetch_method() != FetchMethod::Whole;
     let timing = Timing {
         check_interval: plane.sharing.history.check_interval(is_urgent),
         stall_time: rand::random_range(STALL_TIMES),
         // Only a boot's reads have permits of their own on the link of a chunk's owner.
         waits_for_link: plane.site.is_some()
-            && (reader.priority != Priority::Boot
-                || reader.image.fetch_method() == FetchMethod::Whole),
+            && (reader.priority != Priority::Boot || !upstream_has_ranges),
+        upstream_has_ranges,
     };
     if is_urgent {
         plane.sharing.sender.delay_prefetches(timing.check_interval);

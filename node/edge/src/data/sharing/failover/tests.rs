@@ -17,6 +17,7 @@ const TIMING: Timing = Timing {
     check_interval: Duration::from_millis(200),
     stall_time: Duration::from_secs(3),
     waits_for_link: false,
+    upstream_has_ranges: true,
 };
 
 /// The source that a request must go to, how long it takes, and how it ends.
@@ -81,4 +82,18 @@ async fn upstream_is_asked_again_if_peer_that_replaced_it_is_frozen() {
         ("upstream", Duration::ZERO, chunk()),
     ];
     assert_fetch(TIMING, Source::Search, steps).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_peer_does_not_cause_download_of_whole_image() {
+    let timing = Timing {
+        waits_for_link: true,
+        upstream_has_ranges: false,
+        ..TIMING
+    };
+    let steps = vec![
+        ("search", Duration::ZERO, Outcome::Referrals(vec![1])),
+        ("holder", Duration::from_secs(30), chunk()),
+    ];
+    assert_fetch(timing, Source::Search, steps).await;
 }
