@@ -111,11 +111,11 @@ async fn send_chunk_to_group(edge: &Edge, group: &Group, head: &Parts) -> Option
 async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Response> {
     let plane = &edge.plane;
     let request = ChunkRequest::parse(head)?;
+    let is_cached = request.chunk(plane).is_some_and(|chunk| match chunk {
+        ChunkRef::Zero => true,
+        ChunkRef::Data(name) => plane.cache.count_held(&[name]) == 1,
+    });
     if head.method == Method::HEAD {
-        let is_cached = match request.chunk(plane)? {
-            ChunkRef::Zero => true,
-            ChunkRef::Data(name) => plane.cache.count_held(&[name]) == 1,
-        };
         return is_cached.then(|| StatusCode::OK.into_response());
     }
 
@@ -130,7 +130,7 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
 
     // This edge is the chunk's owner. It serves the first caller, and refers each later one to those before it.
     if let Some(caller) = header_text(&head.headers, REFER.as_str())
-        && let Some(ids) = site.refer(&request, caller.parse().ok()?)
+        && let Some(ids) = site.refer(&request, caller.parse().ok()?, is_cached)
     {
         return Some((StatusCode::MULTIPLE_CHOICES, ids).into_response());
     }

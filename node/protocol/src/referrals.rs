@@ -112,6 +112,15 @@ impl Tracker {
         referrals
     }
 
+    /// Forgets the callers that want a chunk in the background, for when it is known that they are still waiting.
+    pub fn forget_background_callers(&mut self, chunk: ChunkKey) {
+        for chunks in [&mut self.current, &mut self.previous] {
+            if let Some(callers) = chunks.get_mut(&chunk) {
+                callers.retain(|caller| caller.is_urgent);
+            }
+        }
+    }
+
     /// Forgets the chunks that nobody has asked for lately. If this is called before each request, a chunk is remembered
     /// for at least `period`, unless `max_chunks` others are requested sooner, and at most twice that many are kept.
     pub fn expire(&mut self, period: Duration, max_chunks: usize) {
@@ -192,6 +201,9 @@ mod tests {
         assert!(tracker.refer(CHUNK, 2, true, |_| true).is_empty());
         advance(MAX_TRANSFER_TIME).await;
         assert_eq!(tracker.refer(CHUNK, 3, true, |_| true), [2, 1]);
+
+        tracker.forget_background_callers(CHUNK);
+        assert_eq!(tracker.refer(CHUNK, 4, true, |_| true), [3, 2]);
     }
 
     #[tokio::test(start_paused = true)]

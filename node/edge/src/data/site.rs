@@ -118,12 +118,22 @@ impl Site {
 
     /// Records that the edge `caller` asks this one, the owner, for a chunk. Returns the ids of the edges from which it
     /// should get the chunk, separated by spaces, or `None` if this edge has to send it.
-    pub(crate) fn refer(&self, request: &ChunkRequest, caller: u64) -> Option<String> {
+    pub(crate) fn refer(
+        &self,
+        request: &ChunkRequest,
+        caller: u64,
+        is_cached: bool,
+    ) -> Option<String> {
         let key = blake3::keyed_hash(&request.tag, &request.index.to_le_bytes()).into();
         let mut tracker = self.tracker.lock();
         tracker.expire(REFERRAL_PERIOD, MAX_REFERRED_CHUNKS);
-        let is_up = |id| self.find_peer(id).is_some();
-        let earlier = tracker.refer(key, caller, request.priority.is_urgent(), is_up);
+
+        // A prefetch can wait for the link for any length of time, and only a request that this edge serves overtakes it.
+        let is_urgent = request.priority.is_urgent();
+        if is_urgent && !is_cached {
+            tracker.forget_background_callers(key);
+        }
+        let earlier = tracker.refer(key, caller, is_urgent, |id| self.find_peer(id).is_some());
 
         // The owner heads the chain.
         let chain = earlier.iter().chain([&self.id]).take(MAX_REFERRALS);
