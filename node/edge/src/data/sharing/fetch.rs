@@ -1,7 +1,10 @@
 //! Gets one chunk from the other edges or from the upstream. `failover` chooses the requests, and this module makes
 //! them. `peer_service` describes what the other edges answer.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -78,12 +81,19 @@ pub(in crate::data) async fn fetch_chunk(
         index,
         permit: Mutex::new(permit),
         referred_at: Mutex::default(),
+        is_from_peers_cache: AtomicBool::new(false),
     };
     let relay = plane.sharing.relays.open(&reader.image, index);
     let (chunk, took) = Failover::new(&requests, relay, timing, origins)
         .run()
         .await?;
-    plane.sharing.history.record_duration(is_urgent, took);
+
+    // A site's own network is much faster than its link. If its times counted as usual, an owner that fetches a chunk
+    // would seem slow, and the chunk would cross the link twice.
+    let is_within_site = plane.site.is_some() && requests.is_from_peers_cache.into_inner();
+    if !is_within_site || took > timing.check_interval {
+        plane.sharing.history.record_duration(is_urgent, took);
+    }
 
     // The permit has limited this fetch too, so the limit must follow its duration.
     if let Some(began) = requests.referred_at.into_inner() {
@@ -115,6 +125,8 @@ struct Requests<'a> {
     permit: Mutex<Option<LinkPermit>>,
     /// When the request began that the upstream has answered with referrals, unless it has been asked again since.
     referred_at: Mutex<Option<Instant>>,
+    /// True if the chunk has come from a peer that had all of it when it responded.
+    is_from_peers_cache: AtomicBool,
 }
 
 impl Transport for Requests<'_> {
@@ -291,13 +303,17 @@ impl Requests<'_> {
         let availability = head.headers.get(RELAY);
         match head.status {
             StatusCode::OK => {
-                sink.record_response(if availability.is_none_or(|value| value == STORED) {
+                let is_stored = availability.is_none_or(|value| value == STORED);
+                sink.record_response(if is_stored {
                     Availability::Stored
                 } else {
                     Availability::Arriving
                 });
-                let chunk = self.receive_chunk(body, availability.is_some(), sink);
-                chunk.await.map(Outcome::Chunk)
+                let chunk = self
+                    .receive_chunk(body, availability.is_some(), sink)
+                    .await?;
+                self.is_from_peers_cache.store(is_stored, Ordering::Relaxed);
+                Ok(Outcome::Chunk(chunk))
             }
             StatusCode::MULTIPLE_CHOICES if peer.referral.is_none() => {
                 let ids = body.read_all(MAX_REFERRAL_BYTES).await?;
