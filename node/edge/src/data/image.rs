@@ -126,7 +126,7 @@ pub(crate) struct Image {
     pub(super) backoff_until: Option<Instant>,
     pub(super) verification: VerificationTask,
     pub(super) sweep: Sweep,
-    /// The chunks that have been requested from another edge of the site, with the priority of each request.
+    /// The chunks that have been requested from another edge, with the priority of each request.
     pub(super) requested_from_peers: Mutex<HashMap<u32, Priority>>,
     /// The prefetched chunks that are queued behind others in a batch, each with a token that a boot may cancel.
     pub(super) queued_in_batches: Mutex<HashMap<u32, CancellationToken>>,

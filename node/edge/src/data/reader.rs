@@ -234,9 +234,14 @@ impl Reader {
         digest: Option<ChunkName>,
     ) -> Result<Bytes, EdgeError> {
         self.image.check_not_corrupt()?;
-        if !self.is_requested_at_lower_priority(index) {
+        let may_overtake = match self.plane.group {
+            Some(_) => self.priority == Priority::Boot,
+            None => self.is_requested_at_lower_priority(index),
+        };
+        if !may_overtake {
             return self.join_or_start_fetch(index, digest).await;
         }
+
         // The earlier request may be nearly complete, so wait for it too.
         tokio::select! {
             Some(bytes) = Box::pin(self.refetch_at_higher_priority(index)) => Ok(bytes),
@@ -296,6 +301,14 @@ impl Reader {
 
     /// Requests a chunk again at this reader's priority, so as not to wait at the back of another edge's queue.
     async fn refetch_at_higher_priority(&self, index: u32) -> Option<Bytes> {
+        // In a group, a prefetch is already under way, and a second transfer would share the link with it.
+        if self.plane.group.is_some() {
+            sleep(self.plane.sharing.slow_urgent_fetch_time()).await;
+            if !self.is_requested_at_lower_priority(index) {
+                return None;
+            }
+        }
+
         let reader = self.clone();
         let fetch = || async move {
             let bytes = sharing::fetch_chunk(&reader, index, None).await?;
@@ -424,7 +437,8 @@ impl Reader {
         }
 
         // Record the request's priority, so that a more urgent reader can ask the other edge again. In a site, a caller
-        // with a link permit need not: this edge then owns the chunk, so the request waits in no other edge's queue.
+        // with a link permit need not: this edge then owns the chunk, so the request waits in no other edge's queue. In
+        // a group, the fetch records it once it has been referred to a peer.
         let requested = &self.image.requested_from_peers;
         if is_in_site && permit.is_none() && self.image.fetch_method() != FetchMethod::Whole {
             requested.lock().insert(index, self.priority);

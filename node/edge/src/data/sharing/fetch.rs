@@ -178,6 +178,12 @@ impl Requests<'_> {
                 // Keep the permit, because the chunk will arrive over the same link.
                 *self.permit.lock() = permit;
                 *self.referred_at.lock() = Some(began);
+
+                // A prefetch is patient with its peers, so a guest must be able to overtake it.
+                if reader.priority == Priority::Prefetch {
+                    let requested = &reader.image.requested_from_peers;
+                    requested.lock().insert(self.index, Priority::Prefetch);
+                }
                 self.usable_peers(referrals.into_iter().filter_map(|referral| {
                     Some(Peer {
                         endpoint: reader.plane.group.as_ref()?.endpoint(&referral.host)?,

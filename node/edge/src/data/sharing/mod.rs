@@ -19,6 +19,8 @@ pub(crate) mod send;
 #[cfg(test)]
 mod simulation;
 
+use std::time::Duration;
+
 use http::HeaderName;
 
 pub(super) use self::fetch::fetch_chunk;
@@ -50,4 +52,11 @@ pub(crate) struct Sharing {
     pub(crate) relays: Relays,
     pub(crate) sender: Sender,
     history: History,
+}
+
+impl Sharing {
+    /// Returns the time after which a fetch that a guest waits for counts as slow.
+    pub(super) fn slow_urgent_fetch_time(&self) -> Duration {
+        2 * self.history.check_interval(true)
+    }
 }
