@@ -1,7 +1,7 @@
 //! The lifecycle of an edge: builds its components, runs its listeners and background tasks, and saves its state at
 //! shutdown.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use glimpse_auth::{
@@ -248,12 +248,15 @@ fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
         (None, None) => return Ok(None),
     };
 
-    let server = bind(
-        key,
-        &address,
-        Settings::api(&config.limits),
-        Counters::default(),
-    )?;
+    // Guests wait while their edge restarts, whereas the hosts of a group have other sources. A frozen host or a
+    // stranger must therefore not delay the stop.
+    let mut settings = Settings::api(&config.limits);
+    if edge.group.is_some() {
+        settings.drain_timeout = settings.drain_timeout.min(Duration::from_secs(1));
+        settings.idle_grace = Duration::ZERO;
+    }
+
+    let server = bind(key, &address, settings, Counters::default())?;
     let limited = server.limit_unsent_bytes(PIECE_BYTES as u32);
     limited.map_err(|cause| ListenError {
         key,
