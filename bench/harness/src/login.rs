@@ -1,12 +1,17 @@
 //! Selects the service under test and logs in, with the same settings as `glimpse image`. Keeps the token valid for as
 //! long as the program runs.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Error, Result, ensure};
 use glimpse_client::{Client, Login, StallPolicy};
 use glimpse_config::cloud::{self, Cloud, credentials};
 use reqwest::{ClientBuilder, header::HeaderValue};
+use tokio::sync::Mutex;
 
 use super::progress;
 
@@ -47,6 +52,8 @@ pub(crate) struct Connection {
     pub(crate) endpoints: Vec<String>,
     cloud: Cloud,
     token: Token,
+    /// When the last attempt to replace a refused token ended.
+    last_replacement: Mutex<Option<Instant>>,
 }
 
 enum Token {
@@ -86,6 +93,7 @@ impl Address {
             endpoints,
             cloud,
             token,
+            last_replacement: Mutex::new(None),
         })
     }
 
@@ -143,6 +151,7 @@ impl Connection {
             endpoints: vec![endpoint],
             cloud: Cloud::default(),
             token: Token::Fixed(None),
+            last_replacement: Mutex::new(None),
         }
     }
 
@@ -152,6 +161,27 @@ impl Connection {
             Token::Fixed(token) => token.clone(),
             Token::Renewed(client) => client.token(),
         }
+    }
+
+    /// Logs in again because the service has refused a token. Returns whether there is a new one to try.
+    pub(crate) async fn replace_token(&self, refused: &HeaderValue) -> bool {
+        let Token::Renewed(client) = &self.token else {
+            return false;
+        };
+
+        // All requests in flight are refused at once, and share one login.
+        let mut last_replacement = self.last_replacement.lock().await;
+        if client.token().as_ref() != Some(refused) {
+            return true;
+        }
+        // A service that refuses every token must not pass the load on to Keystone.
+        if last_replacement.is_some_and(|time| time.elapsed() < RENEWAL_PAUSE) {
+            return false;
+        }
+
+        let is_renewed = client.renew_token().await.is_ok();
+        *last_replacement = Some(Instant::now());
+        is_renewed
     }
 
     /// Returns an HTTP client builder configured for the servers at `urls`.

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use reqwest::{
     Body, Client, Method, RequestBuilder, Response, StatusCode, Url,
-    header::{CONTENT_TYPE, RANGE},
+    header::{CONTENT_TYPE, HeaderValue, RANGE},
 };
 use serde_json::Value;
 
@@ -101,6 +101,7 @@ impl Target {
             target: self,
             next: self.next_endpoint.fetch_add(1, Relaxed),
             remaining: self.endpoints.len(),
+            first_token: self.connection.token(),
         }
     }
 
@@ -115,7 +116,7 @@ impl Target {
         loop {
             let url = format!("{}{path}", turns.endpoint());
             let done = self.call_at(method.clone(), url, body).await;
-            if !turns.should_retry(&done) {
+            if !turns.should_retry(done.as_ref().err()).await {
                 return done;
             }
         }
@@ -161,7 +162,7 @@ impl Target {
             let request = self.request(Method::PUT, url).body(Body::wrap(body));
             let request = request.header(CONTENT_TYPE, "application/octet-stream");
             let done = send(request).await;
-            if !turns.should_retry(&done) {
+            if !turns.should_retry(done.as_ref().err()).await {
                 return done.map(drop);
             }
         }
@@ -185,7 +186,7 @@ impl Target {
         loop {
             let url = format!("{}/v2/images/{}/file", turns.endpoint(), image.id);
             let done = self.read_at(url, image, part, watch).await;
-            if !turns.should_retry(&done) {
+            if !turns.should_retry(done.as_ref().err()).await {
                 return done;
             }
         }
@@ -250,6 +251,8 @@ struct EndpointRotation<'a> {
     target: &'a Target,
     next: usize,
     remaining: usize,
+    /// The token with which the request began, until it has been refused.
+    first_token: Option<HeaderValue>,
 }
 
 impl<'a> EndpointRotation<'a> {
@@ -261,9 +264,20 @@ impl<'a> EndpointRotation<'a> {
         endpoint
     }
 
-    /// Returns whether the request should be retried at the next endpoint, and counts the retry if so.
-    fn should_retry<T>(&self, done: &Result<T, Failure>) -> bool {
-        let again = self.remaining > 0 && done.as_ref().is_err_and(|failure| failure.is_retryable);
+    /// Returns whether the request should be sent again: once with a new token, or to an endpoint that it has not
+    /// tried. Counts the retries of the second kind.
+    async fn should_retry(&mut self, failure: Option<&Failure>) -> bool {
+        let Some(failure) = failure else {
+            return false;
+        };
+        if failure.kind == "status 401"
+            && let Some(refused) = self.first_token.take()
+        {
+            self.remaining += 1;
+            return self.target.connection.replace_token(&refused).await;
+        }
+
+        let again = self.remaining > 0 && failure.is_retryable;
         if again {
             self.target.traffic.retries.fetch_add(1, Relaxed);
         }

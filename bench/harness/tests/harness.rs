@@ -8,7 +8,15 @@
 // Clippy's exemption for tests covers only the test functions, not their helpers.
 #![allow(clippy::expect_used)]
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{
+    path::Path,
+    process::Stdio,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use glimpse_tests::{
     Fault, FaultProxy, Keystone, Node, PASSWORD, Setup, Signal, TestCertificate, eventually,
@@ -714,6 +722,35 @@ async fn quota_is_checked_before_any_image_is_created() {
         let ran = run_program(&Vec::from_iter(line.split(' '))).await;
         assert_eq!(ran.code, Some(code), "{}", ran.output);
         assert!(ran.output.contains(message), "{}", ran.output);
+    }
+}
+
+#[tokio::test]
+async fn refused_token_is_replaced_once() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (refused_tokens, code) in [(1, 0), (u32::MAX, 1)] {
+        let logins = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&logins);
+        let url = mock_server("x-subject-token: token", move |_, target| {
+            if target == "/v3/auth/tokens" {
+                counted.fetch_add(1, Relaxed);
+                (201, json!({"token": {}}).to_string())
+            } else if counted.load(Relaxed) <= refused_tokens {
+                (401, String::new())
+            } else {
+                (200, json!({"images": []}).to_string())
+            }
+        })
+        .await;
+        let cloud = json!({"auth": {
+            "auth_url": format!("{url}/v3"), "username": "tester", "password": PASSWORD, "project_name": "load",
+            "user_domain_id": "default", "project_domain_id": "default",
+        }});
+
+        let line = format!("clean --endpoint {url}");
+        let ran = run_command(command_for_cloud(folder.path(), &cloud, &line)).await;
+        assert_eq!(ran.code, Some(code), "{}", ran.output);
+        assert_eq!(logins.load(Relaxed), 2, "{}", ran.output);
     }
 }
 
