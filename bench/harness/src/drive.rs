@@ -21,7 +21,7 @@ use super::{
     boot,
     population::{ImageFactory, TAG},
     recorder::Recorder,
-    request::{Failure, Image, NewImage, RequestTimings},
+    request::{Failure, Image, RequestTimings},
     scenario::Operation,
     target::Target,
 };
@@ -109,18 +109,17 @@ impl Load {
         self.in_flight.fetch_add(1, Relaxed);
         let mut watch = RequestTimings::from_due_time(due);
         let end = due + self.timeout;
-        let done = timeout_at(end.into(), self.perform(number, ask, &mut watch)).await;
+        let mut created = None;
+        let request = self.perform(number, ask, &mut watch, &mut created);
+        let done = timeout_at(end.into(), request).await;
         let took = due.elapsed();
         let done = done.unwrap_or_else(|_| Err(Failure::new("timeout")));
-        let (outcome, made) = match done {
-            Ok(made) => (Ok(took), made),
-            Err(failure) => (Err(failure), None),
-        };
+        let outcome = done.map(|()| took);
         self.recorder
             .record_end(ask.name(), &watch, outcome, &self.ranges_to_read(ask));
-        if let Some(image) = made {
+        if let Some(id) = created {
             // This deletion is not measured. If it fails, the cleanup at the end of the run removes the image.
-            let path = format!("/v2/images/{}", image.id);
+            let path = format!("/v2/images/{id}");
             let gone = self.target.call(Method::DELETE, &path, None);
             drop(tokio::time::timeout(self.timeout, gone).await);
         }
@@ -128,13 +127,14 @@ impl Load {
         drop(slot);
     }
 
-    /// Performs one request and returns the image that it created, if any.
+    /// Performs one request. If it creates an image, it sets `created` to the ID, even if it fails or is dropped later.
     async fn perform(
         &self,
         number: usize,
         ask: Operation,
         watch: &mut RequestTimings,
-    ) -> Result<Option<NewImage>, Failure> {
+        created: &mut Option<String>,
+    ) -> Result<(), Failure> {
         let image = |number: u32| &self.images[number as usize];
         let target = &self.target;
         match ask {
@@ -154,10 +154,10 @@ impl Load {
             Operation::Upload | Operation::Create => {
                 let number = (self.images.len() + number) as u64;
                 let image = self.image_factory.create(number, self.upload_size).await?;
+                *created = Some(image.id.clone());
                 if ask == Operation::Upload {
                     target.upload(&image).await?;
                 }
-                return Ok(Some(image));
             }
             Operation::List => {
                 let path = format!("/v2/images?tag={TAG}&limit=25");
@@ -174,7 +174,7 @@ impl Load {
                 target.call(Method::PATCH, &path, Some(&change)).await?;
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Returns the image index, offset and length of each range that the request reads, or nothing if reads are not

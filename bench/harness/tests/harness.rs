@@ -755,6 +755,33 @@ async fn refused_token_is_replaced_once() {
 }
 
 #[tokio::test]
+async fn image_of_a_failed_upload_is_deleted_at_once() {
+    let deletions = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&deletions);
+    // The list is always empty, so the cleanup after the run deletes nothing.
+    let endpoint = mock_server("server: mock", move |method, target| {
+        match (method, target) {
+            ("GET", "/v2/images/old") => (200, json!({"status": "active", "size": 1}).to_string()),
+            ("GET", "/v2/images/old/file") => (200, "x".to_owned()),
+            ("GET", _) => (200, json!({"images": []}).to_string()),
+            ("POST", _) => (201, json!({"id": "new"}).to_string()),
+            ("DELETE", "/v2/images/new") => {
+                counted.fetch_add(1, Relaxed);
+                (204, String::new())
+            }
+            _ => (413, String::new()),
+        }
+    })
+    .await;
+
+    let mut words = vec!["run", "upload-download", "--image", "old", "--size", "1KiB"];
+    words.extend(["--duration", "1s", "--rate", "20", "--endpoint", &endpoint]);
+    let ran = run_program(&words).await.assert_success();
+    let failures = format!(" {}: status 413", deletions.load(Relaxed));
+    assert!(ran.output.contains(&failures), "{}", ran.output);
+}
+
+#[tokio::test]
 async fn ramp_stops_at_its_cap_or_at_a_threshold() {
     let node = Node::start().await;
     let ramp = "ramp ranges --rate 4 --duration 1s --images 1 --size 2MiB --data disk";
