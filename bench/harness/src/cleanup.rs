@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use glimpse_client::escape;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -105,13 +105,22 @@ pub(crate) async fn clean(target: &Arc<Target>) -> Result<()> {
     let in_progress = find_runs_in_progress(target).await?;
 
     let mut removed = 0;
+    let mut is_complete = true;
     for run in &runs {
         if in_progress.contains(run) {
             println!("{run} is in progress; its images stay");
-        } else {
-            removed += remove(target, &[run.as_str()]).await?;
+            continue;
+        }
+        // An image that is protected or in use must not keep those of other runs from being removed.
+        match remove(target, &[run.as_str()]).await {
+            Ok(count) => removed += count,
+            Err(error) => {
+                progress::say(&format!("{run}: {error:#}"));
+                is_complete = false;
+            }
         }
     }
+    ensure!(is_complete, "some images are left");
     println!("{removed} images removed");
     Ok(())
 }

@@ -782,6 +782,26 @@ async fn image_of_a_failed_upload_is_deleted_at_once() {
 }
 
 #[tokio::test]
+async fn clean_continues_after_an_image_that_cannot_be_deleted() {
+    let node = Node::start().await;
+    let client = node.client();
+    for (run, is_protected) in [
+        ("glimpse-bench-000000000000", true),
+        ("glimpse-bench-ffffffffffff", false),
+    ] {
+        let record = json!({
+            "name": format!("{run}-1"), "visibility": "private", "tags": ["glimpse-bench", run],
+            "protected": is_protected,
+        });
+        client.create(record).await.expect(201);
+    }
+
+    let cleaned = run_command(command_for(&node, "clean")).await;
+    assert_eq!(cleaned.code, Some(1), "{}", cleaned.output);
+    assert_eq!(client.list_all("").await.len(), 1, "{}", cleaned.output);
+}
+
+#[tokio::test]
 async fn ramp_stops_at_its_cap_or_at_a_threshold() {
     let node = Node::start().await;
     let ramp = "ramp ranges --rate 4 --duration 1s --images 1 --size 2MiB --data disk";
