@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::{outcome::Event, scenario::Fault, target::Target};
+use super::{outcome::Event, progress, scenario::Fault, target::Target};
 
 /// Timeout for a command to finish, or for a restarted server to respond.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
@@ -126,7 +126,7 @@ struct RestartGuard(Option<String>);
 impl Drop for RestartGuard {
     fn drop(&mut self) {
         let Some(command) = self.0.take() else { return };
-        eprintln!("restarting the stopped server: {command}");
+        progress::say(&format!("restarting the stopped server: {command}"));
         let mut shell = std::process::Command::new("sh");
         let shell = shell.args(["-c", &command]).stdin(Stdio::null());
         if !shell
@@ -134,7 +134,7 @@ impl Drop for RestartGuard {
             .status()
             .is_ok_and(|status| status.success())
         {
-            eprintln!("THE RESTART FAILED: the server is still stopped; start it manually");
+            progress::say("THE RESTART FAILED: the server is still stopped; start it manually");
         }
     }
 }

@@ -147,14 +147,16 @@ impl Command {
 
 /// Prints and writes a result, and returns the exit code. `removed` is the result of the cleanup.
 fn publish(outcome: &Outcome, reporting: &Reporting, removed: Result<()>) -> ExitCode {
-    summary::print(outcome);
     let json = reporting.json.iter().map(|file| outcome.write(file));
     let html = reporting.html.iter();
     let html = html.map(|file| report::write(outcome, file));
 
-    // A failure in one of these steps does not prevent the others.
+    // A failure in one of these steps does not prevent the others. The files come first, because the terminal may be gone.
+    let results: Vec<Result<()>> = json.chain(html).chain([removed]).collect();
+    summary::print(outcome);
+
     let mut code = exit_code(outcome);
-    for error in json.chain(html).chain([removed]).filter_map(Result::err) {
+    for error in results.into_iter().filter_map(Result::err) {
         eprintln!("bench: {error:#}");
         code = EXIT_FAILED;
     }

@@ -43,7 +43,7 @@ enum Command {
 
 fn main() -> ExitCode {
     run(Arguments::parse().command).unwrap_or_else(|error| {
-        eprintln!("bench: {error:#}");
+        drop(writeln!(io::stderr(), "bench: {error:#}"));
         ExitCode::FAILURE
     })
 }

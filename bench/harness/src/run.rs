@@ -105,7 +105,7 @@ impl Options {
         match measured {
             Ok(outcome) => Ok(publish(&outcome, &self.reporting, removed)),
             Err(error) => {
-                drop(removed.inspect_err(|error| eprintln!("bench: {error:#}")));
+                drop(removed.inspect_err(|error| progress::say(&format!("bench: {error:#}"))));
                 Err(error)
             }
         }
@@ -396,13 +396,28 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Waits for Ctrl-C or SIGTERM.
+/// Waits for Ctrl-C, SIGTERM or the loss of the terminal.
 pub async fn wait_for_interrupt() {
-    let Ok(mut ended) = signal(SignalKind::terminate()) else {
-        return std::future::pending().await;
-    };
     tokio::select! {
         _ = tokio::signal::ctrl_c() => {}
-        _ = ended.recv() => {}
+        () = wait_for_signal(SignalKind::terminate()) => {}
+        // A handler would undo `nohup`.
+        () = wait_for_signal(SignalKind::hangup()), if !is_hangup_ignored() => {}
     }
+}
+
+async fn wait_for_signal(kind: SignalKind) {
+    let Ok(mut signals) = signal(kind) else {
+        return std::future::pending().await;
+    };
+    signals.recv().await;
+}
+
+/// Returns whether this process ignores SIGHUP. Without /proc, assumes that it does.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    // SIGHUP is signal 1, so it has the lowest bit.
+    mask.is_none_or(|mask| mask & 1 == 1)
 }

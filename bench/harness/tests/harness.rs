@@ -802,6 +802,35 @@ async fn clean_continues_after_an_image_that_cannot_be_deleted() {
 }
 
 #[tokio::test]
+async fn run_that_loses_its_terminal_restarts_the_server_and_cleans_up() {
+    let node = Node::start().await;
+    let endpoint = format!("http://{}", node.address());
+    // The tests themselves may run under `nohup`.
+    let mut command = Command::new("/usr/bin/env");
+    command.args([
+        "--default-signal=HUP",
+        env!("CARGO_BIN_EXE_glimpse-harness"),
+    ]);
+    command.args(node_kill(
+        &endpoint,
+        "15s",
+        "touch stopped",
+        "touch started",
+    ));
+    command.env_clear().env("PATH", "/usr/bin:/bin");
+    command.current_dir(node.folder()).kill_on_drop(true);
+    let mut running = command.stderr(Stdio::piped()).spawn().expect("it starts");
+    drop(running.stderr.take());
+
+    let stopped = node.folder().join("stopped");
+    eventually("the stop", async || stopped.exists().then_some(())).await;
+    send_signal(&running, Signal::HUP);
+    assert_eq!(running.wait().await.expect("its end").code(), Some(1));
+    assert!(node.folder().join("started").exists());
+    assert!(is_empty(&node).await);
+}
+
+#[tokio::test]
 async fn ramp_stops_at_its_cap_or_at_a_threshold() {
     let node = Node::start().await;
     let ramp = "ramp ranges --rate 4 --duration 1s --images 1 --size 2MiB --data disk";
