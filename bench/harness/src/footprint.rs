@@ -121,7 +121,7 @@ impl Footprint {
         progress::say(if is_limited {
             "The project's quota has room for this."
         } else {
-            "The service reports no quota for this project."
+            "No quota was checked, because the service reported no unified limits for this project."
         });
         Ok(())
     }

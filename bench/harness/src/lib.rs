@@ -125,6 +125,7 @@ impl Command {
             }
             Self::Ramp(ramp) => {
                 ramp.check()?;
+                ramp.announce();
                 ramp.run
                     .execute(async |prepared, settled| ramp.search(prepared, settled).await)
                     .await

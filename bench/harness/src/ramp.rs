@@ -56,6 +56,17 @@ impl RampOptions {
         Ok(())
     }
 
+    /// Warns that a ramp does much more than the footprint of its first step says.
+    pub(crate) fn announce(&self) {
+        progress::say(&format!(
+            "This ramp raises the rate until the service is overloaded, or up to {} requests per second (--max-rate).",
+            self.max_rate
+        ));
+        progress::say(
+            "The figures below are for its first step. Each further step transfers data in proportion to its rate.",
+        );
+    }
+
     /// Measures one step after another. Returns the highest step that held, with a list of all steps. If the first step
     /// did not hold, or a step received wrong bytes, that step is returned instead.
     pub(crate) async fn search(
