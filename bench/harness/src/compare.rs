@@ -134,7 +134,7 @@ impl Comparison {
         );
         for row in &self.rows {
             let (before, after) = (format_number(row.before), format_number(row.after));
-            let (figure, change) = (&row.statistic, row.change);
+            let (figure, change) = (escape_inline(&row.statistic), row.change);
             let interval = format_interval(row);
             let verdict = row.verdict();
             println!(
@@ -143,6 +143,7 @@ impl Comparison {
         }
         println!("\n{:<22} {:<50} after", "", "before");
         for [name, before, after] in point_statistics(&self.before, &self.after) {
+            let (before, after) = (escape_inline(&before), escape_inline(&after));
             println!("{name:<22} {before:<50} {after}");
         }
         println!("\n{}", self.verdict());
@@ -171,7 +172,7 @@ impl Options {
         };
         for limit in &self.fail {
             for crossed in limit.violations(&comparison.rows, &comparison.alone)? {
-                println!("{crossed}");
+                println!("{}", escape_inline(&crossed));
                 code = code.max(EXIT_THRESHOLD);
             }
         }

@@ -220,7 +220,7 @@ fn render_plots(html: &mut String, outcome: &Outcome) -> Result<()> {
             points: points.collect(),
         }
     };
-    if outcome.traffic.received_bytes + outcome.traffic.sent_bytes > 0 {
+    if outcome.traffic.received_bytes > 0 || outcome.traffic.sent_bytes > 0 {
         plot(Plot {
             title: "Image data, MiB/s",
             lines: vec![

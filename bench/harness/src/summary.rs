@@ -1,6 +1,7 @@
 //! Prints the result of a run, and the list of scenarios, to the terminal.
 
 use glimpse_host::values::format_size;
+use glimpse_text::terminal::escape_inline;
 
 use super::{
     outcome::{Outcome, RampStep},
@@ -12,7 +13,11 @@ pub(crate) fn print(outcome: &Outcome) {
     let requests = &outcome.requests;
     println!(
         "{}: {} requests scheduled within {} s, {} succeeded, {} failed",
-        outcome.scenario, requests.due, outcome.seconds, requests.succeeded, requests.failed
+        escape_inline(&outcome.scenario),
+        requests.due,
+        outcome.seconds,
+        requests.succeeded,
+        requests.failed
     );
     println!(
         "\n{:<24} {:>8} {:>9} {:>9} {:>9} {:>9} {:>9}   ms",
@@ -27,12 +32,12 @@ pub(crate) fn print(outcome: &Outcome) {
             latency.max,
         ]
         .map(format_number);
-        let count = latency.count;
+        let (name, count) = (escape_inline(name), latency.count);
         println!("{name:<24} {count:>8} {p50:>9} {p90:>9} {p99:>9} {p99_9:>9} {max:>9}");
     }
     println!();
     for (name, value) in summary_lines(outcome) {
-        println!("{name:<24} {value}");
+        println!("{name:<24} {}", escape_inline(&value));
     }
     for judged in &outcome.thresholds {
         let value = judged
@@ -116,7 +121,7 @@ pub(crate) fn summary_lines(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let silence = format!("{} ms", format_number(outcome.longest_silence_ms));
     all.push(("longest silence", silence));
     let traffic = &outcome.traffic;
-    if traffic.received_bytes + traffic.sent_bytes > 0 {
+    if traffic.received_bytes > 0 || traffic.sent_bytes > 0 {
         let speed = format!("{} MiB/s", format_number(traffic.mib_per_second));
         all.push(("image data", speed));
         let store = outcome.store.map(|store| {
