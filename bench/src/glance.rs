@@ -36,6 +36,8 @@ pub(crate) struct Glance {
     pub(crate) process: Process,
     pub(crate) api: Api,
     pub(crate) database: MariaDb,
+    /// The directory of the file store `local`.
+    pub(crate) store_dir: PathBuf,
 }
 
 /// Runs a shell command while Glance is running, and returns the command's exit code.
@@ -164,6 +166,7 @@ impl Glance {
             process,
             api,
             database,
+            store_dir: dir.join("images"),
         })
     }
 }

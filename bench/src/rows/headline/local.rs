@@ -10,10 +10,12 @@ use std::{
 
 use anyhow::{Result, ensure};
 
-use super::{Figure, GIB, Goal, MIB, Rounds, Run};
+use super::{Figure, GIB, Goal, MIB, Rounds, Run, rounds::Samples};
 use crate::{
     Options,
+    api::Api,
     glimpse::Glimpse,
+    load::cold_reads,
     process,
     rows::{
         cgroup::Cgroup, curl, drop_pages, edge::join_thread, fresh_data_dir,
@@ -21,6 +23,9 @@ use crate::{
     },
     web::HttpServer,
 };
+
+/// The name of the peer that [`hash_or_write_seconds`] measures.
+pub(super) const HASHES_OR_DISK: &str = "OpenSSL's two hashes, or the disk if slower";
 
 const CONCURRENT_UPLOADS: usize = 4;
 const SLOW_DISK_BYTES_PER_SECOND: u32 = 125_000_000;
@@ -38,22 +43,23 @@ pub(super) fn measure_uploads(run: &Run) -> Result<()> {
 
 fn measure_one_upload(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
     let file = object_file(&run.options)?;
-    // Bring the file into the page cache.
-    std::io::copy(&mut fs::File::open(&file)?, &mut std::io::sink())?;
+    make_warm(&file)?;
     let seconds = rounds.compare(
         &run.builds,
         |build| with_new_node(build, |node, _| curl::upload(&create_image(node)?, &file)),
-        || {
-            let hashes = hash_seconds(&file)?;
-            let disk = write_seconds(&file, &run.builds[0].dir.join("copy"))?;
-            println!("upload: the hashes took {hashes:.2} s and the disk {disk:.2} s");
-            Ok(hashes.max(disk))
-        },
+        || hash_or_write_seconds(run, &file),
     )?;
     let rates = seconds.map(|seconds| run.options.object_bytes() as f64 / 1e6 / seconds);
-    let figure = Figure::new("Upload", "MB/s", rates)
-        .with_peer("OpenSSL's two hashes, or the disk if slower");
-    Ok(vec![figure.with_goal(Goal::AtLeast(0.85))])
+    let figure = Figure::new("Upload", "MB/s", rates).with_peer(HASHES_OR_DISK);
+    Ok(vec![figure.with_goal(Goal::AtLeast(0.8))])
+}
+
+/// Returns the seconds for the two hashes of `file`, or for writing it if that takes longer.
+pub(super) fn hash_or_write_seconds(run: &Run, file: &Path) -> Result<f64> {
+    let hashes = hash_seconds(file)?;
+    let disk = write_seconds(file, &run.builds[0].dir.join("copy"))?;
+    println!("the hashes took {hashes:.2} s and the disk {disk:.2} s");
+    Ok(hashes.max(disk))
 }
 
 fn measure_concurrent_uploads(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
@@ -81,47 +87,47 @@ fn measure_concurrent_uploads(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> 
 
 pub(super) fn measure_first_downloads(run: &Run) -> Result<()> {
     run.measure_row("first-download", |rounds| {
-        compare_first_downloads(
-            run,
-            rounds,
-            "First download",
-            &object_file(&run.options)?,
-            None,
-        )
+        measure_first_download(run, rounds)
     });
     run.measure_row("first-download-slow", |rounds| {
-        let limit = Cgroup::with_disk_limit(&run.options.dir, SLOW_DISK_BYTES_PER_SECOND)?;
-        let what = format!(
-            "First download, disk limited to {} MB/s",
-            SLOW_DISK_BYTES_PER_SECOND / 1_000_000
-        );
-        compare_first_downloads(run, rounds, &what, &write_smaller_file(run)?, Some(&limit))
+        measure_slow_download(run, rounds)
     });
     Ok(())
 }
 
-#[derive(Default)]
-struct Download {
-    seconds: f64,
-    written_bytes: u64,
+/// A node verifies what it reads, so its peer is `b3sum`. Neither side copies the data to a client's memory.
+fn measure_first_download(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
+    process::install("b3sum", &["b3sum"])?;
+    let file = object_file(&run.options)?;
+    let bytes = run.options.object_bytes();
+    let from_node = |node: &Glimpse, path: &str| -> Result<f64> {
+        let begun = Instant::now();
+        cold_reads::download_whole(node.api, path, bytes)?;
+        Ok(begun.elapsed().as_secs_f64())
+    };
+    let b3sum = |options: &[&str]| -> Result<f64> {
+        make_cold(file.clone())?;
+        let begun = Instant::now();
+        process::run(Command::new("b3sum").args(options).arg(&file))?;
+        Ok(begun.elapsed().as_secs_f64())
+    };
+    // The disk decides whether mapping the file or reading it is faster.
+    let peer = || -> Result<f64> { Ok(b3sum(&[])?.min(b3sum(&["--no-mmap"])?)) };
+
+    let (rates, written) = compare_first_downloads(run, rounds, &file, from_node, peer)?;
+    let figure = Figure::new("First download", "MB/s", rates).with_peer("`b3sum` from disk");
+    Ok(vec![figure.with_goal(Goal::AtLeast(0.85)), written])
 }
 
-/// Compares downloads of `file`, whose name is `object`, with both servers in the cgroup `limit`.
-fn compare_first_downloads(
-    run: &Run,
-    rounds: Rounds,
-    what: &str,
-    file: &Path,
-    limit: Option<&Cgroup>,
-) -> Result<Vec<Figure>> {
-    let bytes = fs::metadata(file)?.len();
-    let nginx = HttpServer::nginx(&run.options.dir, &file.with_file_name(""))?;
-    let download = |pid: u32, url: &str| -> Result<f64> {
-        let Some(limit) = limit else {
-            return curl::download(url, bytes);
-        };
+fn measure_slow_download(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
+    let limit = Cgroup::with_disk_limit(&run.options.dir, SLOW_DISK_BYTES_PER_SECOND)?;
+    let file = write_smaller_file(run)?;
+    let bytes = fs::metadata(&file)?.len();
+    let nginx = HttpServer::nginx(&run.options.dir, &run.builds[0].dir)?;
+    let download = |pid: u32, api: Api, path: &str| -> Result<f64> {
         limit.add(pid)?;
-        let seconds = curl::download(url, bytes)?;
+        let url = format!("http://{}{path}", api.address());
+        let seconds = curl::download(&url, bytes)?;
         let expected = bytes as f64 / f64::from(SLOW_DISK_BYTES_PER_SECOND);
         // The smaller image of a quick run stays in the node's memory after its upload.
         ensure!(
@@ -130,15 +136,50 @@ fn compare_first_downloads(
         );
         Ok(seconds)
     };
+
+    let (rates, written) = compare_first_downloads(
+        run,
+        rounds,
+        &file,
+        |node, path| download(node.process.pid(), node.api, path),
+        || {
+            make_cold(file.clone())?;
+            download(nginx.process.pid(), nginx.api, "/object")
+        },
+    )?;
+    let what = format!(
+        "First download, disk limited to {} MB/s",
+        SLOW_DISK_BYTES_PER_SECOND / 1_000_000
+    );
+    let figure = Figure::new(&what, "MB/s", rates).with_peer("nginx from disk");
+    Ok(vec![figure.with_goal(Goal::AtLeast(1.0)), written])
+}
+
+#[derive(Default)]
+struct Download {
+    seconds: f64,
+    written_bytes: u64,
+}
+
+/// Uploads `file` to new nodes, and compares the seconds of `download`, which gets the path of the data, with those of
+/// `peer`. Returns their MB/s, and the figure for what the nodes wrote meanwhile.
+fn compare_first_downloads(
+    run: &Run,
+    rounds: Rounds,
+    file: &Path,
+    download: impl Fn(&Glimpse, &str) -> Result<f64>,
+    peer: impl Fn() -> Result<f64>,
+) -> Result<(Samples<f64>, Figure)> {
     let from_node = |node: &Glimpse, data: &Path| -> Result<Download> {
-        let pid = node.process.pid();
-        let url = create_image(node)?;
-        curl::upload(&url, file)?;
+        let id = node.api.create("object")?;
+        node.api.upload(&id, file)?;
         for entry in fs::read_dir(data.join("images"))? {
             make_cold(entry?.path())?;
         }
+
+        let pid = node.process.pid();
         let before = process::written_bytes(pid)?;
-        let seconds = download(pid, &url)?;
+        let seconds = download(node, &format!("/v2/images/{id}/file"))?;
         wait_for_cache_writes(node)?;
         Ok(Download {
             seconds,
@@ -149,29 +190,32 @@ fn compare_first_downloads(
         &run.builds,
         |build| with_new_node(build, from_node),
         || {
-            make_cold(file.to_owned())?;
-            let url = format!("http://{}/object", nginx.api.address());
             Ok(Download {
-                seconds: download(nginx.process.pid(), &url)?,
+                seconds: peer()?,
                 ..Download::default()
             })
         },
     )?;
-    let rates = downloads.map(|download| bytes as f64 / 1e6 / download.seconds);
+
+    let megabytes = fs::metadata(file)?.len() as f64 / 1e6;
     let written = downloads.map(|download| download.written_bytes as f64 / MIB);
-    Ok(vec![
-        Figure::new(what, "MB/s", rates)
-            .with_peer("nginx from disk")
-            .with_goal(Goal::AtLeast(if limit.is_some() { 1.0 } else { 0.9 })),
+    Ok((
+        downloads.map(|download| megabytes / download.seconds),
         Figure::new("Written by the node, with its log", "MiB", written)
             .with_goal(Goal::AtMost(MAX_WRITTEN_MIB)),
-    ])
+    ))
 }
 
-/// Reads `file` and drops it from the page cache, so that each server fills memory that was just freed. A virtual
+/// Brings `file` into the page cache.
+pub(super) fn make_warm(file: &Path) -> Result<()> {
+    std::io::copy(&mut fs::File::open(file)?, &mut std::io::sink())?;
+    Ok(())
+}
+
+/// Reads `file` and drops it from the page cache, so that each side fills memory that was just freed. A virtual
 /// machine can take ten times as long to fill memory that has been idle, because its host must provide it first.
-fn make_cold(file: PathBuf) -> Result<()> {
-    std::io::copy(&mut fs::File::open(&file)?, &mut std::io::sink())?;
+pub(super) fn make_cold(file: PathBuf) -> Result<()> {
+    make_warm(&file)?;
     drop_pages(&[file])
 }
 

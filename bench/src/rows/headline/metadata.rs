@@ -69,7 +69,7 @@ pub(super) fn measure_usage(run: &Run) -> Result<()> {
 
 pub(super) fn measure_import(run: &Run) -> Result<()> {
     run.measure_row("import", |rounds| {
-        let count = run.options.large_image_count();
+        let count = run.options.large_image_count() / 10;
         let mariadb = migration::filled_database(&run.builds[0], count)?;
         // Every side must find a database that no node has used.
         let is_used = Cell::new(false);

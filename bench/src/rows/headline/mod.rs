@@ -56,6 +56,18 @@ const GROUPS: [Group; 11] = [
     (&["import"], metadata::measure_import),
 ];
 
+/// The rows that run only if `--row` names them, and that the pages omit.
+const UNPUBLISHED: [&str; 8] = [
+    "publish-rbd",
+    "upload-four",
+    "first-download-slow",
+    "cold-http",
+    "scale-1",
+    "ranges",
+    "show-sql",
+    "usage",
+];
+
 const MIB: f64 = (1u64 << 20) as f64;
 const GIB: f64 = (1u64 << 30) as f64;
 
@@ -85,7 +97,7 @@ pub(super) struct Run {
 
 /// Runs the suite, and returns whether every selected row was measured and met its goal.
 pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
-    let ids = Vec::from_iter(GROUPS.iter().flat_map(|(ids, _)| *ids).copied());
+    let mut ids = Vec::from_iter(GROUPS.iter().flat_map(|(ids, _)| *ids).copied());
     arguments.suite.check_rows(&ids)?;
     ensure!(arguments.suite.rounds > 0, "--rounds must be at least 1");
     if arguments.profile.is_some() && !arguments.suite.quick {
@@ -99,12 +111,17 @@ pub(crate) fn headline(arguments: HeadlineOptions) -> Result<bool> {
         }
     }
     run.reset_directories()?;
-    if let Some(profile) = arguments.profile.filter(|_| !run.options.quick) {
+
+    ids.retain(|id| !UNPUBLISHED.contains(id));
+    let is_published = !run.options.quick && ids.iter().any(|id| run.results.contains(id));
+    if let Some(profile) = arguments.profile.filter(|_| is_published) {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         page::write(&root, &run.results, &profile, &ids)?;
         println!("wrote docs/performance.md, its plots and the figures of README.md");
     } else {
-        println!("the page is written only with --profile and without --quick");
+        println!(
+            "the page is written only from published rows, with --profile and without --quick"
+        );
     }
     Ok(!run.has_failed.get())
 }
@@ -157,7 +174,8 @@ impl Run {
 
     pub(super) fn is_selected(&self, id: &str) -> bool {
         let is_done = self.resumes && self.results.contains(id);
-        self.options.is_row_selected(id) && !is_done
+        let is_omitted = self.options.row.is_empty() && UNPUBLISHED.contains(&id);
+        self.options.is_row_selected(id) && !is_done && !is_omitted
     }
 
     /// Calls `start` for each build, and returns the results in the order that [`Rounds`] expects.

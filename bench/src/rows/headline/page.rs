@@ -13,24 +13,41 @@ const README: &str = "README.md";
 /// The row that `tests/cloud/run.sh bench` saves.
 const BOOTS: &str = "boots";
 
-/// The beginnings of the page's lines that the README repeats.
-const README_LINES: [&str; 5] = [
-    "| `boots` | Boot",
-    "| `publish` | Publish",
-    "| `glance` |",
-    "| `scale-5` | One cold",
-    "| `first-download` | First",
+/// The tables that the README repeats, and the beginnings of the lines that it takes from them.
+const README_TABLES: [(&str, &[&str]); 2] = [
+    ("glance", &["| `publish` | Publish", "| `glance` |"]),
+    (BOOTS, &["| `boots` | Boot"]),
 ];
 
 /// Returns the name of the page's table that has the row `id`.
 fn table_of(id: &str) -> &'static str {
     match id {
         BOOTS => BOOTS,
-        "publish" | "publish-rbd" | "glance" => "glance",
+        "publish" | "glance" => "glance",
         "import" => "import",
         _ if id.starts_with("fleet-") => "fleet",
         _ if id.starts_with("scale-") => "scale",
         _ => "limits",
+    }
+}
+
+/// Returns the lines that name the backend and the store of a table. They are written with its figures, so that a table
+/// from an earlier run keeps its own description.
+fn describe_setup(table: &str) -> &'static str {
+    match table {
+        BOOTS => "Glimpse uses its replicated registry, and Glance uses MariaDB.\n",
+        "glance" => {
+            "One node serves Glance's own MariaDB database and file store, beside that Glance, as after a switch.\n\
+             Both use Keystone. The database's memory is not counted.\n"
+        }
+        "import" => "The database has 100,000 images, and the nodes use the replicated registry.\n",
+        "limits" => {
+            "One node uses the replicated registry, without authentication, and a file store unless the row names another.\n"
+        }
+        "scale" => {
+            "The nodes use the replicated registry, and their own disks unless the row names S3. Connections use CUBIC.\n"
+        }
+        _ => "",
     }
 }
 
@@ -71,14 +88,16 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
         text += Figure::TABLE_HEAD;
         text.extend(rows.iter().map(|(id, figure)| figure.table_line(id)));
         text += &format!(
-            "\nBuilds: only {}, with profile `{profile}`, on {}.\n",
-            results.version, results.processor
+            "\n{}Builds: only {}, with profile `{profile}`, on {}.\n",
+            describe_setup(table),
+            results.version,
+            results.processor
         );
         page = replace_part(&page, table, &text).context(PAGE)?;
     }
 
     let readme = fs::read_to_string(root.join(README)).context(README)?;
-    let readme = replace_part(&readme, "figures", &summarize(&page)).context(README)?;
+    let readme = replace_part(&readme, "figures", &summarize(&page)?).context(README)?;
     files.extend([(PAGE, page), (README, readme)]);
     for (path, text) in files {
         fs::write(root.join(path), text)?;
@@ -86,16 +105,35 @@ pub(super) fn write(root: &Path, results: &Results, profile: &str, ids: &[&str])
     Ok(())
 }
 
-/// Returns the README's table, which has three cells of some of the page's lines.
-fn summarize(page: &str) -> String {
-    let mut summary = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
-    for line in page.lines() {
-        if README_LINES.iter().any(|start| line.starts_with(start)) {
-            let cells = Vec::from_iter(line.split('|').skip(2).take(3));
-            summary += &format!("|{}|\n", cells.join("|"));
+/// Returns the README's figures: three cells of some of the page's lines, and the fleet's plot if there is one. Each is
+/// followed by its set-up and its build.
+fn summarize(page: &str) -> Result<String> {
+    let mut sections = Vec::new();
+    for (table, starts) in README_TABLES {
+        let [_, part, _] = split_at_part(page, table)?;
+        let mut text = "| Measure | Glimpse | Compared with |\n| --- | ---: | --- |\n".to_owned();
+        for line in part.lines() {
+            if starts.iter().any(|start| line.starts_with(start)) {
+                let cells = Vec::from_iter(line.split('|').skip(2).take(3));
+                text += &format!("|{}|\n", cells.join("|"));
+            }
         }
+        sections.push(format!("{text}\n{}\n", last_paragraph(part)));
     }
-    summary
+
+    let [_, fleet, _] = split_at_part(page, "fleet")?;
+    if fleet.contains("(fleet.svg)") {
+        sections.push(format!(
+            "![The slowest boot against the number of hosts](docs/fleet.svg)\n\n\
+             [Simulated hosts](docs/performance.md#many-hosts-boot-one-image) boot one new image from a node with the replicated registry.\n{}\n",
+            last_paragraph(fleet)
+        ));
+    }
+    Ok(sections.join("\n"))
+}
+
+fn last_paragraph(text: &str) -> &str {
+    text.trim().rsplit("\n\n").next().unwrap_or_default()
 }
 
 fn load_rows<'a>(results: &Results, ids: &[&'a str]) -> Result<Vec<(&'a str, Figure)>> {
@@ -106,16 +144,24 @@ fn load_rows<'a>(results: &Results, ids: &[&'a str]) -> Result<Vec<(&'a str, Fig
     Ok(rows)
 }
 
-fn replace_part(page: &str, name: &str, text: &str) -> Result<String> {
+/// Returns the text before, between and after the markers of the part `name`.
+fn split_at_part<'a>(page: &'a str, name: &str) -> Result<[&'a str; 3]> {
     let begin = format!("<!-- begin {name} -->");
     let end = format!("<!-- end {name} -->");
     let (before, rest) = page
         .split_once(&begin)
         .with_context(|| format!("{begin} is missing"))?;
-    let (_, after) = rest
+    let (part, after) = rest
         .split_once(&end)
         .with_context(|| format!("{end} is missing"))?;
-    Ok(format!("{before}{begin}\n\n{text}\n{end}{after}"))
+    Ok([before, part, after])
+}
+
+fn replace_part(page: &str, name: &str, text: &str) -> Result<String> {
+    let [before, _, after] = split_at_part(page, name)?;
+    Ok(format!(
+        "{before}<!-- begin {name} -->\n\n{text}\n<!-- end {name} -->{after}"
+    ))
 }
 
 #[cfg(test)]
@@ -216,6 +262,27 @@ mod tests {
     }
 
     #[test]
+    fn readme_names_the_setup_and_build_of_each_table() {
+        let (root, results) = copy_pages();
+        let upload = figure("MB/s", 200.0, 200.0).with_peer("Glance");
+        results.save("glance", &[upload]).unwrap();
+        write(root.path(), &results, "dist", &["glance"]).unwrap();
+
+        let readme = read(&root, README);
+        let table =
+            "| Sample | 200 MB/s | Glance: 100 MB/s |\n\nOne node serves Glance's own MariaDB";
+        assert!(readme.contains(table), "{readme}");
+        assert_eq!(readme.matches("(commit 0123abcd)").count(), 1);
+
+        let page = read(&root, PAGE);
+        let [_, boots, _] = split_at_part(&page, BOOTS).unwrap();
+        assert!(
+            readme.contains(last_paragraph(boots)),
+            "the boots keep their own build"
+        );
+    }
+
+    #[test]
     fn scale_rows_are_plotted_and_leave_other_tables_alone() {
         let (root, results) = copy_pages();
         let other_tables = || replace_part(&read(&root, PAGE), "scale", "").unwrap();
@@ -248,6 +315,7 @@ mod tests {
         assert!(plot.contains("60,310 290,220") && plot.contains("60,130 290,130"));
         assert_eq!(plot.matches("r=\"4\" fill=\"white\"").count(), 2);
         assert!(read(&root, PAGE).contains("| `fleet-24` | Sample | 10.0 s |"));
+        assert!(read(&root, README).contains("(docs/fleet.svg)"));
     }
 
     #[test]

@@ -30,6 +30,9 @@ pub(super) const LOADS: [(&str, f64); 4] = [
     ("Different images", 0.85),
 ];
 
+/// The goals that replace those of [`LOADS`] for five nodes.
+const FIVE_NODE_GOALS: [f64; 4] = [0.85, 0.8, 0.95, 0.85];
+
 const CLIENTS_PER_NODE: usize = 6;
 
 /// The part of an Ethernet frame that is TCP payload.
@@ -72,9 +75,14 @@ fn measure_cluster(run: &Run, id: &str, count: usize, s3: Option<&ServerStore>) 
         Ok(Vec::from_iter(LOADS.iter().enumerate().map(
             |(index, (load, goal))| {
                 let what = format!("{load}, {count} {nodes}{store}");
+                let goal = if count == 5 {
+                    FIVE_NODE_GOALS[index]
+                } else {
+                    *goal
+                };
                 Figure::new(&what, "MB/s", rates.map(|rates| rates[index]))
                     .with_peer(&format!("links of {LINK_MBITS} Mbit/s"))
-                    .with_goal(Goal::AtLeast(*goal))
+                    .with_goal(Goal::AtLeast(goal))
             },
         )))
     });

@@ -1,11 +1,14 @@
-//! Warm downloads and ranges, compared with nginx. Servers and client share one CPU, and write no access log.
+//! Warm downloads and ranges, compared with file servers. Servers and client share one CPU, and write no access log.
+
+use std::path::Path;
 
 use anyhow::Result;
 
 use super::{Figure, Goal, Rounds, Run};
 use crate::{
+    Options,
     glimpse::{Glimpse, NO_ACCESS_LOG},
-    load::LoadStats,
+    load::{LoadStats, cold_reads},
     rows::{
         curl, fresh_data_dir, object_file,
         serve::{RANGE, RANGE_CONNECTIONS, SMALL_RANGE},
@@ -18,10 +21,9 @@ use crate::{
 pub(super) fn measure(run: &Run) -> Result<()> {
     with_pinned_cpu(|| {
         run.measure_row("tls", |rounds| measure_tls(run, rounds));
-        if ["warm", "ranges-4k", "ranges"]
-            .iter()
-            .any(|id| run.is_selected(id))
-        {
+        run.reset_directories()?;
+        run.measure_row("ranges-4k", |rounds| measure_small_ranges(run, rounds));
+        if run.is_selected("warm") || run.is_selected("ranges") {
             run.reset_directories()?;
             measure_plain(run)?;
         }
@@ -36,12 +38,7 @@ fn measure_plain(run: &Run) -> Result<()> {
     let peer = Side::from_process("nginx", &nginx.process, nginx.api, "/object");
     peer.warm_up()?;
     let nodes = run.start_builds(|build| {
-        let node = Glimpse::start_with(
-            build,
-            &fresh_data_dir(build, "glimpse-warm")?,
-            NO_ACCESS_LOG,
-        )?;
-        let side = Side::upload("glimpse", &node.process, node.api, &file)?;
+        let (node, side) = start_node(build, &file)?;
         side.warm_up()?;
         Ok((node, side))
     })?;
@@ -58,23 +55,76 @@ fn measure_plain(run: &Run) -> Result<()> {
         );
         Ok(vec![figure.with_peer("nginx").with_goal(Goal::AtMost(1.0))])
     });
-    for (id, len) in [("ranges-4k", SMALL_RANGE), ("ranges", RANGE)] {
-        run.measure_row(id, |rounds| {
-            let load =
-                |side: &Side| side.measure_ranges_for(len, options, RANGE_CONNECTIONS, seconds);
-            let stats = rounds.compare(&nodes, |(_, side)| load(side), || load(&peer))?;
-            let what = format!("Warm {} KiB ranges", len >> 10);
-            let figure = Figure::new(
-                &what,
-                "requests/s",
-                stats.map(LoadStats::requests_per_second),
-            );
-            Ok(vec![
-                figure.with_peer("nginx").with_goal(Goal::AtLeast(1.3)),
-            ])
-        });
-    }
+    run.measure_row("ranges", |rounds| {
+        let load =
+            |side: &Side| side.measure_ranges_for(RANGE, options, RANGE_CONNECTIONS, seconds);
+        let stats = rounds.compare(&nodes, |(_, side)| load(side), || load(&peer))?;
+        let figure = Figure::new(
+            "Warm 64 KiB ranges",
+            "requests/s",
+            stats.map(LoadStats::requests_per_second),
+        );
+        Ok(vec![
+            figure.with_peer("nginx").with_goal(Goal::AtLeast(1.3)),
+        ])
+    });
     Ok(())
+}
+
+/// Starts a new node, and uploads `file` to it.
+fn start_node(build: &Options, file: &Path) -> Result<(Glimpse, Side)> {
+    let data = fresh_data_dir(build, "glimpse-warm")?;
+    let node = Glimpse::start_with(build, &data, NO_ACCESS_LOG)?;
+    let side = Side::upload("glimpse", &node.process, node.api, file)?;
+    Ok((node, side))
+}
+
+/// Measures 4 KiB ranges directly after one whole download, and again after a minute of that load.
+fn measure_small_ranges(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {
+    let options = &run.options;
+    let file = object_file(options)?;
+    let lighttpd = HttpServer::lighttpd(&options.dir, &options.dir.join("www"))?;
+    let peer = Side::from_process("lighttpd", &lighttpd.process, lighttpd.api, "/object");
+    let rate = |side: &Side, seconds: f64| -> Result<f64> {
+        let stats = side.measure_ranges_for(SMALL_RANGE, options, RANGE_CONNECTIONS, seconds)?;
+        Ok(stats.requests_per_second())
+    };
+    let rate_after_download = |side: &Side, seconds: f64| -> Result<f64> {
+        rustix::fs::sync();
+        cold_reads::download_whole(side.api, &side.path, options.object_bytes())?;
+        rate(side, seconds)
+    };
+
+    // Ranges could change how a node serves the image, so each of these samples has a new node.
+    let seconds = options.seconds() / 2.0;
+    let at_once = rounds.compare(
+        &run.builds,
+        |build| {
+            let (_node, side) = start_node(build, &file)?;
+            rate_after_download(&side, seconds)
+        },
+        || rate_after_download(&peer, seconds),
+    )?;
+
+    let minute = if options.quick { seconds } else { 60.0 };
+    let nodes = run.start_builds(|build| start_node(build, &file))?;
+    for side in nodes.iter().map(|(_, side)| side).chain([&peer]) {
+        rate_after_download(side, minute)?;
+    }
+    let later = rounds.compare(
+        &nodes,
+        |(_, side)| rate(side, seconds),
+        || rate(&peer, seconds),
+    )?;
+
+    Ok(vec![
+        Figure::new("4 KiB ranges after a whole download", "requests/s", at_once)
+            .with_peer("lighttpd")
+            .with_goal(Goal::AtLeast(0.7)),
+        Figure::new("The same after a minute", "requests/s", later)
+            .with_peer("lighttpd")
+            .with_goal(Goal::AtLeast(0.85)),
+    ])
 }
 
 fn measure_tls(run: &Run, rounds: Rounds) -> Result<Vec<Figure>> {

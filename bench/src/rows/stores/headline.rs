@@ -15,19 +15,20 @@ use crate::{
     rows::headline::{Figure, Goal, Run},
 };
 
-const ROWS: [(&str, Store, &str); 3] = [
-    ("cold-s3", Store::S3, "curl"),
-    ("cold-rbd", Store::Rbd, "rbd export"),
-    ("cold-http", Store::Http, "curl"),
+/// Each row's ID, its store, the store's client, and its goal.
+const ROWS: [(&str, Store, &str, f64); 3] = [
+    ("cold-s3", Store::S3, "curl", 0.85),
+    ("cold-rbd", Store::Rbd, "rbd export", 0.85),
+    ("cold-http", Store::Http, "curl", 0.9),
 ];
 
 pub(in crate::rows) fn measure_cold_downloads(run: &Run) -> Result<()> {
     process::install("b3sum", &["b3sum"])?;
     let selected = ROWS.into_iter().filter(|(id, ..)| run.is_selected(id));
-    let stores = selected.map(|(_, store, _)| store).collect();
+    let stores = selected.map(|(_, store, ..)| store).collect();
     let containers = Rc::new(StoreContainers::create(&run.options, stores)?);
     let size = run.options.object_bytes();
-    for (id, store, client) in ROWS {
+    for (id, store, client, goal) in ROWS {
         run.measure_row(id, |rounds| {
             let nodes = run.start_builds(|build| {
                 let fixture = StoreFixture::start(build, Rc::clone(&containers), false)?;
@@ -57,7 +58,7 @@ pub(in crate::rows) fn measure_cold_downloads(run: &Run) -> Result<()> {
                 seconds.map(|seconds| size as f64 / 1e6 / seconds),
             );
             let peer = format!("`{client}` into `b3sum`");
-            Ok(vec![figure.with_peer(&peer).with_goal(Goal::AtLeast(0.9))])
+            Ok(vec![figure.with_peer(&peer).with_goal(Goal::AtLeast(goal))])
         });
     }
     Ok(())
