@@ -119,6 +119,15 @@ fn sharing_notes(edge: &Edge) -> Vec<Finding> {
         let remedy = "until that is solved, its port is not checked, and it may get no chunks from other hosts";
         found.push(Finding::new("edge.sharing", problem, remedy));
     }
+    if edge
+        .group
+        .as_ref()
+        .is_some_and(|group| group.announces_loopback())
+    {
+        let problem = "the upstream has a loopback address, so other hosts are given one too";
+        let remedy = "name an address of this host that the others can reach";
+        found.push(Finding::new("edge.sharing.listen", problem, remedy));
+    }
     found
 }
 

@@ -58,6 +58,9 @@ use crate::{
     upstream::{self, Endpoint, Upstream},
 };
 
+/// Maximum number of connections from one address to the port of a sharing group, which anyone can connect to.
+const MAX_CONNECTIONS_PER_HOST: usize = 128;
+
 /// A running edge.
 pub struct RunningEdge {
     edge: Arc<Edge>,
@@ -254,6 +257,7 @@ fn bind_peer_listener(edge: &Edge) -> Result<Option<Server>, ListenError> {
     if edge.group.is_some() {
         settings.drain_timeout = settings.drain_timeout.min(Duration::from_secs(1));
         settings.idle_grace = Duration::ZERO;
+        settings.connections_per_peer = MAX_CONNECTIONS_PER_HOST;
     }
 
     let server = bind(key, &address, settings, Counters::default())?;

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Numbers are little-endian. A block delta ([`crate::blocks`]) is sent only if the request offers a base image
-//! ([`crate::delta_base`]). Referrals to other hosts, as a JSON list, are sent only to a host that shares chunks.
+//! ([`crate::delta_base`]). Referrals to other hosts, one on each line, are sent only to a host that shares chunks.
 
 use std::{sync::Arc, thread::available_parallelism};
 
@@ -215,16 +215,20 @@ pub fn is_self_contained(bytes: &[u8]) -> bool {
 /// `index`. Returns `None` if there are no referrals, or if the chunk is shorter than they are.
 #[doc(hidden)]
 pub fn referrals_frame(index: u32, len: u32, referrals: &[Referral]) -> Option<[Bytes; 2]> {
-    let payload = serde_json::to_vec(referrals).ok()?;
+    let payload = Vec::from_iter(referrals.iter().map(Referral::to_string)).join("\n");
     (!referrals.is_empty() && payload.len() <= len as usize)
         .then(|| prepend_frame_header(index, REFERRALS, payload.into()))
 }
 
-/// Returns the referrals in a frame, or `None` if it is of another kind. Malformed ones count as an empty list.
+/// Returns the referrals in a frame, or `None` if it is of another kind. Malformed ones are left out.
 #[doc(hidden)]
 pub fn decode_referrals(frame: &[u8]) -> Option<Vec<Referral>> {
     let (head, payload) = frame.split_first_chunk::<HEADER_BYTES>()?;
-    (head[4] == REFERRALS).then(|| serde_json::from_slice(payload).unwrap_or_default())
+    if head[4] != REFERRALS {
+        return None;
+    }
+    let text = String::from_utf8_lossy(payload);
+    Some(text.lines().filter_map(Referral::parse).collect())
 }
 
 fn compress_if_worthwhile(chunk: &[u8]) -> Option<Vec<u8>> {

@@ -3,7 +3,7 @@
 //! A host describes itself in a header of each chunk request, so a node needs no registration, and nodes that know
 //! nothing of each other can serve the same hosts. The node may answer with [`Referral`]s instead of the chunk.
 
-use std::net::SocketAddr;
+use std::{fmt, net::SocketAddr};
 
 use glimpse_cache::ChunkName;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -49,7 +49,9 @@ pub struct Complaint {
 }
 
 /// A host that has a chunk or is receiving it, and the permission to get the chunk from there.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+///
+/// It is written as `ADDRESS KEY TICKET`. A node sends three for each host and chunk, so they must be short.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Referral {
     /// The host that can send the chunk.
     pub host: Host,
@@ -84,6 +86,27 @@ impl Host {
     }
 }
 
+impl Referral {
+    /// Parses the written form.
+    pub fn parse(line: &str) -> Option<Self> {
+        let mut words = line.split(' ');
+        Some(Self {
+            host: Host {
+                address: words.next()?.parse().ok()?,
+                key: words.next()?.to_owned(),
+            },
+            ticket: words.next()?.to_owned(),
+        })
+    }
+}
+
+impl fmt::Display for Referral {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, ticket } = self;
+        write!(formatter, "{} {} {ticket}", host.address, host.key)
+    }
+}
+
 impl Announcement {
     /// Returns the request's announcement, or `None` if it has no valid one.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
@@ -103,8 +126,12 @@ impl Announcement {
     /// Returns a ticket that lets the holder of the key `caller` get one chunk from this host, until the host's uptime
     /// has grown by `seconds`.
     pub fn issue_ticket(&self, caller: &str, chunk: ChunkName, seconds: u64) -> String {
-        let expires = self.uptime.saturating_add(seconds);
-        format!("{expires}.{}", sign(&self.secret, caller, chunk, expires))
+        sign_ticket(
+            &self.secret,
+            caller,
+            chunk,
+            self.uptime.saturating_add(seconds),
+        )
     }
 }
 
@@ -116,21 +143,19 @@ pub fn is_valid_ticket(
     caller: &str,
     chunk: ChunkName,
 ) -> bool {
-    let parts = ticket.split_once('.').and_then(|(expires, signature)| {
-        Some((
-            expires.parse().ok()?,
-            blake3::Hash::from_hex(signature).ok()?,
-        ))
-    });
-    parts.is_some_and(|(expires, signature)| {
-        uptime <= expires && signature == sign(secret, caller, chunk, expires)
+    let expires = ticket.split('.').next().and_then(|text| text.parse().ok());
+    expires.is_some_and(|expires| {
+        // Hashes are compared in constant time, unlike strings.
+        let expected = sign_ticket(secret, caller, chunk, expires);
+        uptime <= expires && blake3::hash(ticket.as_bytes()) == blake3::hash(expected.as_bytes())
     })
 }
 
-fn sign(secret: &str, caller: &str, chunk: ChunkName, expires: u64) -> blake3::Hash {
-    let mut signature = blake3::Hasher::new_keyed(blake3::hash(secret.as_bytes()).as_bytes());
-    signature.update(&chunk.0).update(&expires.to_le_bytes());
-    signature.update(caller.as_bytes()).finalize()
+fn sign_ticket(secret: &str, caller: &str, chunk: ChunkName, expires: u64) -> String {
+    let mut hasher = blake3::Hasher::new_keyed(blake3::hash(secret.as_bytes()).as_bytes());
+    hasher.update(&chunk.0).update(&expires.to_le_bytes());
+    let signature = hasher.update(caller.as_bytes()).finalize();
+    format!("{expires}.{}", hex::encode(&signature.as_bytes()[..16]))
 }
 
 #[cfg(test)]

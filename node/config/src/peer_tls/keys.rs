@@ -121,7 +121,7 @@ impl KeyTls {
 pub fn fingerprint(public_key: &[u8]) -> String {
     format!(
         "k{}",
-        hex::encode(&blake3::hash(public_key).as_bytes()[..24])
+        hex::encode(&blake3::hash(public_key).as_bytes()[..16])
     )
 }
 

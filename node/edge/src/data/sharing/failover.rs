@@ -122,6 +122,7 @@ struct Attempt<'a, P> {
     request: BoxFuture<'a, Outcome<P>>,
     began: Instant,
     received_at_last_check: usize,
+    was_forwarded: bool,
 }
 
 impl<P> Attempt<'_, P> {
@@ -193,7 +194,11 @@ impl<'a, T: Transport> Failover<'a, T> {
                 self.unasked_holders = self.holders.len();
                 self.start(source, None);
             }
-            self.attempts[0].sink.forward();
+            // A more urgent fetch of the same chunk may share the relay, so do not take it back at every event.
+            let first = &mut self.attempts[0];
+            if !std::mem::replace(&mut first.was_forwarded, true) {
+                first.sink.forward();
+            }
 
             match self.next_event().await {
                 Event::Ended(position, Outcome::Chunk(chunk)) => {
@@ -229,6 +234,7 @@ impl<'a, T: Transport> Failover<'a, T> {
             sink,
             began: Instant::now(),
             received_at_last_check: 0,
+            was_forwarded: false,
         });
     }
 

@@ -158,7 +158,7 @@ impl Transport for Requests<'_> {
             }
         }
         if let (Some(group), Some(referral)) = (&plane.group, &peer.referral) {
-            group.complain(&referral.host, fault == Fault::Unreachable);
+            group.record_failure(&referral.host, fault == Fault::Unreachable);
         }
     }
 }

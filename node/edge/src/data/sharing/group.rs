@@ -72,7 +72,9 @@ struct State {
     /// The address that the other hosts are given. `None` until it is known.
     address: Option<SocketAddr>,
     complaint: Option<(Complaint, Instant)>,
+    /// How many peers in a row have not answered a request for a chunk, and when the last one did not.
     unreachable_peers: u32,
+    unreachable_at: Option<Instant>,
     /// The result of the latest announcement.
     response: Option<Result<GroupState, String>>,
 }
@@ -108,8 +110,10 @@ impl Group {
     /// the group of the login that announces it, so no other login may be used for that.
     pub(crate) fn applies_to(&self, caller: &Caller) -> bool {
         let state = self.state.lock();
-        let is_cut_off =
-            state.unreachable_peers >= MAX_UNREACHABLE_PEERS && state.recent_complaint().is_some();
+        let is_cut_off = state.unreachable_peers >= MAX_UNREACHABLE_PEERS
+            && state
+                .unreachable_at
+                .is_some_and(|at| at.elapsed() < AVOIDANCE);
         caller.is_host_login && state.address.is_some() && !is_cut_off
     }
 
@@ -159,21 +163,17 @@ impl Group {
         Some(endpoint)
     }
 
-    /// Tells the upstream, with the next requests, that a peer has failed.
-    pub(super) fn complain(&self, host: &Host, is_unreachable: bool) {
-        let complaint = Complaint {
-            host: host.clone(),
-            is_unreachable,
-        };
+    /// Notes that a peer has failed to send a chunk, and tells the upstream with the next requests.
+    pub(super) fn record_failure(&self, host: &Host, is_unreachable: bool) {
         let mut state = self.state.lock();
         let is_repeated = state
-            .complaint
-            .as_ref()
-            .is_some_and(|(last, _)| last.host == *host);
+            .recent_complaint()
+            .is_some_and(|last| last.host == *host);
         if is_unreachable && !is_repeated {
             state.unreachable_peers = state.unreachable_peers.saturating_add(1);
+            state.unreachable_at = Some(Instant::now());
         }
-        state.complaint = Some((complaint, Instant::now()));
+        state.complain(host, is_unreachable);
     }
 
     /// Notes that a peer has responded.
@@ -184,6 +184,12 @@ impl Group {
     /// Returns true if the upstream has heard from another host that it cannot reach this one.
     pub(crate) fn is_reported_unreachable(&self) -> bool {
         matches!(&self.state.lock().response, Some(Ok(group)) if group.is_unreachable)
+    }
+
+    /// Returns true if this host reaches the upstream over loopback, and so gives the others a useless address.
+    pub(crate) fn announces_loopback(&self) -> bool {
+        let address = self.state.lock().address;
+        self.listen.ip().is_unspecified() && address.is_some_and(|it| it.ip().is_loopback())
     }
 
     pub(crate) fn status(&self) -> SharingStatus {
@@ -218,7 +224,7 @@ impl Group {
         {
             match timeout(self.config.health_timeout, endpoint.probe(None)).await {
                 Ok(Ok(_)) => self.record_response(),
-                Ok(Err(_)) | Err(_) => self.complain(host, true),
+                Ok(Err(_)) | Err(_) => self.state.lock().complain(host, true),
             }
         }
         Ok(state)
@@ -238,6 +244,14 @@ impl Group {
 }
 
 impl State {
+    fn complain(&mut self, host: &Host, is_unreachable: bool) {
+        let complaint = Complaint {
+            host: host.clone(),
+            is_unreachable,
+        };
+        self.complaint = Some((complaint, Instant::now()));
+    }
+
     /// Returns the last complaint for long enough that the next regular announcement carries it.
     fn recent_complaint(&self) -> Option<&Complaint> {
         let (complaint, at) = self.complaint.as_ref()?;

@@ -53,7 +53,7 @@ async fn tenant_learns_no_address_and_gets_no_connection() {
     // With the hosts' project, the same requests do give the address.
     let member = MockHost::unreachable();
     let referrals = member.fetch(&node, COMPUTE, &image, 0).await.unwrap();
-    assert!(referrals.to_string().contains(&host.address), "{referrals}");
+    assert!(referrals.contains(&host.address), "{referrals}");
     assert_eq!(member.announce(&node, COMPUTE).await["peers"], 2);
 }
 
@@ -93,7 +93,7 @@ async fn peer_port_needs_ticket_for_caller_and_chunk() {
 
     let (member, stranger) = (MockHost::unreachable(), MockHost::unreachable());
     let referrals = member.fetch(&node, COMPUTE, &image, 0).await.unwrap();
-    let ticket = referrals[0]["ticket"].as_str().unwrap();
+    let ticket = referrals.split_whitespace().nth(2).unwrap();
     let ticket = format!("glimpse-peer-ticket: {ticket}\r\n");
     let token = format!("x-auth-token: {TOKEN_PREFIX}{COMPUTE}\r\n");
 

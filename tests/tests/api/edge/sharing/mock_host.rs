@@ -86,7 +86,7 @@ impl MockHost {
         let keys = default_provider().key_provider;
         let key = keys.load_private_key(private).unwrap();
         let public = key.public_key().unwrap().to_vec();
-        let fingerprint = format!("k{}", &blake3::hash(&public).to_hex().as_str()[..48]);
+        let fingerprint = format!("k{}", &blake3::hash(&public).to_hex().as_str()[..32]);
         Self {
             announcement: json!({
                 "host": {"address": address.to_string(), "key": fingerprint},
@@ -122,13 +122,13 @@ impl MockHost {
         project: &str,
         image: &Image,
         index: usize,
-    ) -> Option<Value> {
+    ) -> Option<String> {
         let client = self.client(node, project).with_header("priority", "u=7");
         let path = format!("/v2/images/{}/glimpse/v1/chunks?at={index}", image.id);
         let frame = client.get(&path).await.expect(200).body;
         let (header, payload) = frame.split_at(HEADER_BYTES);
         if header[CODING] == REFERRALS {
-            return Some(serde_json::from_slice(payload).unwrap());
+            return Some(String::from_utf8(payload.to_vec()).unwrap());
         }
         assert!(payload == &image.data[index * MIB..][..MIB]);
         None

@@ -33,7 +33,7 @@ const PIECE_BYTES: usize = 16 << 10;
 const NODE_REQUEST_BYTES: usize = 750;
 const PEER_REQUEST_BYTES: usize = 500;
 const RESPONSE_HEAD_BYTES: usize = 350;
-const REFERRAL_BYTES: usize = 180;
+const REFERRAL_BYTES: usize = 95;
 const PACKET_BYTES: usize = 74;
 const TLS_HANDSHAKE_BYTES: usize = 700;
 
