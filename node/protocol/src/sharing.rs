@@ -80,9 +80,8 @@ impl Host {
     /// Returns true if the address is that of one machine, and the key has the form of a fingerprint.
     pub fn is_valid(&self) -> bool {
         let ip = self.address.ip().to_canonical();
-        !(ip.is_unspecified() || ip.is_multicast() || self.address.port() == 0)
-            && !self.key.is_empty()
-            && is_valid_name(&self.key)
+        let is_unusable = ip.is_unspecified() || ip.is_multicast() || self.address.port() == 0;
+        !is_unusable && !self.key.is_empty() && is_valid_name(&self.key)
     }
 }
 

@@ -250,15 +250,16 @@ async fn killed_or_stopped_peer_is_replaced_by_node() {
     for signal in [Signal::KILL, Signal::STOP] {
         let node = start_node(Setup::new()).await;
         let image = Image::publish(&node).await;
-        let first = Host::start(&node).await;
-        first.wait_for_image(&image).await;
-        first.edge.signal(signal);
 
-        let second = Host::start(&node).await;
-        second.wait_for_image(&image).await;
-        assert_eq!(chunks_fetched(&second.edge).await, CHUNKS);
-        // The node did refer it to the first host.
-        second.edge.wait_for_log(&first.address).await;
+        // A new host checks one peer's port at once, and is then not referred to it. So it takes two to be referred.
+        let failing = join_all((0..2).map(|_| Host::start(&node))).await;
+        join_all(failing.iter().map(|host| host.wait_for_image(&image))).await;
+        failing.iter().for_each(|host| host.edge.signal(signal));
+
+        let late = Host::start(&node).await;
+        late.wait_for_image(&image).await;
+        assert_eq!(chunks_fetched(&late.edge).await, CHUNKS);
+        late.edge.wait_for_log("a peer does not respond").await;
     }
 }
 
