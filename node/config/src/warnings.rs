@@ -52,9 +52,8 @@ impl Settings {
     pub fn warnings(&self) -> Vec<Problem> {
         let differences = self.glance.iter().flat_map(|report| &report.warnings);
         let mut found = Problems(differences.cloned().chain(self.config.warnings()).collect());
-        if !self.extension.edge.sharing.listen.is_empty()
-            && !(self.edge.is_on() && self.edge.nova.instances_path.is_some())
-        {
+        let can_share = self.edge.is_on() && self.edge.nova.instances_path.is_some();
+        if !can_share && !self.extension.edge.sharing.listen.is_empty() {
             let message = "has no effect, because only an edge with [edge.nova] shares chunks";
             found.add("edge.sharing.listen", message);
         }

@@ -133,7 +133,7 @@ impl Relay {
     pub(crate) fn complete(&self, chunk: &[u8]) {
         self.state.send_modify(|state| {
             let forwarded = state.deliveries.get(state.forwarded);
-            if !forwarded.is_some_and(|it| state.frame_len(&it.frame) == Some(it.frame.len())) {
+            if forwarded.is_none_or(|it| state.frame_len(&it.frame) != Some(it.frame.len())) {
                 let header = batch::plain_frame_header(state.index, state.chunk_len);
                 state.forwarded = state.deliveries.len();
                 state.deliveries.push(Delivery {
