@@ -113,7 +113,8 @@ def test_sharing_follows_settings_and_avoids_a_taken_port(cloud):
     assert sharing(host) is None
     assert listeners(host) == ""
 
-    host.run("systemd-run --unit other systemd-socket-activate --listen 9394 true")
+    # Without --accept, the program would exit when the other host checks the port.
+    host.run("systemd-run --unit other systemd-socket-activate --accept --listen 9394 true")
     wait_until(lambda: host.run("ss -Hltn sport = :9394 | grep ."), "another program has the port")
     assert "Sharing stays off" in run_role("--limit package1")
     assert sharing(host) is None

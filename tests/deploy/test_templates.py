@@ -129,7 +129,8 @@ def test_node_starts_in_openstack_helms_pod(host, variant):
     run_pod(host, pod, files, "glance-api")
     # This is the address to which nginx forwards.
     expect_serving(host, "http://127.0.0.1:9292")
-    assert host.run("find /var/lib/containers/pods/glance-tmp -name 'glimpse*'") == ""
+    for claim in (volume["name"] for volume in pod["volumes"] if "persistentVolumeClaim" in volume):
+        assert host.run(f"find /var/lib/containers/pods/{claim} -name 'glimpse*'") == ""
 
     # Without its database, the pod is alive and not ready.
     liveness, readiness = (pod["containers"][0][name] for name in ("livenessProbe", "readinessProbe"))

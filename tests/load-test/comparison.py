@@ -72,7 +72,8 @@ def check_run(cloud, file):
     found = json.loads(Path(file).read_text())
     expect(found["requests"]["succeeded"] == found["requests"]["due"], f"no request failed: {found['failures']}")
     expect(not cloud.database.run("select id from images where deleted = 0"), "no image is left")
-    wait_until(lambda: not cloud.contents(), "an empty store")
+    # The node marks its store with a file that is not an image.
+    wait_until(lambda: set(cloud.contents()) <= {"main/.glimpse-store"}, "a store without images")
 
 
 def main():
