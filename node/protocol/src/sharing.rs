@@ -12,6 +12,10 @@ use serde::{Deserialize, Serialize};
 /// The request header that carries an [`Announcement`] as JSON.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-host");
 
+/// The response header that tells a host which fetches in the background that a boot on another host needs the node's
+/// link.
+pub const BOOT_WAITING: HeaderName = HeaderName::from_static("glimpse-boot-waiting");
+
 /// Maximum length in bytes of a group's label, a key's fingerprint and a secret.
 const MAX_NAME_BYTES: usize = 63;
 

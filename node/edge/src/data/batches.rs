@@ -235,6 +235,10 @@ async fn try_request_chunks(
         return Err(EdgeError::UpstreamStatus(head.status));
     }
     reader.store_renewed_continuation_token(&head.headers);
+    if head.headers.contains_key(sharing::BOOT_WAITING) {
+        reader.plane.upstream.link.note_boot_on_other_host();
+    }
+
     for index in indexes {
         unmark_queued(index);
         let header = body

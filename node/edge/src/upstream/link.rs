@@ -15,8 +15,9 @@ use glimpse_concurrency::{
 use glimpse_config::LinkConfig;
 use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
 use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::{caller::Project, reports::LinkStatus};
 
@@ -33,6 +34,11 @@ const BULK_PERIOD: usize = 8;
 /// A batch has at most one in this many of the link's permits, so that other requests keep the link busy between two
 /// batches.
 const BATCH_DIVISOR: usize = 4;
+
+/// While a boot on another host needs the upstream's link, prefetches pause after each chunk for this many times its
+/// duration, up to a limit. They thus leave most of the link to the boot, whatever its speed, and never stop.
+const PAUSE_FACTOR: u32 = 3;
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// After an idle period, the rate limiter allows a burst of at most this much time's worth of bytes.
 const BURST: Duration = Duration::from_millis(50);
@@ -77,6 +83,9 @@ pub(crate) struct Link {
     bytes: Counter,
     permits: Arc<PrioritySemaphore<LinkPolicy>>,
     limiter: RateLimiter,
+    /// When the upstream last told of a boot on another host.
+    other_boot_at: Mutex<Option<Instant>>,
+    prefetches_resume_at: Mutex<Instant>,
 }
 
 /// The link's concurrency limit, and the fetches that wait for a permit.
@@ -168,6 +177,8 @@ impl Link {
                 backlogged_grants: 0,
             }),
             limiter: RateLimiter::new(BURST),
+            other_boot_at: Mutex::default(),
+            prefetches_resume_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -186,7 +197,21 @@ impl Link {
         priority: Priority,
         project: Option<&Project>,
     ) -> LinkPermit {
-        self.permits.acquire(&(priority, project.cloned())).await
+        loop {
+            let permit = self.permits.acquire(&(priority, project.cloned())).await;
+            let resume_at = *self.prefetches_resume_at.lock();
+            if priority != Priority::Prefetch || resume_at <= Instant::now() {
+                return permit;
+            }
+            // This host's other fetches may need the permit during the pause.
+            drop(permit);
+            sleep_until(resume_at).await;
+        }
+    }
+
+    /// Makes the prefetches pause once the running fetch has ended.
+    pub(crate) fn note_boot_on_other_host(&self) {
+        *self.other_boot_at.lock() = Some(Instant::now());
     }
 
     /// Returns how many chunks one request should ask for at most.
@@ -197,8 +222,17 @@ impl Link {
         limit.div_ceil(BATCH_DIVISOR).min(MAX_CHUNKS_PER_REQUEST)
     }
 
-    /// Records how long a chunk took to fetch, and adjusts the concurrency limit.
+    /// Records how long a chunk took to fetch, and adjusts the concurrency limit and the pause of prefetches.
     pub(crate) fn adapt_concurrency_to_latency(&self, took: Duration) {
+        if self
+            .other_boot_at
+            .lock()
+            .is_some_and(|at| at.elapsed() <= took)
+        {
+            let pause = MAX_PAUSE.min(took.saturating_mul(PAUSE_FACTOR));
+            *self.prefetches_resume_at.lock() = Instant::now() + pause;
+        }
+
         let target_delay = self.config.load().target_delay;
         self.permits.with_policy(|policy, in_use| {
             policy.adapt_concurrency_to_latency(took, target_delay, in_use)
@@ -246,7 +280,6 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, future::BoxFuture};
-    use parking_lot::Mutex;
 
     use super::*;
 
@@ -304,6 +337,27 @@ mod tests {
         let position = |project| served.lock().iter().position(|it| *it == project).unwrap();
         assert!(position(&projects[1]) < 8, "{served:?}");
         assert!(position(&projects[2]) < 32, "{served:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn boot_on_other_host_pauses_only_prefetches() {
+        let link = link();
+        link.note_boot_on_other_host();
+        link.adapt_concurrency_to_latency(Duration::from_millis(100));
+
+        let began = Instant::now();
+        let prefetches = [(); 2].map(|()| waiting(&link, Priority::Prefetch));
+        assert!(link.acquire(Priority::Bulk, None).now_or_never().is_some());
+        futures_util::future::join_all(prefetches).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(300));
+
+        // The upstream has not told of the boot during this fetch.
+        link.adapt_concurrency_to_latency(Duration::from_millis(100));
+        assert!(
+            link.acquire(Priority::Prefetch, None)
+                .now_or_never()
+                .is_some()
+        );
     }
 
     #[test]

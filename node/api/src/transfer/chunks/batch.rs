@@ -31,7 +31,8 @@ use glimpse_protocol::{
     chunk_use::ChunkUse,
     delta_base::{self, BaseOffer},
     image_use,
-    tickets::CONTINUATION,
+    sharing::BOOT_WAITING,
+    tickets::{CONTINUATION, boolean_header_value},
 };
 use glimpse_registry::image::Image;
 use http::{header, request::Parts};
@@ -125,6 +126,13 @@ pub(super) async fn stream_requested_chunks(
     let to_send =
         Vec::from_iter(to_send.filter_map(|(index, frame)| frame.is_none().then_some(*index)));
 
+    let project = context.project_id.as_deref().unwrap_or_default();
+    if is_urgent(request) && !to_send.is_empty() {
+        edges.recent_boots.record(project);
+    }
+    let is_boot_waiting =
+        options.applicant.is_some() && !is_urgent(request) && edges.recent_boots.contains(project);
+
     let client = Reader {
         class: if indexes.len() as u64 * CHUNK_LEN <= SMALL_PART {
             ReadPriority::Part
@@ -168,6 +176,9 @@ pub(super) async fn stream_requested_chunks(
     response
         .headers_mut()
         .extend(renewed.map(|token| (CONTINUATION, token)));
+    if is_boot_waiting {
+        response = responses::with_header(response, BOOT_WAITING, boolean_header_value(true));
+    }
     Ok(responses::with_header(response, header::ETAG, etag))
 }
 

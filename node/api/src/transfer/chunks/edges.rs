@@ -8,7 +8,7 @@ use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::{events::SharedSnapshot, groups::Groups};
+use super::{events::SharedSnapshot, groups::Groups, recent_boots::RecentBoots};
 
 /// State shared by all requests from edges.
 pub(crate) struct EdgeApiState {
@@ -31,6 +31,7 @@ pub(crate) struct EdgeApiState {
     snapshot: parking_lot::Mutex<Weak<SharedSnapshot>>,
     pub(super) encoder: Encoder,
     pub(super) groups: Groups,
+    pub(super) recent_boots: RecentBoots,
     pub(super) boot_set_lock: Mutex<()>,
     /// Lets one boot report per project wait for `boot_set_lock`, so that projects take turns.
     pub(super) boot_reports: ProjectSemaphores,
@@ -61,6 +62,7 @@ impl EdgeApiState {
             snapshot: parking_lot::Mutex::default(),
             encoder: Encoder::new(config.cache.compressed_memory),
             groups: Groups::default(),
+            recent_boots: RecentBoots::default(),
             boot_set_lock: Mutex::default(),
             boot_reports: ProjectSemaphores::new(1),
             hold_lock: Mutex::default(),

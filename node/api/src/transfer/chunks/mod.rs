@@ -16,6 +16,7 @@ mod events;
 mod expansion;
 pub(crate) mod groups;
 pub(crate) mod holds;
+mod recent_boots;
 mod subscribers;
 pub(crate) mod tickets;
 
