@@ -46,18 +46,14 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     if let Some(settings) = &mut config
         && let Some(report) = &mut settings.glance
     {
-        let inspected = take_over::inspect(&settings.config, report);
-        if let Err(cause) = &inspected {
+        if let Err(cause) = take_over::inspect(&settings.config, report) {
             let why = format!("the stores were not compared with the database: {cause}");
             warnings.push(Problem::new("[database] connection", why));
         }
         // Unlike that comparison, this also works before the database is migrated.
         match stored_images::check_stored_images(&settings.config) {
             Ok(found) => warnings.extend(found),
-            Err(cause) if inspected.is_ok() => {
-                warnings.push(Problem::new("images", format!("none was tried: {cause}")));
-            }
-            Err(_) => {}
+            Err(cause) => warnings.push(Problem::new("images", format!("none was tried: {cause}"))),
         }
         problems.append(&mut report.refusals);
         notes.append(&mut report.notes);
