@@ -179,7 +179,7 @@ impl Sink {
         });
     }
 
-    /// Passes this source's data on from now on. Followers that have received another source's data must start again.
+    /// Passes this source's data on from now on. Followers that have received different bytes must start again.
     pub(super) fn forward(&self) {
         self.relay.state.send_if_modified(|state| {
             let is_changed = !state.is_complete && state.forwarded != self.position;
@@ -229,17 +229,23 @@ impl Follower {
     }
 
     /// Returns at most `max_bytes` further bytes. Returns `None` at the end of the frame, and before that if the fetch
-    /// has failed or has changed to another source.
+    /// has failed, or has changed to a source that encodes the chunk differently.
     pub(super) async fn next_piece(&mut self, max_bytes: usize) -> Option<Bytes> {
         loop {
             {
                 let state = self.state.borrow_and_update();
-                if self.sent > 0 && self.position != state.forwarded {
-                    return None;
-                }
-                self.position = state.forwarded;
+                let frame = state.forwardable();
 
-                let unsent = state.forwardable().get(self.sent..).unwrap_or_default();
+                // Sources nearly always send the same frame, so the rest of the chain need not start again.
+                if self.position != state.forwarded && frame.len() > self.sent {
+                    let sent = &state.deliveries[self.position].frame[..self.sent];
+                    if !frame.starts_with(sent) {
+                        return None;
+                    }
+                    self.position = state.forwarded;
+                }
+
+                let unsent = frame.get(self.sent..).unwrap_or_default();
                 if !unsent.is_empty() {
                     let piece = Bytes::copy_from_slice(&unsent[..unsent.len().min(max_bytes)]);
                     self.sent += piece.len();
@@ -291,16 +297,32 @@ mod tests {
     }
 
     #[test]
-    fn change_of_source_ends_only_the_followers_that_have_data() {
+    fn follower_continues_with_source_that_sends_the_same_bytes() {
+        let relay = Relay::new(3, 10, None);
+        let mut follower = relay.follow();
+        relay.add_sink().update(&frame()[..12]);
+        read(&mut follower);
+
+        let second = relay.add_sink();
+        second.forward();
+        second.update(&frame()[..11]);
+        assert_eq!(read(&mut follower), (Vec::new(), false));
+        second.update(&frame());
+        relay.complete(CHUNK);
+        assert_eq!(read(&mut follower), (frame()[12..].to_vec(), true));
+    }
+
+    #[test]
+    fn follower_that_has_read_other_bytes_starts_again() {
         let relay = Relay::new(3, 10, None);
         let (mut early, mut late) = (relay.follow(), relay.follow());
-        relay.add_sink().update(&frame()[..12]);
+        relay.add_sink().update(&[&frame()[..11], b"x"].concat());
         read(&mut early);
 
         // This source delivers the chunk without a frame.
         relay.add_sink().forward();
-        assert_eq!(read(&mut early), (Vec::new(), true));
         relay.complete(CHUNK);
+        assert_eq!(read(&mut early), (Vec::new(), true));
         assert_eq!(read(&mut late), (frame(), true));
     }
 
