@@ -99,8 +99,14 @@ impl Reader {
 
     /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
     pub(crate) async fn acquire_upstream_permit(&self, priority: Priority) -> LinkPermit {
-        let project = self.caller.project.get();
-        self.plane.upstream.link.acquire(priority, project).await
+        let link = &self.plane.upstream.link;
+        let permit = link.acquire(priority, self.caller.project.get()).await;
+        // This wait comes second, because many prefetches are already queued for a permit when one becomes slow.
+        if priority == Priority::Prefetch {
+            let window = &self.plane.sharing.window;
+            window.wait_for_overtaken(link.concurrency_limit()).await;
+        }
+        permit
     }
 
     /// Builds a `GET` request with the client's credentials and this reader's priority.

@@ -214,11 +214,15 @@ impl Link {
         *self.other_boot_at.lock() = Some(Instant::now());
     }
 
+    /// Returns how many chunks may now be fetched at once.
+    pub(crate) fn concurrency_limit(&self) -> usize {
+        self.permits
+            .with_policy(|policy, _| policy.concurrency_limit())
+    }
+
     /// Returns how many chunks one request should ask for at most.
     pub(crate) fn batch_size(&self) -> usize {
-        let limit = self
-            .permits
-            .with_policy(|policy, _| policy.concurrency_limit());
+        let limit = self.concurrency_limit();
         limit.div_ceil(BATCH_DIVISOR).min(MAX_CHUNKS_PER_REQUEST)
     }
 

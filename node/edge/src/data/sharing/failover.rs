@@ -69,7 +69,7 @@ pub(super) enum Outcome<P> {
     Chunk(Bytes),
     /// The source names holders, best first.
     Referrals(Vec<P>),
-    /// The peer has changed its own source, and must be asked again.
+    /// The peer's own source has sent wrong data or another encoding, so the peer must be asked again.
     Restart,
     /// The peer has no more of the chunk than this edge.
     NotAhead,
@@ -257,9 +257,15 @@ impl<'a, T: Transport> Failover<'a, T> {
     /// Makes the attempt at `position` the first, and ends those that began before it.
     fn drop_attempts_behind(&mut self, position: usize) {
         let leading = self.attempts[position].sink.progress().received;
+        let is_led_by_holder = self.attempts[position].is_holder();
         for attempt in Vec::from_iter(self.attempts.drain(..position)) {
-            let is_far_behind = attempt.sink.progress().received + CLEAR_LEAD_BYTES <= leading;
-            self.abandon(attempt, is_far_behind);
+            let progress = attempt.sink.progress();
+            let is_far_behind = progress.received + CLEAR_LEAD_BYTES <= leading;
+            // A peer that is still receiving may only have a slow transfer from the upstream. If it were avoided for
+            // that, the upstream would have to send each of its later chunks twice.
+            let could_have_sent =
+                is_led_by_holder || progress.response == Some(Availability::Stored);
+            self.abandon(attempt, is_far_behind && could_have_sent);
         }
         self.follows_first_holder &= position == 0;
     }

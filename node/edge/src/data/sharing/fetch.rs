@@ -72,6 +72,9 @@ pub(in crate::data) async fn fetch_chunk(
         plane.sharing.sender.delay_prefetches(timing.check_interval);
     }
 
+    let is_prefetch_in_group = plane.group.is_some() && reader.priority == Priority::Prefetch;
+    let _prefetch = is_prefetch_in_group.then(|| plane.sharing.window.begin_prefetch());
+
     let origins = match &plane.site {
         Some(site) => site_origins(site, reader, index),
         None => vec![Source::Upstream { may_refer: true }],
@@ -148,6 +151,9 @@ impl Transport for Requests<'_> {
 
     fn report_fault(&self, peer: &Peer, fault: Fault) {
         let (plane, url) = (&self.reader.plane, &peer.endpoint.url);
+        if fault == Fault::Slow && !plane.sharing.history.record_slow_transfer(url) {
+            return;
+        }
         if plane.sharing.history.record_failure(url) {
             match fault {
                 Fault::WrongData => tracing::warn!(url, "a peer has sent wrong data"),
@@ -319,6 +325,8 @@ impl Requests<'_> {
                     .receive_chunk(body, availability.is_some(), sink)
                     .await?;
                 self.is_from_peers_cache.store(is_stored, Ordering::Relaxed);
+                let history = &self.reader.plane.sharing.history;
+                history.record_completed_transfer(&peer.endpoint.url);
                 Ok(Outcome::Chunk(chunk))
             }
             StatusCode::MULTIPLE_CHOICES if peer.referral.is_none() => {

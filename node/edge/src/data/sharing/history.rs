@@ -24,6 +24,8 @@ pub(super) struct History {
     durations: [Mutex<VecDeque<Duration>>; 2],
     /// The URLs of the peers that have failed, latest first.
     failures: Mutex<VecDeque<(String, Instant)>>,
+    /// The URLs of the peers whose last transfer was slow, latest first.
+    slow_once: Mutex<VecDeque<String>>,
 }
 
 impl History {
@@ -45,6 +47,24 @@ impl History {
         usual.clamp(min, MAX_INTERVAL)
     }
 
+    /// Notes that a transfer from a peer was slow. Returns true if the one before it was too.
+    ///
+    /// Only then is the peer at fault. On a full link, single transfers of healthy peers are slow as well. Avoiding such
+    /// a peer gives the host before it a second follower, which halves the rate of the rest of the chain.
+    pub(super) fn record_slow_transfer(&self, url: &str) -> bool {
+        let mut slow_once = self.slow_once.lock();
+        if slow_once.iter().any(|other| other == url) {
+            return true;
+        }
+        slow_once.push_front(url.to_owned());
+        slow_once.truncate(MAX_AVOIDED_PEERS);
+        false
+    }
+
+    pub(super) fn record_completed_transfer(&self, url: &str) {
+        self.slow_once.lock().retain(|other| other != url);
+    }
+
     /// Avoids a peer for a while. Returns false if it was avoided already.
     pub(super) fn record_failure(&self, url: &str) -> bool {
         let is_new = !self.is_avoided(url);
@@ -59,5 +79,21 @@ impl History {
         let failures = self.failures.lock();
         let mut failures = failures.iter();
         failures.any(|(other, at)| other == url && at.elapsed() < AVOIDANCE)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_is_slow_after_two_slow_transfers_in_a_row() {
+        let history = History::default();
+        assert!(!history.record_slow_transfer("first"));
+        assert!(!history.record_slow_transfer("second"));
+        history.record_completed_transfer("second");
+
+        assert!(history.record_slow_transfer("first"));
+        assert!(!history.record_slow_transfer("second"));
     }
 }

@@ -8,6 +8,7 @@
 //! | `relay` | The part of a chunk that has arrived, from which other edges are served meanwhile. |
 //! | `send` | Sends a chunk to another edge. |
 //! | `history` | How long chunks have taken, and which peers have failed. |
+//! | `window` | Holds back new prefetches while an earlier one is slow. |
 //! | `group` | This host's identity in its group, and its contact with the upstream. |
 
 mod failover;
@@ -18,6 +19,7 @@ mod relay;
 pub(crate) mod send;
 #[cfg(test)]
 mod simulation;
+mod window;
 
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use http::HeaderName;
 
 pub(super) use self::fetch::fetch_chunk;
 pub(crate) use self::{group::Group, relay::Sink};
-use self::{history::History, relay::Relays, send::Sender};
+use self::{history::History, relay::Relays, send::Sender, window::Window};
 
 /// In a request, asks for the chunk as a frame that may be sent while it arrives. In a response, says that this is
 /// done, with the value [`STORED`] or [`ARRIVING`]. Edges before version 0.2.0 send and expect the complete, plain chunk.
@@ -51,6 +53,7 @@ const CLEAR_LEAD_BYTES: usize = 64 << 10;
 pub(crate) struct Sharing {
     pub(crate) relays: Relays,
     pub(crate) sender: Sender,
+    pub(crate) window: Window,
     history: History,
 }
 

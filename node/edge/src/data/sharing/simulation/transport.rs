@@ -73,7 +73,17 @@ impl Transport for Requests<'_> {
             return async { Outcome::Missing }.boxed();
         }
         match source {
-            Source::Holder(peer) => self.ask_holder(peer, ahead_of, sink).boxed(),
+            Source::Holder(peer) => {
+                let history = &self.host.history;
+                let note_success = move |outcome: &Outcome<usize>| {
+                    if matches!(outcome, Outcome::Chunk(_)) {
+                        history.record_completed_transfer(&peer.to_string());
+                    }
+                };
+                self.ask_holder(peer, ahead_of, sink)
+                    .inspect(note_success)
+                    .boxed()
+            }
             Source::Upstream { may_refer } => self.ask_node(may_refer, sink).boxed(),
             Source::Owner { .. } | Source::Search => unreachable!("a group has no owners"),
         }
@@ -85,6 +95,9 @@ impl Transport for Requests<'_> {
             fault != Fault::WrongData || accused.has(Failure::Lying),
             "a host is blamed for the wrong data of an earlier one"
         );
+        if fault == Fault::Slow && !self.host.history.record_slow_transfer(&peer.to_string()) {
+            return;
+        }
         accused.state.lock().reports += 1;
         self.host.history.record_failure(&peer.to_string());
 
