@@ -100,13 +100,14 @@ impl Reader {
     /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
     pub(crate) async fn acquire_upstream_permit(&self, priority: Priority) -> LinkPermit {
         let link = &self.plane.upstream.link;
-        let permit = link.acquire(priority, self.caller.project.get()).await;
-        // This wait comes second, because many prefetches are already queued for a permit when one becomes slow.
-        if priority == Priority::Prefetch {
-            let window = &self.plane.sharing.window;
-            window.wait_for_overtaken(link.concurrency_limit()).await;
+        let acquire = || link.acquire(priority, self.caller.project.get());
+
+        // A reader with a sink belongs to a fetch that is already running, and must not wait for itself.
+        if priority != Priority::Prefetch || self.plane.group.is_none() || self.sink.is_some() {
+            return acquire().await;
         }
-        permit
+        let window = &self.plane.sharing.window;
+        window.admit(acquire, || link.concurrency_limit()).await
     }
 
     /// Builds a `GET` request with the client's credentials and this reader's priority.

@@ -69,7 +69,7 @@ pub(super) enum Outcome<P> {
     Chunk(Bytes),
     /// The source names holders, best first.
     Referrals(Vec<P>),
-    /// The peer's own source has sent wrong data or another encoding, so the peer must be asked again.
+    /// The peer's own source has failed, or has sent other bytes than the next one. The peer must be asked again.
     Restart,
     /// The peer has no more of the chunk than this edge.
     NotAhead,
@@ -83,6 +83,7 @@ pub(super) enum Outcome<P> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Unreachable,
+    /// It has responded, but the transfer was slow or has broken off.
     Slow,
     WrongData,
 }

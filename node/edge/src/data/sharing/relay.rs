@@ -229,7 +229,7 @@ impl Follower {
     }
 
     /// Returns at most `max_bytes` further bytes. Returns `None` at the end of the frame, and before that if the fetch
-    /// has failed, or has changed to a source that encodes the chunk differently.
+    /// has failed, or has changed to a source whose bytes differ from those already read.
     pub(super) async fn next_piece(&mut self, max_bytes: usize) -> Option<Bytes> {
         loop {
             {
@@ -237,12 +237,14 @@ impl Follower {
                 let frame = state.forwardable();
 
                 // Sources nearly always send the same frame, so the rest of the chain need not start again.
-                if self.position != state.forwarded && frame.len() > self.sent {
-                    let sent = &state.deliveries[self.position].frame[..self.sent];
-                    if !frame.starts_with(sent) {
+                if self.position != state.forwarded {
+                    let common = ..self.sent.min(frame.len());
+                    if frame[common] != state.deliveries[self.position].frame[common] {
                         return None;
                     }
-                    self.position = state.forwarded;
+                    if frame.len() > self.sent {
+                        self.position = state.forwarded;
+                    }
                 }
 
                 let unsent = frame.get(self.sent..).unwrap_or_default();
@@ -324,6 +326,20 @@ mod tests {
         relay.complete(CHUNK);
         assert_eq!(read(&mut early), (Vec::new(), true));
         assert_eq!(read(&mut late), (frame(), true));
+    }
+
+    #[test]
+    fn follower_starts_again_at_the_first_byte_that_differs() {
+        let relay = Relay::new(3, 10, None);
+        let mut follower = relay.follow();
+        let wrong = [&frame()[..11], b"xxxx"].concat();
+        relay.add_sink().update(&wrong);
+        read(&mut follower);
+
+        let second = relay.add_sink();
+        second.forward();
+        second.update(&frame()[..12]);
+        assert_eq!(read(&mut follower), (Vec::new(), true));
     }
 
     #[test]
