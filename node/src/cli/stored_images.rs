@@ -36,7 +36,8 @@ pub(super) fn check_stored_images(config: &Config) -> Result<Vec<Problem>, Comma
     let _notice = WaitNotice::start("the database and the stores");
     block_on(async {
         let warnings = find_warnings(config, &database).await;
-        warnings.map_err(|cause| CommandError::Failed(format!("{cause:#}")))
+        warnings
+            .map_err(|cause| CommandError::Failed(take_over::advise_db_sync(&format!("{cause:#}"))))
     })
 }
 

@@ -104,15 +104,19 @@ fn wait_for_database(database: &glimpse_sql::Config) -> Result<(), CommandError>
     })
 }
 
+/// Replaces the advice to migrate with the equivalent command that deployment tools run.
+pub(super) fn advise_db_sync(message: &str) -> String {
+    message.replace(
+        "`glimpse registry migrate`",
+        "`glimpse glance-manage db_sync`",
+    )
+}
+
 /// Compares the database with the stores, and adds to `report` why a node must not start. Changes nothing. Blocks.
 pub(super) fn inspect(config: &Config, report: &mut Report) -> Result<Plan, CommandError> {
     let database = database(config)?;
     let failed = |cause: glimpse_sql::Error| {
-        // Both commands do the same, and deployment tools run the second one.
-        let cause = cause.to_string().replace(
-            "`glimpse registry migrate`",
-            "`glimpse glance-manage db_sync`",
-        );
+        let cause = advise_db_sync(&cause.to_string());
         CommandError::Failed(format!("{}: {cause}", database.target))
     };
     let cluster_id = block_on(async { glimpse_sql::identify(&database).await.map_err(failed) })?;

@@ -85,7 +85,14 @@ async fn check_failed_peer(failure: Failure) {
         assert_boots_within(&figures, 4.0, alone);
         // Without sharing, the node would send eight.
         assert!(figures.node_copies <= 3.0, "{figures:.2?}");
-        assert!(figures.reports_of_failed_hosts > 0, "{figures:.2?}");
+
+        // The follower of a slow first host cannot tell whether that host or its transfer from the node is slow.
+        let is_blamed = !(failure == Failure::Slow && position == 0);
+        assert_eq!(
+            figures.reports_of_failed_hosts > 0,
+            is_blamed,
+            "{figures:.2?}"
+        );
     }
 }
 

@@ -115,7 +115,7 @@ pub(super) struct HostState {
     pub(super) complaint: Option<(usize, Instant)>,
     pub(super) unreachable_peers: u32,
     pub(super) most_sends: usize,
-    /// How often other hosts have reported this one.
+    /// How often the fetches of other hosts have found a fault in this one.
     pub(super) reports: usize,
 }
 

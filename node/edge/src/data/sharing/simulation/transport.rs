@@ -95,10 +95,10 @@ impl Transport for Requests<'_> {
             fault != Fault::WrongData || accused.has(Failure::Lying),
             "a host is blamed for the wrong data of an earlier one"
         );
+        accused.state.lock().reports += 1;
         if fault == Fault::Slow && !self.host.history.record_slow_transfer(&peer.to_string()) {
             return;
         }
-        accused.state.lock().reports += 1;
         self.host.history.record_failure(&peer.to_string());
 
         let mut state = self.host.state.lock();
