@@ -56,6 +56,14 @@ const FIRST_WRITE_BYTES: usize = 64 << 10;
 /// which this node's own link is idle, so doubling the window from one would take too long.
 const PEER_WINDOW: usize = 4;
 
+/// The multiple of `cache.read_ahead` that applies to chunks from peers. On a full link some take several times as long
+/// as the others, and the fetches behind such a chunk must go on meanwhile.
+const PEER_WINDOW_FACTOR: usize = 2;
+
+/// The multiple for a file that is served in place. Its chunks take no cache slots, and a fast disk needs many reads in
+/// its queue.
+const IN_PLACE_WINDOW_FACTOR: usize = 4;
+
 type ChunkFuture = Pin<Box<dyn Future<Output = Result<Found, Error>> + Send>>;
 
 enum QueuedChunk {
@@ -202,8 +210,13 @@ impl ChunkBody {
             self.waited_for = due;
             let follows_peers = self.next < self.end && self.reader.follows_peers();
             may_prefetch |= follows_peers;
-            let min_chunks = if follows_peers { PEER_WINDOW } else { 1 };
-            let max_chunks = self.reader.plane.config.cache.read_ahead;
+            let (min_chunks, factor) = match &self.file {
+                Some(_) if !self.is_sequential => (1, IN_PLACE_WINDOW_FACTOR),
+                None if follows_peers => (PEER_WINDOW, PEER_WINDOW_FACTOR),
+                Some(_) | None => (1, 1),
+            };
+            let read_ahead = self.reader.plane.config.cache.read_ahead;
+            let max_chunks = read_ahead.saturating_mul(factor);
             self.sequential_stream().grow_within(min_chunks, max_chunks);
         }
 

@@ -78,8 +78,8 @@ glimpse_text::section! {
         pub cold_audit_interval: Duration = Duration::from_hours(30 * 24), with "values::duration_or_zero";
         /// How often reads check whether a chunk has left memory and needs verifying. "0s" checks every read.
         pub residency_interval: Duration = Duration::from_millis(100), with "values::duration_or_zero";
-        /// Maximum chunks fetched ahead of a download or consecutive ranges. Starts at one (four if they may come
-        /// from peers), doubles when the client waits, and may shrink again. 0 disables it.
+        /// Maximum chunks fetched ahead of a client that has had to wait. The limit is twice as high for chunks from
+        /// other nodes, and four times for the download of a file that is served in place. 0 disables read-ahead.
         pub read_ahead: usize = 8;
         /// Memory for chunks while all cache slots are being sent or the disk rejects writes. Read-ahead then stops.
         pub unpooled_memory: u64 = 64 << 20, key "overflow_memory", was "unpooled_memory", with "values::size"
