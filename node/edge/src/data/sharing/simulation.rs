@@ -86,8 +86,8 @@ async fn check_failed_peer(failure: Failure) {
         // Without sharing, the node would send eight.
         assert!(figures.node_copies <= 3.0, "{figures:.2?}");
 
-        // The follower of a slow first host cannot tell whether that host or its transfer from the node is slow.
-        let is_blamed = !(failure == Failure::Slow && position == 0);
+        // The follower of the first host cannot tell whether that host or its transfer from the node has slowed down.
+        let is_blamed = position > 0 || !matches!(failure, Failure::Slow | Failure::Frozen);
         assert_eq!(
             figures.reports_of_failed_hosts > 0,
             is_blamed,
