@@ -69,7 +69,8 @@ pub(super) enum Outcome<P> {
     Chunk(Bytes),
     /// The source names holders, best first.
     Referrals(Vec<P>),
-    /// The peer's own source has failed, or has sent other bytes than the next one. The peer must be asked again.
+    /// The peer has ended its response early, because its own fetch has failed or has changed to a source whose bytes
+    /// differ from those already sent. The peer must be asked again.
     Restart,
     /// The peer has no more of the chunk than this edge.
     NotAhead,

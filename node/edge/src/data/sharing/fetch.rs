@@ -151,10 +151,10 @@ impl Transport for Requests<'_> {
 
     fn report_fault(&self, peer: &Peer, fault: Fault) {
         let (plane, url) = (&self.reader.plane, &peer.endpoint.url);
-        if fault == Fault::Slow && !plane.sharing.history.record_slow_transfer(url) {
+        if !plane.sharing.history.record_fault(url, fault) {
             return;
         }
-        if plane.sharing.history.record_failure(url) {
+        if plane.sharing.history.avoid(url) {
             match fault {
                 Fault::WrongData => tracing::warn!(url, "a peer has sent wrong data"),
                 Fault::Slow => tracing::info!(url, "a peer is slow; using other sources"),

@@ -5,6 +5,8 @@ use std::{collections::VecDeque, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::failover::Fault;
+
 /// How many durations of each kind are remembered. The longest counts as the usual one.
 const MAX_DURATIONS: usize = 8;
 
@@ -47,11 +49,16 @@ impl History {
         usual.clamp(min, MAX_INTERVAL)
     }
 
-    /// Notes that a transfer from a peer was slow. Returns true if the one before it was too.
+    /// Notes a fault of a transfer from a peer, and returns true if the peer is to blame for it.
     ///
-    /// Only then is the peer at fault. On a full link, single transfers of healthy peers are slow as well. Avoiding such
-    /// a peer gives the host before it a second follower, which halves the rate of the rest of the chain.
-    pub(super) fn record_slow_transfer(&self, url: &str) -> bool {
+    /// A slow transfer counts only if the one before it was slow too. On a full link, single transfers of healthy peers
+    /// are slow as well. Avoiding such a peer gives the host before it a second follower, which halves the rate of the
+    /// rest of the chain.
+    pub(super) fn record_fault(&self, url: &str, fault: Fault) -> bool {
+        if fault != Fault::Slow {
+            return true;
+        }
+
         let mut slow_once = self.slow_once.lock();
         if slow_once.iter().any(|other| other == url) {
             return true;
@@ -66,7 +73,7 @@ impl History {
     }
 
     /// Avoids a peer for a while. Returns false if it was avoided already.
-    pub(super) fn record_failure(&self, url: &str) -> bool {
+    pub(super) fn avoid(&self, url: &str) -> bool {
         let is_new = !self.is_avoided(url);
         let mut failures = self.failures.lock();
         failures.retain(|(other, _)| other != url);
@@ -89,11 +96,18 @@ mod tests {
     #[test]
     fn peer_is_slow_after_two_slow_transfers_in_a_row() {
         let history = History::default();
-        assert!(!history.record_slow_transfer("first"));
-        assert!(!history.record_slow_transfer("second"));
+        assert!(!history.record_fault("first", Fault::Slow));
+        assert!(!history.record_fault("second", Fault::Slow));
         history.record_completed_transfer("second");
 
-        assert!(history.record_slow_transfer("first"));
-        assert!(!history.record_slow_transfer("second"));
+        assert!(history.record_fault("first", Fault::Slow));
+        assert!(!history.record_fault("second", Fault::Slow));
+    }
+
+    #[test]
+    fn other_faults_count_the_first_time() {
+        let history = History::default();
+        assert!(history.record_fault("first", Fault::Unreachable));
+        assert!(history.record_fault("second", Fault::WrongData));
     }
 }

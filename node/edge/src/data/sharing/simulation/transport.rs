@@ -96,10 +96,10 @@ impl Transport for Requests<'_> {
             "a host is blamed for the wrong data of an earlier one"
         );
         accused.state.lock().reports += 1;
-        if fault == Fault::Slow && !self.host.history.record_slow_transfer(&peer.to_string()) {
+        if !self.host.history.record_fault(&peer.to_string(), fault) {
             return;
         }
-        self.host.history.record_failure(&peer.to_string());
+        self.host.history.avoid(&peer.to_string());
 
         let mut state = self.host.state.lock();
         let is_repeated = state.complaint.is_some_and(|(last, _)| last == *peer);
