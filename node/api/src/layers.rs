@@ -231,7 +231,7 @@ async fn authenticate_and_route_request(
     if path == "/healthcheck" {
         entry.route = "/healthcheck";
         if options {
-            return Ok(Response::new(Body::empty()));
+            return Ok(healthcheck::options_status(app).await.into_response());
         }
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
@@ -268,6 +268,9 @@ async fn authenticate_and_route_request(
 
     if options {
         let mut response = Response::new(Body::empty());
+        if path == "/" {
+            *response.status_mut() = healthcheck::options_status(app).await;
+        }
         if has_flag(Flag::ImageFile) {
             let limits = resumable::initial_upload_limit_header(&app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);

@@ -36,6 +36,18 @@ pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     registry_failure(plane).or(is_degraded.then_some("NODE DEGRADED"))
 }
 
+/// Returns the status of the response to `OPTIONS /` and `OPTIONS /healthcheck`.
+///
+/// HAProxy's `option httpchk` sends `OPTIONS /` unless it is given a method and a path, and Kolla-Ansible 2025.1 and
+/// 2025.2 give it neither.
+pub(crate) async fn options_status(plane: &DataPlane) -> StatusCode {
+    let failure = health_marker_file_failure(&plane.config.api).await;
+    match failure.or_else(|| unhealthy_reason(plane)) {
+        Some(_) => StatusCode::SERVICE_UNAVAILABLE,
+        None => StatusCode::OK,
+    }
+}
+
 /// Returns true if the health check passes when the node's faults are ignored, so that a peer may leave its clients to
 /// this node.
 pub async fn can_serve(plane: &DataPlane) -> bool {

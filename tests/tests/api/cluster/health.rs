@@ -37,7 +37,10 @@ async fn wait_for_doctor_to_pass(node: &Node) {
 pub(super) async fn wait_for_healthcheck(node: &Node, status: u16, reason: &str) {
     eventually(reason, async || {
         let response = node.client().get("/healthcheck").await;
-        (response.status == status && response.json()["reasons"] == json!([reason])).then_some(())
+        let has_reason = response.status == status && response.json()["reasons"] == json!([reason]);
+        // HAProxy's default check must agree.
+        let options = node.client().call("OPTIONS", "/").send().await;
+        (has_reason && options.status == status).then_some(())
     })
     .await;
 }

@@ -472,7 +472,22 @@ async fn disable_file_fails_healthcheck() {
     };
     assert_eq!(ask("GET", "*/*").await.0, 200);
     assert_eq!(ask("HEAD", "*/*").await.0, 204);
+    // These are the requests of HAProxy's `option httpchk`, without arguments and with a path.
+    let options = async |path: &str| {
+        let request = format!("OPTIONS {path} HTTP/1.0\r\n\r\n");
+        exchange(&node.address(), &request).await.0
+    };
+    assert_eq!(
+        [options("/").await, options("/healthcheck").await],
+        [200; 2]
+    );
+
     std::fs::write(&file, "").unwrap();
+    assert_eq!(
+        [options("/").await, options("/healthcheck").await],
+        [503; 2]
+    );
+    assert_eq!(options("/v2/images").await, 200);
     for (accept, form, wanted) in [
         ("*/*", "text/plain", "DISABLED BY FILE"),
         (
