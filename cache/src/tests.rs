@@ -4,6 +4,7 @@ mod audit;
 mod checks;
 mod disk_faults;
 mod fills;
+mod in_place;
 mod large;
 mod memory;
 mod misses;

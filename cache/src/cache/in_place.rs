@@ -41,6 +41,9 @@ impl Cache {
         part: &[u8],
     ) -> io::Result<Bytes> {
         let offset = file.offset_of(part).ok_or(io::ErrorKind::InvalidInput)?;
+        // Read first, because storing the chunk drops its pages.
+        let copy = file.read(offset, part.len())?;
+
         if self.pool.supports_sendfile()
             && let Some(name) = file.count_copy(offset, part.len())
             && let Ok(permit) = Arc::clone(&self.write_permits).try_acquire_owned()
@@ -53,11 +56,11 @@ impl Cache {
                 cache.store_local_file_chunk(&file, chunk_index(offset), name);
             }));
         }
-        file.read(offset, part.len())
+        Ok(copy)
     }
 
     /// Makes a chunk of the file ready in the disk tier. This only saves CPU time, so it evicts nothing. Blocks.
-    fn store_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
+    pub(crate) fn store_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
         if let Some(slot) = self.pool.slot_table.find(name) {
             if self.pool.verify(&slot).is_none() {
                 add_to_counter(&self.counters.corrupt_slots, 1);
@@ -72,7 +75,13 @@ impl Cache {
             && ChunkName::of(&pieces) == name
         {
             match self.pool.write_unpublished_chunk(&pieces, Victims::None) {
-                Ok(Some(slot)) => drop(self.pool.publish_chunk(slot, name)),
+                Ok(Some(slot)) => {
+                    self.pool.publish_chunk(slot, name);
+                    // Otherwise the image would be in memory twice. The next chunks can also reuse these pages, which
+                    // in a virtual machine cost far less than new ones.
+                    let is_cached = |name| self.pool.slot_table.find(name).is_some();
+                    file.drop_pages_if_cached(index, is_cached);
+                }
                 Ok(None) => {}
                 Err(error) => log_cache_write_failure(&error),
             }

@@ -174,6 +174,26 @@ impl LocalFile {
             .filter(|_| copies.is_multiple_of(OFTEN_COPIED))
     }
 
+    /// Frees the memory of the chunk at `index` and of the one that shares its huge page, if `is_cached` accepts both.
+    /// The kernel drops only whole pages. Blocks.
+    pub(crate) fn drop_pages_if_cached(&self, index: u32, is_cached: impl Fn(ChunkName) -> bool) {
+        let (first, last) = (index & !1, index | 1);
+        let Some(pair) = self.chunks.get(first as usize..=last as usize) else {
+            return;
+        };
+        let mut names = pair.iter().map(|chunk| chunk.name.get().copied());
+        if !names.all(|name| name.is_some_and(&is_cached)) {
+            return;
+        }
+
+        // A reader that comes later must verify what the kernel loads again.
+        for chunk in pair {
+            chunk.verified_at.store(0, Ordering::SeqCst);
+        }
+        let range = self.chunk_byte_range(first).start..self.chunk_byte_range(last).end;
+        self.map.drop_pages(&self.file, range);
+    }
+
     /// Reads bytes without verifying them.
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut copy = vec![0; len];

@@ -224,35 +224,35 @@ impl Segment {
     fn address_range(&self) -> *const [u8] {
         ptr::slice_from_raw_parts(self.map.as_ptr(), self.map.len())
     }
+}
 
-    /// Drops the pages of a range from memory, except those in use. The range must be inside the mapping and start at a
-    /// slot boundary.
-    fn drop_pages(&self, offset: usize, len: usize) -> io::Result<()> {
-        let to_signed = |number: usize| i64::try_from(number).map_err(|_| Errno::OVERFLOW);
-        let (start, bytes) = (to_signed(offset)?, to_signed(len)?);
-        let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
-            | libc::SYNC_FILE_RANGE_WRITE
-            | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        // Write back first, because dirty pages would not be dropped.
-        // SAFETY: the descriptor is open, and the call accesses none of our memory.
-        let synced = unsafe { libc::sync_file_range(self.file.as_raw_fd(), start, bytes, all) };
-        if synced != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the range is inside this live mapping and starts on a page boundary. For a shared file mapping the
-        // call changes only the page tables, so later reads see the same bytes.
-        let unmapped = unsafe {
-            let address = self.map.as_mut_ptr().add(offset);
-            libc::madvise(address.cast(), len, libc::MADV_DONTNEED)
-        };
-        if unmapped != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        let start = offset as u64;
-        let bytes = NonZeroU64::new(len as u64);
-        fadvise(&*self.file, start, bytes, FileAdvice::DontNeed)?;
-        Ok(())
+/// Drops the pages of a range of a mapped file from memory, except those in use. The range must be inside the mapping
+/// and start at a slot boundary.
+fn drop_pages(map: &MmapRaw, file: &File, offset: usize, len: usize) -> io::Result<()> {
+    let to_signed = |number: usize| i64::try_from(number).map_err(|_| Errno::OVERFLOW);
+    let (start, bytes) = (to_signed(offset)?, to_signed(len)?);
+    let all = libc::SYNC_FILE_RANGE_WAIT_BEFORE
+        | libc::SYNC_FILE_RANGE_WRITE
+        | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // Write back first, because dirty pages would not be dropped.
+    // SAFETY: the descriptor is open, and the call accesses none of our memory.
+    let synced = unsafe { libc::sync_file_range(file.as_raw_fd(), start, bytes, all) };
+    if synced != 0 {
+        return Err(io::Error::last_os_error());
     }
+    // SAFETY: the range is inside this live mapping and starts on a page boundary. For a shared file mapping the
+    // call changes only the page tables, so later reads see the same bytes.
+    let unmapped = unsafe {
+        let address = map.as_mut_ptr().add(offset);
+        libc::madvise(address.cast(), len, libc::MADV_DONTNEED)
+    };
+    if unmapped != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let start = offset as u64;
+    let bytes = NonZeroU64::new(len as u64);
+    fadvise(file, start, bytes, FileAdvice::DontNeed)?;
+    Ok(())
 }
 
 impl Drop for Segment {
@@ -325,6 +325,13 @@ impl FileMap {
         let _ = self
             .map
             .advise_range(Advice::PopulateRead, range.start, range.len());
+    }
+
+    /// Drops the pages of whole chunks from memory, except those in use. `file` is the mapped file.
+    pub(super) fn drop_pages(&self, file: &File, range: Range<usize>) {
+        if range.end <= self.map.len() {
+            let _ = drop_pages(&self.map, file, range.start, range.len());
+        }
     }
 
     /// Returns whether all of a chunk is resident in memory.
@@ -415,7 +422,12 @@ impl SlotHandle {
 
     /// Drops the slot's pages from memory, except those in use.
     pub(super) fn drop_pages(&self) -> io::Result<()> {
-        self.segment.drop_pages(self.offset(), SLOT_BYTES)
+        drop_pages(
+            &self.segment.map,
+            &self.segment.file,
+            self.offset(),
+            SLOT_BYTES,
+        )
     }
 
     /// Prepares the slot for overwriting by dropping its pages. Returns `false` if the kernel is still sending from
@@ -434,7 +446,7 @@ impl SlotHandle {
         let pair = slot - slot % (2 * SLOT_BYTES);
         let end = self.segment.map.len().min(pair + 2 * SLOT_BYTES);
         for (offset, len) in [(slot, SLOT_BYTES), (pair, end - pair)] {
-            self.segment.drop_pages(offset, len)?;
+            drop_pages(&self.segment.map, &self.segment.file, offset, len)?;
             if self.resident_pages(SLOT_BYTES) == Some(0) {
                 return Ok(true);
             }
