@@ -41,6 +41,18 @@ impl Cache {
         part: &[u8],
     ) -> io::Result<Bytes> {
         let offset = file.offset_of(part).ok_or(io::ErrorKind::InvalidInput)?;
+        let index = chunk_index(offset);
+
+        // The chunk may have moved to the disk tier since the caller got the slice, and then its pages are gone.
+        if let Some(chunk) = file
+            .name_if_invalidated(index)
+            .and_then(|name| self.get(name))
+        {
+            let start = (offset - chunk_offset(index)) as usize;
+            let part = chunk.get(start..start + part.len());
+            return Ok(chunk.slice_ref(part.ok_or(io::ErrorKind::InvalidInput)?));
+        }
+
         // Read first, because storing the chunk drops its pages.
         let copy = file.read(offset, part.len())?;
 
@@ -53,14 +65,27 @@ impl Cache {
             // Detach the task. The panic hook reports a panic in it.
             drop(spawn_blocking(move || {
                 let _permit = permit;
-                cache.store_local_file_chunk(&file, chunk_index(offset), name);
+                cache.move_local_file_chunk(&file, index, name);
             }));
         }
         Ok(copy)
     }
 
+    /// Stores a chunk of the file in the disk tier, and frees its memory in the file. Blocks.
+    pub(crate) fn move_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
+        self.store_local_file_chunk(file, index, name);
+
+        // Otherwise the image would be in memory twice. The next chunks can also reuse these pages, which in a virtual
+        // machine cost far less than new ones.
+        let slots = &self.pool.slot_table;
+        file.drop_pages_if_cached(index, |name| {
+            let slot = slots.find(name);
+            slot.is_some_and(|slot| slots.verified_bytes(&slot).is_some())
+        });
+    }
+
     /// Makes a chunk of the file ready in the disk tier. This only saves CPU time, so it evicts nothing. Blocks.
-    pub(crate) fn store_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
+    fn store_local_file_chunk(&self, file: &LocalFile, index: u32, name: ChunkName) {
         if let Some(slot) = self.pool.slot_table.find(name) {
             if self.pool.verify(&slot).is_none() {
                 add_to_counter(&self.counters.corrupt_slots, 1);
@@ -75,13 +100,7 @@ impl Cache {
             && ChunkName::of(&pieces) == name
         {
             match self.pool.write_unpublished_chunk(&pieces, Victims::None) {
-                Ok(Some(slot)) => {
-                    self.pool.publish_chunk(slot, name);
-                    // Otherwise the image would be in memory twice. The next chunks can also reuse these pages, which
-                    // in a virtual machine cost far less than new ones.
-                    let is_cached = |name| self.pool.slot_table.find(name).is_some();
-                    file.drop_pages_if_cached(index, is_cached);
-                }
+                Ok(Some(slot)) => drop(self.pool.publish_chunk(slot, name)),
                 Ok(None) => {}
                 Err(error) => log_cache_write_failure(&error),
             }

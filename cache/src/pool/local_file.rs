@@ -186,12 +186,28 @@ impl LocalFile {
             return;
         }
 
-        // A reader that comes later must verify what the kernel loads again.
+        // A reader that comes later must verify what the kernel loads again. A running verification would undo that.
+        let locks = pair.iter().map(|chunk| chunk.verifying.try_lock());
+        let Ok(_locks) = locks.collect::<Result<Vec<_>, _>>() else {
+            return;
+        };
         for chunk in pair {
             chunk.verified_at.store(0, Ordering::SeqCst);
         }
         let range = self.chunk_byte_range(first).start..self.chunk_byte_range(last).end;
         self.map.drop_pages(&self.file, range);
+    }
+
+    /// Returns the digest of the chunk at `index` if it was verified once and now needs verification again.
+    pub(crate) fn name_if_invalidated(&self, index: u32) -> Option<ChunkName> {
+        let chunk = self.chunks.get(index as usize)?;
+        let is_invalidated = chunk.verified_at.load(Ordering::Acquire) == 0;
+        chunk.name.get().copied().filter(|_| is_invalidated)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn is_resident(&self, index: u32) -> bool {
+        self.map.is_resident(self.chunk_byte_range(index))
     }
 
     /// Reads bytes without verifying them.

@@ -228,10 +228,17 @@ async fn authenticate_and_route_request(
         }
     };
 
+    // A browser's preflight request, which has an `Origin`, is no health check.
+    let is_preflight = options && request.headers().contains_key(header::ORIGIN);
+    if options && !is_preflight && matches!(&*path, "/" | "/healthcheck") {
+        entry.route = "/healthcheck";
+        return Ok(healthcheck::options_status(app).await.into_response());
+    }
+
     if path == "/healthcheck" {
         entry.route = "/healthcheck";
         if options {
-            return Ok(healthcheck::options_status(app).await.into_response());
+            return Ok(Response::new(Body::empty()));
         }
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
@@ -268,9 +275,6 @@ async fn authenticate_and_route_request(
 
     if options {
         let mut response = Response::new(Body::empty());
-        if path == "/" {
-            *response.status_mut() = healthcheck::options_status(app).await;
-        }
         if has_flag(Flag::ImageFile) {
             let limits = resumable::initial_upload_limit_header(&app.config);
             response.headers_mut().insert(resumable::LIMIT, limits);

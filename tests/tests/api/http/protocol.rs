@@ -488,6 +488,8 @@ async fn disable_file_fails_healthcheck() {
         [503; 2]
     );
     assert_eq!(options("/v2/images").await, 200);
+    let preflight = "OPTIONS / HTTP/1.0\r\norigin: https://example.org\r\n\r\n";
+    assert_eq!(exchange(&node.address(), preflight).await.0, 200);
     for (accept, form, wanted) in [
         ("*/*", "text/plain", "DISABLED BY FILE"),
         (
