@@ -181,7 +181,7 @@ fn measure_transfers(run: &Run, rounds: Rounds, services: &Services) -> Result<V
     Ok(vec![
         Figure::new("Upload", "MB/s", uploads),
         Figure::new(
-            "First download of an image from Glance",
+            "First download of an image that Glance stored",
             "MB/s",
             downloads.map(|rates| rates[0]),
         ),
