@@ -344,13 +344,21 @@ impl<'a, T: Transport> Failover<'a, T> {
                 received,
                 remaining,
                 response,
+                responded_at,
             } = attempt.sink.progress();
             let gained =
                 received - std::mem::replace(&mut attempt.received_at_last_check, received);
             if gained >= MIN_PROGRESS_BYTES {
                 self.progressed_at = Instant::now();
             }
-            self.is_stored_at_peer |= response == Some(Availability::Stored);
+            let is_stored = response == Some(Availability::Stored);
+            self.is_stored_at_peer |= is_stored;
+
+            // An edge of an earlier release responds only when it has the whole chunk, which can be just before a check.
+            // It has then had no time to send anything.
+            if is_stored && responded_at.is_some_and(|at| at.elapsed() < period / 2) {
+                is_slow = false;
+            }
 
             let allowed = 2.0 * self.timing.check_interval.as_secs_f64();
             is_slow &= remaining as f64 * period.as_secs_f64() >= gained as f64 * allowed;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use glimpse_cache::ChunkName;
 use glimpse_protocol::batch;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 use super::CLEAR_LEAD_BYTES;
 use crate::data::{Image, image::DataTag};
@@ -67,7 +67,8 @@ struct State {
 #[derive(Default)]
 struct Delivery {
     frame: Vec<u8>,
-    response: Option<Availability>,
+    /// What the source has responded, and when.
+    response: Option<(Availability, Instant)>,
 }
 
 /// Whether a source had the whole chunk when it responded.
@@ -84,6 +85,7 @@ pub(super) struct Progress {
     pub(super) remaining: usize,
     /// `None` until the source has responded.
     pub(super) response: Option<Availability>,
+    pub(super) responded_at: Option<Instant>,
 }
 
 impl State {
@@ -174,7 +176,7 @@ impl Sink {
 
     pub(super) fn record_response(&self, availability: Availability) {
         self.relay.state.send_if_modified(|state| {
-            state.deliveries[self.position].response = Some(availability);
+            state.deliveries[self.position].response = Some((availability, Instant::now()));
             false
         });
     }
@@ -197,7 +199,8 @@ impl Sink {
         Progress {
             received: frame.len(),
             remaining: len.saturating_sub(frame.len()),
-            response: *response,
+            response: response.map(|(availability, _)| availability),
+            responded_at: response.map(|(_, at)| at),
         }
     }
 

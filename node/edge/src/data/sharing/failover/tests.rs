@@ -7,7 +7,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::{Failover, Fault, Outcome, Relay, Sink, Source, Timing, Transport};
+use super::{Availability, Failover, Fault, Outcome, Relay, Sink, Source, Timing, Transport};
 use crate::error::EdgeError;
 
 const CHUNK: &[u8] = b"0123456789";
@@ -96,4 +96,61 @@ async fn slow_peer_does_not_cause_download_of_whole_image() {
         ("holder", Duration::from_secs(30), chunk()),
     ];
     assert_fetch(timing, Source::Search, steps).await;
+}
+
+/// A site's owner that responds only when it has the chunk, as those of earlier releases do.
+struct LateOwner {
+    response_time: Duration,
+    transfer_time: Duration,
+    upstream_requests: Mutex<u32>,
+}
+
+impl Transport for LateOwner {
+    type Peer = u8;
+
+    fn request(
+        &self,
+        source: Source<u8>,
+        _: Option<usize>,
+        sink: Sink,
+    ) -> BoxFuture<'_, Outcome<u8>> {
+        async move {
+            if matches!(source, Source::Upstream { .. }) {
+                *self.upstream_requests.lock() += 1;
+            } else {
+                sleep(self.response_time).await;
+                sink.record_response(Availability::Stored);
+                sleep(self.transfer_time).await;
+            }
+            chunk()
+        }
+        .boxed()
+    }
+
+    fn report_fault(&self, _: &u8, _: Fault) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_that_responds_just_before_a_check_gets_time_to_send() {
+    let timing = Timing {
+        waits_for_link: true,
+        ..TIMING
+    };
+    for (transfer_time, upstream_requests) in [(Duration::from_millis(50), 0), (NEVER, 1)] {
+        let owner = LateOwner {
+            response_time: Duration::from_millis(390),
+            transfer_time,
+            upstream_requests: Mutex::default(),
+        };
+        let origins = [
+            Source::Owner {
+                peer: 1,
+                may_refer: true,
+            },
+            Source::Upstream { may_refer: false },
+        ];
+        let fetch = Failover::new(&owner, Relay::new(0, 10, None), timing, origins);
+        timeout(NEVER / 2, fetch.run()).await.unwrap().unwrap();
+        assert_eq!(*owner.upstream_requests.lock(), upstream_requests);
+    }
 }
