@@ -228,23 +228,22 @@ async fn authenticate_and_route_request(
         }
     };
 
-    // A browser's preflight request, which has an `Origin`, is no health check.
-    let is_preflight = options && request.headers().contains_key(header::ORIGIN);
-    if options && !is_preflight && matches!(&*path, "/" | "/healthcheck") {
+    // HAProxy's `option httpchk` sends `OPTIONS /` unless it is given a method and a path, and Kolla-Ansible 2025.1 and
+    // 2025.2 give it neither. A browser's preflight request, which has an `Origin`, is no health check.
+    let is_options_check = options && !request.headers().contains_key(header::ORIGIN);
+    if path == "/healthcheck" || (path == "/" && is_options_check) {
         entry.route = "/healthcheck";
-        return Ok(healthcheck::options_status(app).await.into_response());
-    }
-
-    if path == "/healthcheck" {
-        entry.route = "/healthcheck";
+        let failure = healthcheck::unhealthy_reason(app).await;
+        if is_options_check && failure.is_some() {
+            return Ok(StatusCode::SERVICE_UNAVAILABLE.into_response());
+        }
         if options {
             return Ok(Response::new(Body::empty()));
         }
+
         let client = entry.client.as_ref().map(Client::address);
         let (method, headers) = (request.method(), request.headers());
-        let config = &app.config.api;
-        let failure = healthcheck::unhealthy_reason(app);
-        return healthcheck::handle_healthcheck(method, headers, client, config, failure).await;
+        return healthcheck::handle_healthcheck(method, headers, client, &app.config.api, failure);
     }
 
     if path == openapi::PATH {

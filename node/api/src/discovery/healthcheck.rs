@@ -29,23 +29,14 @@ const PROXY_HEADERS: [&str; 5] = [
 /// repeats it.
 const MAX_ELECTION_TIMEOUTS: u32 = 4;
 
-/// Returns why the node cannot serve requests. It reads only local state. The reasons name no details, because the
-/// caller has no token.
-pub(crate) fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
+/// Returns why the health check fails. It reads only local state. The reasons name no details, because the caller has no
+/// token.
+pub(crate) async fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> {
     let is_degraded = !plane.disabling_faults().is_empty();
-    registry_failure(plane).or(is_degraded.then_some("NODE DEGRADED"))
-}
-
-/// Returns the status of the response to `OPTIONS /` and `OPTIONS /healthcheck`.
-///
-/// HAProxy's `option httpchk` sends `OPTIONS /` unless it is given a method and a path, and Kolla-Ansible 2025.1 and
-/// 2025.2 give it neither.
-pub(crate) async fn options_status(plane: &DataPlane) -> StatusCode {
-    let failure = health_marker_file_failure(&plane.config.api).await;
-    match failure.or_else(|| unhealthy_reason(plane)) {
-        Some(_) => StatusCode::SERVICE_UNAVAILABLE,
-        None => StatusCode::OK,
-    }
+    health_marker_file_failure(&plane.config.api)
+        .await
+        .or_else(|| registry_failure(plane))
+        .or(is_degraded.then_some("NODE DEGRADED"))
 }
 
 /// Returns true if the health check passes when the node's faults are ignored, so that a peer may leave its clients to
@@ -109,10 +100,9 @@ fn registry_failure(plane: &DataPlane) -> Option<&'static str> {
     })
 }
 
-/// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 while the
-/// configured marker files disable the node, or if `failure` says why it cannot serve. Clients that the configuration
-/// excludes get 404.
-pub(crate) async fn handle_healthcheck(
+/// Responds to a health check with 200 in the format that `Accept` selects, or 204 for HEAD. Both become 503 if there
+/// is a `failure`. Clients that the configuration excludes get 404.
+pub(crate) fn handle_healthcheck(
     method: &Method,
     headers: &HeaderMap,
     client: Option<IpAddr>,
@@ -132,7 +122,7 @@ pub(crate) async fn handle_healthcheck(
     }
 
     let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-    let (reason, get, head) = match health_marker_file_failure(config).await.or(failure) {
+    let (reason, get, head) = match failure {
         Some(reason) => (reason, unavailable, unavailable),
         None => ("OK", StatusCode::OK, StatusCode::NO_CONTENT),
     };
@@ -189,24 +179,20 @@ fn accepts_html_explicitly(accept: Option<&HeaderValue>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use axum::response::Response;
     use http_body_util::BodyExt;
 
     use super::*;
 
-    async fn send_healthcheck(
-        method: Method,
-        accept: Option<&'static str>,
-    ) -> Result<Response, ApiError> {
+    fn send_healthcheck(method: Method, accept: Option<&'static str>) -> ApiResult {
         let mut headers = HeaderMap::new();
         if let Some(accept) = accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
         }
-        handle_healthcheck(&method, &headers, None, &ApiConfig::default(), None).await
+        handle_healthcheck(&method, &headers, None, &ApiConfig::default(), None)
     }
 
     async fn read_body(accept: Option<&'static str>) -> String {
-        let response = send_healthcheck(Method::GET, accept).await.unwrap();
+        let response = send_healthcheck(Method::GET, accept).unwrap();
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         String::from_utf8(bytes.to_vec()).unwrap()
     }
@@ -222,11 +208,11 @@ mod tests {
         assert!(read_body(Some("text/html")).await.contains("<html>"));
     }
 
-    #[tokio::test]
-    async fn healthcheck_status_depends_on_method() {
-        let head = send_healthcheck(Method::HEAD, None).await.unwrap();
+    #[test]
+    fn healthcheck_status_depends_on_method() {
+        let head = send_healthcheck(Method::HEAD, None).unwrap();
         assert_eq!(head.status(), 204);
-        let post = send_healthcheck(Method::POST, None).await.unwrap_err();
+        let post = send_healthcheck(Method::POST, None).unwrap_err();
         assert_eq!(post.status, 405);
     }
 }
