@@ -45,11 +45,35 @@ def kolla_settings(distribution, tls):
     return settings
 
 
+def kolla_roles(release):
+    return TOOLS / "kolla-releases" / release / "share/kolla-ansible/ansible/roles"
+
+
+def run_kolla_tasks(release, work, address, hosts, tasks):
+    """Runs tasks on this machine with the variables of a release. `hosts` maps each name to its own variables."""
+    groups = ("glance-api", "memcached", "rabbitmq")
+    connection = {"ansible_connection": "local", "ansible_become": False, "ansible_python_interpreter": "python"}
+    write(work / "inventory.yml", yaml.dump({group: {"hosts": hosts, "vars": connection} for group in groups}))
+
+    facts = {"ansible_eth0": {"ipv4": {"address": address}}, "ansible_hostname": "{{ inventory_hostname }}"}
+    write(work / "roles/render/tasks/main.yml", yaml.dump([{"set_fact": facts | {"cacheable": True}}, *tasks]))
+    write(work / "render.yml", yaml.dump([{"hosts": "all", "gather_facts": False, "roles": ["haproxy", "render"]}]))
+
+    roles = kolla_roles(release)
+    run(f"""
+        cd {work}
+        mkdir roles/haproxy
+        ln -s {roles}/haproxy-config/defaults roles/haproxy
+        ln -s {roles}/glance/defaults {roles}/glance/vars roles/render
+        ln -s {roles.parent}/group_vars {roles.parent}/filter_plugins .
+        export PYTHONPATH={TOOLS}/kolla-releases/{release} ANSIBLE_ROLES_PATH={roles}
+        ansible-playbook -i inventory.yml render.yml
+    """)
+
+
 @functools.cache
 def render_kolla(release, address):
     """Renders all variants with one run of Ansible. Returns their `node_config_directory`, by distribution and TLS."""
-    package = TOOLS / "kolla-releases" / release
-    sources = package / "share/kolla-ansible/ansible"
     work = STATE / "kolla" / release
     directories = {(name, tls): work / f"{name}-{tls}" for name in CA_BUNDLES for tls in (False, True)}
 
@@ -57,28 +81,32 @@ def render_kolla(release, address):
     for (distribution, tls), directory in directories.items():
         (directory / "glance-api").mkdir(parents=True)
         hosts[directory.name] = kolla_settings(distribution, tls) | {"node_config_directory": str(directory)}
-    groups = ("glance-api", "memcached", "rabbitmq")
-    connection = {"ansible_connection": "local", "ansible_become": False, "ansible_python_interpreter": "python"}
-    write(work / "inventory.yml", yaml.dump({group: {"hosts": hosts, "vars": connection} for group in groups}))
 
     # The role's own tasks need the version of Ansible that its release names, except the one for uWSGI.
-    role = sources / "roles/glance"
-    tasks = [{"set_fact": {"ansible_eth0": {"ipv4": {"address": address}}, "cacheable": True}}]
-    tasks += [
-        task for task in yaml.safe_load((role / "tasks/config.yml").read_text()) if "uWSGI" in task.get("name", "")
-    ]
+    role = kolla_roles(release) / "glance"
+    role_tasks = yaml.safe_load((role / "tasks/config.yml").read_text())
+    tasks = [task for task in role_tasks if "uWSGI" in task.get("name", "")]
     for template, name in (("glance-api.conf.j2", "glance-api.conf"), ("glance-api.json.j2", "config.json")):
         destination = f"{{{{ node_config_directory }}}}/glance-api/{name}"
         tasks.append({"template": {"src": f"{role}/templates/{template}", "dest": destination}})
-    write(work / "roles/render/tasks/main.yml", yaml.dump(tasks))
-    write(work / "render.yml", yaml.dump([{"hosts": "all", "gather_facts": False, "roles": ["render"]}]))
-    run(f"""
-        cd {work}
-        ln -s {role}/defaults {role}/vars roles/render
-        ln -s {sources}/group_vars {sources}/filter_plugins .
-        PYTHONPATH={package} ANSIBLE_ROLES_PATH={sources}/roles ansible-playbook -i inventory.yml render.yml
-    """)
+
+    run_kolla_tasks(release, work, address, hosts, tasks)
     return directories
+
+
+def render_kolla_haproxy(release, address, overrides):
+    """Renders Glance's section for HAProxy. Returns the file with the default settings, and the one with `overrides`."""
+    work = STATE / "kolla-haproxy" / release
+    settings = kolla_settings("rocky", tls=False)
+    hosts = {"default": settings, "changed": settings | overrides}
+
+    template = kolla_roles(release) / "haproxy-config/templates/haproxy_single_service_split.cfg.j2"
+    task = {
+        "template": {"src": str(template), "dest": f"{work}/{{{{ inventory_hostname }}}}.cfg"},
+        "vars": {"service": "{{ glance_services['glance-api'] }}"},
+    }
+    run_kolla_tasks(release, work, address, hosts, [task])
+    return work / "default.cfg", work / "changed.cfg"
 
 
 def helm_template(chart, *values):
