@@ -190,7 +190,8 @@ def reference(folder, venv, properties, anonymous=False, more=""):
     service = configure_reference(folder, venv, properties, anonymous, more)
     command = [os.path.join(venv, "bin", "uwsgi"), "--http", f"127.0.0.1:{service.port}",
                "--http-chunked-input", "--http-auto-chunked", "--http-raw-body",
-               "--module", "glance.wsgi.api:application", "--master", "--die-on-term",
+               "--wsgi-file", os.path.join(os.path.dirname(os.path.abspath(__file__)), "glance_wsgi.py"),
+               "--master", "--die-on-term",
                "--processes", "1", "--threads", "1", "--enable-threads", "--lazy-apps", "--need-app",
                "--buffer-size", "65535", "--add-header", "Connection: close", "--disable-logging",
                "--virtualenv", venv]
