@@ -95,7 +95,7 @@ def render_kolla(release, address):
 
 
 def render_kolla_haproxy(release, address, overrides):
-    """Renders Glance's section for HAProxy. Returns the file with the default settings, and the one with `overrides`."""
+    """Renders Glance's section for HAProxy. Returns the files without and with `overrides`."""
     work = STATE / "kolla-haproxy" / release
     settings = kolla_settings("rocky", tls=False)
     hosts = {"default": settings, "changed": settings | overrides}

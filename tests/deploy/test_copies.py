@@ -12,6 +12,7 @@ import yaml
 from hosts import run, wait_until
 from kolla_cloud import REGISTERED, Kolla
 from markdown import read_page
+from round_trip import guide_command, run_guide_sql
 from tenant import Tenant
 
 GUIDE = read_page("docs/deploy.md")
@@ -152,6 +153,21 @@ def test_glance_gets_all_images_back(kolla, images):
     kolla.restart_haproxy()
     kolla.expect_serving("uwsgi", kolla.hosts[:1])
     images.check()
+
+
+def test_the_cleanup_leaves_glance_all_images(kolla, images):
+    first = kolla.hosts[0]
+    run_guide_sql("After going back", 0)
+    assert first.run(guide_command("After going back", 1)).endswith("removed  true")
+    run_guide_sql("After going back", 2)
+    assert services.sql("show triggers from glance; show tables from glance like 'glimpse%'") == ""
+
+    # These are the scrubber, and the removal of the data directory.
+    first.run(guide_command("After going back", 3))
+    first.run(guide_command("After going back", 4))
+    assert first.run("podman exec glance_api find /var/lib/glance -name FORMAT") == ""
+    images.check()
+    images.add()
 
 
 def check_downloads(code=0):
