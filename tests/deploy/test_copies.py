@@ -129,7 +129,7 @@ def test_an_erased_controller_gets_its_copies_again(kolla, images):
     with images.served_throughout():
         erased.run(REMOVE_CONTAINER)
         erased.run("podman volume rm glance")
-        erased.run("rm -r /etc/kolla/glance-api /etc/systemd/system/kolla-glance_api-container.service")
+        erased.run("rm -r /etc/kolla/glance-api")
         images.add()
 
         kolla.run(f"deploy --limit {erased.name}")
