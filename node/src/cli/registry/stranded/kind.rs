@@ -91,7 +91,8 @@ impl Kind {
             Self::Holds => (
                 "holds",
                 "edges hold these images for running guests, and Glance does not serve held data",
-                "Run `glimpse edge leave` on each compute host while the nodes still serve.",
+                "Run `glimpse edge leave` on each compute host while the nodes still serve. After that, no \
+                 guest needs the holds, although they stay listed until they expire.",
             ),
             Self::RetainedImages => (
                 "retained_images",
