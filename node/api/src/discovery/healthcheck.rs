@@ -1,6 +1,7 @@
-//! `GET` and `HEAD /healthcheck`, which need no token. The check fails if the node cannot use its registry, and so can
-//! serve nothing, or if it has a fault that a peer does not have. Unlike `/ready` on the admin listener, it ignores an
-//! ordinary election and a panic, which could take all nodes out of a load balancer at once.
+//! The health check behind `/healthcheck` and `OPTIONS /`, which need no token. It fails if a marker file disables the
+//! node, if the node cannot use its registry and so can serve nothing, or if it has a fault that a peer does not have.
+//! Unlike `/ready` on the admin listener, it ignores an ordinary election and a panic, which could take all nodes out of
+//! a load balancer at once.
 
 use std::net::IpAddr;
 
