@@ -162,10 +162,12 @@ def test_the_cleanup_leaves_glance_all_images(kolla, images):
     run_guide_sql("After going back", 2)
     assert services.sql("show triggers from glance; show tables from glance like 'glimpse%'") == ""
 
-    # These are the scrubber, and the removal of the data directory.
+    # Neither the scrubber nor the removal of the data directory may harm an image.
+    find = "podman exec glance_api find /var/lib/glance -name FORMAT"
+    assert first.run(find) != ""
     first.run(guide_command("After going back", 3))
     first.run(guide_command("After going back", 4))
-    assert first.run("podman exec glance_api find /var/lib/glance -name FORMAT") == ""
+    assert first.run(find) == ""
     images.check()
     images.add()
 
