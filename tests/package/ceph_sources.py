@@ -8,7 +8,7 @@ from common import Packages, run
 from machine import expect
 from markdown import ROOT, read_page
 
-EXAMPLE = read_page("docs/reference/containers.md").block("The image", language="text").text
+EXAMPLE = read_page("docs/install.md").block("Build the image with a newer Ceph library", language="text").text
 MAKE_REPOSITORY = r"""
     chmod 755 .
     mkdir -p package/DEBIAN dists/bookworm/main/binary-$(dpkg --print-architecture)

@@ -11,7 +11,7 @@ from machine import expect
 from markdown import read_page
 
 KOLLA_FILES = "/var/lib/kolla/config_files"
-KOLLA_EXAMPLE = read_page("docs/reference/containers.md").block("Kolla", language="json").text
+KOLLA_EXAMPLE = read_page("docs/install.md").block("With kolla's start convention", language="json").text
 ONCE, ALWAYS = ({"KOLLA_CONFIG_STRATEGY": strategy} for strategy in ("COPY_ONCE", "COPY_ALWAYS"))
 
 
