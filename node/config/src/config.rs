@@ -10,12 +10,11 @@ use crate::{
     AdminConfig, ApiConfig, AuthConfig, CacheConfig, ClusterConfig, EdgeConfig, ImportConfig,
     KeyManagerConfig, KeystoneConfig, Limits, LocationsConfig, NodeConfig, NotificationsConfig,
     OutboundConfig, Placement, RegistryConfig, SiteConfig, StoreConfig, TracingConfig,
-    WorkersConfig,
+    WorkersConfig, glance::Report,
 };
 
 glimpse_text::section! {
-    /// The configuration, with the keys of release 0.1.2. Later keys are checked when a file is loaded, but are not kept
-    /// here, so a node or edge that is started from a `Config` uses their defaults.
+    /// The configuration of a node or an edge.
     pub struct Config {
         /// The node's identity and data directory. See docs/install.md.
         pub node: NodeConfig => table;
@@ -73,6 +72,8 @@ glimpse_text::section! {
         pub overrides: Vec<Override>;
         /// The file that the configuration was read from.
         pub file: Option<PathBuf>;
+        /// The report of the conversion, if the configuration was made from Glance's files.
+        pub glance: Option<Report>;
     }
 }
 

@@ -10,7 +10,7 @@ use glimpse_host::values::Secret;
 use glimpse_sql::{Cipher, Dialect, Progress, S3Keys, Target};
 use parking_lot::Mutex;
 
-use crate::{Config, Problem, Problems, RegistryConfig, Settings};
+use crate::{Config, Problem, Problems, RegistryConfig};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -107,10 +107,10 @@ impl RegistryConfig {
     }
 }
 
-impl Settings {
+impl Config {
     /// Returns the keys of the S3 stores, and when a database's locations get them.
     pub fn s3_keys(&self) -> S3Keys {
-        let choice = match self.extension.registry.s3_keys_in_locations.as_str() {
+        let choice = match self.registry.s3_keys_in_locations.as_str() {
             "always" => Some(true),
             "never" => Some(false),
             _ => None,

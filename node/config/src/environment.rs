@@ -9,11 +9,7 @@ use anyhow::{Context as _, anyhow, bail};
 use glimpse_text::{ini, section::join_dotted_key};
 use toml::{Table, Value};
 
-use crate::{
-    Override, Problem,
-    renamed::{self, Spelling},
-    schema,
-};
+use crate::{Override, Problem, schema};
 
 /// The prefix of all variable names. A variable with this prefix that matches no key is an error.
 const PREFIX: &str = "GLIMPSE_";
@@ -24,8 +20,8 @@ const FILE_VARIABLE: &str = "GLIMPSE_CONFIG";
 /// Parses a text as a value of the same type as a key's default.
 type ParseValue = fn(&Value, &str) -> anyhow::Result<Value>;
 
-/// Applies the variables to `table`. Returns the keys that they set. Adds to `problems` the unknown names, values of
-/// the wrong type and keys that are set under both their old and their new name.
+/// Applies the variables to `table`. Returns the keys that they set. Adds to `problems` the unknown names and the
+/// values of the wrong type.
 pub(crate) fn apply_environment_overrides(
     known: &Table,
     table: &mut Table,
@@ -40,7 +36,6 @@ pub(crate) fn apply_environment_overrides(
         .collect();
     // Sort so that a whole table is set before its individual keys, and so that errors have a stable order.
     variables.sort();
-    let mut seen_spellings: Vec<(Spelling, String)> = Vec::new();
     for (variable, value) in variables {
         let applied = match value.into_string() {
             Ok(text) => {
@@ -49,17 +44,7 @@ pub(crate) fn apply_environment_overrides(
             Err(_) => Err(anyhow!("the value is not valid UTF-8")),
         };
         match applied {
-            Ok((key, spellings)) => {
-                for spelling in spellings {
-                    problems.extend(find_renamed_key_conflict(
-                        &seen_spellings,
-                        &spelling,
-                        &variable,
-                    ));
-                    seen_spellings.push((spelling, variable.clone()));
-                }
-                overrides.push(Override { key, variable });
-            }
+            Ok(key) => overrides.push(Override { key, variable }),
             Err(cause) => problems.push(Problem::new(variable, cause.to_string())),
         }
     }
@@ -114,22 +99,6 @@ pub(crate) fn apply_dotted_key(
     Err(cause)
 }
 
-/// Returns an error if `variable` sets a renamed key that an earlier variable has already set under its other name.
-fn find_renamed_key_conflict(
-    earlier: &[(Spelling, String)],
-    spelling: &Spelling,
-    variable: &str,
-) -> Option<Problem> {
-    let Spelling { key, old, is_old } = spelling;
-    let (_, other) = earlier
-        .iter()
-        .find(|(it, _)| it.key == *key && it.is_old != *is_old)?;
-    let message = format!(
-        "sets the same key as {other}: {old} is the old name of {key}; remove one of the two"
-    );
-    Some(Problem::new(variable, message))
-}
-
 /// Builds the error message for an unknown variable, suggesting a similar valid name if there is one.
 fn unknown_env_variable_message(known: &Table, path: &str) -> String {
     fn collect_variable_names(known: &Table, section: &str, names: &mut Vec<String>) {
@@ -152,15 +121,14 @@ fn unknown_env_variable_message(known: &Table, path: &str) -> String {
     }
 }
 
-/// Stores one environment variable's value in `table`. Returns the dotted key that it sets and, for each renamed key in
-/// the value, whether the old or the new name was used.
+/// Stores one environment variable's value in `table`. Returns the dotted key that it sets.
 fn apply_environment_override(
     all: &Table,
     mut table: &mut Table,
     name: &str,
     text: &str,
     parse: ParseValue,
-) -> anyhow::Result<(String, Vec<Spelling>)> {
+) -> anyhow::Result<String> {
     let path = name
         .strip_prefix(PREFIX)
         .unwrap_or(name)
@@ -170,27 +138,23 @@ fn apply_environment_override(
     let mut parts = path.split("__").peekable();
 
     while let Some(part) = parts.next() {
-        let current = renamed::resolve_renamed_key(&section, part);
-        let Some(default) = known.get(current) else {
+        let Some(default) = known.get(part) else {
             bail!(unknown_env_variable_message(all, &path));
         };
 
         if parts.peek().is_none() {
-            let mut given = Table::from_iter([(part.to_owned(), parse(default, text)?)]);
-            let mut problems = Vec::new();
-            let spellings =
-                renamed::replace_old_config_key_names(&mut given, &section, &mut problems);
-            problems.extend(match (default, given.get(current)) {
+            let given = Table::from_iter([(part.to_owned(), parse(default, text)?)]);
+            let problems = match (default, given.get(part)) {
                 (Value::Table(known), Some(Value::Table(table))) => {
                     schema::find_unknown_config_keys(known, table)
                 }
                 _ => schema::find_unknown_config_keys(known, &given),
-            });
+            };
             if let Some(problem) = problems.first() {
                 bail!("{problem}");
             }
             table.extend(given);
-            return Ok((join_dotted_key(&section, current), spellings));
+            return Ok(join_dotted_key(&section, part));
         }
 
         let Value::Table(inner) = default else {

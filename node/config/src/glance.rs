@@ -9,13 +9,12 @@ use std::{
 
 use toml::{Table, Value};
 
-use crate::{ConfigError, Problem, Settings, load::read_toml_file, schema};
+use crate::{Config, ConfigError, Problem, load::read_toml_file, schema};
 
 /// The name by which Glance's configuration is recognized.
 pub const FILE_NAME: &str = "glance-api.conf";
 
 /// The value of `workers.reaper.keep_deleted` if Glance delays deletions and its files do not say for how long.
-#[doc(hidden)]
 pub const UNKNOWN_RETENTION_DAYS: u64 = 36_500;
 
 static READER: OnceLock<&'static dyn Reader> = OnceLock::new();
@@ -60,17 +59,14 @@ pub struct Report {
     /// The group and the type of each store that nodes cannot read.
     pub unsupported_stores: Vec<(String, String)>,
     /// Whether Glance has no `enabled_backends`, and so chooses a location's store by its URL alone.
-    #[doc(hidden)]
     pub is_single_store: bool,
     /// The data directory that applies unless the operator chooses one.
     pub default_data_dir: PathBuf,
     /// Glance's staging directory, if an option names it.
     pub staging_dir: Option<PathBuf>,
     /// Whether `delayed_delete` is on.
-    #[doc(hidden)]
     pub has_delayed_delete: bool,
     /// The names of the stores that only Glimpse's own keys configure.
-    #[doc(hidden)]
     pub own_stores: Vec<String>,
 }
 
@@ -124,7 +120,7 @@ pub(crate) fn convert(
         .map_err(|cause| ConfigError::Invalid(vec![Problem::new("--config", format!("{cause:#}"))]))
 }
 
-impl Settings {
+impl Config {
     /// Loads only `[registry]` from Glance's files. The jobs in which deployment tools prepare the database lack the
     /// certificates and other files that the remaining options name.
     pub fn load_glance_database(file: &Path) -> Result<Self, ConfigError> {
@@ -174,16 +170,16 @@ impl Settings {
             return Err(ConfigError::Invalid(problems));
         }
 
-        let mut settings = Self::load_table(Some(file), converted.table, environment, is_ignored)?;
-        if !settings.registry.is_database() {
+        let mut config = Self::load_table(Some(file), converted.table, environment, is_ignored)?;
+        if !config.registry.is_database() {
             let why = "a node that starts from Glance's files needs Glance's database";
             problems = converted.report.refusals;
             problems.push(Problem::new("[database] connection", why));
             return Err(ConfigError::Invalid(problems));
         }
-        let names = settings.stores.iter().map(|store| store.name.clone());
+        let names = config.stores.iter().map(|store| store.name.clone());
         converted.report.own_stores = names.filter(|name| !glance_stores.contains(name)).collect();
-        settings.glance = Some(converted.report);
-        Ok(settings)
+        config.glance = Some(converted.report);
+        Ok(config)
     }
 }

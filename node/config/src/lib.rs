@@ -3,34 +3,24 @@
 //! Each key is declared once, in a `glimpse_text::section!`. The declarations determine which keys exist (any other is
 //! rejected by name), how environment variables are parsed, and what the example file and the reference say.
 //!
-//! [`Config`] has the keys of release 0.1.2, and cannot grow. Glimpse's own code uses `Settings`, which has all keys.
-//!
 //! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
 //! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 pub mod cloud;
 mod config;
 pub mod database;
 mod environment;
-#[doc(hidden)]
 pub mod glance;
 mod live;
 mod load;
 mod network;
-#[doc(hidden)]
 pub mod no_proxy;
-#[doc(hidden)]
 pub mod nova_settings;
 pub mod peer_tls;
 mod problems;
-mod renamed;
 mod schedule;
 mod schema;
 pub mod sections;
-mod settings;
 #[cfg(test)]
 mod tests;
 mod transport_url;
@@ -40,11 +30,10 @@ mod warnings;
 use self::problems::Problems;
 pub use self::{
     config::{Config, Override, cache_config},
-    live::{LiveConfig, is_live},
+    live::LiveConfig,
     load::ConfigError,
     network::Network,
     problems::Problem,
-    renamed::serialize_with_old_names,
     schedule::{Schedule, Window},
     schema::{changed_keys, nearest_name},
     sections::{
@@ -53,7 +42,8 @@ pub use self::{
         cache::CacheConfig,
         cluster::{ClusterConfig, ClusterTls},
         edge::{
-            BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, Unverified, upstream_tls_config,
+            BootSetsConfig, EdgeConfig, EdgeSiteConfig, LinkConfig, SharingConfig, Unverified,
+            upstream_tls_config,
         },
         import::{ConversionConfig, ImportConfig},
         key_manager::KeyManagerConfig,
@@ -72,6 +62,7 @@ pub use self::{
         remote::{RemoteConfig, RemoteContent},
         sites::{SiteConfig, SiteReplicatorConfig, load_site_cloud},
         store::{StoreCache, StoreConfig},
+        temp_urls::TempUrlsConfig,
         tracing::TracingConfig,
         uri_filter::UriFilter,
         workers::{
@@ -81,5 +72,3 @@ pub use self::{
     },
     transport_url::Broker,
 };
-#[doc(hidden)]
-pub use self::{sections::temp_urls::TempUrlsConfig, settings::Settings};

@@ -13,26 +13,15 @@ use std::{
 
 use glimpse_text::section::{Key, Section as _};
 
-use crate::{AuthMode, Config, Settings, renamed, schema::KEYS};
+use crate::{AuthMode, Config, schema::KEYS};
 
 /// The maximum number of configuration versions per process. A reload that changes nothing creates no version.
 const MAX_VERSIONS: usize = 1024;
 
-/// Whether a change of the key takes effect without a restart: on an edge for the keys of `[edge]`, and on a node for
-/// all others. A renamed key may be given by either name.
-pub fn is_live(key: &str) -> bool {
-    let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
-    let name = renamed::resolve_renamed_key(section, name);
-    let is_for_edge = key.starts_with("edge.");
-    KEYS.iter()
-        .filter(|key| key.section == section && key.name == name)
-        .any(|key| key.node_reloads || is_for_edge && key.edge_reloads)
-}
-
 /// A configuration that can be replaced while other threads read it.
 pub struct LiveConfig {
-    first: Settings,
-    later: Box<[OnceLock<Box<Settings>>]>,
+    first: Config,
+    later: Box<[OnceLock<Box<Config>>]>,
     /// The number of filled slots in `later`.
     count: AtomicUsize,
 }
@@ -40,25 +29,11 @@ pub struct LiveConfig {
 impl LiveConfig {
     /// Wraps the configuration that was read at startup.
     pub fn new(config: Config) -> Self {
-        Self::from_settings(config.into())
-    }
-
-    /// Like [`Self::new`], with all keys.
-    #[doc(hidden)]
-    pub fn from_settings(settings: Settings) -> Self {
         Self {
-            first: settings,
+            first: config,
             later: (1..MAX_VERSIONS).map(|_| OnceLock::new()).collect(),
             count: AtomicUsize::new(0),
         }
-    }
-
-    /// Returns the current configuration with all keys.
-    #[doc(hidden)]
-    pub fn settings(&self) -> &Settings {
-        let last = self.count.load(Ordering::Acquire).checked_sub(1);
-        last.and_then(|last| self.later.get(last)?.get())
-            .map_or(&self.first, |settings| &**settings)
     }
 
     /// Returns a number that changes whenever the configuration is replaced.
@@ -81,41 +56,25 @@ impl LiveConfig {
         keys.map(Key::path)
     }
 
-    /// Returns true if this node or edge applies a change of the key, given by its current name, without a restart.
+    /// Returns true if this node or edge applies a change of the key without a restart.
     pub fn can_reload(&self, key: &str) -> bool {
         self.reloadable_keys().any(|path| path == key)
     }
 
     /// Returns a copy of the current configuration with the reloadable keys taken from `new`.
     pub fn with_live_keys_of(&self, new: &Config) -> Config {
-        self.with_live_settings_of(&new.clone().into()).config
-    }
-
-    /// Like [`Self::with_live_keys_of`], with all keys.
-    #[doc(hidden)]
-    pub fn with_live_settings_of(&self, new: &Settings) -> Settings {
-        let mut next = self.settings().clone();
+        let mut next = Config::clone(self);
         for path in self.reloadable_keys() {
             next.copy_key(new, &Vec::from_iter(path.split('.')));
         }
-        next.config
-            .api
-            .temp_urls
-            .keys
-            .clone_from(&new.api.temp_urls.keys);
-        next.config.overrides.clone_from(&new.overrides);
+        next.api.temp_urls.keys.clone_from(&new.api.temp_urls.keys);
+        next.overrides.clone_from(&new.overrides);
         next
     }
 
     /// Makes `next` the current configuration. Returns false if the limit on versions is reached. Must not be called
     /// concurrently.
     pub fn replace(&self, next: Config) -> bool {
-        self.replace_settings(next.into())
-    }
-
-    /// Like [`Self::replace`], with all keys.
-    #[doc(hidden)]
-    pub fn replace_settings(&self, next: Settings) -> bool {
         let count = self.count.load(Ordering::Acquire);
         let is_stored = self
             .later
@@ -132,7 +91,9 @@ impl Deref for LiveConfig {
     type Target = Config;
 
     fn deref(&self) -> &Config {
-        self.settings()
+        let last = self.count.load(Ordering::Acquire).checked_sub(1);
+        last.and_then(|last| self.later.get(last)?.get())
+            .map_or(&self.first, |config| &**config)
     }
 }
 
@@ -145,7 +106,7 @@ mod tests {
         let mut config = Config::default();
         config.edge.upstream = "http://127.0.0.1:1".to_owned();
         let live = LiveConfig::new(config.clone());
-        config.edge.link.patience *= 2;
+        config.edge.link.retry_timeout *= 2;
         config.edge.link.max_parallel += 1;
         config.limits.image_size_cap += 1;
         config.auth.enforce_new_defaults = false;

@@ -1,4 +1,4 @@
-//! Builds the settings from their file, the environment and the files that they name, and then validates them.
+//! Builds the configuration from its file, the environment and the files that it names, and then validates it.
 
 use std::{
     ffi::OsString,
@@ -7,14 +7,11 @@ use std::{
 
 use glimpse_host::values::Secret;
 use glimpse_protocol::properties::Properties;
+use glimpse_text::messages::simplify_library_error_message;
 
 use crate::{
-    Config, Override, Problem, Problems, Settings,
-    database::read_optional_secret_file,
-    environment::apply_environment_overrides,
-    renamed::{self, Spelling},
-    schema,
-    settings::parse_with_extension,
+    Config, Override, Problem, Problems, database::read_optional_secret_file,
+    environment::apply_environment_overrides, schema,
 };
 
 /// Why the configuration could not be loaded.
@@ -53,7 +50,7 @@ impl Config {
     where
         E: IntoIterator<Item = (OsString, OsString)>,
     {
-        Ok(Settings::load(file, environment)?.config)
+        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
     }
 
     /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
@@ -66,23 +63,16 @@ impl Config {
         E: IntoIterator<Item = (OsString, OsString)>,
     {
         let environment = Vec::from_iter(environment);
-        let is_ignored = Problem::is_missing_cluster_ca;
-        Ok(Settings::load_with_problem_filter(file, environment, is_ignored)?.config)
+        Self::load_with_problem_filter(file, environment, Problem::is_missing_cluster_ca)
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
     pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
-        Ok(Settings::from_table_with_problem_filter(table, |_| false)?.config)
-    }
-}
-
-impl Settings {
-    /// Loads the settings as [`Config::load`] does, and keeps all keys.
-    pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
-    where
-        E: IntoIterator<Item = (OsString, OsString)>,
-    {
-        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
+        let unknown = schema::find_unknown_config_keys(&schema::default_config_table(), &table);
+        if !unknown.is_empty() {
+            return Err(unknown);
+        }
+        Self::from_known_keys(table, |_| false)
     }
 
     fn load_with_problem_filter(
@@ -110,67 +100,58 @@ impl Settings {
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, ConfigError> {
         let known = schema::default_config_table();
-        let mut problems = Vec::new();
-        let in_file = renamed::replace_old_config_key_names(&mut table, "", &mut problems);
-        problems.extend(schema::find_unknown_config_keys(&known, &table));
+        let mut problems = schema::find_unknown_config_keys(&known, &table);
         let overrides = apply_environment_overrides(&known, &mut table, environment, &mut problems);
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let mut settings =
-            Self::from_table_with_problem_filter(table, is_ignored).map_err(|problems| {
-                let annotate =
-                    |problem| append_key_source_to_problem(problem, &overrides, &in_file);
-                ConfigError::Invalid(problems.into_iter().map(annotate).collect())
-            })?;
-        settings.config.overrides = overrides;
-        settings.config.file = file.map(Path::to_owned);
-        Ok(settings)
+        let mut config = Self::from_known_keys(table, is_ignored).map_err(|mut problems| {
+            for problem in &mut problems {
+                append_variable_to_problem(problem, &overrides);
+            }
+            ConfigError::Invalid(problems)
+        })?;
+        config.overrides = overrides;
+        config.file = file.map(Path::to_owned);
+        Ok(config)
     }
 
-    fn from_table_with_problem_filter(
-        mut table: toml::Table,
+    /// Deserializes a table that has no unknown keys, reads the files that it names, and validates the result.
+    fn from_known_keys(
+        table: toml::Table,
         is_ignored: fn(&Problem) -> bool,
     ) -> Result<Self, Vec<Problem>> {
-        let mut misnamed = Vec::new();
-        renamed::replace_old_config_key_names(&mut table, "", &mut misnamed);
-        let known = schema::default_config_table();
-        misnamed.extend(schema::find_unknown_config_keys(&known, &table));
-        if !misnamed.is_empty() {
-            return Err(misnamed);
-        }
-
         let nova_keys = table.get("edge").and_then(|edge| edge.get("nova")).cloned();
-        let (mut config, extension) =
-            parse_with_extension::<Config>(table).map_err(|problem| vec![problem])?;
+        let mut config: Self = match serde_path_to_error::deserialize(toml::Value::Table(table)) {
+            Ok(config) => config,
+            Err(error) => {
+                let message = simplify_library_error_message(error.inner().message());
+                return Err(vec![Problem::new(error.path().to_string(), message)]);
+            }
+        };
         let Problems(mut problems) = config.read_keystone_secret_files();
         problems.extend(config.read_notification_secrets().0);
         problems.extend(config.api.temp_urls.read_keys().0);
         problems.extend(config.load_property_schema().err());
         config.fill_derived_defaults();
-        if let Some(keys) = nova_keys.filter(|_| config.edge.is_on()) {
+        if config.edge.is_on()
+            && let Some(keys) = nova_keys
+        {
             config
                 .edge
                 .nova
                 .fill_defaults_from_nova_conf(|key| keys.get(key).is_some());
         }
 
-        let settings = Self {
-            config,
-            extension,
-            glance: None,
-        };
-        problems.extend(settings.problems());
+        problems.extend(config.problems());
         problems.retain(|problem| !is_ignored(problem));
         if problems.is_empty() {
-            Ok(settings)
+            Ok(config)
         } else {
             Err(problems)
         }
     }
-}
 
-impl Config {
     /// Loads the secrets of `[auth.keystone]` and `[limits.keystone]` that are configured as files.
     fn read_keystone_secret_files(&mut self) -> Problems {
         let mut found = Problems::default();
@@ -236,13 +217,9 @@ impl Config {
     }
 }
 
-/// If the problem's key was set by an environment variable or under its old name, says so in the message, so that the
-/// operator does not search the file for the key in vain.
-fn append_key_source_to_problem(
-    mut problem: Problem,
-    overrides: &[Override],
-    in_file: &[Spelling],
-) -> Problem {
+/// If the problem's key was set by an environment variable, says so in the message, so that the operator does not
+/// search the file for the key in vain.
+fn append_variable_to_problem(problem: &mut Problem, overrides: &[Override]) {
     let sets_key = |set: &&Override| {
         let below = problem.key.strip_prefix(&set.key);
         below.is_some_and(|below| below.is_empty() || below.starts_with(['.', '[']))
@@ -250,12 +227,7 @@ fn append_key_source_to_problem(
     // If several variables set the key, the last one provided the value.
     if let Some(Override { variable, .. }) = overrides.iter().rfind(sets_key) {
         problem.message.push_str(&format!(" (set by {variable})"));
-    } else if let Some(Spelling { old, .. }) =
-        in_file.iter().find(|it| it.is_old && it.key == problem.key)
-    {
-        problem.message.push_str(&format!(" (set as {old})"));
     }
-    problem
 }
 
 pub(crate) fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {

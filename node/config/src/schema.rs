@@ -6,12 +6,12 @@ use glimpse_host::values::Secret;
 use glimpse_text::section::{Key, Section as _, join_dotted_key};
 use toml::{Table, Value};
 
-use crate::{Config, Problem, Settings, sections::temp_urls::KEY_FILES};
+use crate::{Config, Problem, sections::temp_urls::KEY_FILES};
 
 /// The declarations of all keys and tables. The keys of a list's entries appear once, without an index.
 pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     let mut keys = Vec::new();
-    Settings::default().visit_keys("", &mut |key, _| keys.push(key));
+    Config::default().visit_keys("", &mut |key, _| keys.push(key));
     keys.retain(|key| !key.section.contains('['));
     keys
 });
@@ -19,7 +19,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
 /// Returns every key with its default, as a TOML table.
 pub(crate) fn default_config_table() -> Table {
     // The defaults can always be represented in TOML; a test verifies this.
-    Settings::default().to_table().unwrap_or_default()
+    Table::try_from(Config::default()).unwrap_or_default()
 }
 
 /// Returns a problem for each key of `table` that is not in `known`, by its dotted name.
@@ -31,27 +31,20 @@ pub(crate) fn find_unknown_config_keys(known: &Table, table: &Table) -> Vec<Prob
 
 /// Returns the dotted names of the keys whose values differ. A list is compared as a whole.
 pub fn changed_keys(old: &Config, new: &Config) -> Vec<String> {
-    Settings::from(old.clone()).changed_keys(&new.clone().into())
-}
+    let [old_table, new_table] =
+        [old, new].map(|config| Table::try_from(config).unwrap_or_default());
+    let mut found = Vec::new();
+    collect_changed_keys(&old_table, &new_table, "", &mut found);
 
-impl Settings {
-    /// Like [`changed_keys`], for all keys.
-    pub fn changed_keys(&self, new: &Self) -> Vec<String> {
-        let [old_table, new_table] =
-            [self, new].map(|settings| settings.to_table().unwrap_or_default());
-        let mut found = Vec::new();
-        collect_changed_keys(&old_table, &new_table, "", &mut found);
-
-        // Secrets are redacted when serialized, so compare them separately.
-        let old_secrets = list_config_secrets(self);
-        for secret in list_config_secrets(new) {
-            let key = secret.0.split('[').next().unwrap_or_default().to_owned();
-            if !old_secrets.contains(&secret) && !found.contains(&key) {
-                found.push(key);
-            }
+    // Secrets are redacted when serialized, so compare them separately.
+    let old_secrets = list_config_secrets(old);
+    for secret in list_config_secrets(new) {
+        let key = secret.0.split('[').next().unwrap_or_default().to_owned();
+        if !old_secrets.contains(&secret) && !found.contains(&key) {
+            found.push(key);
         }
-        found
     }
+    found
 }
 
 fn collect_changed_keys(old: &Table, new: &Table, section: &str, found: &mut Vec<String>) {
@@ -68,7 +61,7 @@ fn collect_changed_keys(old: &Table, new: &Table, section: &str, found: &mut Vec
 }
 
 /// Returns the dotted name and the value of each secret.
-fn list_config_secrets(config: &Settings) -> Vec<(String, Secret)> {
+fn list_config_secrets(config: &Config) -> Vec<(String, Secret)> {
     let mut secrets = Vec::new();
     config.visit_keys("", &mut |key, value| {
         if let Some(secret) = value.downcast_ref::<Secret>() {

@@ -18,16 +18,7 @@ mod tracing;
 
 use glimpse_host::telemetry::parse_level;
 
-use crate::{Config, Problem, Problems, Settings, problems::is_header_safe_http_url};
-
-impl Settings {
-    /// Returns [`Config::problems`] and the errors in the later keys.
-    pub fn problems(&self) -> Vec<Problem> {
-        let mut found = Problems(self.config.problems());
-        bounds::check_declared_bounds(&self.extension, &mut found);
-        found.0
-    }
-}
+use crate::{Config, Problem, Problems, problems::is_header_safe_http_url};
 
 impl Config {
     /// Returns all errors that would prevent the node from starting with this configuration.

@@ -12,33 +12,39 @@ use glimpse_host::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
-    AuthMode, Config, KeystoneConfig, Problem, Problems, Settings, StoreCache,
+    AuthMode, Config, KeystoneConfig, Problem, Problems, StoreCache,
     glance::UNKNOWN_RETENTION_DAYS, load_site_cloud, peer_tls::certificate_warning,
 };
 
-/// The known log targets. Each one also covers its submodules.
+/// The known log targets: our crates, the access log and two libraries. Each one also covers its submodules.
 const LOG_TARGETS: &[&str] = &[
-    "glimpse_node",
     "glimpse_api",
     "glimpse_auth",
+    "glimpse_cache",
     "glimpse_cli",
     "glimpse_client",
     "glimpse_cluster",
+    "glimpse_concurrency",
     "glimpse_config",
     "glimpse_data",
+    "glimpse_digest",
     "glimpse_edge",
     "glimpse_format",
     "glimpse_host",
     "glimpse_http",
+    "glimpse_keystone",
     "glimpse_mount",
+    "glimpse_node",
     "glimpse_notify",
     "glimpse_protocol",
-    "glimpse_workers",
     "glimpse_registry",
-    "glimpse_sql",
     "glimpse_replication",
-    "glimpse_cache",
+    "glimpse_sql",
     "glimpse_store",
+    "glimpse_text",
+    "glimpse_tls",
+    "glimpse_trace",
+    "glimpse_workers",
     telemetry::ACCESS,
     "hyper_util",
     "lapin",
@@ -47,24 +53,12 @@ const LOG_TARGETS: &[&str] = &[
 /// An image size limit or storage quota below this was probably written without its unit by mistake.
 const SUSPICIOUSLY_SMALL_BYTES: u64 = 1 << 20;
 
-impl Settings {
-    /// Returns the ways in which the node differs from the Glance that it replaces, and [`Config::warnings`].
+impl Config {
+    /// Returns the ways in which the node differs from the Glance that it replaces, and then warnings about settings
+    /// that are insecure, have no effect or are probably mistakes.
     pub fn warnings(&self) -> Vec<Problem> {
         let differences = self.glance.iter().flat_map(|report| &report.warnings);
-        let mut found = Problems(differences.cloned().chain(self.config.warnings()).collect());
-        let can_share = self.edge.is_on() && self.edge.nova.instances_path.is_some();
-        if !can_share && !self.extension.edge.sharing.listen.is_empty() {
-            let message = "has no effect, because only an edge with [edge.nova] shares chunks";
-            found.add("edge.sharing.listen", message);
-        }
-        found.0
-    }
-}
-
-impl Config {
-    /// Returns warnings about settings that are insecure, have no effect or are probably mistakes.
-    pub fn warnings(&self) -> Vec<Problem> {
-        let mut found = Problems::default();
+        let mut found = Problems(differences.cloned().collect());
         match self.auth.mode {
             _ if self.edge.is_on() => self.warn_edge(&mut found),
             AuthMode::None => found.add(
@@ -191,6 +185,11 @@ impl Config {
         if self.auth.mode == AuthMode::None && self.auth.allow_anonymous {
             let message = "has no effect: with auth.mode = \"none\" every caller is an admin";
             found.add("auth.allow_anonymous", message);
+        }
+        let can_share = self.edge.is_on() && self.edge.nova.instances_path.is_some();
+        if !can_share && !self.edge.sharing.listen.is_empty() {
+            let message = "has no effect, because only an edge with [edge.nova] shares chunks";
+            found.add("edge.sharing.listen", message);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Declares the keys of Glimpse's configuration file. It is in this crate so that every crate with keys can use it.
 //!
 //! `section!` turns one entry per key into a struct, its defaults and a `Section` implementation.
-//! `glimpse-config` derives validation, old names, reloading, the example file and the reference from that.
+//! `glimpse-config` derives validation, reloading, the example file and the reference from that.
 
 use std::any::Any;
 
@@ -9,78 +9,20 @@ use std::any::Any;
 ///
 /// ```text
 /// /// The description for operators.
-/// pub field: Type = default, key "name", was "old_name", with "serde::module" => option, option(argument);
+/// pub field: Type = default, key "name", with "serde::module" => option, option(argument);
 /// ```
 ///
-/// Without a default, the type's own applies. Without `key`, the key is named like the field. The options are the
-/// methods of `Entry`; `table` or `list` must come first. Fields that are not keys follow in a `skipped` block.
-///
-/// A released struct cannot gain fields. Its later entries therefore follow in an `extension` block, and become the
-/// fields of its [`Extensible::Extension`]. A table that is itself declared in such a block needs none.
-#[doc(hidden)]
+/// Without a default, the type's own applies. A key is named like its field; `key` is for Rust keywords.
+/// The options are the methods of [`Entry`]; `table` or `list` must come first. Fields that are not keys follow in a
+/// `skipped` block.
 #[macro_export]
 macro_rules! section {
     (
         $(#[$attribute:meta])*
-        pub struct $name:ident { $($entries:tt)+ }
-        $(skipped { $($skipped:tt)+ })?
-        $(extension { $($later_entries:tt)+ })?
-    ) => {
-        $crate::section!(
-            @struct $(#[$attribute])* pub struct $name { $($entries)+ } $(skipped { $($skipped)+ })?
-        );
-        $crate::section!(@extension $name { $($($later_entries)+)? } $($entries)+);
-    };
-
-    // Goes through the released entries. The extension gets a field for each table and list among them, which leads to
-    // the extensions below it.
-    (
-        @extension $name:ident { $($found:tt)* }
-        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty => table; $($rest:tt)*
-    ) => {
-        $crate::section!(@extension $name {
-            $($found)*
-            /// The later keys of this table.
-            pub $field: <$type as $crate::section::Extensible>::Extension => table, declared_elsewhere;
-        } $($rest)*);
-    };
-    (
-        @extension $name:ident { $($found:tt)* }
-        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty $(= $default:expr)? => list; $($rest:tt)*
-    ) => {
-        $crate::section!(@extension $name {
-            $($found)*
-            /// The later keys of each entry of this list.
-            pub $field: <$type as $crate::section::Extensible>::Extension
-                = vec![Default::default(); $name::default().$field.len()] => list, declared_elsewhere;
-        } $($rest)*);
-    };
-    (
-        @extension $name:ident { $($found:tt)* }
-        $(#[$($doc:tt)+])+ pub $field:ident: $type:ty $(= $default:expr)? $(, $setting:ident $text:literal)*
-        $(=> $($option:ident $(($($argument:tt)+))?),+)?; $($rest:tt)*
-    ) => {
-        $crate::section!(@extension $name { $($found)* } $($rest)*);
-    };
-    (@extension $name:ident { $($found:tt)* }) => {
-        const _: () = {
-            $crate::section!(@struct #[doc(hidden)] #[non_exhaustive] pub struct Extension { $($found)* });
-
-            #[doc(hidden)]
-            impl $crate::section::Extensible for $name {
-                type Extension = Extension;
-            }
-        };
-    };
-
-    (
-        @struct
-        $(#[$attribute:meta])*
         pub struct $name:ident {$(
             $(#[doc = $doc:literal])+
-            $(#[doc($hidden:ident)])?
             pub $field:ident: $type:ty $(= $default:expr)?
-            $(, key $key:literal)? $(, was $old:literal)? $(, with $with:literal)?
+            $(, key $key:literal)? $(, with $with:literal)?
             $(=> $($option:ident $(($($argument:expr),+))?),+)?;
         )*}
         $(skipped {$($(#[$skipped_attribute:meta])* pub $skipped:ident: $skipped_type:ty;)+})?
@@ -91,8 +33,7 @@ macro_rules! section {
         pub struct $name {
             $(
                 $(#[doc = $doc])+
-                $(#[doc($hidden)])?
-                $(#[serde(rename = $key)])? $(#[serde(alias = $old)])? $(#[serde(with = $with)])?
+                $(#[serde(rename = $key)])? $(#[serde(with = $with)])?
                 pub $field: $type,
             )*
             $($($(#[$skipped_attribute])* #[serde(skip)] pub $skipped: $skipped_type,)+)?
@@ -107,12 +48,10 @@ macro_rules! section {
             }
         }
 
-        #[doc(hidden)]
         impl $crate::section::Section for $name {
             fn visit_keys(&self, section: &str, visitor: &mut $crate::section::Visitor<'_>) {$(
                 let name = $crate::section!(@first $($key,)? stringify!($field));
-                let old_name = $crate::section!(@first $(Some($old),)? None);
-                $crate::section::Entry::new(section, name, old_name, concat!($($doc),+), &self.$field)
+                $crate::section::Entry::new(section, name, concat!($($doc),+), &self.$field)
                     $($(.$option($($($argument),+)?))+)?
                     .visit(visitor);
             )*}
@@ -147,27 +86,24 @@ pub trait Section: Default {
     fn copy_key(&mut self, from: &Self, path: &[&str]);
 }
 
-/// A table, or a list of tables, whose later keys are stored outside it. See `section!`.
-pub trait Extensible {
-    /// The later keys of this table and of the tables below it.
-    type Extension;
-}
-
-impl<T: Extensible> Extensible for Vec<T> {
-    type Extension = Vec<T::Extension>;
-}
-
-/// The declaration of a key. The methods of [`Entry`] explain the fields.
+/// The declaration of a key.
 #[derive(Debug, Default)]
 pub struct Key {
+    /// The dotted name of the key's table.
     pub section: String,
+    /// The name within that table.
     pub name: &'static str,
-    pub old_name: Option<&'static str>,
+    /// The description for operators.
     pub description: &'static str,
+    /// What the key holds.
     pub shape: Shape,
+    /// See [`Entry::common`].
     pub is_common: bool,
+    /// See [`Entry::example`].
     pub example: Option<&'static str>,
+    /// See [`Entry::node_reloads`].
     pub node_reloads: bool,
+    /// See [`Entry::edge_reloads`].
     pub edge_reloads: bool,
     /// The bound that the visited value does not meet.
     pub violated_bound: Option<Bound>,
@@ -188,20 +124,26 @@ pub fn join_dotted_key(section: &str, name: &str) -> String {
     }
 }
 
-/// Whether a key holds a value, a table of further keys, or a list of such tables.
+/// What a key holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Shape {
+    /// A value.
     #[default]
     Value,
+    /// A table of further keys.
     Table,
+    /// A list of such tables.
     List,
 }
 
 /// A limit on a key's value. The default must be within it.
 #[derive(Debug, Clone, Copy)]
 pub enum Bound {
+    /// The smallest number.
     Min(u64),
+    /// The smallest size in bytes.
     MinSize(u64),
+    /// The largest number.
     Max(u64),
     /// Any other condition, given by its error message.
     Other(&'static str),
@@ -211,30 +153,21 @@ pub enum Bound {
 pub struct Entry<'a, T> {
     key: Key,
     value: &'a T,
-    is_declared_elsewhere: bool,
     visit_nested: fn(&T, &str, &mut Visitor<'_>),
 }
 
 impl<'a, T: Any> Entry<'a, T> {
     /// Declares an advanced key that has no bounds and needs a restart.
-    pub fn new(
-        section: &str,
-        name: &'static str,
-        old_name: Option<&'static str>,
-        description: &'static str,
-        value: &'a T,
-    ) -> Self {
+    pub fn new(section: &str, name: &'static str, description: &'static str, value: &'a T) -> Self {
         let key = Key {
             section: section.to_owned(),
             name,
-            old_name,
             description: description.trim(),
             ..Key::default()
         };
         Self {
             key,
             value,
-            is_declared_elsewhere: false,
             visit_nested: |_, _, _| {},
         }
     }
@@ -264,12 +197,6 @@ impl<'a, T: Any> Entry<'a, T> {
         self
     }
 
-    /// Visits only the keys below this table or list. An extension uses this for the tables of its released struct.
-    pub fn declared_elsewhere(mut self) -> Self {
-        self.is_declared_elsewhere = true;
-        self
-    }
-
     /// Rejects a value with `message` unless it is valid.
     pub fn require(self, is_valid: fn(&T) -> bool, message: &'static str) -> Self {
         self.record_bound_violation(Bound::Other(message), is_valid)
@@ -285,9 +212,7 @@ impl<'a, T: Any> Entry<'a, T> {
     /// Visits the key, and then the keys below it.
     pub fn visit(self, visitor: &mut Visitor<'_>) {
         let path = self.key.path();
-        if !self.is_declared_elsewhere {
-            visitor(self.key, self.value);
-        }
+        visitor(self.key, self.value);
         (self.visit_nested)(self.value, &path, visitor);
     }
 }

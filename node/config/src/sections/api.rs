@@ -60,7 +60,6 @@ glimpse_text::section! {
         /// docs/reference/edge.md.
         pub events: EventsConfig => table;
         /// Signed URLs in Swift's format, with which Ironic's agents and other clients download without a token.
-        #[doc(hidden)]
         pub temp_urls: TempUrlsConfig => table;
     }
 }
@@ -84,7 +83,7 @@ glimpse_text::section! {
         /// How often the registry is polled. Changes are reported within twice this time.
         pub interval: Duration = Duration::from_millis(100), with "values::duration";
         /// Timeout for one poll. It closes the stream if the node lacks quorum or is overloaded.
-        pub patience: Duration = Duration::from_secs(2), key "timeout", was "patience", with "values::duration";
+        pub timeout: Duration = Duration::from_secs(2), with "values::duration";
     }
 }
 

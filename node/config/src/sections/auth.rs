@@ -40,7 +40,6 @@ glimpse_text::section! {
 
 impl AuthConfig {
     /// Returns true if each project gets only a share of a resource. Without authentication, there is only one project.
-    #[doc(hidden)]
     pub fn enables_per_project_resource_limits(&self) -> bool {
         self.mode != AuthMode::None
     }

@@ -15,15 +15,13 @@ glimpse_text::section! {
         /// Also serve the older `/v2/cached_images` and `/v2/queued_images`.
         pub legacy_api: bool = false;
         /// Most recently requested images whose hits and times are kept. `GET /v2/cache` lists only these.
-        pub accounts: usize = 1024, key "max_image_stats", was "accounts" => min(1);
+        pub max_image_stats: usize = 1024 => min(1);
         /// How often changed access statistics are saved.
-        pub accounts_interval: Duration = Duration::from_secs(60),
-            key "stats_save_interval", was "accounts_interval", with "values::duration";
+        pub stats_save_interval: Duration = Duration::from_secs(60), with "values::duration";
         /// Downloads kept for `glimpse cache explain`, separately for those that waited for a chunk and the rest. Each
         /// takes 500 bytes to 10KiB.
         // The slots are allocated at startup. The maximum takes 80 MiB.
-        pub explained_downloads: usize = 4096, key "max_download_traces", was "explained_downloads"
-            => min(1), max(1_000_000);
+        pub max_download_traces: usize = 4096 => min(1), max(1_000_000);
         /// Maximum images queued for prefetching by `PUT /v2/cache/{id}` (503).
         pub queue: usize = 1024 => min(1);
         /// Attempts before a prefetch is abandoned. `GET /v2/cache` shows why.
@@ -56,8 +54,7 @@ glimpse_text::section! {
         pub fill_timeout: Duration = Duration::from_secs(120), with "values::duration";
         /// Maximum backoff (half the outage so far) for an http store's unreachable server, missing or denied object,
         /// or corrupt chunk. Meanwhile reads use other copies or fail immediately. "0s" disables it.
-        pub outage_pause: Duration = Duration::from_secs(5),
-            key "max_outage_backoff", was "outage_pause", with "values::duration_or_zero";
+        pub max_outage_backoff: Duration = Duration::from_secs(5), with "values::duration_or_zero";
         /// Silence after which the node that reads a chunk for the cluster is replaced by the next, and finally the
         /// store. Waiting for a store is not silence, but beyond this and 8 times the store's usual time, the next node
         /// is also tried.
@@ -65,8 +62,7 @@ glimpse_text::section! {
         pub peer_timeout: Duration = Duration::from_secs(1), with "values::duration"
             => require(|timeout| timeout.as_millis() >= 300, "must be at least 300ms");
         /// How often a node that reads from stores asks which chunks its peers have, to fetch them there.
-        pub holdings_interval: Duration = Duration::from_secs(10),
-            key "inventory_interval", was "holdings_interval", with "values::duration";
+        pub inventory_interval: Duration = Duration::from_secs(10), with "values::duration";
         /// Chunks verified longer ago are verified again when read. "0s" verifies every read.
         pub audit_interval: Duration = Duration::from_secs(600), with "values::duration_or_zero";
         /// Bytes per second for verifying unread chunks in memory within `audit_interval`; 64MiB uses 3% of a core. A
@@ -82,11 +78,9 @@ glimpse_text::section! {
         /// other nodes, and four times for the download of a file that is served in place. 0 disables read-ahead.
         pub read_ahead: usize = 8;
         /// Memory for chunks while all cache slots are being sent or the disk rejects writes. Read-ahead then stops.
-        pub unpooled_memory: u64 = 64 << 20, key "overflow_memory", was "unpooled_memory", with "values::size"
-            => min_size(1 << 20);
+        pub overflow_memory: u64 = 64 << 20, with "values::size" => min_size(1 << 20);
         /// How long a download waits for `overflow_memory` before it gets 503 or is aborted.
-        pub unpooled_wait: Duration = Duration::from_secs(5),
-            key "overflow_timeout", was "unpooled_wait", with "values::duration";
+        pub overflow_timeout: Duration = Duration::from_secs(5), with "values::duration";
         /// Memory, allocated as needed, for reusing chunks compressed for edges. 0 disables it. Edges ignore it.
         pub compressed_memory: u64 = 64 << 20, with "values::size";
         /// Memory for block delta indexes: 3MiB per GiB of base image. With 0, no deltas are sent. Edges ignore it.
@@ -96,12 +90,11 @@ glimpse_text::section! {
         /// Maximum concurrent rebuilds of lost or corrupt manifests.
         pub manifest_rebuilds: usize = 2 => min(1);
         /// Maximum concurrent manifest builds for data added by URL, at its first full read (see `[locations]`).
-        pub manifest_learns: usize = 8, key "concurrent_manifest_builds", was "manifest_learns" => min(1);
+        pub concurrent_manifest_builds: usize = 8 => min(1);
         /// Maximum running, queued or recently failed manifest builds (503).
         pub manifest_rebuild_queue: usize = 64 => min(1);
         /// Delay before retrying a failed manifest build. Meanwhile its requests get 503.
-        pub manifest_rebuild_pause: Duration = Duration::from_secs(60),
-            key "manifest_retry_delay", was "manifest_rebuild_pause", with "values::duration";
+        pub manifest_retry_delay: Duration = Duration::from_secs(60), with "values::duration";
     }
 }
 
@@ -110,12 +103,6 @@ impl CacheConfig {
     /// room for other images.
     pub fn max_pinned_bytes(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
-    }
-
-    /// The released name of [`Self::max_pinned_bytes`].
-    #[deprecated = "use `max_pinned_bytes`"]
-    pub fn most_pinned(&self) -> u64 {
-        self.max_pinned_bytes()
     }
 
     /// Returns the settings of the cache's background audit.
@@ -139,8 +126,8 @@ impl CacheConfig {
             max_fills: self.max_fills,
             audit_interval: self.audit_interval,
             residency_interval: self.residency_interval,
-            unpooled_size: self.unpooled_memory,
-            unpooled_wait: self.unpooled_wait,
+            unpooled_size: self.overflow_memory,
+            unpooled_wait: self.overflow_timeout,
         }
     }
 }

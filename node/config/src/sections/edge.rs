@@ -28,25 +28,22 @@ glimpse_text::section! {
         /// Silence after which an upstream address or peer is down. With all addresses down, the edge is offline.
         pub health_timeout: Duration = Duration::from_secs(5), with "values::duration";
         /// Timeout for a reachable upstream's response, and for each further byte.
-        pub answer_timeout: Duration = Duration::from_secs(120),
-            key "response_timeout", was "answer_timeout", with "values::duration";
+        pub response_timeout: Duration = Duration::from_secs(120), with "values::duration";
         /// How long a download authorization is cached, which delays deletions, deactivations and token revocations. A
         /// Glimpse upstream reports image changes within a second.
-        pub right_ttl: Duration = Duration::from_secs(30),
-            key "authorization_ttl", was "right_ttl", with "values::duration" => common, edge_reloads;
+        pub authorization_ttl: Duration = Duration::from_secs(30), with "values::duration" => common, edge_reloads;
         /// Lifetime of a cached authorization while the edge is offline. "0s" means `authorization_ttl`.
         pub offline_grace: Duration = Duration::from_secs(3600), with "values::duration_or_zero"
             => common, edge_reloads;
         /// Maximum cached authorizations, one per caller and image. Projects with the most lose their oldest first.
-        pub max_rights: usize = 65_536, key "max_authorizations", was "max_rights";
+        pub max_authorizations: usize = 65_536;
         /// Maximum tracked images. The least recently used are evicted.
         pub max_images: usize = 4096;
         /// Until the hash of an image without a manifest is verified, "hold" serves nothing; "serve" marks data as
         /// unverified and withholds a full download's last chunk.
         pub unverified: Unverified = Unverified::Serve => edge_reloads;
         /// How long an image is refused after a hash mismatch, doubling each time.
-        pub mismatch_pause: Duration = Duration::from_secs(30),
-            key "mismatch_backoff", was "mismatch_pause", with "values::duration" => edge_reloads;
+        pub mismatch_backoff: Duration = Duration::from_secs(30), with "values::duration" => edge_reloads;
         /// Unix socket that also serves the API, without TLS.
         pub socket: Option<PathBuf>, with "values::optional_path";
         /// Octal mode of `socket` and the NBD sockets. Empty admits only the node's user.
@@ -65,8 +62,6 @@ glimpse_text::section! {
         pub site: EdgeSiteConfig => table;
         /// The chunks that machines read while booting, pinned within `cache.pinned_size`.
         pub boot_sets: BootSetsConfig => table;
-    }
-    extension {
         /// Compute hosts pass the chunks of Nova's images on to each other. It needs `[edge.nova]` and a Glimpse
         /// upstream, and is off if `edge.site.listen` is set. See docs/nova.md.
         pub sharing: SharingConfig => table;
@@ -99,8 +94,7 @@ glimpse_text::section! {
         /// Chunk latency above which concurrency is reduced, so that boot reads do not queue.
         pub target_delay: Duration = Duration::from_millis(400), with "values::duration" => edge_reloads;
         /// How long a running transfer waits for a failed link.
-        pub patience: Duration = Duration::from_secs(30),
-            key "retry_timeout", was "patience", with "values::duration_or_zero" => edge_reloads;
+        pub retry_timeout: Duration = Duration::from_secs(30), with "values::duration_or_zero" => edge_reloads;
     }
 }
 
@@ -124,7 +118,6 @@ glimpse_text::section! {
 
 glimpse_text::section! {
     /// The `[edge.sharing]` section of the configuration.
-    #[doc(hidden)]
     pub struct SharingConfig {
         /// IP address and port for the other hosts, such as "0.0.0.0:9394". With 0.0.0.0 or [::] they connect to the
         /// address from which this host reaches the upstream. If empty, the host shares nothing.

@@ -27,8 +27,7 @@ glimpse_text::section! {
         /// Maximum concurrent calls to Barbican.
         pub concurrent_calls: usize = 16 => min(1);
         /// Maximum size of a response (one certificate).
-        pub answer_size: usize = 64 << 10, key "max_response_size", was "answer_size", with "values::size"
-            => min_size(4 << 10);
+        pub max_response_size: usize = 64 << 10, with "values::size" => min_size(4 << 10);
         /// Delete an image's key as the `[auth.keystone]` account if the caller could have, but their token is lost or
         /// expired. docs/reference/auth.md lists the required permissions.
         pub use_service_account: bool = false;

@@ -61,8 +61,7 @@ glimpse_text::section! {
         /// Maximum running and queued validations of uncached tokens (503).
         pub queued_validations: usize = 1024 => min(1);
         /// Maximum size of a Keystone response.
-        pub answer_size: usize = 1 << 20, key "max_response_size", was "answer_size", with "values::size"
-            => min_size(16 << 10);
+        pub max_response_size: usize = 1 << 20, with "values::size" => min_size(16 << 10);
         /// How long a valid token is cached, which delays revocations. "0s" validates every request.
         pub token_cache_time: Duration = Duration::from_secs(300), with "values::duration_or_zero";
         /// How long an invalid token is cached.

@@ -17,11 +17,9 @@ glimpse_text::section! {
         /// Maximum custom properties per image (413). -1 means unlimited.
         pub image_property_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
         /// Maximum size of one custom property's value (413).
-        pub image_property_bytes: usize = 65_535, key "image_property_size", with "values::size"
-            => node_reloads, min_size(1 << 10);
+        pub image_property_size: usize = 65_535, with "values::size" => node_reloads, min_size(1 << 10);
         /// Maximum total size of an image's custom property names and values (413).
-        pub image_properties_bytes: usize = 1 << 20, key "image_properties_size", with "values::size"
-            => node_reloads, min_size(1 << 10);
+        pub image_properties_size: usize = 1 << 20, with "values::size" => node_reloads, min_size(1 << 10);
         /// Maximum tags per image (413). -1 means unlimited.
         pub image_tag_quota: Option<u64> = Some(128), with "values::quota" => node_reloads;
         /// Maximum locations per image (413). -1 means unlimited.
@@ -55,13 +53,11 @@ glimpse_text::section! {
         /// Images per page if the request has no `limit`.
         pub limit_param_default: usize = 25 => node_reloads, min(1);
         /// Size at which a page of images ends early, linking to the next.
-        pub page_bytes: usize = 4 << 20, key "page_size", with "values::size"
-            => node_reloads, edge_reloads, min_size(1 << 10);
+        pub page_size: usize = 4 << 20, with "values::size" => node_reloads, edge_reloads, min_size(1 << 10);
         /// Maximum length of a client-supplied request ID (431).
         pub max_request_id_length: usize = 64 => node_reloads, edge_reloads, min(1);
         /// Maximum size of a JSON request body (413).
-        pub json_body_bytes: usize = 1 << 20, key "json_body", with "values::size"
-            => node_reloads, edge_reloads, min_size(1 << 10);
+        pub json_body: usize = 1 << 20, with "values::size" => node_reloads, edge_reloads, min_size(1 << 10);
         /// Timeout for receiving a JSON body (408, and the connection closes).
         pub json_timeout: Duration = Duration::from_secs(30), with "values::duration" => node_reloads;
         /// Memory for all incoming JSON bodies and unread responses above 64KiB (503).
@@ -69,8 +65,7 @@ glimpse_text::section! {
         /// Maximum concurrent listings that sort, or that filter by number or time. Others wait.
         pub concurrent_pages: usize = 8 => min(1);
         /// How long a listing waits for `concurrent_pages`, or a PATCH for other changes to its image (503).
-        pub turn_timeout: Duration = Duration::from_secs(5),
-            key "queue_timeout", was "turn_timeout", with "values::duration" => node_reloads;
+        pub queue_timeout: Duration = Duration::from_secs(5), with "values::duration" => node_reloads;
         /// Cap on `Cache-Control: max-stale=SECONDS`, which reads local data even without quorum. Deactivations,
         /// deletions and revoked access can go unseen this long. "0s" disables it.
         pub max_staleness: Duration = Duration::from_secs(600), with "values::duration_or_zero" => node_reloads;
@@ -85,8 +80,7 @@ glimpse_text::section! {
         pub concurrent_downloads_per_project: usize = 512;
         /// While work waits longer for a CPU, ten new downloads start per second and the others wait, except ranges up
         /// to 256KiB. "0s" disables it.
-        pub max_lateness: Duration = Duration::from_secs(1),
-            key "max_scheduling_delay", was "max_lateness", with "values::duration_or_zero"
+        pub max_scheduling_delay: Duration = Duration::from_secs(1), with "values::duration_or_zero"
             => node_reloads, edge_reloads;
         /// Silence after which an upload is aborted.
         pub upload_idle_timeout: Duration = Duration::from_secs(60), with "values::duration" => node_reloads;
@@ -117,7 +111,7 @@ glimpse_text::section! {
         pub connections_per_peer: usize = 2048 => common;
         /// Maximum size of the request line and headers (431).
         // The minimum is hyper's smallest buffer.
-        pub header_bytes: usize = 32 << 10, key "header_size", with "values::size" => min_size(8 << 10);
+        pub header_size: usize = 32 << 10, with "values::size" => min_size(8 << 10);
         /// Time for complete request headers; also closes idle connections. After repeated shows or ranges, it restarts
         /// once when a request begins.
         pub header_timeout: Duration = Duration::from_secs(15), with "values::duration";
@@ -127,8 +121,6 @@ glimpse_text::section! {
         pub drain_timeout: Duration = Duration::from_secs(30), with "values::duration";
         /// How long idle connections accept one last request, possibly in transit, at shutdown.
         pub idle_grace: Duration = Duration::from_secs(1), with "values::duration";
-    }
-    extension {
         /// How long uploads that make progress have to finish at shutdown, but at least `drain_timeout`. Empty means
         /// 1h, or `drain_timeout` if that is below 30s.
         pub upload_shutdown_timeout: Option<Duration>, with "values::optional_duration" => node_reloads, edge_reloads;
@@ -145,8 +137,8 @@ impl From<&Limits> for attribute::Quotas {
             properties: limits.image_property_quota,
             tags: limits.image_tag_quota,
             locations: limits.image_location_quota,
-            property_bytes: limits.image_property_bytes,
-            total_property_bytes: limits.image_properties_bytes,
+            property_bytes: limits.image_property_size,
+            total_property_bytes: limits.image_properties_size,
         }
     }
 }
@@ -156,7 +148,7 @@ impl From<&Limits> for PageLimits {
         Self {
             default_images: limits.limit_param_default,
             max_images: limits.api_limit_max,
-            max_bytes: limits.page_bytes,
+            max_bytes: limits.page_size,
         }
     }
 }

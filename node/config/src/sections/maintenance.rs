@@ -16,14 +16,13 @@ glimpse_text::section! {
         /// Pause between audits. "0s" leaves them to `glimpse worker run`.
         pub interval: Duration = DAY, with "values::duration_or_zero";
         /// Delay before the recheck that confirms an inconsistency.
-        pub second_look: Duration = Duration::from_secs(600),
-            key "recheck_delay", was "second_look", with "values::duration";
+        pub recheck_delay: Duration = Duration::from_secs(600), with "values::duration";
         /// Rows checked per step.
-        pub slice: usize = 128, key "batch", was "slice" => min(1);
+        pub batch: usize = 128 => min(1);
         /// Maximum rows checked per second. 0 means unlimited.
         pub rows_per_second: u32 = 50_000;
         /// An audit held up this long continues on a newer view of the registry.
-        pub max_hold: Duration = Duration::from_secs(600), key "max_view_age", was "max_hold", with "values::duration";
+        pub max_view_age: Duration = Duration::from_secs(600), with "values::duration";
         /// How often progress is saved.
         pub checkpoint_interval: Duration = Duration::from_secs(10), with "values::duration";
         /// Maximum inconsistencies recorded per kind of repair. Later audits find the rest.
@@ -60,9 +59,9 @@ glimpse_text::section! {
         /// Maximum reads and location corrections per second. 0 means unlimited.
         pub reads_per_second: u32 = 20;
         /// Data per read.
-        pub slice: u64 = 8 << 20, key "read_size", was "slice", with "values::size" => min_size(1 << 20);
+        pub read_size: u64 = 8 << 20, with "values::size" => min_size(1 << 20);
         /// An image is postponed if one read takes longer.
-        pub patience: Duration = Duration::from_secs(30), key "timeout", was "patience", with "values::duration";
+        pub timeout: Duration = Duration::from_secs(30), with "values::duration";
         /// How often progress is saved and due work is checked.
         pub checkpoint_interval: Duration = Duration::from_secs(10), with "values::duration";
     }
@@ -81,11 +80,9 @@ glimpse_text::section! {
         /// How often the purger scans for expired IDs.
         pub interval: Duration = DAY, with "values::duration";
         /// A key's deletion is cancelled if its image still exists this long after the request.
-        pub delete_patience: Duration = Duration::from_secs(600),
-            key "image_delete_timeout", was "delete_patience", with "values::duration";
+        pub image_delete_timeout: Duration = Duration::from_secs(600), with "values::duration";
         /// How long a key's deletion is retried after its image is permanently deleted.
-        pub secret_patience: Duration = DAY * 7,
-            key "secret_retry_timeout", was "secret_patience", with "values::duration";
+        pub secret_retry_timeout: Duration = DAY * 7, with "values::duration";
         /// Maximum queued key deletions, including restorable images'. A project may hold as many as remain free. Other
         /// keys get one attempt, or none if restorable.
         pub max_secrets: usize = 2048;

@@ -36,8 +36,7 @@ glimpse_text::section! {
         /// Time for a client to select an export.
         pub handshake_timeout: Duration = Duration::from_secs(30), with "values::duration";
         /// Minimum time between logins, which repeat when the upstream rejects the token.
-        pub login_pause: Duration = Duration::from_secs(1),
-            key "min_login_interval", was "login_pause", with "values::duration";
+        pub min_login_interval: Duration = Duration::from_secs(1), with "values::duration";
     }
 }
 

@@ -33,8 +33,6 @@ glimpse_text::section! {
         /// Whether a POST needs the data directory's ADMIN_TOKEN: "token", "none", or "auto" (yes, unless an earlier
         /// version created the directory). See docs/reference/auth.md.
         pub auth: AdminAuth = AdminAuth::Auto;
-    }
-    extension {
         /// Whether `glimpse doctor` names the images that cannot be cloned in Ceph. Turn it off if neither Nova nor
         /// Cinder keeps its disks there.
         pub report_clones: bool = true;

@@ -41,8 +41,6 @@ glimpse_text::section! {
         pub http_proxy: Secret;
         /// Like `http_proxy`, for https URLs.
         pub https_proxy: Secret;
-    }
-    extension {
         /// Hosts that are reached without the proxies: domains with their subdomains, `host:port`, addresses, networks,
         /// or `*` for all.
         pub no_proxy: Vec<String>;

@@ -65,8 +65,6 @@ glimpse_text::section! {
         /// Memory for tables: half for cached pages, most of the rest for changes, which are written when it fills. A
         /// slow disk slows writes and can add half again.
         pub table_cache: usize = 160 << 20, with "values::size" => min_size(1 << 20);
-    }
-    extension {
         /// Whether S3 locations in a database get their store's keys, which Glance up to 32 needs: "always", "never",
         /// or "auto" to follow the locations that are there (docs/reference/going-back.md).
         pub s3_keys_in_locations: String = "auto".to_owned()

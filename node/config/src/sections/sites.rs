@@ -43,7 +43,7 @@ glimpse_text::section! {
         /// How often, besides at startup, replicated images are checked at their site.
         pub recheck_interval: Duration = Duration::from_secs(86_400), with "values::duration";
         /// Maximum concurrent images per site.
-        pub at_once: usize = 4, key "concurrency", was "at_once" => min(1);
+        pub concurrency: usize = 4 => min(1);
         /// Chunks remembered per site to avoid resending, about 100 bytes each.
         pub known_chunks: usize = 1 << 20;
         /// Minimum image size for resumable uploads to a Glimpse site, which then writes the data twice.

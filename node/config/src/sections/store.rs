@@ -56,8 +56,7 @@ glimpse_text::section! {
         /// resume where they stopped. http: once a read has started, `outbound.resumes` applies instead.
         pub retries: u32 = Retry::default().retries;
         /// Remote: maximum delay before the first retry, then doubling.
-        pub retry_pause: Duration = Retry::default().pause,
-            key "retry_delay", was "retry_pause", with "values::duration";
+        pub retry_delay: Duration = Retry::default().pause, with "values::duration";
         /// Remote: maximum concurrent calls, each with a connection, excluding upload parts. Slow clients may hold 16
         /// on s3 and swift.
         pub concurrent_calls: usize = 64 => min(1);
@@ -120,7 +119,7 @@ impl StoreConfig {
             timeout: self.timeout.unwrap_or(defaults.timeout),
             retry: Retry {
                 retries: self.retries,
-                pause: self.retry_pause,
+                pause: self.retry_delay,
             },
             part_size: self.part_size.unwrap_or(default_part),
             parallel_parts: self.parallel_parts,
@@ -141,11 +140,5 @@ impl StoreConfig {
         only.into_iter()
             .chain(several.map(|directory| (&*directory.path, directory.weight)))
             .filter(|_| self.kind == "file")
-    }
-
-    /// The released name of [`Self::weighted_directories`].
-    #[deprecated = "use `weighted_directories`"]
-    pub fn places(&self) -> impl Iterator<Item = (&Path, i64)> {
-        self.weighted_directories()
     }
 }

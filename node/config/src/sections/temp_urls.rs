@@ -24,7 +24,6 @@ const MIN_KEY_BYTES: usize = 16;
 
 glimpse_text::section! {
     /// The `[api.temp_urls]` section of the configuration.
-    #[doc(hidden)]
     pub struct TempUrlsConfig {
         /// One or two files, each with a key of at least 16 characters. Both keys are accepted, and `glimpse image url`
         /// signs with the first. Empty disables temporary URLs.

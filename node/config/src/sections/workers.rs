@@ -14,18 +14,16 @@ glimpse_text::section! {
     pub struct WorkersConfig {
         /// Workers sleep for this multiple of each working step's duration. Raise it if other services share the
         /// stores.
-        pub rest: u32 = 0, key "throttle_factor", was "rest";
+        pub throttle_factor: u32 = 0;
         /// Maximum addition to `throttle_factor` under client load. One running request adds half.
-        pub rest_under_load: u32 = 20, key "load_throttle_factor", was "rest_under_load";
+        pub load_throttle_factor: u32 = 20;
         /// Maximum sleep after a step.
-        pub max_rest: Duration = Duration::from_secs(5),
-            key "max_throttle_delay", was "max_rest", with "values::duration";
+        pub max_throttle_delay: Duration = Duration::from_secs(5), with "values::duration";
         /// While clients saturate the CPUs, workers together pause for this multiple of their compute time: a quarter
         /// at 50% use, a hundredth at 10%. Lower values favor repairs over clients.
-        pub break_under_load: u32 = 1000, key "cpu_throttle_factor", was "break_under_load";
+        pub cpu_throttle_factor: u32 = 1000;
         /// Longest pause from `cpu_throttle_factor`.
-        pub max_break: Duration = Duration::from_millis(250),
-            key "max_cpu_throttle_delay", was "max_break", with "values::duration";
+        pub max_cpu_throttle_delay: Duration = Duration::from_millis(250), with "values::duration";
         /// Backoff after a failed step, doubling with each consecutive failure.
         pub first_backoff: Duration = Duration::from_secs(1), with "values::duration";
         /// Maximum backoff after failed steps.
@@ -38,11 +36,9 @@ glimpse_text::section! {
         pub max_failing: usize = 4096 => min(1);
         /// Time until another node takes over cluster-wide work, such as the reaper's. Clocks may differ by a quarter
         /// of it.
-        pub duty_lease: Duration = Duration::from_secs(30),
-            key "singleton_lease", was "duty_lease", with "values::duration";
+        pub singleton_lease: Duration = Duration::from_secs(30), with "values::duration";
         /// Downtime after which others take over a node's copies and work.
-        pub absence: Duration = Duration::from_secs(600),
-            key "node_down_timeout", was "absence", with "values::duration";
+        pub node_down_timeout: Duration = Duration::from_secs(600), with "values::duration";
         /// Fetches queued and pinned images into the cache. See docs/stores.md.
         pub prefetcher: PrefetcherConfig => table;
         /// Cleans and prunes the cache, which keeps to its size regardless. See docs/stores.md.
@@ -72,9 +68,11 @@ impl WorkersConfig {
     /// Returns how long a worker waits after a step that lasted `took`, to leave capacity for clients. `load` is the
     /// client load from 0 to 1. The delay is capped, so the worker always makes progress.
     pub fn throttle_delay(&self, took: Duration, load: f64) -> Duration {
-        let times = f64::from(self.rest) + f64::from(self.rest_under_load) * load;
-        let rest = Duration::try_from_secs_f64(took.as_secs_f64() * times);
-        rest.map_or(self.max_rest, |rest| rest.min(self.max_rest))
+        let times = f64::from(self.throttle_factor) + f64::from(self.load_throttle_factor) * load;
+        let delay = Duration::try_from_secs_f64(took.as_secs_f64() * times);
+        delay.map_or(self.max_throttle_delay, |delay| {
+            delay.min(self.max_throttle_delay)
+        })
     }
 }
 
@@ -98,7 +96,7 @@ glimpse_text::section! {
         /// When the cleaner runs (cron, UTC). Empty leaves it to `glimpse worker run`.
         pub schedule: Schedule = "@daily".to_owned().try_into().unwrap_or_default();
         /// Evict unpinned images unread for this long. "0s" disables it.
-        pub max_unread: Duration = Duration::ZERO, key "max_idle", was "max_unread", with "values::duration_or_zero";
+        pub max_idle: Duration = Duration::ZERO, with "values::duration_or_zero";
     }
 }
 
@@ -157,13 +155,11 @@ glimpse_text::section! {
         /// Maximum reads per second, which limits small images.
         pub reads_per_second: u32 = 20 => min(1);
         /// Data per read.
-        pub slice: u64 = 8 << 20, key "read_size", was "slice", with "values::size" => min_size(1 << 20);
+        pub read_size: u64 = 8 << 20, with "values::size" => min_size(1 << 20);
         /// Delay before the recheck that confirms a defect.
-        pub second_look: Duration = Duration::from_secs(600),
-            key "recheck_delay", was "second_look", with "values::duration";
+        pub recheck_delay: Duration = Duration::from_secs(600), with "values::duration";
         /// How long a pass waits for an unavailable store before skipping it.
-        pub outage_patience: Duration = Duration::from_secs(3600),
-            key "outage_timeout", was "outage_patience", with "values::duration_or_zero";
+        pub outage_timeout: Duration = Duration::from_secs(3600), with "values::duration_or_zero";
         /// How often progress is saved and due work is checked.
         pub checkpoint_interval: Duration = Duration::from_secs(10), with "values::duration";
         /// Maximum defects tracked per node, up to 1024. The pass pauses while this many await a recheck.
@@ -181,13 +177,13 @@ glimpse_text::section! {
         /// Maximum bytes per second and node for copying and verifying.
         pub rate: u64 = 100 << 20, with "values::size" => min_size(1 << 20);
         /// An image is postponed if copying takes this much longer than at `min_rate`.
-        pub patience: Duration = Duration::from_secs(120), key "timeout", was "patience", with "values::duration";
+        pub timeout: Duration = Duration::from_secs(120), with "values::duration";
         /// Slowest expected bytes per second, excluding throttling.
         pub min_rate: u64 = 1 << 20, with "values::size" => min_size(1);
         /// Maximum copies per second, which limits small images.
         pub copies_per_second: u32 = 50 => min(1);
         /// Data copied per step.
-        pub slice: u64 = 8 << 20, key "read_size", was "slice", with "values::size" => min_size(1 << 20);
+        pub read_size: u64 = 8 << 20, with "values::size" => min_size(1 << 20);
         /// How long a repaired image stays in the local spool, in case a server executes a timed-out delete late.
         pub keep_spooled: Duration = Duration::from_secs(3600), with "values::duration_or_zero";
         /// When the replicator may run, including for repairs (cron, UTC). Empty means always.

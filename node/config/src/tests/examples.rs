@@ -1,7 +1,7 @@
 //! Tests of the example files in `ops`.
 
 use super::{load_with_variables, reference::render_example, sorted_assignments};
-use crate::{Config, renamed, schema::KEYS};
+use crate::{Config, schema::KEYS};
 
 const EXAMPLES: [(&str, &str); 3] = [
     ("node", include_str!("../../../../ops/examples/node.toml")),
@@ -24,12 +24,7 @@ const NEED_FILES: [&str; 4] = [
 fn example_config_files_are_short_and_valid() {
     for (name, text) in EXAMPLES {
         assert!(text.lines().count() <= 40, "{name} is too long");
-        let mut table: toml::Table = text.replace("/etc/glimpse/", "/nowhere/").parse().unwrap();
-        let spellings = renamed::replace_old_config_key_names(&mut table, "", &mut Vec::new());
-        assert!(
-            spellings.iter().all(|it| !it.is_old),
-            "{name} uses an old name"
-        );
+        let table: toml::Table = text.replace("/etc/glimpse/", "/nowhere/").parse().unwrap();
         for problem in Config::from_table(table).err().unwrap_or_default() {
             let lacks_file =
                 NEED_FILES.contains(&problem.key.as_str()) || problem.is_missing_cluster_ca();

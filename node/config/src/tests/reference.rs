@@ -3,7 +3,7 @@
 use glimpse_text::section::{Key, Shape};
 use toml::{Table, Value};
 
-use crate::{Config, Settings, renamed::renamed_keys, schema::KEYS};
+use crate::{Config, schema::KEYS};
 
 const UPDATE: &str = "UPDATE_REFERENCE=1 cargo test -p glimpse-config reference";
 
@@ -24,8 +24,8 @@ const PAGE_HEADING: &str = "\
 # Configuration keys
 
 Most deployments need only the [common keys](#common-keys), which are also in
-[glimpse.example.toml](../../ops/glimpse.example.toml). [Advanced keys](#advanced-keys) and [old names](#old-names)
-follow. [Configure](../install.md#configure) explains values and environment variables.
+[glimpse.example.toml](../../ops/glimpse.example.toml). [Advanced keys](#advanced-keys) follow.
+[Configure](../install.md#configure) explains values and environment variables.
 
 - A change needs a restart, unless the key says where it *reloads* with `glimpse reload`.
 - A number such as (503) is the HTTP status of a request that exceeds the limit.
@@ -49,12 +49,12 @@ impl Section {
 }
 
 /// Returns the defaults of a table, or of an entry if `path` names a list.
-pub(super) fn defaults_of(path: &str) -> Table {
+fn defaults_of(path: &str) -> Table {
     let lists = KEYS.iter().filter(|key| key.shape == Shape::List);
     let headers = Vec::from_iter(lists.map(|key| format!("[[{}]]", key.path())));
     let mut config: Config = toml::from_str(&headers.join("\n")).unwrap();
     config.stores = Config::default().stores;
-    let mut value = Value::Table(Settings::from(config).to_table().unwrap());
+    let mut value = Value::Table(Table::try_from(config).unwrap());
     for name in path.split('.') {
         let below = &value[name];
         value = below.as_array().map_or(below, |list| &list[0]).clone();
@@ -179,11 +179,6 @@ fn render_page() -> String {
             }
         }
     }
-    page += "\n## Old names\n\nThese [still work](../upgrade.md#renamed-keys).\n";
-    page += "\n| Old name | New name |\n| --- | --- |\n";
-    for (section, old, new) in renamed_keys() {
-        page += &format!("| `{section}.{old}` | `{new}` |\n");
-    }
     page
 }
 
@@ -223,7 +218,6 @@ fn config_reference_lists_common_keys_first() {
     assert!(common.contains("| `copies` | `1` |"));
     let row = "| `access` | `true` | Log one line per request. *Reloads: node, edge.* |";
     assert!(advanced.contains(row) && !common.contains(row));
-    assert!(advanced.contains("| `stores.retry_pause` | `retry_delay` |"));
 }
 
 #[test]

@@ -109,3 +109,16 @@ fn wrongly_typed_variables_are_rejected() {
         assert_rejected(load_with_variables("", &[(name, value)]), name, words);
     }
 }
+
+#[test]
+fn invalid_value_names_the_last_variable_that_set_it() {
+    let variables = [
+        ("GLIMPSE_CACHE", "{stats_save_interval='1m'}"),
+        ("GLIMPSE_CACHE__MAX_IMAGE_STATS", "0"),
+    ];
+    assert_rejected(
+        load_with_variables("[cache]\nmax_image_stats = 0", &variables),
+        "cache.max_image_stats",
+        "at least 1 (set by GLIMPSE_CACHE__MAX_IMAGE_STATS)",
+    );
+}

@@ -1,7 +1,7 @@
 //! Reports the values outside their declared bounds, and validates the bounds that depend on other keys.
 
 use glimpse_host::values::format_size;
-use glimpse_text::section::{Bound, Section};
+use glimpse_text::section::{Bound, Section as _};
 
 use crate::{Config, Problems};
 
@@ -20,17 +20,13 @@ fn bound_violation_message(bound: Bound) -> String {
     }
 }
 
-pub(super) fn check_declared_bounds(table: &impl Section, found: &mut Problems) {
-    table.visit_keys("", &mut |key, _| {
-        if let Some(bound) = key.violated_bound {
-            found.add(key.path(), bound_violation_message(bound));
-        }
-    });
-}
-
 impl Config {
     pub(super) fn check_bounds(&self, found: &mut Problems) {
-        check_declared_bounds(self, found);
+        self.visit_keys("", &mut |key, _| {
+            if let Some(bound) = key.violated_bound {
+                found.add(key.path(), bound_violation_message(bound));
+            }
+        });
 
         let limits = &self.limits;
         let registry = &self.registry;
@@ -54,9 +50,9 @@ impl Config {
 
         // `limits.json_memory` must hold the largest possible response. JSON escaping can turn one byte into six.
         let largest = limits
-            .page_bytes
-            .saturating_add(limits.image_properties_bytes.saturating_mul(8))
-            .max(limits.json_body_bytes);
+            .page_size
+            .saturating_add(limits.image_properties_size.saturating_mul(8))
+            .max(limits.json_body);
         if limits.json_memory < largest {
             let message = format!(
                 "must be at least {}: limits.page_size plus 8 times limits.image_properties_size, or \

@@ -48,7 +48,7 @@ impl Config {
         }
 
         for (key, count) in [
-            ("edge.max_authorizations", edge.max_rights),
+            ("edge.max_authorizations", edge.max_authorizations),
             ("edge.max_images", edge.max_images),
             ("edge.link.max_parallel", edge.link.max_parallel),
             ("edge.boot_sets.max_boots", edge.boot_sets.max_boots),

@@ -7,7 +7,6 @@ use crate::{AuthMode, Config, Problems};
 
 impl Config {
     /// Returns true if any project can make its own images match a pinned set, and the set does not ask for that.
-    #[doc(hidden)]
     pub fn is_open_to_all_projects(&self, set: &ListQuery) -> bool {
         let names_images =
             |filter: &Filter| matches!(filter, Filter::Id(_) | Filter::Text(TextColumn::Owner, _));

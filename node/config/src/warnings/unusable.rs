@@ -11,7 +11,6 @@ const HTTP_METHODS: [&str; 7] = ["GET", "HEAD", "PUT", "POST", "DELETE", "PATCH"
 
 impl Config {
     /// Returns those of [`Self::warnings`] that are about values which name nothing or cannot work.
-    #[doc(hidden)]
     pub fn unusable_value_warnings(&self) -> Vec<Problem> {
         let mut found = Problems::default();
         self.warn_likely_mistakes(&mut found);
