@@ -108,7 +108,7 @@ impl App {
 
     /// Returns warnings about the configuration and the policy.
     pub fn advice(&self) -> Vec<Problem> {
-        let mut found = self.config.settings().warnings();
+        let mut found = self.config.warnings();
         found.extend(self.policy.warnings());
         found.extend(reaper::unknown_retention_warning(self));
         found

@@ -24,7 +24,7 @@ use std::{
 
 use glimpse_api::ImageApi;
 use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
-use glimpse_config::{Config, Override, Settings};
+use glimpse_config::{Config, Override};
 use glimpse_host::{
     build,
     clock::{self, SystemClock},
@@ -39,7 +39,6 @@ use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-pub(crate) use self::signals::serve_with_settings;
 use self::{backend::MetadataBackend, components::build_app};
 pub use self::{
     error::{RunError, StartError},
@@ -66,13 +65,13 @@ impl Node {
     /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
     /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_unless_stopped(config.into(), std::future::pending()).await
+        Self::start_unless_stopped(config, std::future::pending()).await
     }
 
     /// Builds the components and starts serving. Fails with [`StartError::Stopped`] if `stop` resolves while the node
     /// waits for a quorum.
     async fn start_unless_stopped(
-        config: Settings,
+        config: Config,
         stop: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
         let started = Instant::now();
@@ -271,7 +270,7 @@ impl Node {
 
 async fn run_overload_detector(app: Arc<App>, stopping: CancellationToken) {
     let transfers = || app.upload_slots.running() + app.download_slots.running();
-    let now = || (app.config.limits.max_lateness, transfers());
+    let now = || (app.config.limits.max_scheduling_delay, transfers());
     overload::watch(&app.overload, now, stopping).await;
 }
 

@@ -30,7 +30,7 @@ pub(crate) async fn acquire_with_timeout<T>(
     app: &ApiState,
     waiting: impl Future<Output = T>,
 ) -> ApiResult<T> {
-    let acquired = timeout(app.config.limits.turn_timeout, waiting).await;
+    let acquired = timeout(app.config.limits.queue_timeout, waiting).await;
     acquired.map_err(|_| {
         app.metrics.http_refused_turns.inc();
         ApiError::busy("requests of this kind")

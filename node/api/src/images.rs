@@ -242,7 +242,7 @@ fn render_image_list_page(
         }
         if last.is_some() {
             // The registry limited the page by an estimated size, which JSON escaping can exceed, so check it again.
-            if out.len() >= app.config.limits.page_bytes {
+            if out.len() >= app.config.limits.page_size {
                 full = true;
                 break;
             }

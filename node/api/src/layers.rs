@@ -345,7 +345,7 @@ async fn authenticate_and_route_request(
     }
 
     // This follows authentication, so that projects can take turns. It precedes authorization, which must be current.
-    let max_delay = app.config.limits.max_lateness;
+    let max_delay = app.config.limits.max_scheduling_delay;
     if is_download
         && app.overload.should_reject(max_delay)
         && !(has_flag(Flag::ImageFile) && range::is_small(request.headers()))

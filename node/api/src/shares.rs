@@ -190,7 +190,7 @@ impl Write {
         Some(Self {
             project: project.to_owned(),
             image: resource.image_id(),
-            length: announced.map(|length| length.min(app.config.limits.json_body_bytes as u64)),
+            length: announced.map(|length| length.min(app.config.limits.json_body as u64)),
             events,
             adds_data: request.method() != Method::DELETE,
             may_revoke_access: rules.effect == Some(Effect::Update),

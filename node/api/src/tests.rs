@@ -163,7 +163,7 @@ async fn image_json_fits_reserved_size() {
 async fn queue_timeout_gives_503() {
     let node = Node::with_config(|config| {
         config.limits.concurrent_pages = 1;
-        config.limits.turn_timeout = Duration::from_millis(10);
+        config.limits.queue_timeout = Duration::from_millis(10);
     });
     let id = node.create_image(10).await;
     let page = node.api.page_limiter.acquire().await.unwrap();
@@ -192,7 +192,7 @@ async fn queue_timeout_gives_503() {
 async fn expensive_requests_are_limited_per_project() {
     let node = Node::with_config(|config| {
         config.auth.mode = glimpse_config::AuthMode::TrustedHeaders;
-        config.limits.turn_timeout = Duration::from_millis(10);
+        config.limits.queue_timeout = Duration::from_millis(10);
     });
     let shares = &node.api.shares;
     let _all = [&shares.pages, &shares.lookups].map(take_all_permits);

@@ -217,7 +217,7 @@ impl KeyManager {
             connect_timeout: config.http_connect_timeout,
             retries: config.http_request_max_retries,
             concurrent_calls: config.concurrent_calls,
-            max_response_bytes: config.answer_size,
+            max_response_bytes: config.max_response_size,
         };
         let transport =
             Transport::new(settings).map_err(|error| Error::Unavailable(error.to_string()))?;

@@ -3,7 +3,7 @@
 //! Reloadable keys take effect, and other changed keys are reported as needing a restart. If anything in the new
 //! configuration is invalid, nothing changes. The module is in this crate because a reload also replaces the policy.
 
-use glimpse_config::{ConfigError, LiveConfig, Problem, Settings};
+use glimpse_config::{Config, ConfigError, LiveConfig, Problem, changed_keys};
 use glimpse_host::{metrics::Metrics, telemetry, tls::Certificate};
 use glimpse_http::serve::open_files;
 use serde::{Deserialize, Serialize};
@@ -88,14 +88,14 @@ impl ReloadTargets<'_> {
 
     fn try_reload(&self, warnings: impl FnOnce() -> Vec<Problem>) -> Result<Reloaded, ReloadError> {
         let config = self.config;
-        let mut new = Settings::load(config.file.as_deref(), std::env::vars_os())?;
+        let mut new = Config::load(config.file.as_deref(), std::env::vars_os())?;
         if let Some(report) = &new.glance {
             report.check()?;
         }
-        open_files::fit_connection_limits(&mut new.config);
+        open_files::fit_connection_limits(&mut new);
 
-        let changed = config.settings().changed_keys(&new);
-        let next = config.with_live_settings_of(&new);
+        let changed = changed_keys(config, &new);
+        let next = config.with_live_keys_of(&new);
         if let Some(problem) = next.problems().into_iter().next() {
             return Err(ReloadError::Together(problem));
         }
@@ -110,7 +110,7 @@ impl ReloadTargets<'_> {
             if self.policy.is_some() {
                 Rules::load(&sources)?;
             }
-            if !config.replace_settings(next) {
+            if !config.replace(next) {
                 return Err(ReloadError::TooOften);
             }
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use glimpse_config::{Config, ConfigError, Settings};
+use glimpse_config::{Config, ConfigError};
 
 use crate::output::{CommandError, Output};
 
@@ -32,21 +32,9 @@ impl ConfigFile {
         Config::load(self.path().as_deref(), std::env::vars_os())
     }
 
-    /// Like [`Self::load`], with all keys.
-    #[doc(hidden)]
-    pub fn load_settings(&self) -> Result<Settings, ConfigError> {
-        Settings::load(self.path().as_deref(), std::env::vars_os())
-    }
-
     /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.
     pub fn load_node(&self) -> Result<Config, CommandError> {
-        Ok(self.load_node_settings()?.config)
-    }
-
-    /// Like [`Self::load_node`], with all keys.
-    #[doc(hidden)]
-    pub fn load_node_settings(&self) -> Result<Settings, CommandError> {
-        let config = self.load_settings()?;
+        let config = self.load()?;
         if config.edge.is_on() {
             let message = "this is an edge, which has no registry, stores or cluster; \
                 use `glimpse edge status` or `glimpse doctor`, or run the command on a node of the upstream";

@@ -29,7 +29,7 @@ pub struct CacheCommand {
     #[command(subcommand)]
     task: CacheAction,
     /// Act only on the node that receives the request, instead of on all nodes
-    #[arg(long, visible_alias = "here", global = true)]
+    #[arg(long, global = true)]
     local: bool,
     #[command(flatten)]
     server: ServerOptions,

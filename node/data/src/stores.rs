@@ -36,7 +36,7 @@ use anyhow::{Context as _, anyhow};
 use clustered::ClusteredFileStore;
 use glimpse_cache::Keep;
 use glimpse_cluster::Cluster;
-use glimpse_config::{Config, Settings, StoreCache, StoreConfig};
+use glimpse_config::{Config, StoreCache, StoreConfig};
 use glimpse_host::data_dir::{DataDir, StoreRoots};
 use glimpse_store::{
     Store,
@@ -70,18 +70,6 @@ pub fn open(
     cluster: Option<&Arc<Cluster>>,
     registry: &RegistrySlot,
 ) -> Result<(Stores, StoreRoots), StoreOpenError> {
-    open_with_settings(&config.clone().into(), known, data_dir, cluster, registry)
-}
-
-/// Like [`open`], with all keys.
-#[doc(hidden)]
-pub fn open_with_settings(
-    config: &Settings,
-    known: &StoreRoots,
-    data_dir: &DataDir,
-    cluster: Option<&Arc<Cluster>>,
-    registry: &RegistrySlot,
-) -> Result<(Stores, StoreRoots), StoreOpenError> {
     let cluster_id = &data_dir.identity().cluster_id;
     let mut roots = known.clone();
     roots.retain(|_, directories| !directories.is_empty());
@@ -103,7 +91,7 @@ pub fn open_with_settings(
                 health = Health::of_directories(store, watched.collect());
                 combine_directories(directories).map_err(refused)?
             }
-            "http" => http::open_with_settings(config, store),
+            "http" => http::open(config, store),
             _ => {
                 let late_deletes = LateDeletes {
                     store: store.name.clone(),

@@ -94,7 +94,7 @@ impl Account {
             Some(login) if is_usable(&login) => login,
             before => {
                 if let Some((at, _)) = before {
-                    sleep_until(at + self.plane.config.edge.nbd_limits.login_pause).await;
+                    sleep_until(at + self.plane.config.edge.nbd_limits.min_login_interval).await;
                 }
                 let headers = self.log_in().await;
                 self.log_new_failure(headers.as_ref().err().map(ToString::to_string));

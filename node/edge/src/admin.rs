@@ -80,7 +80,7 @@ async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {
         let bound = if upstream.is_offline() {
             edge.max_authorization_age()
         } else {
-            edge.config.edge.right_ttl
+            edge.config.edge.authorization_ttl
         };
         metrics
             .edge_right_bound

@@ -227,7 +227,7 @@ async fn build_range_stream_body(
             }
             let piece = slice_chunk(&chunk.bytes, chunk.index, &part);
             reader.record_served_bytes(piece.len(), chunk.was_cached);
-            let retry_timeout = reader.plane.config.edge.link.patience;
+            let retry_timeout = reader.plane.config.edge.link.retry_timeout;
             Ok(Some((
                 piece,
                 (chunks, reader, part, verifier, retry_timeout),

@@ -90,7 +90,7 @@ impl CachedDisk {
                 Err(failure)
                     if !failure.is_denial()
                         && since.get_or_insert_with(Instant::now).elapsed()
-                            < edge.config.edge.link.patience =>
+                            < edge.config.edge.link.retry_timeout =>
                 {
                     Box::pin(upstream::sleep_health_interval(&edge.config.edge)).await;
                 }
@@ -120,7 +120,7 @@ impl CachedDisk {
         reader.image.touch();
         reader.record_image_use();
         reader.record_boot_read(range.clone());
-        let retry_timeout = reader.plane.config.edge.link.patience;
+        let retry_timeout = reader.plane.config.edge.link.retry_timeout;
         let piece = |(index, within): (u32, Range<usize>)| async move {
             let ready = reader.chunk_if_ready(index);
             // A chunk that is not ready can still count as a cache hit: it may be on disk and only need verifying.

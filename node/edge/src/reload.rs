@@ -25,7 +25,7 @@ pub(crate) fn reload_config_and_tls(edge: &Edge) -> Result<Reloaded, ReloadError
 
 /// Returns warnings about the configuration and the policy that are in effect.
 pub(crate) fn config_and_policy_warnings(edge: &Edge) -> Vec<Problem> {
-    let mut found = edge.config.settings().warnings();
+    let mut found = edge.config.warnings();
     found.extend(offline_policy(edge).into_iter().flat_map(Policy::warnings));
     found
 }

@@ -78,12 +78,6 @@ pub struct RunningEdge {
 impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
     pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_with_settings(config.into()).await
-    }
-
-    /// Like [`Self::start`], with all keys.
-    #[doc(hidden)]
-    pub async fn start_with_settings(config: glimpse_config::Settings) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_database_backed() {
             let dir = data_dir.root().display();
@@ -162,7 +156,7 @@ impl RunningEdge {
             commit = build::commit(),
             "serving"
         );
-        for warning in config.settings().warnings() {
+        for warning in config.warnings() {
             tracing::warn!(key = warning.key, "{}", warning.message);
         }
         tasks.spawn(log_failing_logins(Arc::clone(&edge)));
@@ -200,7 +194,7 @@ impl RunningEdge {
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
         shutdown.await;
         tracing::info!("stopping; waiting up to limits.drain_timeout for running transfers");
-        self.uploads.begin_shutdown(self.edge.config.settings());
+        self.uploads.begin_shutdown(&self.edge.config);
         self.stopping.cancel();
 
         // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too. The
@@ -324,13 +318,18 @@ async fn close_queue_at_stop(edge: Arc<Edge>, stopping: CancellationToken) {
 }
 
 async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
-    let now = || (edge.config.limits.max_lateness, edge.downloads.running());
+    let now = || {
+        (
+            edge.config.limits.max_scheduling_delay,
+            edge.downloads.running(),
+        )
+    };
     overload::watch(&edge.overload, now, stopping).await;
 }
 
 /// Builds the edge's components. Blocks on disk I/O.
 fn build_edge(
-    config: glimpse_config::Settings,
+    config: Config,
     metrics: Arc<Metrics>,
     site: Option<Site>,
     data_dir: &DataDir,
@@ -367,7 +366,7 @@ fn build_edge(
             .map_err(|cause| StartError::Settings(format!("edge.sharing: {cause}")))?,
         sharing: Sharing::default(),
         metrics,
-        config: LiveConfig::from_settings(config),
+        config: LiveConfig::new(config),
     });
 
     let audit_settings = plane.config.cache.audit_settings();

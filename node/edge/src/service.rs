@@ -210,7 +210,7 @@ async fn wait_if_overloaded(
     head: &Parts,
     caller: Option<&Caller>,
 ) -> Result<(), ApiError> {
-    let max_delay = edge.config.limits.max_lateness;
+    let max_delay = edge.config.limits.max_scheduling_delay;
     if edge.overload.should_reject(max_delay)
         && !(local == LocalRoute::File && range::is_small(&head.headers))
     {

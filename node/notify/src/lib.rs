@@ -10,7 +10,7 @@ mod amqp;
 mod message;
 mod webhook;
 
-use glimpse_config::{AmqpConfig, Config, Settings};
+use glimpse_config::{AmqpConfig, Config};
 use glimpse_registry::events::Event;
 
 use self::{amqp::AmqpPublisher, webhook::Webhook};
@@ -26,12 +26,6 @@ enum Transport {
 impl Destination {
     /// Returns every configured destination.
     pub fn all(config: &Config) -> Vec<Self> {
-        Self::all_from_settings(&config.clone().into())
-    }
-
-    /// Like [`Self::all`], with all keys.
-    #[doc(hidden)]
-    pub fn all_from_settings(config: &Settings) -> Vec<Self> {
         let notifications = &config.notifications;
         let broker = notifications
             .amqp

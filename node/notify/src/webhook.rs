@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, bail};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use glimpse_config::{Settings, WebhookConfig};
+use glimpse_config::{Config, WebhookConfig};
 use glimpse_http::outbound::{FetchError, Outbound, TlsVerification};
 use glimpse_registry::events::Event;
 use http::{HeaderMap, HeaderValue};
@@ -30,7 +30,7 @@ pub(crate) struct Webhook {
 }
 
 impl Webhook {
-    pub(crate) fn new(config: &Settings, webhook: &WebhookConfig) -> Self {
+    pub(crate) fn new(config: &Config, webhook: &WebhookConfig) -> Self {
         let tls = TlsVerification {
             insecure: false,
             ca_file: webhook.ca_file.clone(),
@@ -40,7 +40,7 @@ impl Webhook {
             config: webhook.clone(),
             publisher_id: notifications.publisher_id.clone(),
             timeout: notifications.timeout,
-            outbound: Outbound::from_settings(config, tls).with_filter(&notifications.uri_filter),
+            outbound: Outbound::new(config, tls).with_filter(&notifications.uri_filter),
         }
     }
 

@@ -7,7 +7,7 @@ use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
     packaged::{EDGE_FILE, NODE_FILE},
 };
-use glimpse_config::{ConfigError, Override, Problem, Settings};
+use glimpse_config::{Config, ConfigError, Override, Problem};
 use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_workers::notifier;
 use serde::Serialize;
@@ -27,8 +27,7 @@ struct CheckReport<'a> {
     /// Keys that are set by environment variables.
     overrides: &'a [Override],
     /// The effective configuration, with secrets redacted. `None` if there are errors.
-    #[serde(serialize_with = "glimpse_config::serialize_with_old_names")]
-    config: Option<&'a Settings>,
+    config: Option<&'a Config>,
 }
 
 pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
@@ -43,20 +42,21 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
     };
 
     let mut notes = Vec::new();
-    if let Some(settings) = &mut config
-        && let Some(report) = &mut settings.glance
+    if let Some(config) = &mut config
+        && let Some(mut report) = config.glance.clone()
     {
-        if let Err(cause) = take_over::inspect(&settings.config, report) {
+        if let Err(cause) = take_over::inspect(config, &mut report) {
             let why = format!("the stores were not compared with the database: {cause}");
             warnings.push(Problem::new("[database] connection", why));
         }
         // Unlike that comparison, this also works before the database is migrated.
-        match stored_images::check_stored_images(&settings.config) {
+        match stored_images::check_stored_images(config) {
             Ok(found) => warnings.extend(found),
             Err(cause) => warnings.push(Problem::new("images", format!("none was tried: {cause}"))),
         }
         problems.append(&mut report.refusals);
         notes.append(&mut report.notes);
+        config.glance = Some(report);
     }
 
     if let Some(config) = &config {
@@ -105,9 +105,9 @@ pub(super) fn run_config_check(common: &ConfigAndOutput) -> ExitCode {
 fn load_as_service_user(
     file: &ConfigFile,
     warnings: &mut Vec<Problem>,
-) -> Result<Settings, ConfigError> {
+) -> Result<Config, ConfigError> {
     service_user::enter_working_directory(file.path().as_deref());
-    let config = file.load_settings()?;
+    let config = file.load()?;
     if !service_user::limit_access(&config) {
         return Ok(config);
     }
@@ -115,7 +115,7 @@ fn load_as_service_user(
     let is_installed = file
         .path()
         .is_some_and(|path| path.ends_with(NODE_FILE) || path.ends_with(EDGE_FILE));
-    match file.load_settings() {
+    match file.load() {
         // Tools such as Ansible validate a private copy before they install it.
         Err(error @ ConfigError::Unreadable { .. }) if !is_installed => {
             warnings.push(Problem::new(
@@ -147,7 +147,7 @@ fn format_config_check_report(report: &CheckReport<'_>) -> String {
     }
     if report
         .config
-        .is_some_and(|settings| glimpse_data::upload::waives_new_data_checks(settings))
+        .is_some_and(glimpse_data::upload::waives_new_data_checks)
     {
         text +=
             "note     image_format: both waivers are set, so the node accepts truncated disks\n";

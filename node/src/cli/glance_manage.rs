@@ -15,7 +15,7 @@ use glimpse_cli::{
     metadefs,
     output::{CommandError, CommandResult, Output, print_message, show},
 };
-use glimpse_config::{Config, Settings};
+use glimpse_config::Config;
 use glimpse_registry::{Error::Rejected, Registry, outcome::Rejection};
 use glimpse_sql::{Config as Database, Error, Migrated};
 use serde_json::{Value, json};
@@ -123,7 +123,7 @@ impl Arguments {
             )));
         }
 
-        let mut config = Settings::load_glance_database(&file)?.config;
+        let mut config = Config::load_glance_database(&file)?;
         config.registry.timeout = config.registry.timeout.max(TIMEOUT);
         Ok(config)
     }

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::{Config, Problem, Settings};
+use glimpse_config::{Config, Problem};
 use glimpse_data::stores;
 use glimpse_host::{
     data_dir::{DataDir, read_members},
@@ -23,7 +23,7 @@ use super::running_node::RunningNode;
 /// Returns warnings about anything that would keep the node from starting here or from reaching its configured cache
 /// size. The addresses of `running`, which a restart would replace, count as free.
 pub(super) fn check_config_against_machine(
-    config: &Settings,
+    config: &Config,
     running: Option<&RunningNode>,
 ) -> Vec<Problem> {
     let mut found = Vec::new();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     fn check(config: &Config) -> Vec<Problem> {
-        check_config_against_machine(&config.clone().into(), None)
+        check_config_against_machine(config, None)
     }
 
     fn warning_keys(config: &Config) -> Vec<String> {

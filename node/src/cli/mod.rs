@@ -250,7 +250,7 @@ pub fn run(cli: &Cli) -> ExitCode {
 
 fn dispatch_subcommand(command: &Command) -> CommandResult {
     match command {
-        Command::Serve(file) => Ok(serve_until_stopped(file.load_settings()?)),
+        Command::Serve(file) => Ok(serve_until_stopped(file.load()?)),
         Command::Check(common) => Ok(check::run_config_check(common)),
         Command::Status(common) => status::run(common),
         Command::Reload(common) => Ok(reload::run(common)),

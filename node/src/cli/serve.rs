@@ -3,16 +3,16 @@
 use std::{process::ExitCode, sync::Arc};
 
 use glimpse_cli::{arguments::EXIT_USAGE, output::fail};
-use glimpse_config::Settings;
+use glimpse_config::Config;
 use glimpse_host::telemetry;
 
 use crate::node::{self, StartError};
 
-/// Serves with `settings` until the process is told to stop, and returns the exit code.
-pub(super) fn serve_until_stopped(mut settings: Settings) -> ExitCode {
-    let started = match settings.glance {
-        Some(_) => telemetry::start_like_glance(&settings.log),
-        None => telemetry::start(&settings.log),
+/// Serves with `config` until the process is told to stop, and returns the exit code.
+pub(super) fn serve_until_stopped(mut config: Config) -> ExitCode {
+    let started = match config.glance {
+        Some(_) => telemetry::start_like_glance(&config.log),
+        None => telemetry::start(&config.log),
     };
     let log = match started {
         Ok(guard) => Arc::new(guard),
@@ -24,15 +24,15 @@ pub(super) fn serve_until_stopped(mut settings: Settings) -> ExitCode {
         );
     }
 
-    super::restored_database::repair_schema(&settings.config);
-    if let Err(cause) = super::take_over::prepare(&mut settings) {
+    super::restored_database::repair_schema(&config);
+    if let Err(cause) = super::take_over::prepare(&mut config) {
         tracing::error!(%cause, "the node failed to start");
         log.flush(std::time::Duration::from_secs(1));
         return fail(cause.code(), &cause);
     }
 
     // Dropped after the runtime has stopped, so that the spans of the last requests are sent.
-    let _traces = match crate::trace_export::TraceExport::start(&settings) {
+    let _traces = match crate::trace_export::TraceExport::start(&config) {
         Ok(export) => export,
         Err(cause) => return fail(EXIT_USAGE, &cause),
     };
@@ -44,7 +44,7 @@ pub(super) fn serve_until_stopped(mut settings: Settings) -> ExitCode {
         Ok(runtime) => runtime,
         Err(cause) => return fail(1, &format!("cannot start threads: {cause}")),
     };
-    let result = runtime.block_on(node::serve_with_settings(settings, Arc::clone(&log)));
+    let result = runtime.block_on(node::serve(config, Arc::clone(&log)));
     // Wait only briefly for blocking tasks that are still running, such as a worker's store call.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     match result {

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use glimpse_cli::{client::block_on, output::CommandError};
-use glimpse_config::{Config, Problem, Settings, glance::Report};
+use glimpse_config::{Config, Problem, glance::Report};
 use glimpse_data::stores::{hung::find_hung_directories, resolve::is_unnamed};
 use glimpse_host::{
     clock::SystemClock,
@@ -50,10 +50,9 @@ struct Directory {
     has_image: bool,
 }
 
-/// Prepares the host, unless the start must be refused. Does nothing unless `settings` are from Glance's files. Blocks.
-pub(super) fn prepare(settings: &mut Settings) -> Result<(), CommandError> {
-    let config = &settings.config;
-    let Some(report) = &mut settings.glance else {
+/// Prepares the host, unless the start must be refused. Does nothing unless `config` is from Glance's files. Blocks.
+pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
+    let Some(mut report) = config.glance.clone() else {
         return Ok(());
     };
     for note in &report.notes {
@@ -61,7 +60,7 @@ pub(super) fn prepare(settings: &mut Settings) -> Result<(), CommandError> {
     }
     report.check()?;
     wait_for_database(&database(config)?)?;
-    let plan = inspect(config, report)?;
+    let plan = inspect(config, &mut report)?;
     report.check()?;
 
     let data_dir = &config.node.data_dir;
@@ -79,6 +78,7 @@ pub(super) fn prepare(settings: &mut Settings) -> Result<(), CommandError> {
             tracing::warn!(path = %directory.path.display(), %cause, "cannot mark a store's directory");
         }
     }
+    config.glance = Some(report);
     Ok(())
 }
 

@@ -153,7 +153,7 @@ impl SocketSession {
     fn serve_connection(&mut self, mut stream: &UnixStream) -> io::Result<()> {
         stream.set_nonblocking(false)?;
         // Time out a client that stops reading a snapshot, because it pins an old version of the tables.
-        stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_hold))?;
+        stream.set_write_timeout(Some(self.app.config.workers.registry_auditor.max_view_age))?;
         let mut requests = BufReader::new(stream);
         loop {
             let mut line = String::new();

@@ -3,7 +3,7 @@
 use std::{path::Path, sync::Arc};
 
 use glimpse_cluster::Cluster;
-use glimpse_config::{Config, Settings};
+use glimpse_config::Config;
 use glimpse_host::{
     clock::SystemClock,
     data_dir::{DataDir, InitialIdentity, clock_file},
@@ -100,7 +100,7 @@ impl MetadataBackend {
     /// Opens the registry, creating it at the first start. Blocks.
     pub(super) fn open(
         &self,
-        config: &Settings,
+        config: &Config,
         data_dir: &DataDir,
         cluster: Option<&Arc<Cluster>>,
         clock: SystemClock,
@@ -124,7 +124,7 @@ impl MetadataBackend {
 
     fn open_with_clock(
         &self,
-        config: &Settings,
+        config: &Config,
         data_dir: &DataDir,
         cluster: Option<&Arc<Cluster>>,
         clock: Arc<TrustedClock>,
@@ -166,9 +166,9 @@ pub(crate) async fn open_database_registry(
     let data_dir = DataDir::open_as(root, clock.wall(), backend.initial_identity(config)?)?;
 
     // A command stores no image data, and leaves the existing locations to the nodes.
-    let mut settings = Settings::from(config.clone());
-    settings.extension.registry.s3_keys_in_locations = "never".to_owned();
-    backend.open(&settings, &data_dir, None, clock)
+    let mut config = config.clone();
+    config.registry.s3_keys_in_locations = "never".to_owned();
+    backend.open(&config, &data_dir, None, clock)
 }
 
 pub(super) fn build_registry_config(

@@ -11,7 +11,7 @@ use glimpse_auth::{
     tokens::TokenValidator,
 };
 use glimpse_cluster::Cluster;
-use glimpse_config::{LiveConfig, Settings, cache_config};
+use glimpse_config::{Config, LiveConfig, cache_config};
 use glimpse_data::{
     plane::DataPlane, services::Services, stores::late_deletes::RegistrySlot,
     upload::staging::Staging,
@@ -35,7 +35,7 @@ const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Opens the components whose startup blocks: the cache, the stores and, unless it is already `opened`, the registry.
 pub(super) fn build_app(
-    config: Settings,
+    config: Config,
     metrics: Arc<Metrics>,
     clock: SystemClock,
     certificate: Option<Arc<Certificate>>,
@@ -57,13 +57,7 @@ pub(super) fn build_app(
     let known_roots = data_dir.store_roots()?;
     let registry_slot = RegistrySlot::default();
     let (stores, mut roots) = run_and_log_if_slow("the stores", || {
-        glimpse_data::stores::open_with_settings(
-            &config,
-            &known_roots,
-            data_dir,
-            cluster,
-            &registry_slot,
-        )
+        glimpse_data::stores::open(&config, &known_roots, data_dir, cluster, &registry_slot)
     })?;
     let staging = open_staging_directory(&config, data_dir)?;
 
@@ -96,13 +90,10 @@ pub(super) fn build_app(
     let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
     let key_manager = KeyManager::new(&config.key_manager, auth_client);
     let plane = DataPlane {
-        outbound: Arc::new(Outbound::from_settings(
-            &config,
-            outbound::TlsVerification::default(),
-        )),
+        outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
         upload_slots: Slots::for_uploads(&config),
         download_slots: Slots::for_downloads(&config),
-        config: LiveConfig::from_settings(config),
+        config: LiveConfig::new(config),
         cluster: cluster.cloned(),
         quotas,
         registry,
@@ -127,7 +118,7 @@ pub(super) fn build_app(
     }))
 }
 
-fn open_staging_directory(config: &Settings, data_dir: &DataDir) -> Result<Staging, StartError> {
+fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging, StartError> {
     let dir = &config.import.staging_dir;
     let keep_free = if glimpse_data::stores::same_file_system(dir, data_dir.root()) {
         config.node.keep_free

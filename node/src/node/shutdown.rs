@@ -45,7 +45,7 @@ impl Node {
         let uploads = &self.app.data.incoming;
         // No upload can finish without the registry.
         if !has_failed {
-            uploads.begin_shutdown(self.app.config.settings());
+            uploads.begin_shutdown(&self.app.config);
         }
         self.stopping.cancel();
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.

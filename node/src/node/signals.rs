@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_config::{Config, Settings};
+use glimpse_config::Config;
 use glimpse_host::telemetry;
 use glimpse_http::serve::{RunningUploads, open_files};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -17,21 +17,13 @@ use crate::{migration, reload, systemd};
 /// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
 /// exits immediately. SIGHUP reloads the configuration.
 pub async fn serve(
-    config: Config,
-    log: Arc<telemetry::FlushGuard>,
-) -> Result<(), Box<dyn std::error::Error>> {
-    serve_with_settings(config.into(), log).await
-}
-
-/// Like [`serve`], with all keys.
-pub(crate) async fn serve_with_settings(
-    mut settings: Settings,
+    mut config: Config,
     log: Arc<telemetry::FlushGuard>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let hangup = signal(SignalKind::hangup())?;
-    open_files::fit_connection_limits(&mut settings.config);
+    open_files::fit_connection_limits(&mut config);
     systemd::notify_systemd_status("Starting").await;
 
     let stop = CancellationToken::new();
@@ -52,9 +44,9 @@ pub(crate) async fn serve_with_settings(
         }
     });
 
-    let drain_timeout = settings.limits.drain_timeout;
-    if settings.edge.is_on() {
-        let edge = glimpse_edge::RunningEdge::start_with_settings(settings)
+    let drain_timeout = config.limits.drain_timeout;
+    if config.edge.is_on() {
+        let edge = glimpse_edge::RunningEdge::start(config)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
@@ -69,10 +61,10 @@ pub(crate) async fn serve_with_settings(
 
     tokio::select! {
         biased;
-        () = migration::import::wait_for_registry_import(&settings) => {}
+        () = migration::import::wait_for_registry_import(&config) => {}
         () = stop.cancelled() => return Ok(()),
     }
-    let node = match Node::start_unless_stopped(settings, stop.cancelled()).await {
+    let node = match Node::start_unless_stopped(config, stop.cancelled()).await {
         Err(StartError::Stopped) => return Ok(()),
         started => {
             started.inspect_err(|cause| tracing::error!(%cause, "the node failed to start"))?

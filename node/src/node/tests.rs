@@ -324,7 +324,7 @@ async fn send_raw_request(address: SocketAddr, request: &str) -> String {
 async fn oversized_image_page_ends_early() {
     let temp = tempfile::tempdir().unwrap();
     let mut config = Config::for_tests(temp.path());
-    config.limits.page_bytes = 8 << 10;
+    config.limits.page_size = 8 << 10;
     with_node(config, async |api| {
         let large = format!("{{\"p\": \"{}\"}}", "x".repeat(3000));
         for _ in 0..10 {

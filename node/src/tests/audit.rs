@@ -32,7 +32,7 @@ async fn finish_pass(mut auditor: StoreAuditor) -> Value {
 
 #[tokio::test]
 async fn deletion_during_audit_is_no_defect() {
-    let rig = TestNode::with_config(|config| config.workers.store_auditor.slice = MIB as u64);
+    let rig = TestNode::with_config(|config| config.workers.store_auditor.read_size = MIB as u64);
     let id = rig.image().await;
     rig.put(id, random_bytes(1, 3 * MIB)).await.unwrap();
     let mut auditor = triggered_auditor(&rig);
@@ -74,7 +74,7 @@ async fn recorded_hashes_detect_corruption_without_manifest() {
 async fn recheck_finding(rig: &TestNode) {
     let mut holdings = StorageContext::from_services(&rig.app);
     let config = &mut Arc::get_mut(&mut holdings).unwrap().config.store_auditor;
-    (config.second_look, config.checkpoint_interval) = (Duration::ZERO, Duration::ZERO);
+    (config.recheck_delay, config.checkpoint_interval) = (Duration::ZERO, Duration::ZERO);
     StoreAuditor::new(holdings).step().await.unwrap();
 }
 

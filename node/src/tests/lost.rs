@@ -31,8 +31,8 @@ async fn read_without_retaining_chunks(answer: Response) -> Vec<u8> {
 async fn download_returns_503_when_cache_overflow_memory_is_full() {
     let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
-        config.cache.unpooled_memory = MIB as u64;
-        config.cache.unpooled_wait = Duration::from_secs(3);
+        config.cache.overflow_memory = MIB as u64;
+        config.cache.overflow_timeout = Duration::from_secs(3);
     });
     let id = rig.image().await;
     let data = random_bytes(1, 5 * MIB + 7);
@@ -69,8 +69,8 @@ async fn download_returns_503_when_cache_overflow_memory_is_full() {
 async fn stalled_downloads_hold_no_prefetch_memory() {
     let rig = TestNode::with_config(|config| {
         config.cache.memory = 0;
-        config.cache.unpooled_memory = 3 * MIB as u64;
-        config.cache.unpooled_wait = Duration::from_secs(5);
+        config.cache.overflow_memory = 3 * MIB as u64;
+        config.cache.overflow_timeout = Duration::from_secs(5);
     });
     let data: Vec<_> = (0..3)
         .map(|seed| random_bytes(10 + seed, 5 * MIB))

@@ -87,9 +87,9 @@ async fn corrupt_usage_count(rig: &TestNode, id: ImageId) {
 #[tokio::test]
 async fn registry_auditor_repairs_inconsistencies() {
     let rig = TestNode::with_config(|config| {
-        config.workers.duty_lease = Duration::from_millis(1);
-        config.workers.registry_auditor.second_look = Duration::from_millis(1);
-        config.workers.registry_auditor.slice = 3;
+        config.workers.singleton_lease = Duration::from_millis(1);
+        config.workers.registry_auditor.recheck_delay = Duration::from_millis(1);
+        config.workers.registry_auditor.batch = 3;
     });
     let registry = &rig.app.registry;
     let misnamed = |data: &mut ImageData| {
@@ -140,7 +140,7 @@ async fn registry_auditor_repairs_inconsistencies() {
 #[tokio::test]
 async fn registry_audit_resumes_after_restart() {
     let rig = TestNode::with_config(|config| {
-        config.workers.registry_auditor.slice = 1;
+        config.workers.registry_auditor.batch = 1;
         config.workers.registry_auditor.checkpoint_interval = Duration::ZERO;
     });
     upload_with_edited_record(&rig, b"data", |data| {
@@ -184,7 +184,7 @@ async fn registry_audit_repairs_nothing_before_recheck_delay() {
 
 #[tokio::test]
 async fn updater_fills_missing_image_fields() {
-    let rig = TestNode::with_config(|config| config.workers.updater.slice = MIB as u64);
+    let rig = TestNode::with_config(|config| config.workers.updater.read_size = MIB as u64);
     let data = random_bytes(1, 3 * MIB);
     let whole = rig.record(upload_with_edited_record(&rig, &data, |_| {}).await);
     let undescribed = upload_with_edited_record(&rig, &data, clear_derived_fields).await;

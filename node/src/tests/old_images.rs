@@ -67,8 +67,8 @@ fn start_with_held_end() -> (TestNode, Arc<HeldEnd>) {
     let rig = TestNode::with_wrapped_store(
         |store| around(store, Arc::clone(&held)),
         |config| {
-            config.cache.manifest_learns = 1;
-            config.cache.manifest_rebuild_pause = Duration::ZERO;
+            config.cache.concurrent_manifest_builds = 1;
+            config.cache.manifest_retry_delay = Duration::ZERO;
         },
     );
     (rig, held)

@@ -37,16 +37,16 @@ impl Cleaner {
     }
 }
 
-/// Returns true if a cached image is neither pinned nor queued and has been unused for `max_unread`. Timestamps are
+/// Returns true if a cached image is neither pinned nor queued and has been unused for `max_idle`. Timestamps are
 /// in microseconds.
 fn is_idle_and_unpinned(
     stats: &AccessStats,
     is_wanted: bool,
     now: u64,
-    max_unread: Duration,
+    max_idle: Duration,
 ) -> bool {
     let unread = Duration::from_micros(now.saturating_sub(stats.accessed.max(stats.modified)));
-    !is_wanted && !max_unread.is_zero() && unread >= max_unread
+    !is_wanted && !max_idle.is_zero() && unread >= max_idle
 }
 
 /// Returns the images to evict from the cache, each with the reason.
@@ -54,13 +54,13 @@ async fn select_cached_images_to_evict(
     services: &Services,
 ) -> Result<BTreeMap<ImageId, String>, StepError> {
     let cached = &services.data.cached;
-    let max_unread = services.config.workers.cleaner.max_unread;
+    let max_idle = services.config.workers.cleaner.max_idle;
     let now = services.registry.clock();
     let wanted = [cached.pins(), cached.queue()].concat();
     let mut evictions = BTreeMap::new();
     for (id, stats) in cached.accounts() {
-        if is_idle_and_unpinned(&stats, wanted.contains(&id), now.0, max_unread) {
-            let reason = format!("was not read for {}", format_duration(max_unread));
+        if is_idle_and_unpinned(&stats, wanted.contains(&id), now.0, max_idle) {
+            let reason = format!("was not read for {}", format_duration(max_idle));
             evictions.insert(id, reason);
         }
     }

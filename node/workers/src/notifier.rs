@@ -43,7 +43,7 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// Returns the interval at which a standby node checks whether the publishing node's lease has expired.
 fn lease_poll_interval(config: &Config) -> Duration {
-    (config.workers.duty_lease / 10).max(POLL_INTERVAL)
+    (config.workers.singleton_lease / 10).max(POLL_INTERVAL)
 }
 
 /// The worker for one destination.
@@ -82,7 +82,7 @@ impl Notifier {
                 stored: None,
             }
         };
-        Destination::all_from_settings(services.config.settings())
+        Destination::all(&services.config)
             .into_iter()
             .map(new)
             .collect()

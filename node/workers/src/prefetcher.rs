@@ -324,7 +324,7 @@ impl Worker for Prefetcher {
     async fn step(&mut self) -> Result<Progress, StepError> {
         if Instant::now() >= self.next_pinning {
             self.pin_chunks_of_pinned_images().await?;
-            self.next_pinning = Instant::now() + self.services.config.cache.accounts_interval;
+            self.next_pinning = Instant::now() + self.services.config.cache.stats_save_interval;
         }
         let is_dry = notes::settings(&self.services.registry, Self::NAME).dry_run;
         if is_dry != self.would_pin.is_some() {

@@ -251,7 +251,7 @@ impl Worker for Sharer {
 
     async fn wait(&mut self) {
         let config = &self.services.config.workers;
-        sleep(config.reaper.interval.min(config.duty_lease / 8)).await;
+        sleep(config.reaper.interval.min(config.singleton_lease / 8)).await;
     }
 
     fn report(&self) -> Report {

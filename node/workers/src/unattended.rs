@@ -14,7 +14,7 @@ pub fn diagnose_unattended_work(services: &Services) -> Result<Vec<Finding>, Err
     let registry = &services.registry;
     let workers = &services.config.workers;
     let allowed = workers
-        .duty_lease
+        .singleton_lease
         .saturating_mul(2)
         .saturating_add(workers.reaper.interval);
     let now = registry.clock();

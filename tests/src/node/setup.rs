@@ -343,9 +343,8 @@ pub(super) fn write_config(path: &Path, setup: &Setup, api: u16, admin: u16) {
     ];
     // Disable load shedding, so that downloads are not rejected when other tests keep the machine busy. Older versions
     // lack this key.
-    let has_new_name = |limits: &Value| limits.get("max_scheduling_delay").is_some();
-    if setup.binary.is_none() && !config.get("limits").is_some_and(has_new_name) {
-        defaults.push(("limits", "max_lateness", "0s".to_owned()));
+    if setup.binary.is_none() {
+        defaults.push(("limits", "max_scheduling_delay", "0s".to_owned()));
     }
     for (section, key, value) in defaults {
         let table = config

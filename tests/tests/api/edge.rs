@@ -36,7 +36,7 @@ pub(crate) fn edge_setup(upstream: &str) -> Setup {
         .set("edge.health_interval", "50ms")
         // The link proxy runs on the test's thread, which can be busy generating data for seconds.
         .set("edge.health_timeout", "1m")
-        .set("edge.right_ttl", "10m")
+        .set("edge.authorization_ttl", "10m")
         .set("cache.size", "128MiB")
         .set("cache.memory", "32MiB")
 }

@@ -7,7 +7,6 @@ mod lifecycle;
 mod log_outputs;
 mod notifications;
 mod reload;
-mod renamed_keys;
 mod reports;
 mod restore_drill;
 mod restore_image;

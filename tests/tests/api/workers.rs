@@ -19,8 +19,8 @@ const AUDITOR: &str = "store-auditor";
 fn setup() -> Setup {
     Setup::new()
         .set("workers.reaper.interval", "50ms")
-        .set("workers.store_auditor.slice", "1MiB")
-        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.read_size", "1MiB")
+        .set("workers.store_auditor.recheck_delay", "50ms")
         .set("workers.store_auditor.checkpoint_interval", "50ms")
 }
 
@@ -87,7 +87,7 @@ async fn audit_finds_store_defects_despite_cache() {
 async fn store_audit_pauses_at_limit_of_unconfirmed_defects() {
     let setup = setup()
         .set("workers.store_auditor.interval", "100ms")
-        .set("workers.store_auditor.second_look", "1h")
+        .set("workers.store_auditor.recheck_delay", "1h")
         .set("workers.store_auditor.max_findings", 3);
     let node = setup.start().await;
     for _ in 0..2 {
@@ -176,7 +176,7 @@ async fn reaper_pause_persists_across_cluster() {
             1 => vec![setup().start().await],
             _ => {
                 start_each(count, || {
-                    with_long_election_timeout(setup()).set("workers.duty_lease", "2s")
+                    with_long_election_timeout(setup()).set("workers.singleton_lease", "2s")
                 })
                 .await
             }

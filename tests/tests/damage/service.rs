@@ -66,7 +66,7 @@ fn setup(nodes: usize) -> Setup {
         .set("registry.max_batch_size", "128KiB")
         .set("registry.tick", "50ms")
         .set("registry.timeout", "30s")
-        .set("workers.duty_lease", "2s")
+        .set("workers.singleton_lease", "2s")
         .set("workers.replicator.poll", "50ms")
         .set("workers.reaper.interval", "20ms")
         .set("workers.reaper.sweep_interval", "20ms")

@@ -447,7 +447,7 @@ async fn invalid_rows_block_cutover_until_accepted(database: Database) {
     database.sql(&new_image(&id(2), "queued", "2020-01-01 00:00:00"));
     run_registry_command(
         &node,
-        &["import", "--from", &url, "--cut-over", "--accept-flaws"],
+        &["import", "--from", &url, "--cut-over", "--accept-problems"],
     )
     .await;
 

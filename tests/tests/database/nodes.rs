@@ -125,7 +125,7 @@ async fn peer_cleans_up_upload_of_dead_node() {
         Setup::new()
             .set_store_key("path", store.path().to_str().unwrap())
             .set("limits.upload_lease", "12s")
-            .set("workers.duty_lease", "4s")
+            .set("workers.singleton_lease", "4s")
     };
     let mut nodes = start_three_nodes(&database, setup).await;
     let client = nodes[1].client();

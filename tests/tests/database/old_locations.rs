@@ -46,7 +46,7 @@ fn site(database: &Database) -> Setup {
     Setup::new()
         .with_database(database)
         .set("workers.reaper.interval", "100ms")
-        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.recheck_delay", "50ms")
 }
 
 async fn s3_locations_with_keys_are_served_audited_and_deleted(database: Database) {

@@ -38,7 +38,7 @@ impl Cloud {
                 .with_database(database)
                 .set_store_key("path", store.path().to_str().unwrap())
                 .set("registry.timeout", "4s")
-                .set("workers.duty_lease", "4s")
+                .set("workers.singleton_lease", "4s")
                 .set("workers.reaper.max_orphan_percent", 100)
                 .set("workers.reaper.orphan_grace", "1ms")
                 .set("workers.reaper.orphan_quarantine", "0s")

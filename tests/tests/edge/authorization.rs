@@ -15,7 +15,7 @@ const AUTH_TTL: Duration = Duration::from_secs(1);
 
 /// Returns the configuration for an edge with `auth.mode = "none"`.
 fn unauthenticated_edge_setup(_: &Keystone) -> Setup {
-    Setup::new().set("edge.right_ttl", format!("{}s", AUTH_TTL.as_secs()))
+    Setup::new().set("edge.authorization_ttl", format!("{}s", AUTH_TTL.as_secs()))
 }
 
 /// Returns the configuration for an edge that validates tokens with Keystone itself and does not cache the results.
@@ -121,7 +121,7 @@ async fn revoked_token_fails_within_authorization_ttl() {
 #[ignore = "needs Keystone and the reference: cargo xtask test --stage edge"]
 async fn offline_revocation_applies_when_link_returns() {
     // Use a long TTL, so that the cached authorization cannot simply expire.
-    let patient = |_: &Keystone| Setup::new().set("edge.right_ttl", "30m");
+    let patient = |_: &Keystone| Setup::new().set("edge.authorization_ttl", "30m");
     Cloud::for_each_upstream(patient, async |cloud| {
         let (id, data) = cloud.upload_image("private").await;
         let token = token(OWNER).await;

@@ -78,7 +78,7 @@ async fn backward_clock_jump_extends_no_authorization() {
     let data = fresh_data();
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let setup = Setup::new()
-        .set("edge.right_ttl", "2s")
+        .set("edge.authorization_ttl", "2s")
         .set("edge.offline_grace", "4s");
     let (edge, clock) = edge_with_clock(setup, &proxy.url()).await;
     let client = edge.client();

@@ -112,7 +112,7 @@ async fn upload_lazy_qcow2(node: &Node, seed: u64) -> (String, Bytes) {
 fn old_setup(setup: Setup) -> Setup {
     setup
         .binary(&earlier_binary())
-        .set("limits.max_lateness", "0s")
+        .set("limits.max_scheduling_delay", "0s")
 }
 
 fn url(node: &Node) -> String {

@@ -17,8 +17,8 @@ async fn cluster_audit_finds_every_remote_defect() {
     let start = |number| {
         setup(&backends)
             .set("registry.election_ticks", 30)
-            .set("workers.store_auditor.slice", "2MiB")
-            .set("workers.store_auditor.second_look", "50ms")
+            .set("workers.store_auditor.read_size", "2MiB")
+            .set("workers.store_auditor.recheck_delay", "50ms")
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             // Effectively disable the replicator, so that the defects are not repaired.
             .set("workers.replicator.poll", "1d")
@@ -69,7 +69,7 @@ async fn audit_wait_for_unavailable_store_is_bounded() {
     for (timeout, unchecked) in [("1h", 0), ("0s", 1)] {
         let backend = TestBackend::s3().await.with_setting("probe_interval", "1s");
         let node = setup([&backend])
-            .set("workers.store_auditor.outage_patience", timeout)
+            .set("workers.store_auditor.outage_timeout", timeout)
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             .start()
             .await;

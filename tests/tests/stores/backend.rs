@@ -86,7 +86,7 @@ impl TestBackend {
         // Disable hedged reads and probes, so that machine load does not affect which copy is read.
         let store = json!({
             "name": kind, "type": kind, kind: keys,
-            "part_size": part_size, "retry_pause": "10ms", "hedge_after": "", "probe_interval": "1h",
+            "part_size": part_size, "retry_delay": "10ms", "hedge_after": "", "probe_interval": "1h",
         });
         Self {
             server,

@@ -102,7 +102,7 @@ async fn remote_copies_are_repaired_despite_node_kills() {
             .set("registry.election_ticks", 30)
             // An upload that a killed node was receiving stays locked until this lease expires.
             .set("limits.upload_lease", "15s")
-            .set("workers.duty_lease", "4s")
+            .set("workers.singleton_lease", "4s")
             .set("workers.quarantine", "1s")
             // A node that is killed during a delete never learns the outcome of that delete.
             .set("workers.reaper.late_delete_window", "5s")
@@ -110,7 +110,7 @@ async fn remote_copies_are_repaired_despite_node_kills() {
             .set("workers.reaper.orphan_grace", "1s")
             .set("workers.replicator.poll", "100ms")
             .set("workers.store_auditor.reads_per_second", 1000)
-            .set("workers.store_auditor.second_look", "100ms")
+            .set("workers.store_auditor.recheck_delay", "100ms")
             .set("workers.store_auditor.checkpoint_interval", "100ms")
             .member(&ports, number)
             .start()
@@ -237,7 +237,7 @@ async fn defective_rbd_image_with_clones_is_kept() {
     let node = setup([&backend])
         .set("workers.quarantine", "1s")
         .set("workers.replicator.poll", "100ms")
-        .set("workers.store_auditor.second_look", "100ms")
+        .set("workers.store_auditor.recheck_delay", "100ms")
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A long authorization TTL, so that only an invalidation event can end a cached authorization.
-const LONG_AUTH_TTL: &str = "right_ttl = \"10m\"\n";
+const LONG_AUTH_TTL: &str = "authorization_ttl = \"10m\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let upstream = Node::start_upstream(options, Host::LOCAL, ALL_ADMINS)?;

@@ -32,7 +32,7 @@ const INTERVAL_SECONDS: f64 = 0.2;
 const INTERVALS_PER_SECOND: f64 = 10.0;
 
 /// An authorization TTL that is shorter than the time an edge needs to notice that it is offline.
-const SHORT_AUTH_TTL: &str = "right_ttl = \"2s\"\n";
+const SHORT_AUTH_TTL: &str = "authorization_ttl = \"2s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let size = if options.quick { 16 * MIB } else { 64 * MIB };

@@ -34,9 +34,9 @@ const SETTINGS: &str = "[cache]\nsize = \"64MiB\"\nmemory = \"64MiB\"\n[log]\nac
 [[placement]]\nstore = \"local\"\ncopies = 2
 [cluster]\nmin_copies = 1
 [workers]
-absence = \"16s\"
-duty_lease = \"16s\"
-[workers.store_auditor]\nsecond_look = \"1s\"\ncheckpoint_interval = \"1s\"\n";
+node_down_timeout = \"16s\"
+singleton_lease = \"16s\"
+[workers.store_auditor]\nrecheck_delay = \"1s\"\ncheckpoint_interval = \"1s\"\n";
 
 pub(super) fn run(options: &Options) -> Result<Vec<Row>> {
     let count = if options.quick { 24 } else { 500 };

@@ -39,7 +39,7 @@ pub(crate) async fn handle_cache_explain_request(
         }
     }
     if all.explained.is_empty() && request.extensions.get::<Relayed>().is_none() {
-        let limit = app.config.cache.explained_downloads;
+        let limit = app.config.cache.max_download_traces;
         return Err(ApiError::not_found(format!(
             "No download trace exists for request ID {id}. The request was rejected or returned \
              no image data (see the access log), was never received, is still running, or is \

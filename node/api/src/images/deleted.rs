@@ -55,7 +55,7 @@ pub(super) fn refuse_deletion_without_retention(
     context: &Context,
     image: &Image,
 ) -> ApiResult<()> {
-    let glance = app.config.settings().glance.as_ref();
+    let glance = app.config.glance.as_ref();
     let has_delayed_delete = glance.is_some_and(|report| report.has_delayed_delete);
     if has_delayed_delete && context.is_admin && image.status == Status::Deactivated {
         return Err(ApiError::bad_request(

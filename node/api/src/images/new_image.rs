@@ -81,8 +81,8 @@ mod tests {
         let limits = Limits {
             image_property_quota: Some(2),
             image_tag_quota: Some(2),
-            image_property_bytes: 600,
-            image_properties_bytes: 1000,
+            image_property_size: 600,
+            image_properties_size: 1000,
             ..Limits::default()
         };
         parse_new_image(body.as_object().unwrap(), Some("p"), &formats(), &limits)
@@ -233,8 +233,8 @@ mod tests {
         );
         // Existing properties are kept even if they exceed a lowered limit.
         let tight = Limits {
-            image_property_bytes: 5,
-            image_properties_bytes: 10,
+            image_property_size: 5,
+            image_properties_size: 10,
             ..Limits::default()
         };
         let check = |after: &Attributes| attribute::check_quotas(Some(&attributes), after, &tight);

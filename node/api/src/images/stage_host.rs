@@ -62,7 +62,7 @@ pub(crate) async fn forward_to_staging_glance_worker(
         connect_timeout: limits.connect_timeout,
         retries: 0,
         concurrent_calls: 1,
-        max_response_bytes: app.config.limits.json_body_bytes,
+        max_response_bytes: app.config.limits.json_body,
     };
     let transport = Transport::new(settings).map_err(|cause| unavailable(cause.to_string()))?;
 

@@ -54,7 +54,7 @@ pub(crate) async fn list_namespaces(app: &ApiState, context: &Context, query: &s
     let mut last = None;
     for namespace in &found {
         // End the page early if the namespaces are large.
-        if bytes >= app.config.limits.page_bytes {
+        if bytes >= app.config.limits.page_size {
             full = true;
             break;
         }

@@ -86,7 +86,7 @@ impl PreparedImageRead {
                     let Some(part) = range::parse_range(wanted, ranges.length()) else {
                         break;
                     };
-                    if app.overload.should_reject(limits.max_lateness)
+                    if app.overload.should_reject(limits.max_scheduling_delay)
                         && !range::is_small_value(wanted)
                     {
                         break;

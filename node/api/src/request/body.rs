@@ -54,7 +54,7 @@ async fn read_json_within_limits(
         return Err(ApiError::bad_request("Body expected in request."));
     }
     let mut reserved = memory.reservation();
-    let read = read_body_within_budget(request.into_body(), limits.json_body_bytes, &mut reserved);
+    let read = read_body_within_budget(request.into_body(), limits.json_body, &mut reserved);
     let timed_out = |_| incomplete_body_error("The request body did not arrive in time.");
     let read = timeout(limits.json_timeout, read).await;
     let bytes = read.map_err(timed_out)??;
@@ -163,9 +163,9 @@ mod tests {
         read.map(|(value, _)| value)
     }
 
-    fn limits(json_body_bytes: usize) -> Limits {
+    fn limits(json_body: usize) -> Limits {
         Limits {
-            json_body_bytes,
+            json_body,
             ..Limits::default()
         }
     }

@@ -118,7 +118,7 @@ impl Keystone {
             connect_timeout: config.http_connect_timeout,
             retries: config.http_request_max_retries,
             concurrent_calls: config.concurrent_calls,
-            max_response_bytes: config.answer_size,
+            max_response_bytes: config.max_response_size,
         };
         Ok(Self {
             transport: Transport::new(settings)?,

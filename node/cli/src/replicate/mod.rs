@@ -130,12 +130,7 @@ pub struct CommonArgs {
     #[arg(long)]
     members: bool,
     /// Number of images to process concurrently
-    #[arg(
-        long,
-        visible_alias = "at-once",
-        value_name = "COUNT",
-        default_value = "4"
-    )]
+    #[arg(long, value_name = "COUNT", default_value = "4")]
     concurrency: NonZeroUsize,
     /// Retry transient errors, such as a lost connection or a busy server, for this many seconds without progress
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]

@@ -15,7 +15,7 @@ pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
 /// Saves the state every `cache.stats_save_interval`. The future is safe to cancel at any point.
 pub async fn save_periodically(plane: Arc<DataPlane>) {
     loop {
-        tokio::time::sleep(plane.config.cache.accounts_interval).await;
+        tokio::time::sleep(plane.config.cache.stats_save_interval).await;
         if let Err(cause) = save(&plane).await {
             tracing::warn!(cause, "cannot save the cache statistics");
         }

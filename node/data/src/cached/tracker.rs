@@ -117,7 +117,9 @@ impl CachedImageTracker {
             StateFile::default()
         });
 
-        let pins: Vec<_> = parse_ids(&saved.pinned).take(config.accounts).collect();
+        let pins: Vec<_> = parse_ids(&saved.pinned)
+            .take(config.max_image_stats)
+            .collect();
         let mut queue: VecDeque<_> = parse_ids(&saved.queue).take(config.queue).collect();
         // Queue the pinned images again to restore any chunks lost meanwhile, for example because the cache was
         // shrunk.
@@ -130,7 +132,7 @@ impl CachedImageTracker {
         let images = saved.images.into_iter();
         let stats = images.filter_map(|(id, stats)| Some((id.parse().ok()?, stats)));
         let state = TrackerState {
-            stats: stats.take(config.accounts).collect(),
+            stats: stats.take(config.max_image_stats).collect(),
             queue,
             pins,
             pinned_by_sets: parse_ids(&saved.of_sets).collect(),
@@ -138,7 +140,7 @@ impl CachedImageTracker {
         };
         Self {
             dir: dir.to_owned(),
-            max_images: config.accounts,
+            max_images: config.max_image_stats,
             max_queued: config.queue,
             state: Mutex::new(state),
             write_lock: Mutex::default(),

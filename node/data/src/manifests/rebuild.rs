@@ -33,7 +33,7 @@ impl Rebuilds {
     ) -> Result<Arc<PassProgress>, ManifestError> {
         let reference = image.manifest;
         let max_queued = plane.config.cache.manifest_rebuild_queue;
-        let pause = plane.config.cache.manifest_rebuild_pause;
+        let pause = plane.config.cache.manifest_retry_delay;
         let key = (reference.map(|reference| reference.name), image.id);
         let cluster = plane.cluster.as_ref();
         let peers = cluster.map_or_else(Vec::new, |cluster| cluster.others(None));

@@ -51,8 +51,10 @@ impl Rebuilds {
         let permits = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
         Self {
             permits: permits(config.manifest_rebuilds),
-            first_read_permits: permits(config.manifest_learns),
-            first_read_shares: ProjectSemaphores::new(config.manifest_learns.div_ceil(2)),
+            first_read_permits: permits(config.concurrent_manifest_builds),
+            first_read_shares: ProjectSemaphores::new(
+                config.concurrent_manifest_builds.div_ceil(2),
+            ),
             table: Mutex::default(),
             pass_ended: Notify::new(),
             rejected: moka::sync::Cache::new(MAX_REJECTED_IMAGES),

@@ -33,7 +33,7 @@ impl PeerInventories {
             .await;
         let is_stale = {
             let mut asked = self.refreshed_at.lock();
-            let interval = plane.config.cache.holdings_interval;
+            let interval = plane.config.cache.inventory_interval;
             let is_stale = asked.is_none_or(|asked| asked.elapsed() >= interval);
             if is_stale {
                 *asked = Some(Instant::now());
@@ -74,7 +74,7 @@ impl PeerInventories {
     /// Returns the Bloom filter of this node's cached chunks for sending to peers, rebuilding it if it is stale.
     pub(crate) async fn local_bloom_filter(&self, plane: &DataPlane) -> Bytes {
         let mut own = self.local_filter.lock().await;
-        let interval = plane.config.cache.holdings_interval / 2;
+        let interval = plane.config.cache.inventory_interval / 2;
         if let Some((built, filter)) = &*own
             && built.elapsed() < interval
         {

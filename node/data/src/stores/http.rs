@@ -11,7 +11,7 @@ use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_config::{Config, Settings, StoreConfig};
+use glimpse_config::{Config, StoreConfig};
 use glimpse_http::outbound::{
     Fetch, FetchError, Outbound, RedirectPolicy, TlsVerification, redact_url,
 };
@@ -33,18 +33,12 @@ const OPEN_RESPONSE_TTL: Duration = Duration::from_secs(10);
 /// unchanged, so the retry layer only has to restart requests. Concurrent calls are not limited, because one user's
 /// slow server could use up the limit for everyone.
 pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
-    open_with_settings(&config.clone().into(), store)
-}
-
-/// Like [`open`], with all keys.
-#[doc(hidden)]
-pub fn open_with_settings(config: &Settings, store: &StoreConfig) -> Arc<dyn Store> {
     let tls = TlsVerification {
         insecure: store.https_insecure,
         ca_file: store.https_ca_certificates_file.clone(),
     };
     let driver = HttpStore::new(Arc::new(HttpFetcher {
-        outbound: Arc::new(Outbound::from_settings(config, tls)),
+        outbound: Arc::new(Outbound::new(config, tls)),
         open_responses: Arc::default(),
     }));
     around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))

@@ -56,7 +56,7 @@ pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
 /// stores.
 #[doc(hidden)]
 pub fn has_store_names(plane: &DataPlane) -> bool {
-    let glance = plane.config.settings().glance.as_ref();
+    let glance = plane.config.glance.as_ref();
     glance.is_none_or(|report| !report.is_single_store)
 }
 

@@ -48,7 +48,7 @@ async fn save_usage_periodically(services: &Services) {
         let started = Instant::now();
         let saved = Arc::clone(tracker);
         drop(spawn_blocking(move || saved.save()).await);
-        let interval = services.config.cache.accounts_interval;
+        let interval = services.config.cache.stats_save_interval;
         let pause = interval.min(started.elapsed() * SAVE_PAUSE_FACTOR);
         sleep(pause.max(MIN_SAVE_PAUSE)).await;
         let _ = timeout(interval - pause, tracker.save_soon.notified()).await;
@@ -61,7 +61,7 @@ async fn refresh_usage_report_periodically(services: &Arc<Services>) {
         drop(spawn_blocking(move || view.copy_totals()).await);
     }
     loop {
-        sleep(services.config.cache.accounts_interval).await;
+        sleep(services.config.cache.stats_save_interval).await;
         if let Err(error) = space::refresh_usage_report(services).await {
             tracing::warn!(%error, "cannot measure the used space");
         }

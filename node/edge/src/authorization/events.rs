@@ -54,7 +54,7 @@ fn refresh_grants_of_unchanged_images(plane: &EdgePlane, tickets: &[(ImageId, Ti
         let interval = plane
             .config
             .edge
-            .right_ttl
+            .authorization_ttl
             .min(plane.max_authorization_age() / 2);
         let table = &plane.authorizations.table;
         for (id, ticket) in tickets {

@@ -145,7 +145,10 @@ impl Authorizer {
         id: ImageId,
     ) -> Option<Result<Authorization, EdgeError>> {
         let plane = &self.plane;
-        let (ttl, reach) = (plane.config.edge.right_ttl, plane.upstream.reachability());
+        let (ttl, reach) = (
+            plane.config.edge.authorization_ttl,
+            plane.upstream.reachability(),
+        );
         let mut table = plane.authorizations.table.lock();
         let Some(grant) = table.grant_mut(id, &caller.key) else {
             let (failure, at) = table.denial(id, &caller.key)?;
@@ -245,7 +248,7 @@ pub(crate) async fn revalidate_authorizations_loop(authorizer: Arc<Authorizer>) 
             .collect()
             .await;
         let is_settled = results.iter().all(|result| match result {
-            Ok(authorization) => authorization.age < plane.config.edge.right_ttl,
+            Ok(authorization) => authorization.age < plane.config.edge.authorization_ttl,
             Err(failure) => failure.is_permanent() || *failure == EdgeError::TooManyNewCallers,
         });
         failures = if is_settled { 0 } else { failures + 1 };

@@ -184,7 +184,7 @@ async fn request_download_authorization(
         invalidated: false,
         renewing: false,
     };
-    let max_bytes = plane.config.limits.json_body_bytes;
+    let max_bytes = plane.config.limits.json_body;
     plane
         .documents
         .fetch_schemas(&plane.upstream, caller, max_bytes)
@@ -255,7 +255,7 @@ pub(crate) async fn fetch_upstream_image_record(
     let request = || caller.build_authenticated_request(Method::GET, &path);
     plane
         .upstream
-        .get(request, plane.config.limits.page_bytes)
+        .get(request, plane.config.limits.page_size)
         .await
 }
 

@@ -267,7 +267,7 @@ impl EdgePlane {
     /// it is fetched again.
     pub(super) fn discard_corrupt_image(&self, image: &Image) -> EdgeError {
         let pause =
-            self.config.edge.mismatch_pause * (1 << image.mismatches.min(MAX_BACKOFF_DOUBLINGS));
+            self.config.edge.mismatch_backoff * (1 << image.mismatches.min(MAX_BACKOFF_DOUBLINGS));
         let Some(fetched) = image.mark_corrupt() else {
             return EdgeError::Mismatch(pause);
         };

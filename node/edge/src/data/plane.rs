@@ -50,6 +50,6 @@ impl EdgePlane {
     /// Returns the maximum lifetime of a cached authorization.
     pub(crate) fn max_authorization_age(&self) -> Duration {
         let config = &self.config.edge;
-        config.offline_grace.max(config.right_ttl)
+        config.offline_grace.max(config.authorization_ttl)
     }
 }

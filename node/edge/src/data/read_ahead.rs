@@ -43,7 +43,7 @@ impl ChunkStream {
 
     /// Returns the next chunk. If the link fails, retries for up to `edge.link.retry_timeout`.
     pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
-        self.next_with_retry_timeout(self.reader.plane.config.edge.link.patience)
+        self.next_with_retry_timeout(self.reader.plane.config.edge.link.retry_timeout)
             .await
     }
 

@@ -20,7 +20,7 @@ impl Reader {
 /// Reports the uses every `cache.stats_save_interval`, for as long as the edge runs.
 pub(crate) async fn report_image_uses_periodically(plane: Arc<EdgePlane>) {
     loop {
-        let interval = plane.config.cache.accounts_interval;
+        let interval = plane.config.cache.stats_save_interval;
         tokio::time::sleep(interval).await;
         plane.upstream.wait_until_online().await;
         report_image_uses_upstream(&plane).await;

@@ -38,7 +38,7 @@ pub(crate) struct AuthorizationCache {
 impl AuthorizationCache {
     /// Creates the cache, restoring the authorizations that the previous process saved, if any.
     pub(crate) fn new(config: &glimpse_config::Config, saved: Option<SavedGrants>) -> Self {
-        let mut table = GrantTable::new(config.edge.max_rights);
+        let mut table = GrantTable::new(config.edge.max_authorizations);
         let salt = saved.map_or_else(rand::random, |saved| table.restore(saved));
         Self {
             salt,

@@ -295,7 +295,7 @@ impl Page {
             let request = || caller.build_authenticated_request(Method::GET, path);
             plane
                 .upstream
-                .get(request, MAX_PAGE_BYTES.max(plane.config.limits.page_bytes))
+                .get(request, MAX_PAGE_BYTES.max(plane.config.limits.page_size))
                 .await
         };
         let body = nova.with_login(fetch).await?;

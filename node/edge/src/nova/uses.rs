@@ -29,7 +29,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 pub(super) async fn report_disk_uses_loop(nova: Arc<Nova>, listings: watch::Receiver<Listing>) {
     let mut reported: HashMap<ImageId, Instant> = HashMap::new();
     loop {
-        sleep(nova.plane.config.cache.accounts_interval).await;
+        sleep(nova.plane.config.cache.stats_save_interval).await;
         nova.plane.upstream.wait_until_online().await;
         let shared = Arc::clone(&nova);
         let index = listings.borrow().entries.clone();

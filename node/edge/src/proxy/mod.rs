@@ -112,7 +112,7 @@ async fn relay_response(
     if !(lists_versions || (is_document && head.status == StatusCode::OK)) {
         return Ok(Response::from_parts(head, Body::new(body)));
     }
-    let document = body.read_all(plane.config.limits.json_body_bytes).await?;
+    let document = body.read_all(plane.config.limits.json_body).await?;
     if is_document && head.status == StatusCode::OK {
         plane.documents.insert(request.uri.path(), &document);
     }

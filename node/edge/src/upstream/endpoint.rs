@@ -180,7 +180,7 @@ impl Endpoint {
             connector,
             http2_only,
             health_timeout: config.health_timeout,
-            response_timeout: config.answer_timeout,
+            response_timeout: config.response_timeout,
             link: link.cloned(),
             down_reason: Mutex::default(),
             last_response: Mutex::new(Instant::now()),

@@ -10,7 +10,7 @@ use std::{
 };
 
 use axum::BoxError;
-use glimpse_config::{Config, OutboundConfig, Settings, UriFilter, no_proxy};
+use glimpse_config::{Config, OutboundConfig, UriFilter, no_proxy};
 use glimpse_tls::Trust;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
@@ -58,8 +58,6 @@ pub struct Outbound {
     dns: Arc<dyn Dns>,
     pub(super) config: OutboundConfig,
     tls: TlsVerification,
-    /// The value of `outbound.no_proxy`.
-    no_proxy: Vec<String>,
     /// Whether a host name is also resolved and filtered before it is given to a proxy.
     filters_proxied_names: bool,
     /// The lazily built clients for direct connections, for the `http` proxy and for the `https` proxy.
@@ -99,16 +97,6 @@ impl Outbound {
         Self::with_dns(config, tls, Arc::new(SystemDns))
     }
 
-    /// Like [`Self::new`], with all keys.
-    #[doc(hidden)]
-    pub fn from_settings(settings: &Settings, tls: TlsVerification) -> Self {
-        let mut outbound = Self::new(settings, tls);
-        outbound.no_proxy = settings.extension.outbound.no_proxy.clone();
-        // Glance filters these names itself, so its operator had no reason to make the proxy do that.
-        outbound.filters_proxied_names = settings.glance.is_some();
-        outbound
-    }
-
     /// Creates a client that resolves host names with `dns`.
     pub fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
         Self {
@@ -116,8 +104,8 @@ impl Outbound {
             dns,
             config: config.outbound.clone(),
             tls,
-            no_proxy: Vec::new(),
-            filters_proxied_names: false,
+            // Glance filters these names itself, so its operator had no reason to make the proxy do that.
+            filters_proxied_names: config.glance.is_some(),
             clients: Default::default(),
             retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
@@ -338,7 +326,7 @@ impl Outbound {
     /// it can reliably reject an address.
     fn proxy_for(&self, url: &Url) -> &str {
         match url.scheme() {
-            _ if no_proxy::matches(&self.no_proxy, url) => "",
+            _ if no_proxy::matches(&self.config.no_proxy, url) => "",
             "https" => self.config.https_proxy.reveal(),
             _ => self.config.http_proxy.reveal(),
         }

@@ -104,7 +104,7 @@ impl Settings {
         Self {
             connections: limits.connections,
             connections_per_peer: limits.connections_per_peer,
-            header_bytes: limits.header_bytes,
+            header_bytes: limits.header_size,
             header_timeout: limits.header_timeout,
             slow_client_timeout: limits.slow_client_timeout,
             drain_timeout: limits.drain_timeout,

@@ -12,7 +12,7 @@ use std::{
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_config::{Limits, Settings};
+use glimpse_config::{Config, Limits};
 use glimpse_protocol::delta;
 use http::{Method, Request, header};
 use http_body::{Frame, SizeHint};
@@ -78,10 +78,10 @@ impl RunningUploads {
     }
 
     /// Begins the time that uploads have to finish. Without this call, a shutdown does not wait for them.
-    pub fn begin_shutdown(&self, settings: &Settings) {
+    pub fn begin_shutdown(&self, config: &Config) {
         self.0.lock().shutdown = Some(Shutdown {
-            max_pause: settings.limits.drain_timeout,
-            deadline: Instant::now() + shutdown_timeout(settings),
+            max_pause: config.limits.drain_timeout,
+            deadline: Instant::now() + shutdown_timeout(config),
         });
     }
 
@@ -139,9 +139,9 @@ impl RunningUploads {
 }
 
 /// Returns the longest time that a shutdown waits for uploads.
-fn shutdown_timeout(settings: &Settings) -> Duration {
-    let drain_timeout = settings.limits.drain_timeout;
-    match settings.extension.limits.upload_shutdown_timeout {
+fn shutdown_timeout(config: &Config) -> Duration {
+    let drain_timeout = config.limits.drain_timeout;
+    match config.limits.upload_shutdown_timeout {
         Some(timeout) => timeout,
         // An operator who has lowered that key wants a quick stop.
         None if drain_timeout < Limits::default().drain_timeout => drain_timeout,
@@ -220,12 +220,12 @@ mod tests {
 
     /// Returns for how many simulated seconds a shutdown waits for an upload that sends a byte every 10 seconds, for
     /// `sending` seconds, and never ends.
-    async fn seconds_waited(settings: &Settings, sending: u64) -> u64 {
+    async fn seconds_waited(config: &Config, sending: u64) -> u64 {
         let uploads = RunningUploads::default();
         let pieces = stream::repeat_with(|| Ok::<_, std::io::Error>("x"));
         let (mut body, _guard) = uploads.track(Body::from_stream(pieces));
         let start = Instant::now();
-        uploads.begin_shutdown(settings);
+        uploads.begin_shutdown(config);
         let reading = async {
             for _ in 0..sending / 10 {
                 sleep(Duration::from_secs(10)).await;
@@ -250,10 +250,10 @@ mod tests {
             (20, Some(500), 100, 120),
             (30, Some(50), 100, 50),
         ] {
-            let mut settings = Settings::default();
-            settings.config.limits.drain_timeout = Duration::from_secs(drain_timeout);
-            settings.extension.limits.upload_shutdown_timeout = limit.map(Duration::from_secs);
-            assert_eq!(seconds_waited(&settings, sending).await, waited);
+            let mut config = Config::default();
+            config.limits.drain_timeout = Duration::from_secs(drain_timeout);
+            config.limits.upload_shutdown_timeout = limit.map(Duration::from_secs);
+            assert_eq!(seconds_waited(&config, sending).await, waited);
         }
     }
 
@@ -261,7 +261,7 @@ mod tests {
     async fn body_of_refused_upload_is_no_progress() {
         let uploads = RunningUploads::default();
         let (mut body, guard) = uploads.track(Body::from("data"));
-        uploads.begin_shutdown(&Settings::default());
+        uploads.begin_shutdown(&Config::default());
         drop(guard);
         sleep(Duration::from_secs(31)).await;
         body.frame().await.unwrap().unwrap();

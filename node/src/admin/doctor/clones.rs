@@ -61,8 +61,7 @@ impl Obstacle {
 /// Returns true if the node has an RBD store and `admin.report_clones` is on. Other nodes do not offer this check.
 pub(super) fn applies_to(app: &App) -> bool {
     let mut stores = app.stores.by_name.values();
-    app.config.settings().extension.admin.report_clones
-        && stores.any(|named| named.store.kind() == "rbd")
+    app.config.admin.report_clones && stores.any(|named| named.store.kind() == "rbd")
 }
 
 /// Reports the most recently downloaded image first. `cache.max_image_stats` limits the records that are read.

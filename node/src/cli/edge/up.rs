@@ -15,7 +15,7 @@ use glimpse_cli::{
 };
 use glimpse_client::{Client, Login, NO_IMAGE_API, StallPolicy};
 use glimpse_config::{
-    ClusterTls, EdgeSiteConfig, Problem, Settings,
+    ClusterTls, Config, EdgeSiteConfig, Problem,
     cloud::{self, Cloud},
 };
 use glimpse_host::{
@@ -92,7 +92,7 @@ pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
     if up.no_start {
         return Ok(code);
     }
-    let config = Settings::load(Some(&up.config), std::env::vars_os())?;
+    let config = Config::load(Some(&up.config), std::env::vars_os())?;
     Ok(serve_until_stopped(config))
 }
 
@@ -144,7 +144,7 @@ impl Up {
             if_exists,
         )
         .map_err(|cause| path_error(&file, cause))?;
-        let config = Settings::load(Some(written.temporary_path()), std::env::vars_os())?;
+        let config = Config::load(Some(written.temporary_path()), std::env::vars_os())?;
         let problems = edge_startup_problems(&config);
         if !problems.is_empty() {
             warn_or_fail(problems.join("\n"))?;
@@ -298,7 +298,7 @@ async fn upstream_supports_chunk_extension(upstream: &Client) -> bool {
 }
 
 /// Returns the problems that would keep the edge from starting on this machine.
-fn edge_startup_problems(config: &Settings) -> Vec<String> {
+fn edge_startup_problems(config: &Config) -> Vec<String> {
     let mut found = host_checks::check_config_against_machine(config, None);
     found.retain(|problem| problem.key == "node.data_dir" || problem.key.ends_with(".listen"));
     found.iter().map(Problem::to_string).collect()

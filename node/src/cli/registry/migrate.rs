@@ -24,7 +24,7 @@ pub(super) struct ImportArgs {
     #[arg(long)]
     cut_over: bool,
     /// Cut over even if some rows are invalid
-    #[arg(long, visible_alias = "accept-flaws")]
+    #[arg(long)]
     accept_problems: bool,
     /// Only read the database and report what would be copied
     #[arg(long, conflicts_with = "cut_over")]

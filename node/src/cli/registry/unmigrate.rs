@@ -2,7 +2,7 @@
 //! it can and removes Glimpse from the database.
 
 use glimpse_cli::{arguments::ConfigFile, output::table};
-use glimpse_config::Settings;
+use glimpse_config::Config;
 use glimpse_registry::moving::CLOSED;
 use glimpse_sql::{Config as Database, Error as DatabaseError};
 use glimpse_text::terminal::escape_inline;
@@ -20,8 +20,8 @@ pub(super) async fn run(
     file: &ConfigFile,
     is_confirmed: bool,
 ) -> Result<CommandOutput> {
-    let settings = file
-        .load_settings()
+    let config = file
+        .load()
         .map_err(|error| Error::Refused(error.to_string()))?;
 
     let mut obstacle = None;
@@ -39,7 +39,7 @@ pub(super) async fn run(
         glimpse_sql::require_stopped_nodes(database).await?;
     }
 
-    let mut findings = match inspect(context, database, &settings).await {
+    let mut findings = match inspect(context, database, &config).await {
         Ok(findings) => findings,
         Err(error @ Error::Database(DatabaseError::Lost(_) | DatabaseError::Conflict(_))) => {
             return Err(error);
@@ -64,7 +64,7 @@ pub(super) async fn run(
 async fn inspect(
     context: &CommandContext,
     database: &Database,
-    settings: &Settings,
+    config: &Config,
 ) -> Result<Findings> {
     let scratch = ScratchDir::new(&context.config)?;
     let (copy, _) = inspection::mirror_database_locally(database, &scratch).await?;
@@ -74,8 +74,8 @@ async fn inspect(
         return Ok(Findings::default());
     }
 
-    let s3 = settings.s3_keys().scan(database).await?;
-    Findings::collect(settings, &view, s3, inspection::now())
+    let s3 = config.s3_keys().scan(database).await?;
+    Findings::collect(config, &view, s3, inspection::now())
 }
 
 fn format_report(findings: &Findings, is_removed: bool) -> CommandOutput {

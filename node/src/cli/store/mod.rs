@@ -15,7 +15,7 @@ use glimpse_cli::{
     arguments::ConfigAndOutput,
     output::{CommandError, CommandResult, Output, columns_with_header, show},
 };
-use glimpse_config::{Settings, StoreConfig};
+use glimpse_config::{Config, StoreConfig};
 use glimpse_store::{Capabilities, Store, StoreError};
 use serde::Serialize;
 use serde_json::json;
@@ -73,7 +73,7 @@ pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
     if is_check {
         service_user::enter_working_directory(file.path().as_deref());
     }
-    let config = file.load_node_settings()?;
+    let config = file.load_node()?;
     if is_check {
         service_user::limit_access(&config);
     }
@@ -98,7 +98,7 @@ pub(super) fn run_store_subcommand(command: &StoreCommand) -> CommandResult {
 
 async fn run_store_action(
     command: &StoreCommand,
-    config: &Settings,
+    config: &Config,
     stores: &[&StoreConfig],
 ) -> CommandResult {
     let mut opened_stores = Vec::new();

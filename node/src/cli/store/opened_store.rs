@@ -3,7 +3,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use glimpse_config::{Config, Settings, StoreConfig};
+use glimpse_config::{Config, StoreConfig};
 use glimpse_data::stores::{self, health, server};
 use glimpse_host::data_dir::DataDir;
 use glimpse_registry::task::STAGING;
@@ -27,7 +27,7 @@ pub(super) struct OpenedStore {
 
 impl OpenedStore {
     /// Opens a configured store, once per directory if it has several. Blocks.
-    pub(super) fn open_all(config: &Settings, store: &StoreConfig) -> Vec<Self> {
+    pub(super) fn open_all(config: &Config, store: &StoreConfig) -> Vec<Self> {
         let store = &StoreConfig {
             // Always use a timeout, even for local disks, because the operator is waiting.
             timeout: Some(store.settings(OWNER).timeout),
@@ -51,7 +51,7 @@ impl OpenedStore {
             ),
             "swift" => format!("container {} via {}", swift.container, swift.auth_url),
             "http" => {
-                let opened = Ok(stores::http::open_with_settings(config, store));
+                let opened = Ok(stores::http::open(config, store));
                 return vec![describe("any server".to_owned(), opened)];
             }
             _ => {

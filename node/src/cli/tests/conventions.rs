@@ -117,10 +117,3 @@ fn commands_share_standard_flags() {
         );
     }
 }
-
-#[test]
-fn old_flag_names_still_parse() {
-    for flag in ["--accept-flaws", "--accept-problems"] {
-        Cli::try_parse_from(["glimpse", "registry", "import", "--from", "url", flag]).unwrap();
-    }
-}

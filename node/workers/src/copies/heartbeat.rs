@@ -61,7 +61,7 @@ impl HeartbeatWorker {
                     .insert(name.clone(), (ids.clone(), Instant::now()));
             } else if named.health.is_hung()
                 && let Some((known, at)) = self.last_read.get(name)
-                && at.elapsed() < self.storage.config.absence
+                && at.elapsed() < self.storage.config.node_down_timeout
             {
                 // The peers replace the copies of a missing directory. Give it as long to return as a stopped node.
                 ids.clone_from(known);
@@ -173,7 +173,7 @@ impl Worker for HeartbeatWorker {
 
     async fn wait(&mut self) {
         let config = &self.storage.config;
-        let interval = config.absence / HEARTBEATS_PER_TIMEOUT;
+        let interval = config.node_down_timeout / HEARTBEATS_PER_TIMEOUT;
         let pause = if self.has_written {
             interval
         } else {

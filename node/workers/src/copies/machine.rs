@@ -39,7 +39,7 @@ impl StorageContext {
             placement: CopyPolicy::from_config(config),
             upload_lease: config.limits.upload_lease,
             hold_ttl: config.api.hold_ttl,
-            keeps_complete_orphans: config.settings().glance.is_some(),
+            keeps_complete_orphans: config.glance.is_some(),
             counters: services.data.counters.clone(),
             metrics: Arc::clone(&services.metrics),
             worker_state: Arc::clone(&services.data.worker_state),

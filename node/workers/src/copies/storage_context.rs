@@ -159,7 +159,7 @@ impl StorageContext {
         let storage = Arc::clone(self);
         let faults = move || storage.machine.member_faults();
         let handover = Handover::new(name, Needs::AllStores, &self.worker_state, faults);
-        SingletonLease::for_deployment(name, self.deployment, self.config.duty_lease)
+        SingletonLease::for_deployment(name, self.deployment, self.config.singleton_lease)
             .with_handover(handover)
     }
 

@@ -67,9 +67,11 @@ impl CpuThrottle {
     ) -> Self {
         Self {
             client_load: Box::new(client_load),
-            pause_factor: config.break_under_load,
+            pause_factor: config.cpu_throttle_factor,
             // Keep pauses well below the lease time, because leases are not renewed during a pause.
-            max_pause: config.max_break.min(config.duty_lease / 8),
+            max_pause: config
+                .max_cpu_throttle_delay
+                .min(config.singleton_lease / 8),
             queue_end: Mutex::new(Instant::now()),
         }
     }
@@ -186,7 +188,7 @@ mod tests {
             (40, 1.0, 2400..2550),
         ] {
             let config = WorkersConfig {
-                break_under_load: 200,
+                cpu_throttle_factor: 200,
                 ..WorkersConfig::default()
             };
             let throttle = CpuThrottle::new(&config, move || load);

@@ -70,7 +70,7 @@ impl SingletonLease {
     /// Creates a handle for an unacquired lease, using the node's configuration.
     pub(crate) fn from_config(config: &Config, name: &str) -> Self {
         let deployment = DeploymentKind::from_config(config);
-        Self::for_deployment(name, deployment, config.workers.duty_lease)
+        Self::for_deployment(name, deployment, config.workers.singleton_lease)
     }
 
     /// Creates a handle for a lease that this node holds only while it can do the work.

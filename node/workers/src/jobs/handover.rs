@@ -68,7 +68,7 @@ impl LeftTasks {
                 .filter(|_| !are_others_busy && !is_leased(task));
             let since = since.copied().unwrap_or_else(Instant::now);
             self.0.insert(task.id, since);
-            since.elapsed() >= services.config.workers.duty_lease
+            since.elapsed() >= services.config.workers.singleton_lease
         });
     }
 }
@@ -86,7 +86,7 @@ impl ImportJob {
 
     /// Resolves once the job has stopped moving data, and a peer is better at it.
     pub(super) async fn wait_until_stalled(&self) {
-        let period = self.services.config.workers.duty_lease / 2;
+        let period = self.services.config.workers.singleton_lease / 2;
         loop {
             let before = self.job_bytes.load(Ordering::Relaxed);
             sleep(period).await;

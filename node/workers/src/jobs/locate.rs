@@ -119,7 +119,7 @@ impl ImportJob {
             }
             tries -= 1;
             // Wait for `cache.manifest_retry_delay`, because the manifest builder would not try again sooner.
-            tokio::time::sleep(self.services.config.cache.manifest_rebuild_pause).await;
+            tokio::time::sleep(self.services.config.cache.manifest_retry_delay).await;
         }
     }
 }

@@ -67,7 +67,7 @@ impl ImportJob {
         url: &str,
         token: &HeaderValue,
     ) -> Result<Map<String, Value>, JobFailure> {
-        let max_bytes = self.services.config.limits.json_body_bytes as u64;
+        let max_bytes = self.services.config.limits.json_body as u64;
         let fetch = self.services.outbound.get_with_token(url, token, max_bytes);
         let mut fetch = self.await_fetch_unless_cancelled(fetch).await?;
         let mut text = Vec::new();

@@ -50,7 +50,7 @@ pub(crate) async fn stop_recording_events(services: Arc<Services>) {
     let quiet_time = if config.is_alone() {
         Duration::ZERO
     } else {
-        config.workers.duty_lease.saturating_mul(2)
+        config.workers.singleton_lease.saturating_mul(2)
     };
     let mut known = None;
     let mut since = Instant::now();

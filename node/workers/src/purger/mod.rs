@@ -58,9 +58,13 @@ impl ImageState {
 fn decide_key_deletion(state: ImageState, now: Timestamp, config: &PurgerConfig) -> KeyAction {
     match state {
         ImageState::SoftDeleted => KeyAction::Wait,
-        ImageState::Alive(since) if now.since(since) < config.delete_patience => KeyAction::Wait,
+        ImageState::Alive(since) if now.since(since) < config.image_delete_timeout => {
+            KeyAction::Wait
+        }
         ImageState::Alive(_) => KeyAction::Cancel,
-        ImageState::Gone(since) if now.since(since) < config.secret_patience => KeyAction::Delete,
+        ImageState::Gone(since) if now.since(since) < config.secret_retry_timeout => {
+            KeyAction::Delete
+        }
         ImageState::Gone(_) => KeyAction::GiveUp,
     }
 }
@@ -151,7 +155,10 @@ impl Purger {
 
         let services = Arc::clone(&self.services);
         let view = services.registry.read().await?;
-        let longest = self.config.secret_patience.max(self.config.delete_patience);
+        let longest = self
+            .config
+            .secret_retry_timeout
+            .max(self.config.image_delete_timeout);
         let now = services.registry.expiry_clock(longest);
         let Some(deletion) = key_deletion::pending_key_deletion(&view, image)? else {
             return Ok(true);
@@ -299,21 +306,21 @@ mod tests {
         for (state, expected) in [
             (ImageState::Alive(ago(Duration::ZERO)), KeyAction::Wait),
             (
-                ImageState::Alive(ago(config.delete_patience)),
+                ImageState::Alive(ago(config.image_delete_timeout)),
                 KeyAction::Cancel,
             ),
             (
-                ImageState::Alive(ago(config.secret_patience)),
+                ImageState::Alive(ago(config.secret_retry_timeout)),
                 KeyAction::Cancel,
             ),
             (ImageState::SoftDeleted, KeyAction::Wait),
             (ImageState::Gone(ago(Duration::ZERO)), KeyAction::Delete),
             (
-                ImageState::Gone(ago(config.delete_patience)),
+                ImageState::Gone(ago(config.image_delete_timeout)),
                 KeyAction::Delete,
             ),
             (
-                ImageState::Gone(ago(config.secret_patience)),
+                ImageState::Gone(ago(config.secret_retry_timeout)),
                 KeyAction::GiveUp,
             ),
         ] {

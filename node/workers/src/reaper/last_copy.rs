@@ -106,7 +106,7 @@ async fn verify_copy(
     }
     let mut verifier = CopyVerifier::new(Arc::clone(image), copy, store);
     loop {
-        let slice = storage.config.replicator.slice;
+        let slice = storage.config.replicator.read_size;
         if let Some(outcome) = verifier.verify_next_slice(storage, slice).await {
             return outcome.into_result();
         }

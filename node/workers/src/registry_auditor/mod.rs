@@ -49,9 +49,9 @@ enum AuditState {
 struct ParkedAudit(oneshot::Sender<()>, JoinHandle<Option<Audit>>);
 
 impl ParkedAudit {
-    fn new(audit: Audit, max_hold: Duration) -> Self {
+    fn new(audit: Audit, max_view_age: Duration) -> Self {
         let (call, called) = oneshot::channel();
-        let held = async move { timeout(max_hold, called).await.ok().map(|_| audit) };
+        let held = async move { timeout(max_view_age, called).await.ok().map(|_| audit) };
         Self(call, glimpse_concurrency::spawn(held))
     }
 
@@ -101,7 +101,7 @@ impl RegistryAuditor {
     async fn suspend_and_checkpoint_audit(&mut self, audit: Audit) {
         let config = &self.services.config.workers.registry_auditor;
         self.bookmark = Some(audit.bookmark());
-        self.parked = Some(ParkedAudit::new(audit, config.max_hold));
+        self.parked = Some(ParkedAudit::new(audit, config.max_view_age));
         if self.checkpoint.is_save_due()
             && let Err(error) = self.checkpoint.save(&self.bookmark).await
         {
@@ -138,7 +138,7 @@ async fn audit_next_batch(
     let plane = Arc::clone(&services.plane);
 
     let config = &services.config.workers.registry_auditor;
-    let (terms, rows) = (config.terms(services.registry.node(), stores), config.slice);
+    let (terms, rows) = (config.terms(services.registry.node(), stores), config.batch);
     let advanced = cpu_throttle::spawn_blocking_metered(move || {
         let mut audit = match from {
             AuditState::InMemory(audit) => *audit,
@@ -189,7 +189,7 @@ impl Worker for RegistryAuditor {
             Ok(flaws) => self.finish_audit(flaws).await?,
             Err(audit) => self.suspend_and_checkpoint_audit(audit).await,
         }
-        let items = self.services.config.workers.registry_auditor.slice as u64;
+        let items = self.services.config.workers.registry_auditor.batch as u64;
         Ok(Progress::Did(Work { bytes: 0, items }))
     }
 

@@ -64,13 +64,13 @@ impl InconsistencyTracker {
     pub fn new(config: &WorkersConfig) -> Self {
         let own = config.registry_auditor.clone();
         let mut schedule = PassSchedule::periodic_after_interval(own.interval);
-        if own.second_look < own.interval {
-            schedule.schedule_in(own.second_look);
+        if own.recheck_delay < own.interval {
+            schedule.schedule_in(own.recheck_delay);
         }
         Self {
             schedule,
             config: own,
-            lease_duration: config.duty_lease,
+            lease_duration: config.singleton_lease,
             all: Vec::new(),
             started_at: Instant::now(),
             found: 0,
@@ -166,7 +166,7 @@ impl InconsistencyTracker {
         self.schedule.restart_interval();
         let mut stages = self.all.iter().map(|it| it.stage);
         if stages.any(|stage| stage != SuspectStage::Confirmed) {
-            self.schedule.schedule_in(self.config.second_look);
+            self.schedule.schedule_in(self.config.recheck_delay);
         }
     }
 
@@ -174,9 +174,9 @@ impl InconsistencyTracker {
     /// least the lease's duration, because its holder may still renew it until then.
     fn confirmation_delay(&self, flaw: &Flaw) -> Duration {
         if matches!(flaw.remedy, Remedy::Command(UpkeepCommand::DropDuty(_))) {
-            self.config.second_look.max(self.lease_duration)
+            self.config.recheck_delay.max(self.lease_duration)
         } else {
-            self.config.second_look
+            self.config.recheck_delay
         }
     }
 

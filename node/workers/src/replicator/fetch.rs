@@ -114,8 +114,9 @@ impl ChunkSources<'_> {
     async fn write_to(&self, writer: &mut dyn Write) -> Result<(), ReplicationError> {
         let mut left = 0..self.manifest.chunk_count();
         while !left.is_empty() {
-            let slice =
-                cpu_throttle::throttled_read_size(self.execution.storage.config.replicator.slice);
+            let slice = cpu_throttle::throttled_read_size(
+                self.execution.storage.config.replicator.read_size,
+            );
             let slice = usize::try_from(slice.div_ceil(CHUNK_SIZE.into())).unwrap_or(usize::MAX);
             // Finish all reads of this batch of chunks before ending the step, because the job may be suspended for a
             // long time between steps.

@@ -288,7 +288,7 @@ impl Replicator {
             since,
             job: SteppedTask::new(|meter| execution(meter).run(job)),
             lease_name,
-            timeout: self.storage.config.replicator.patience,
+            timeout: self.storage.config.replicator.timeout,
         });
         Ok(())
     }
@@ -336,7 +336,7 @@ impl Replicator {
             SingletonLease::for_deployment(
                 name,
                 self.storage.deployment,
-                self.storage.config.duty_lease,
+                self.storage.config.singleton_lease,
             )
         });
         match lease.acquire_or_renew(registry).await {

@@ -97,7 +97,7 @@ impl JobExecution {
         let mut verifier = CopyVerifier::new(Arc::clone(&self.image), copy.clone(), store);
         loop {
             let before = verifier.offset;
-            let slice = self.storage.config.replicator.slice;
+            let slice = self.storage.config.replicator.read_size;
             let seen = verifier.verify_next_slice(&self.storage, slice).await;
             self.meter
                 .end_step_with_bytes(verifier.offset - before)

@@ -183,8 +183,8 @@ impl SiteReplicator {
     async fn sync_next_batch(&mut self, rate: u64) -> Result<Work, StepError> {
         let mut copier = self.checked_connection().await?;
         copier.meter.rate = rate;
-        let at_once = self.services.config.workers.site_replicator.at_once;
-        let ids = Vec::from_iter(self.queue.drain(..at_once.min(self.queue.len())));
+        let concurrency = self.services.config.workers.site_replicator.concurrency;
+        let ids = Vec::from_iter(self.queue.drain(..concurrency.min(self.queue.len())));
 
         let before = copier.meter.transferred();
         let mut items = 0;
@@ -256,7 +256,7 @@ impl Worker for SiteReplicator {
 
     async fn wait(&mut self) {
         let due = self.surveys.sleep_time(self.services.registry.clock());
-        let renewal = self.services.config.workers.duty_lease / 8;
+        let renewal = self.services.config.workers.singleton_lease / 8;
         if self.lease.is_held() {
             sleep(due.min(renewal)).await
         } else {

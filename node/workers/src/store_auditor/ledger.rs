@@ -121,7 +121,7 @@ impl AuditLedger {
         let known = before.as_ref().map(|one| (one.defect, one.certainty));
         let is_apart = before
             .as_ref()
-            .is_some_and(|one| one.first_checked.elapsed() >= config.second_look);
+            .is_some_and(|one| one.first_checked.elapsed() >= config.recheck_delay);
         let (defect, certainty) = decide::decide_defect_certainty(known, *defect, is_apart);
         match certainty {
             _ if known == Some((defect, certainty)) => {}

@@ -131,7 +131,7 @@ impl<const READS: bool> Auditor<READS> {
     /// Returns true if the audit of all images should wait for an unavailable store to recover.
     fn should_wait_for_store(&self, store: &str) -> bool {
         let since = self.down_stores.get(store);
-        since.is_some_and(|since| since.elapsed() < self.config.outage_patience)
+        since.is_some_and(|since| since.elapsed() < self.config.outage_timeout)
     }
 
     /// Returns the copies of the image that this node must audit. A copy in which this node has found a defect remains
@@ -214,7 +214,7 @@ impl<const READS: bool> Auditor<READS> {
     /// Returns a verifier for the first copy whose known defect is due for a recheck.
     fn next_defect_to_recheck(&self, view: &View) -> Result<Option<CopyVerifier>, Error> {
         for finding in &self.ledger.findings {
-            if finding.last_checked.elapsed() >= self.config.second_look
+            if finding.last_checked.elapsed() >= self.config.recheck_delay
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.find_copy_in(&image)
                 && (finding.needs_recheck(image.version)
@@ -321,7 +321,7 @@ impl<const READS: bool> Auditor<READS> {
         let before = verifier.offset;
         let outcome = if READS {
             verifier
-                .verify_next_slice(&self.storage, self.config.slice)
+                .verify_next_slice(&self.storage, self.config.read_size)
                 .await
         } else {
             Some(verifier.check_size(&self.storage).await)

@@ -168,7 +168,7 @@ impl Updater {
     /// Does the next piece of work: corrects an image's locations, or hashes the next part of its data.
     async fn update_next_image(&mut self) -> Result<Work, Error> {
         let services = Arc::clone(&self.services);
-        let slice = cpu_throttle::throttled_read_size(self.config.slice);
+        let slice = cpu_throttle::throttled_read_size(self.config.read_size);
         let reading = self.backfill.take();
         let (image, update) = match &reading {
             Some(reading) => (Arc::clone(&reading.image), RecordUpdate::Backfill),
@@ -197,9 +197,9 @@ impl Updater {
                 Some(reading) => reading,
                 None => HashBackfill::begin(&services, Arc::clone(&image)).await?,
             };
-            let patience = services.config.workers.updater.patience;
-            let read = tokio::time::timeout(patience, reading.read(&services, slice)).await;
-            work.bytes = read.map_err(|_| StoreError::silent(patience))??;
+            let timeout = services.config.workers.updater.timeout;
+            let read = tokio::time::timeout(timeout, reading.read(&services, slice)).await;
+            work.bytes = read.map_err(|_| StoreError::silent(timeout))??;
             if work.bytes < slice {
                 reading.record(&services).await.map(|()| None)
             } else {

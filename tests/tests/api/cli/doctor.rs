@@ -73,7 +73,7 @@ async fn doctor_reports_stuck_work_with_remedy() {
 #[tokio::test]
 async fn doctor_fails_until_corrupt_copy_is_repaired() {
     let node = Setup::new()
-        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.recheck_delay", "50ms")
         .set("workers.store_auditor.checkpoint_interval", "100ms")
         .start()
         .await;

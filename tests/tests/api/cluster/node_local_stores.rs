@@ -23,7 +23,7 @@ async fn start() -> Vec<Node> {
             .set("workers.reaper.interval", "100ms")
             .set("workers.reaper.sweep_interval", "500ms")
             .set("workers.reaper.orphan_grace", "1s")
-            .set("workers.duty_lease", "2s")
+            .set("workers.singleton_lease", "2s")
     };
     start_each(3, setup).await
 }

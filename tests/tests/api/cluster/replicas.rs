@@ -22,7 +22,7 @@ type Images = Vec<(String, Bytes)>;
 
 fn with_two_copies(setup: Setup) -> Setup {
     let setup =
-        with_fast_workers(with_long_election_timeout(setup)).set("workers.duty_lease", "2s");
+        with_fast_workers(with_long_election_timeout(setup)).set("workers.singleton_lease", "2s");
     with_placement(setup, json!([{"store": "local", "copies": 2}]))
 }
 
@@ -114,7 +114,7 @@ async fn assert_all_served(nodes: &[Node], images: &Images) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn images_stay_available_during_node_replacement() {
-    let setup = || with_two_copies(Setup::new()).set("workers.absence", "3s");
+    let setup = || with_two_copies(Setup::new()).set("workers.node_down_timeout", "3s");
     let mut nodes = start_each(3, setup).await;
     let images = upload(&nodes, 18).await;
     wait_for_copies(&nodes, &images, 2).await;
@@ -229,7 +229,7 @@ async fn placement_rules_put_copy_in_each_rack() {
 async fn placement_skips_node_with_full_disk() {
     let setup = || {
         with_two_copies(Setup::new())
-            .set("workers.absence", "4s")
+            .set("workers.node_down_timeout", "4s")
             .set("workers.quarantine", "1h")
     };
     let mut nodes = start_each(3, setup).await;
@@ -263,7 +263,7 @@ async fn drain_moves_restorable_deleted_image() {
 async fn drain_verifies_copies_of_deleted_images() {
     let setup = || {
         with_fast_workers(with_long_election_timeout(Setup::new()))
-            .set("workers.absence", "2s")
+            .set("workers.node_down_timeout", "2s")
             .set("workers.reaper.keep_deleted", "1h")
             .set("workers.replicator.keep_spooled", "1h")
     };
@@ -299,7 +299,9 @@ async fn drain_verifies_copies_of_deleted_images() {
 async fn drained_node_can_leave_cluster() {
     for copies in [1, 2] {
         let setup = || match copies {
-            1 => with_fast_workers(with_one_copy(Setup::new())).set("workers.duty_lease", "2s"),
+            1 => {
+                with_fast_workers(with_one_copy(Setup::new())).set("workers.singleton_lease", "2s")
+            }
             _ => with_two_copies(Setup::new()),
         };
         let mut nodes = start_each(3, setup).await;

@@ -126,7 +126,7 @@ async fn both_cache_tiers_serve_peers_over_tls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_cached_on_peer_are_not_read_from_store() {
-    let set = |setup: Setup| setup.set("cache.holdings_interval", "100ms");
+    let set = |setup: Setup| setup.set("cache.inventory_interval", "100ms");
     let mut nodes = start(3, set).await;
     let origin = Origin::start().await;
     let data = random_bytes(8 * MIB, 4);

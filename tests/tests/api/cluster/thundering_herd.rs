@@ -123,7 +123,7 @@ async fn thousand_clients_share_one_origin_read() {
 async fn shared_origin_read_survives_client_disconnects() {
     let _alone = MANY_CLIENTS_LOCK.lock().await;
     let setup = with_http_store(Setup::new())
-        .set("cache.manifest_rebuild_pause", "100ms")
+        .set("cache.manifest_retry_delay", "100ms")
         .set("outbound.idle_timeout", "4s");
     let node = setup.start().await;
     let origin = Origin::start().await;
@@ -158,7 +158,7 @@ async fn busiest_reader(nodes: &[Node]) -> usize {
 async fn killing_fetching_node_causes_bounded_rereads() {
     let set = |setup: Setup| {
         setup
-            .set("cache.manifest_rebuild_pause", "100ms")
+            .set("cache.manifest_retry_delay", "100ms")
             .set("outbound.idle_timeout", "4s")
     };
     let data = random_bytes(12 * MIB + 77, 14);

@@ -228,7 +228,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
         // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the releases have
         // this key.
         if is_release {
-            setup.set("limits.max_lateness", "0s")
+            setup.set("limits.max_scheduling_delay", "0s")
         } else {
             setup
         }

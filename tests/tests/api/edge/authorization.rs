@@ -148,7 +148,7 @@ async fn revocation_applies_after_authorization_ttl() {
         &upstream,
         &upstream
             .edge_setup()
-            .set("edge.right_ttl", "200ms")
+            .set("edge.authorization_ttl", "200ms")
             .start()
             .await,
     )

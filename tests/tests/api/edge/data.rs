@@ -100,7 +100,7 @@ async fn download_resumes_when_link_returns() {
         let edge = upstream
             .edge_setup()
             .set("edge.health_timeout", "2s")
-            .set("edge.link.patience", "2m")
+            .set("edge.link.retry_timeout", "2m")
             .start()
             .await;
         let client = owner_client(&edge);

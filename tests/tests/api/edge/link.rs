@@ -76,8 +76,8 @@ impl StallingUpstream {
 fn edge_with_long_timeouts(upstream: &str) -> Setup {
     let keys = [
         "edge.health_timeout",
-        "edge.answer_timeout",
-        "edge.link.patience",
+        "edge.response_timeout",
+        "edge.link.retry_timeout",
     ];
     keys.iter()
         .fold(edge_setup(upstream), |edge, key| edge.set(key, "10m"))

@@ -186,7 +186,7 @@ async fn node_keeps_three_boot_recordings_per_project() {
 
 #[tokio::test]
 async fn access_changes_emit_per_image_events() {
-    let setup = Setup::trusted().set("api.events.patience", "30s");
+    let setup = Setup::trusted().set("api.events.timeout", "30s");
     let policy = setup.folder().join("policy.yaml");
     std::fs::write(&policy, "{}").unwrap();
     let setup = setup.set("auth.policy_file", policy.to_str().unwrap());
@@ -252,7 +252,7 @@ async fn invalid_event_ticket_reports_image_as_changed() {
 async fn event_streams_are_limited_and_end_at_shutdown() {
     let mut node = Setup::new()
         .set("api.events.max_streams", 1)
-        .set("api.events.patience", "30s")
+        .set("api.events.timeout", "30s")
         .set("limits.drain_timeout", "10m")
         .start()
         .await;

@@ -119,10 +119,10 @@ async fn revoke(admin: &Client, id: &str, how: &str) {
     done.expect(204);
 }
 
-async fn assert_table_holds(upstream: UpstreamNode, right_ttl: &str) {
+async fn assert_table_holds(upstream: UpstreamNode, authorization_ttl: &str) {
     let edge = upstream
         .edge_setup()
-        .set("edge.right_ttl", right_ttl)
+        .set("edge.authorization_ttl", authorization_ttl)
         .start()
         .await;
     let admin = upstream.admin();
@@ -217,7 +217,7 @@ async fn authorization_expires_after_offline_grace() {
     let upstream = UpstreamNode::start().await;
     let edge = upstream
         .edge_setup()
-        .set("edge.right_ttl", "1ms")
+        .set("edge.authorization_ttl", "1ms")
         .set("edge.offline_grace", "1s")
         .start()
         .await;
@@ -232,7 +232,7 @@ async fn offline_edge_serves_only_cached_images() {
     let upstream = UpstreamNode::start().await;
     let setup = upstream
         .edge_setup()
-        .set("edge.right_ttl", "1ms")
+        .set("edge.authorization_ttl", "1ms")
         .set("edge.health_timeout", "3s");
     let ((id, data), (other, _)) = (
         upstream.upload_image(3 * MIB, 2).await,

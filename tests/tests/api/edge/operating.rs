@@ -20,7 +20,7 @@ async fn edge_reload_applies_only_reloadable_settings() {
     let upstream = UpstreamNode::start().await;
     let mut edge = upstream.edge_setup().start().await;
     edge.configure("edge.link.rate", "8MiB");
-    edge.configure("edge.right_ttl", "7s");
+    edge.configure("edge.authorization_ttl", "7s");
     edge.configure("edge.link.max_parallel", 3);
     // A node applies these two keys, but this edge has no policy and enforces no quotas.
     fs::write(edge.folder().join("policy.yaml"), "get_images: '!'\n").unwrap();

@@ -89,7 +89,7 @@ async fn hash_mismatch_discards_data_with_backoff() {
     let data = random_bytes(3 * MIB, 2);
     let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, MIB)).await;
     let mut edge = edge_setup(&mock.url)
-        .set("edge.mismatch_pause", "1h")
+        .set("edge.mismatch_backoff", "1h")
         .start()
         .await;
     assert_eq!(try_download(&edge.client(), ID).await, None);
@@ -119,7 +119,7 @@ async fn hash_mismatch_discards_data_with_backoff() {
     })
     .await;
     edge.stop().await;
-    edge.configure("edge.mismatch_pause", "1ms");
+    edge.configure("edge.mismatch_backoff", "1ms");
     edge.restart().await;
     assert_eq!(try_download(&edge.client(), ID).await, None);
     *sent.lock() = data.clone();
@@ -145,7 +145,7 @@ async fn strict_edge_serves_only_verified_data() {
     let (mock, sent) = start_serving(image_record(&data), &corrupt_at(&data, 3 * MIB - 1)).await;
     let setup = edge_setup(&mock.url)
         .set("edge.unverified", "hold")
-        .set("edge.mismatch_pause", "1ms");
+        .set("edge.mismatch_backoff", "1ms");
     let edge = setup.start().await;
     edge.client()
         .range(ID, &chunk_start_range(0))
@@ -264,7 +264,7 @@ async fn edge_resumes_range_requests_after_one_upstream_refusal() {
     .await;
     let edge = edge_setup(&mock.url)
         .set("cache.size", "8MiB")
-        .set("edge.right_ttl", "1ms");
+        .set("edge.authorization_ttl", "1ms");
     let edge = edge.start().await;
     let status = async || {
         let part = edge
@@ -365,9 +365,9 @@ async fn corrupt_responses_are_never_marked_verified() {
     })
     .await;
     let setup = edge_setup(&mock.url)
-        .set("edge.mismatch_pause", "1ms")
-        .set("edge.right_ttl", "200ms");
-    let edge = setup.set("edge.link.patience", "0s").start().await;
+        .set("edge.mismatch_backoff", "1ms")
+        .set("edge.authorization_ttl", "200ms");
+    let edge = setup.set("edge.link.retry_timeout", "0s").start().await;
     let client = edge.client();
     let ids: Vec<_> = (0..120).map(|_| uuid::Uuid::new_v4().to_string()).collect();
     let mut served = 0;
@@ -429,7 +429,7 @@ async fn only_permanent_upstream_errors_abort_transfer() {
 async fn upstream_response_timeout_returns_504() {
     let (mock, _unanswered) = MockUpstream::start_manual().await;
     let edge = edge_setup(&mock.url)
-        .set("edge.answer_timeout", "2s")
+        .set("edge.response_timeout", "2s")
         .start()
         .await;
     let client = edge.client();
@@ -476,7 +476,7 @@ async fn corrupt_chunk_api_never_yields_wrong_data() {
         }
     });
     let edge = edge_setup(&mock.url)
-        .set("edge.link.patience", "0s")
+        .set("edge.link.retry_timeout", "0s")
         .start()
         .await;
     let client = edge.client();

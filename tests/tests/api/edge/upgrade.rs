@@ -45,7 +45,11 @@ async fn from_release_edge_works_in_mixed_site() {
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
 async fn since_8cb8618e_edge_keeps_cache_through_upgrade_and_rollback() {
     let before = earlier_binary();
-    let setup = |setup: Setup| setup.binary(&before).set("limits.max_lateness", "0s");
+    let setup = |setup: Setup| {
+        setup
+            .binary(&before)
+            .set("limits.max_scheduling_delay", "0s")
+    };
     let mut upstream = UpstreamNode::from_setup(setup(Setup::trusted())).await;
     let mut edge = setup(upstream.edge_setup()).start().await;
     let mut images = Vec::new();

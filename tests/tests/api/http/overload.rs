@@ -9,7 +9,7 @@ use serde_json::json;
 const SMALL_RANGE_BYTES: usize = 256 << 10;
 
 fn sensitive_setup() -> Setup {
-    Setup::trusted().set("limits.max_lateness", "100ms")
+    Setup::trusted().set("limits.max_scheduling_delay", "100ms")
 }
 
 /// Suspends the server again and again, so that its scheduling delay stays above the limit. Never returns.

@@ -265,7 +265,7 @@ async fn stop_refuses_waiting_transfers() {
 
 /// Restores the default of the one limit that [`Setup`] turns off.
 fn with_default_limits(setup: Setup) -> Setup {
-    setup.set("limits.max_lateness", "1s")
+    setup.set("limits.max_scheduling_delay", "1s")
 }
 
 /// Connects first and then sends all requests, so that they arrive together.

@@ -13,7 +13,7 @@ fn setup() -> Setup {
     Setup::new()
         .http_store("web")
         .set("api.show_multiple_locations", true)
-        .set("cache.manifest_rebuild_pause", "100ms")
+        .set("cache.manifest_retry_delay", "100ms")
         .set("outbound.idle_timeout", "1s")
 }
 

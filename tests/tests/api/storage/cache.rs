@@ -687,7 +687,7 @@ async fn hits_persist_without_registry_writes() {
 #[tokio::test]
 async fn cache_hit_counts_are_saved_despite_paused_prefetcher() {
     let mut node = Setup::new()
-        .set("cache.accounts_interval", "50ms")
+        .set("cache.stats_save_interval", "50ms")
         .start()
         .await;
     node.command(&["worker", "pause", "prefetcher"]).await;
@@ -1080,7 +1080,7 @@ async fn explain_reports_chunk_sources_of_download() {
 #[tokio::test]
 async fn cache_explain_fails_for_untracked_request_ids() {
     let node = Setup::new()
-        .set("cache.explained_downloads", 1)
+        .set("cache.max_download_traces", 1)
         .start()
         .await;
     let client = node.client();
@@ -1204,7 +1204,7 @@ async fn cluster_wide_cache_requests_reach_every_node() {
         "{}",
         reported.stderr
     );
-    let alone = nodes[0].command(&["cache", "list", "--here"]).await;
+    let alone = nodes[0].command(&["cache", "list", "--local"]).await;
     assert_eq!(alone.stderr, "");
 }
 

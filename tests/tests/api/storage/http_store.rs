@@ -15,7 +15,7 @@ pub(crate) fn with_http_store(setup: Setup) -> Setup {
 
 async fn start(setup: Setup) -> Node {
     with_http_store(setup)
-        .set("cache.manifest_rebuild_pause", "100ms")
+        .set("cache.manifest_retry_delay", "100ms")
         .set("outbound.idle_timeout", "1s")
         .start()
         .await

@@ -142,7 +142,7 @@ async fn temp_urls_serve_only_active_images() {
         let servers = start_servers(|setup| {
             setup
                 .set("api.chunks", has_chunk_api)
-                .set("edge.right_ttl", "1s")
+                .set("edge.authorization_ttl", "1s")
         })
         .await;
         let wait_for_status = async |id: &str, status: u16| {

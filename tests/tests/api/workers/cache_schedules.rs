@@ -73,7 +73,7 @@ async fn automatic_cache_unpinning_keeps_manual_pins() {
 async fn cleaner_evicts_only_unread_unpinned_images() {
     let node = Setup::new()
         .set("workers.cleaner.schedule", EACH_SECOND)
-        .set("workers.cleaner.max_unread", "1ms")
+        .set("workers.cleaner.max_idle", "1ms")
         .start()
         .await;
     let set = async |setting| {
@@ -99,7 +99,7 @@ async fn prefetcher_dry_run_only_reports() {
     let node = Setup::new()
         .set("workers.prefetcher.pinned_sets", vec!["tag=golden"])
         .set("workers.prefetcher.schedule", "@yearly")
-        .set("cache.accounts_interval", "1h")
+        .set("cache.stats_save_interval", "1h")
         .start()
         .await;
     let order = async |args: &[&str]| {

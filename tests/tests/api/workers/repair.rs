@@ -23,7 +23,7 @@ pub(crate) fn with_fast_workers(setup: Setup) -> Setup {
         .set("workers.quarantine", "1s")
         .set("workers.reaper.interval", "50ms")
         .set("workers.reaper.max_backoff", "1s")
-        .set("workers.store_auditor.second_look", "50ms")
+        .set("workers.store_auditor.recheck_delay", "50ms")
         .set("workers.store_auditor.checkpoint_interval", "50ms")
         .set("workers.replicator.poll", "50ms")
         .set("workers.replicator.keep_spooled", "0s")
@@ -448,7 +448,7 @@ async fn slow_source_does_not_block_replicating_other_images() {
         with_fast_workers(Setup::new().add_file_store("second")),
         json!([{"store": "second"}]),
     );
-    let node = start_with_long_timeout(setup.set("workers.replicator.patience", "2s")).await;
+    let node = start_with_long_timeout(setup.set("workers.replicator.timeout", "2s")).await;
     let origin = Origin::start().await;
     origin.put("image", "slow");
     let slow = create_with_location(&node.client(), &origin.faulty_url("held:0", "image")).await;

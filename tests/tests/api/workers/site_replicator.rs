@@ -196,7 +196,7 @@ async fn site_replication_fails_over_between_nodes() {
             &url(&remote),
             "",
         );
-        setup.set("workers.duty_lease", "3s").start()
+        setup.set("workers.singleton_lease", "3s").start()
     };
     let mut nodes: [Node; 3] = tokio::join!(member(0), member(1), member(2)).into();
     let data = random_bytes(100_000, 1);

@@ -40,7 +40,7 @@ pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeAp
         let note = serde_json::json!(rotate_keys_to_period(keys, period)).to_string();
         registry.put_note(KEYS_NOTE, Some(note)).await
     };
-    let updated = tokio::time::timeout(edges.config.patience, update).await;
+    let updated = tokio::time::timeout(edges.config.timeout, update).await;
     if !matches!(updated, Ok(Ok(()))) {
         tracing::debug!(?updated, "cannot rotate the keys for continuation tokens");
     }

@@ -224,7 +224,7 @@ impl EventStream {
     /// Checks this stream's tickets against a registry snapshot taken after `since`. Removes the outdated ones, and
     /// returns one line with the image ID for each of them.
     async fn remove_outdated_tickets_with_timeout(&mut self, since: Instant) -> ApiResult<String> {
-        let limit = self.edges.config.patience;
+        let limit = self.edges.config.timeout;
         let late = |_| {
             ApiError::unavailable(
                 "This node timed out while checking the registry for changes. Retry later.",

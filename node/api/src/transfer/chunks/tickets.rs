@@ -51,7 +51,7 @@ pub(crate) async fn ensure_ticket_signing_key(registry: &Registry, edges: &EdgeA
         let key = hex::encode(rand::random::<[u8; 32]>());
         registry.put_note(KEY_NOTE, Some(key)).await
     };
-    let made = tokio::time::timeout(edges.config.patience, make).await;
+    let made = tokio::time::timeout(edges.config.timeout, make).await;
     if !matches!(made, Ok(Ok(()))) {
         tracing::debug!(?made, "cannot create the key for invalidation tokens yet");
     }

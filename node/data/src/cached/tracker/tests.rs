@@ -8,7 +8,7 @@ fn id(number: u8) -> ImageId {
 
 fn open_tracker(dir: &Path) -> CachedImageTracker {
     let config = CacheConfig {
-        accounts: 16,
+        max_image_stats: 16,
         queue: 2,
         ..CacheConfig::default()
     };

@@ -55,7 +55,7 @@ fn store(idle_timeout: Duration) -> Arc<dyn Store> {
     (config.outbound.idle_timeout, config.outbound.resumes) = (idle_timeout, 1);
     let store = StoreConfig {
         retries: 2,
-        retry_pause: Duration::from_millis(1),
+        retry_delay: Duration::from_millis(1),
         ..StoreConfig::default()
     };
     open(&config, &store)

@@ -28,7 +28,7 @@ static ADOPTION: Mutex<()> = Mutex::const_new(());
 
 impl DataPlane {
     fn glance_staging_dir(&self) -> Option<PathBuf> {
-        self.config.settings().glance.as_ref()?.staging_dir.clone()
+        self.config.glance.as_ref()?.staging_dir.clone()
     }
 
     /// Takes over the image's data if Glance has staged all of it on this host, and returns the image's record. This

@@ -15,7 +15,7 @@ use std::{
 use glimpse_cache::ChunkName;
 use glimpse_concurrency::retries::backoff;
 use glimpse_config::{
-    EdgeConfig, Settings,
+    Config, EdgeConfig,
     peer_tls::{
         authority::generate_key,
         keys::{KeyTls, fingerprint},
@@ -81,8 +81,8 @@ struct State {
 
 impl Group {
     /// Returns `None` unless the configuration turns sharing on. A hand-made site takes precedence.
-    pub(crate) fn new(settings: &Settings) -> Result<Option<Self>, String> {
-        let (edge, sharing) = (&settings.edge, &settings.extension.edge.sharing);
+    pub(crate) fn new(config: &Config) -> Result<Option<Self>, String> {
+        let (edge, sharing) = (&config.edge, &config.edge.sharing);
         let listen = sharing.listen.parse::<SocketAddr>().ok();
         let is_possible = edge.site.listen.is_empty() && edge.nova.instances_path.is_some();
         let Some(listen) = listen.filter(|_| is_possible) else {

@@ -227,7 +227,7 @@ fn paced_response(
     let body = stream::unfold(state, move |(mut pieces, plane, guard)| async move {
         let piece = pieces.next().await?;
         let rate = match &plane.group {
-            Some(_) => plane.config.settings().extension.edge.sharing.rate,
+            Some(_) => plane.config.edge.sharing.rate,
             None => 0,
         };
         let sender = &plane.sharing.sender;

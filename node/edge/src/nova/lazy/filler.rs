@@ -438,7 +438,7 @@ impl Filler {
         }
         reader.wait_until_servable().await?;
         match Box::pin(
-            reader.read_chunk_with_retries(index, self.nova.plane.config.edge.link.patience),
+            reader.read_chunk_with_retries(index, self.nova.plane.config.edge.link.retry_timeout),
         )
         .await
         {

@@ -57,7 +57,7 @@ fn find_users<'q>(
 impl Host<'_> {
     /// Returns whether a scrubber on this host can delete the data at a location.
     fn can_scrub(&self, location: &Location) -> bool {
-        let mut stores = self.settings.stores.iter();
+        let mut stores = self.config.stores.iter();
         let has_store = match stores.find(|store| store.name == location.store) {
             // The scrubber has no token for a project's Swift account.
             Some(store) => !store.swift.multi_tenant && !self.is_own_store(&store.name),
@@ -67,7 +67,7 @@ impl Host<'_> {
 
         let is_on_peer = location
             .holder()
-            .is_some_and(|node| node != self.settings.node.name);
+            .is_some_and(|node| node != self.config.node.name);
         let file = location.url.strip_prefix("file://").map(Path::new);
         let is_elsewhere =
             is_on_peer && (location.is_exact() || file.is_some_and(|file| !self.has_file(file)));

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::{Settings, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
+use glimpse_config::{Config, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
 use glimpse_data::{holds, key_deletion, stores::hung::find_hung_directories};
 use glimpse_registry::{
     View,
@@ -33,17 +33,17 @@ pub(super) struct Findings {
 
 /// What Glance would find on this host.
 struct Host<'s> {
-    settings: &'s Settings,
+    config: &'s Config,
     data_dirs: Vec<PathBuf>,
     hung_directories: Vec<PathBuf>,
 }
 
 impl<'s> Host<'s> {
-    fn new(settings: &'s Settings) -> Self {
+    fn new(config: &'s Config) -> Self {
         Self {
-            settings,
-            data_dirs: spellings(&settings.node.data_dir),
-            hung_directories: find_hung_directories(settings),
+            config,
+            data_dirs: spellings(&config.node.data_dir),
+            hung_directories: find_hung_directories(config),
         }
     }
 
@@ -53,7 +53,7 @@ impl<'s> Host<'s> {
     }
 
     fn is_in_store(&self, file: &Path) -> bool {
-        let stores = self.settings.stores.iter();
+        let stores = self.config.stores.iter();
         let directories = stores.flat_map(StoreConfig::weighted_directories);
         directories
             .filter(|(directory, _)| !self.hung_directories.iter().any(|hung| hung == directory))
@@ -63,7 +63,7 @@ impl<'s> Host<'s> {
 
     /// Returns whether Glance's files are known, and only Glimpse's own keys configure the store.
     fn is_own_store(&self, name: &str) -> bool {
-        let report = self.settings.glance.as_ref();
+        let report = self.config.glance.as_ref();
         report.is_some_and(|report| report.own_stores.iter().any(|own| own == name))
     }
 
@@ -88,7 +88,7 @@ impl<'s> Host<'s> {
 
     /// Returns whether Glance can import the image's staged data without a node's data directory.
     fn has_staged_file(&self, image: &Image) -> bool {
-        let report = self.settings.glance.as_ref();
+        let report = self.config.glance.as_ref();
         let Some(directory) = report.and_then(|report| report.staging_dir.as_ref()) else {
             return false;
         };
@@ -119,12 +119,12 @@ impl Findings {
 
     /// Examines the records in `view`, and the files on this host. Blocks.
     pub(super) fn collect(
-        settings: &Settings,
+        config: &Config,
         view: &View,
         s3: S3Locations,
         now: Timestamp,
     ) -> Result<Self> {
-        let host = Host::new(settings);
+        let host = Host::new(config);
         let mut findings = Self::default();
         for page in view.pages(PAGE_IMAGES) {
             for image in page? {
@@ -149,7 +149,7 @@ impl Findings {
 
     fn examine_image(&mut self, host: &Host<'_>, image: &Image) {
         let id = image.id;
-        let retention = host.settings.workers.reaper.keep_deleted;
+        let retention = host.config.workers.reaper.keep_deleted;
         if image.is_deleted() && !retention.is_zero() {
             let seconds = retention.as_secs();
             let subject = if seconds == UNKNOWN_RETENTION_DAYS * 86_400 {

@@ -139,7 +139,7 @@ impl CopyNode {
             node: Some(name.to_owned()),
             config: WorkersConfig {
                 first_backoff: Duration::from_millis(50),
-                absence: LEASE,
+                node_down_timeout: LEASE,
                 ..WorkersConfig::default()
             },
             zone: String::new(),

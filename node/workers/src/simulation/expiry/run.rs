@@ -213,7 +213,7 @@ async fn reap(members: &mut [Node]) {
         if has_holder {
             return;
         }
-        sleep(members[0].storage.config.duty_lease).await;
+        sleep(members[0].storage.config.singleton_lease).await;
     }
     panic!("no node takes the reaper's lease");
 }

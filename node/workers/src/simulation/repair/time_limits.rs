@@ -17,8 +17,8 @@ pub(super) fn config() -> WorkersConfig {
         first_backoff: ms(50),
         max_backoff: ms(200),
         quarantine: ms(500),
-        duty_lease: LEASE,
-        absence: ms(1000),
+        singleton_lease: LEASE,
+        node_down_timeout: ms(1000),
         ..WorkersConfig::default()
     };
     let reaper = &mut config.reaper;
@@ -32,14 +32,14 @@ pub(super) fn config() -> WorkersConfig {
     reaper.orphan_quarantine = Duration::ZERO;
     let auditor = &mut config.store_auditor;
     (auditor.interval, auditor.scan_interval) = (ms(1500), ms(1000));
-    (auditor.second_look, auditor.checkpoint_interval) = (ms(200), ms(100));
-    (auditor.rate, auditor.slice) = (128 << 20, 1 << 20);
+    (auditor.recheck_delay, auditor.checkpoint_interval) = (ms(200), ms(100));
+    (auditor.rate, auditor.read_size) = (128 << 20, 1 << 20);
     (auditor.reads_per_second, auditor.scans_per_second) = (200, 200);
     let registry = &mut config.registry_auditor;
-    (registry.interval, registry.second_look) = (ms(1500), ms(200));
+    (registry.interval, registry.recheck_delay) = (ms(1500), ms(200));
     let replicator = &mut config.replicator;
     (replicator.poll, replicator.interval) = (ms(50), ms(1500));
-    (replicator.rate, replicator.slice) = (256 << 20, 1 << 20);
+    (replicator.rate, replicator.read_size) = (256 << 20, 1 << 20);
     (replicator.copies_per_second, replicator.checkpoint_interval) = (200, ms(100));
     replicator.keep_spooled = ms(700);
     config
@@ -56,14 +56,14 @@ fn max_detection_time() -> Duration {
     let WorkersConfig {
         store_auditor: auditor,
         reaper,
-        absence,
+        node_down_timeout,
         ..
     } = config();
     let pass = full_pass_duration(auditor.rate, auditor.reads_per_second);
     let copy =
-        auditor.interval.max(pass) + pass + auditor.second_look + 2 * auditor.checkpoint_interval;
+        auditor.interval.max(pass) + pass + auditor.recheck_delay + 2 * auditor.checkpoint_interval;
     let orphan = 2 * reaper.sweep_interval + reaper.orphan_grace;
-    copy.max(orphan).max(absence * 5 / 4)
+    copy.max(orphan).max(node_down_timeout * 5 / 4)
 }
 
 /// Returns U, the maximum time from detection until the inconsistency is repaired.
@@ -71,7 +71,7 @@ fn max_repair_time() -> Duration {
     let config = config();
     let replicator = &config.replicator;
     let work = 4 * full_pass_duration(replicator.rate, replicator.copies_per_second);
-    2 * config.duty_lease
+    2 * config.singleton_lease
         + config.quarantine
         + 2 * config.reaper.interval
         + 4 * replicator.poll

@@ -31,7 +31,7 @@ const IMAGES_PER_STEP: usize = 8;
 
 /// The key of the workers' CPU throttle, which is off in version 0.1.0. That version keeps throttling its reaper
 /// after SIGTERM and waits for a whole batch of removals, so on a busy machine it times out and exits with an error.
-const CPU_THROTTLE: &str = "workers.break_under_load";
+const CPU_THROTTLE: &str = "workers.cpu_throttle_factor";
 
 /// Restarts the node with this number.
 #[derive(Clone, Copy, Debug)]
@@ -136,7 +136,7 @@ async fn start_edge(nodes: &[Node]) -> Node {
         .set("edge.upstream", url(&nodes[0]))
         .set("edge.fallbacks", Vec::from_iter(nodes[1..].iter().map(url)))
         .set("edge.health_timeout", "1m")
-        .set("limits.max_lateness", "0s")
+        .set("limits.max_scheduling_delay", "0s")
         .set("cache.size", "128MiB")
         .start()
         .await
@@ -153,7 +153,9 @@ pub(super) async fn upgrade_under_load(
     let has_throttle_bug = version.ends_with(b" 0.1.0\n");
     // Load shedding is off, so that a busy machine does not make a node refuse downloads.
     let mut nodes = start_members(3, || {
-        let setup = setup().binary(&before).set("limits.max_lateness", "0s");
+        let setup = setup()
+            .binary(&before)
+            .set("limits.max_scheduling_delay", "0s");
         if has_throttle_bug {
             setup.set(CPU_THROTTLE, 0)
         } else {

@@ -43,7 +43,7 @@ async fn single_image_listener_exports_only_that_image() {
     let address = nbd["listen"].as_str().unwrap().to_owned();
     let edge = Setup::new()
         .set("edge.upstream", url(&origin))
-        .set("edge.right_ttl", "1s")
+        .set("edge.authorization_ttl", "1s")
         .set("edge.nbd", vec![nbd]);
     let _edge = edge.start().await;
     let mut request = NbdClient::connect_tcp(&address).await.handshake(3).await;
@@ -141,8 +141,8 @@ async fn nbd_listener_renews_expired_token_during_connection() {
     .unwrap();
     let keys = [("credentials", clouds.to_str().unwrap()), ("cloud", "host")];
     let edge = edge_setup(&url(&origin), &keys)
-        .set("edge.right_ttl", "1s")
-        .set("edge.nbd_limits.login_pause", "10ms");
+        .set("edge.authorization_ttl", "1s")
+        .set("edge.nbd_limits.min_login_interval", "10ms");
     let edge = edge.start().await;
     let stranger = edge.client().with_header("x-auth-token", "stranger");
     stranger.download(&foreign).await.expect(200);
@@ -201,7 +201,7 @@ async fn nbd_command_exports_image_by_name() {
         .create_active(json!({"name": "disk"}), data.clone())
         .await;
     let edge = Setup::new().set("edge.upstream", url(&origin));
-    let edge = edge.set("edge.right_ttl", "1s").start().await;
+    let edge = edge.set("edge.authorization_ttl", "1s").start().await;
     let endpoint = url(&edge);
     let path = edge.folder().join("export");
     let args = |image, how, place| {
@@ -248,7 +248,7 @@ async fn read_waits_for_authorization_during_outage() {
     let proxy = FaultProxy::start(origin.address(), Fault::Cut, 0, 0).await;
     let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
-        .set("edge.right_ttl", "1s")
+        .set("edge.authorization_ttl", "1s")
         .set("edge.offline_grace", "0s");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;

@@ -247,7 +247,7 @@ async fn stalled_read_blocks_no_other_read() {
     let edge = edge_setup(&proxy.url(), &[])
         .set("edge.health_interval", "100ms")
         .set("edge.health_timeout", "1s")
-        .set("edge.link.patience", "1s");
+        .set("edge.link.retry_timeout", "1s");
     let edge = edge.start().await;
     let mut nbd = connect(&edge).await.open(&id).await;
     nbd.read(4 * MIB, 9).await.unwrap();

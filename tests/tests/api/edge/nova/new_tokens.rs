@@ -21,7 +21,7 @@ fn verifying_edge(keystone: &MockKeystone, upstream: &UpstreamNode) -> Setup {
         .set("edge.upstream", upstream.link.url())
         .set("edge.health_interval", "50ms")
         .set("edge.health_timeout", "1m")
-        .set("edge.right_ttl", "1ms")
+        .set("edge.authorization_ttl", "1ms")
 }
 
 /// Returns a client with a new token. Keystone gives these roles to all tokens that it validates from here on.
