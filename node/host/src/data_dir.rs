@@ -42,13 +42,14 @@ use std::{
     time::Duration,
 };
 
+use glimpse_text::durable;
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     error::path_error,
     files::{
-        create_private_directory, fsync_directory, not_found_as_none, read_checksummed_toml,
-        remove_durably, write_checksummed_toml,
+        create_private_directory, not_found_as_none, read_checksummed_toml, remove_durably,
+        write_checksummed_toml,
     },
     identity::{read_data_dir_identity, supported_format_versions},
     lock::lock,
@@ -321,8 +322,8 @@ impl DataDir {
         fs::remove_dir_all(&registry).map_err(path_error(&registry))?;
         write_checksummed_toml(root, MEMBERS, members)?;
         remove_durably(root, IMPORT)?;
-        fs::rename(root.join(DATABASE_MARK), root.join(JOINING_MARK)).map_err(path_error(root))?;
-        fsync_directory(root)
+        durable::rename(&root.join(DATABASE_MARK), &root.join(JOINING_MARK))
+            .map_err(path_error(root))
     }
 
     /// Reads the members of the cluster, or returns `None` if the node runs alone.

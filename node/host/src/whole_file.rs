@@ -10,6 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use glimpse_text::durable::{directory_of, sync_directory};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tempfile::NamedTempFile;
 
@@ -116,7 +117,7 @@ pub fn publish(file: &File, from: &Path, to: &Path, if_exists: IfExists) -> io::
         ErrorKind::InvalidInput,
         ErrorKind::Unsupported,
     ];
-    match File::open(directory_of(to)).and_then(|directory| directory.sync_all()) {
+    match sync_directory(directory_of(to)) {
         Err(cause) if cannot_sync.contains(&cause.kind()) => Ok(()),
         synced => synced,
     }
@@ -141,12 +142,6 @@ fn ensure_absent(path: &Path) -> io::Result<()> {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(()),
         Err(cause) => Err(cause),
     }
-}
-
-fn directory_of(path: &Path) -> &Path {
-    path.parent()
-        .filter(|parent| !parent.as_os_str().is_empty())
-        .unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]

@@ -2,18 +2,17 @@
 //!
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
 //! text as plain UTF-8 with LF line ends. [`ini`] and [`yaml`] parse the configuration files of OpenStack services, and
-//! [`terminal`] escapes text for output.
+//! [`terminal`] escapes text for output. [`durable`] writes files so that they survive a power cut.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
 #[doc(hidden)]
 pub mod configparser;
+pub mod durable;
 pub mod ini;
 #[doc(hidden)]
 pub mod messages;
-#[doc(hidden)]
-pub mod pattern;
 #[doc(hidden)]
 pub mod section;
 pub mod terminal;
@@ -24,6 +23,8 @@ use std::{
     io::{self, ErrorKind, Read as _},
     path::Path,
 };
+
+use encoding_rs::UTF_8;
 
 /// The size limit of [`read`], in bytes.
 pub const MAX_BYTES: u64 = 4 << 20;
@@ -41,7 +42,7 @@ pub fn read_at_most(path: impl AsRef<Path>, max_bytes: u64) -> io::Result<String
 /// Reads a PEM file as text. Invalid UTF-8 is replaced, because the text around a PEM block may be in any encoding.
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
     let bytes = read_file_within_limit(path.as_ref(), MAX_BYTES)?;
-    decode(&bytes).or_else(|_| decode(String::from_utf8_lossy(&bytes).as_bytes()))
+    Ok(UTF_8.decode(&bytes).0.replace("\r\n", "\n"))
 }
 
 fn read_file_within_limit(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
@@ -57,29 +58,19 @@ fn read_file_within_limit(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, to text without the mark and with LF line ends. The error never
 /// quotes the bytes, because they may be a password.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => decode_utf8(rest),
-    };
-    Ok(text?.replace("\r\n", "\n"))
-}
-
-fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let valid = bytes.iter().take(error.valid_up_to());
-        let line = 1 + valid.filter(|byte| **byte == b'\n').count();
-        let message = format!("line {line} is not valid UTF-8: save the file as UTF-8");
-        io::Error::new(ErrorKind::InvalidData, message)
-    })
-}
-
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
-    let (pairs, rest) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    let text = text.ok().filter(|_| rest.is_empty());
-    let message = "the file is not valid UTF-16: save it as UTF-8";
-    text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if !is_malformed {
+        return Ok(text.replace("\r\n", "\n"));
+    }
+    let valid = text
+        .chars()
+        .take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+    let line = 1 + valid.filter(|c| *c == '\n').count();
+    let message = format!(
+        "line {line} is not valid {}: save the file as UTF-8",
+        encoding.name()
+    );
+    Err(io::Error::new(ErrorKind::InvalidData, message))
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Reads and writes the small files of a data directory. Every write is atomic and durable.
 
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    fs::{self, OpenOptions},
+    io,
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
+use glimpse_text::durable;
 use rustix::fs::OFlags;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -74,29 +75,25 @@ pub(super) fn write_checksummed_toml(
 /// Durably removes a file from the data directory, if it exists.
 pub(super) fn remove_durably(root: &Path, name: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
-    not_found_as_none(&path, fs::remove_file(&path))?.map_or(Ok(()), |()| fsync_directory(root))
+    if not_found_as_none(&path, fs::remove_file(&path))?.is_some() {
+        durable::sync_directory(root).map_err(path_error(root))?;
+    }
+    Ok(())
 }
 
 /// Replaces the content of a file in the data directory, atomically and durably.
 pub fn replace(root: &Path, name: &str, text: &str) -> Result<(), DataDirError> {
     let path = root.join(name);
     let new = root.join(format!("{name}.new"));
-    let opened = private_file_write_options().truncate(true).open(&new);
-    let mut file = opened.map_err(path_error(&new))?;
-    file.write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())
-        .map_err(path_error(&new))?;
-    fs::rename(&new, &path).map_err(path_error(&path))?;
-    fsync_directory(root)
+    durable::replace(&path, &new, 0o600, text.as_bytes()).map_err(|cause| {
+        // The temporary file remains only if it could not be opened, and then it is what the operator must fix.
+        let is_in_the_way = new.symlink_metadata().is_ok();
+        let path = if is_in_the_way { new } else { path };
+        DataDirError::Io { path, cause }
+    })
 }
 
 /// Durably creates a directory that only its owner can access. Does not create parent directories.
 pub(super) fn create_private_directory(path: &Path) -> Result<(), DataDirError> {
-    glimpse_store::file::disk::make_folder(path, 0o700).map_err(path_error(path))
-}
-
-pub(super) fn fsync_directory(path: &Path) -> Result<(), DataDirError> {
-    File::open(path)
-        .and_then(|folder| folder.sync_all())
-        .map_err(path_error(path))
+    durable::create_directory(path, 0o700).map_err(path_error(path))
 }
