@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use anyhow::anyhow;
+use jiff::{SpanRelativeTo, fmt::friendly::SpanParser};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 pub use glimpse_store::Secret;
@@ -13,48 +13,28 @@ pub fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }
 
-/// The size units, largest first, each with its power of two. [`parse_size`] accepts further spellings.
+/// The size units, largest first, each with its power of two. [`parse_size()`] accepts further spellings.
 const SIZE_UNITS: [(&str, u32); 5] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)];
 
 /// Parses a size such as "20GiB", "1.5 TB" or "10Gi". The unit defaults to bytes. KB, MB, GB and TB are powers of 1024
 /// too, as in Glance. A rate can be written as "64MiB/s".
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("{text:?} is not a valid size: use a value such as \"20GiB\"");
-    let text = text.trim();
-    let (number, unit) = split_while(text, is_digit_or_dot);
     // "Mb/s" stays invalid, because it means bits.
-    let unit = unit
-        .strip_suffix("/s")
-        .filter(|unit| unit.ends_with('B'))
-        .unwrap_or(unit);
-    let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" | "byte" | "bytes" if !number.contains('.') => 0,
-        "k" | "kb" | "ki" | "kib" => 10,
-        "m" | "mb" | "mi" | "mib" => 20,
-        "g" | "gb" | "gi" | "gib" => 30,
-        "t" | "tb" | "ti" | "tib" => 40,
-        "p" | "pb" | "pi" | "pib" => 50,
-        _ => return Err(invalid()),
-    };
-    let bytes = multiply_decimal_string_rounding_up(number, 1 << shift).ok_or_else(invalid)?;
-    u64::try_from(bytes).map_err(|_| format!("{text:?} is too large"))
-}
-
-fn is_digit_or_dot(c: &char) -> bool {
-    c.is_ascii_digit() || *c == '.'
-}
-
-/// Multiplies a number such as "1.5" by `scale`. Rounds up, because zero turns many settings off.
-fn multiply_decimal_string_rounding_up(number: &str, scale: u64) -> Option<u128> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let divisor = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
-    Some(digits.checked_mul(u128::from(scale))?.div_ceil(divisor))
-}
-
-/// Splits `text` before the first character that does not match.
-fn split_while(text: &str, matches: fn(&char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(|c: char| !matches(&c)).unwrap_or(text.len()))
+    let size = text.trim().trim_end_matches("B/s").to_ascii_lowercase();
+    let size = size.trim_end_matches("bytes").trim_end_matches("byte");
+    // "1.5" and "20iB" lack their prefix. "5e" is more likely a typo than five exbibytes.
+    let has_prefix = size.contains(['k', 'm', 'g', 't', 'p']);
+    if size.contains('e') || (!has_prefix && size.contains(['.', 'i'])) {
+        return Err(invalid());
+    }
+    match parse_size::Config::new().with_binary().parse_size(size) {
+        // Zero turns many settings off, so nothing is rounded down to it.
+        Ok(0) if size.contains(|c: char| matches!(c, '1'..='9')) => Ok(1),
+        Ok(bytes) => Ok(bytes),
+        Err(parse_size::Error::PosOverflow) => Err(format!("{text:?} is too large")),
+        Err(_) => Err(invalid()),
+    }
 }
 
 /// Formats a size with the largest unit that divides it evenly.
@@ -76,55 +56,67 @@ const DURATION_UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
-/// Returns the length of a duration unit in milliseconds. A month has 30 days, and a year 365.
-fn duration_unit_in_millis(unit: &str) -> Option<u64> {
-    const DAY: u64 = 86_400_000;
-    Some(match unit.to_ascii_lowercase().as_str() {
-        "ms" | "msec" | "millisecond" | "milliseconds" => 1,
-        "s" | "sec" | "secs" | "second" | "seconds" => 1000,
-        // "M" means months in systemd and minutes elsewhere.
-        "m" | "min" | "mins" | "minute" | "minutes" if unit != "M" => 60_000,
-        "h" | "hr" | "hrs" | "hour" | "hours" => 3_600_000,
-        "d" | "day" | "days" => DAY,
-        "w" | "week" | "weeks" => 7 * DAY,
-        "mo" | "month" | "months" => 30 * DAY,
-        "y" | "year" | "years" => 365 * DAY,
-        _ => return None,
-    })
-}
-
 /// Parses a duration: one or more numbers, each with a unit, such as "1h30m", "1.5h" or "7 days". Rejects zero, which
 /// is not a valid timeout.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    match parse_duration_or_zero(text).map_err(|error| error.to_string())? {
+    match parse_duration_or_zero(text)? {
         Duration::ZERO => Err("must be longer than 0".to_owned()),
         duration => Ok(duration),
     }
 }
 
 /// Parses a duration such as "1h30m", and also accepts zero ("0s").
-fn parse_duration_or_zero(text: &str) -> anyhow::Result<Duration> {
-    let invalid = || anyhow!("{text:?} is not a valid duration: use a value such as \"30s\"");
-    let mut rest = text.trim();
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    if rest == "0" {
+fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
+    let invalid = |advice: &str| format!("{text:?} is not a valid duration: {advice}");
+    let lowercase = text.trim().to_ascii_lowercase();
+    if lowercase == "0" {
         return Ok(Duration::ZERO);
     }
-    let mut total = 0_u64;
-    while !rest.is_empty() {
-        let (number, tail) = split_while(rest, is_digit_or_dot);
-        let (unit, tail) = split_while(tail.trim_start(), char::is_ascii_alphabetic);
-        let scale = duration_unit_in_millis(unit).ok_or_else(invalid)?;
-        let millis = multiply_decimal_string_rounding_up(number, scale).ok_or_else(invalid)?;
-        total = u64::try_from(millis)
-            .ok()
-            .and_then(|part| total.checked_add(part))
-            .ok_or_else(|| anyhow!("{text:?} is too long"))?;
-        rest = tail.trim_start();
+    if text
+        .split(|c: char| !c.is_alphabetic())
+        .any(|unit| unit == "M")
+    {
+        return Err(invalid("write \"m\" for minutes or \"mo\" for months"));
     }
-    Ok(Duration::from_millis(total))
+    // jiff would read "1,500s" as one and a half seconds, and "1:30:00" is not a documented form.
+    if text.contains([',', ':']) {
+        return Err(invalid("use a value such as \"30s\" or \"1.5h\""));
+    }
+    let duration = parse_span(&lowercase)
+        .or_else(|| parse_fractional_days(&lowercase))
+        .ok_or_else(|| {
+            invalid("use a value such as \"30s\" or \"1h30m\", with larger units first")
+        })?;
+    // Durations are shown in whole milliseconds. Round up, because zero turns many settings off.
+    let millis = u64::try_from(duration.as_nanos().div_ceil(1_000_000));
+    millis
+        .map(Duration::from_millis)
+        .map_err(|_| format!("{text:?} is too long"))
+}
+
+/// Parses a duration that is not negative. A month has 30 days, and a year 365.
+fn parse_span(text: &str) -> Option<Duration> {
+    let span = SpanParser::new().parse_span(text).ok()?;
+    if span.is_negative() {
+        return None;
+    }
+    let days = 365 * i32::from(span.get_years()) + 30 * span.get_months() + span.get_days();
+    let span = span.years(0).months(0).try_days(days).ok()?;
+    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    Some(duration.unsigned_abs())
+}
+
+/// Parses a value such as "1.5d" or "0.5y" by way of hours, the largest unit of which jiff accepts a fraction.
+fn parse_fractional_days(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    if !unit.chars().all(char::is_alphabetic) {
+        return None;
+    }
+    let hours_per_unit = u32::try_from(parse_span(&format!("1{unit}"))?.as_secs() / 3600).ok()?;
+    if hours_per_unit == 0 {
+        return None;
+    }
+    parse_span(&format!("{number}h"))?.checked_mul(hours_per_unit)
 }
 
 /// Formats a duration with the largest unit that divides it evenly.
