@@ -1,4 +1,5 @@
-//! Translates the error messages of Rust's standard library, serde and clap for people who do not know Rust.
+//! Rewords the errors in a configuration, which come from serde and the standard library, for people who do not know
+//! Rust.
 
 /// Phrases of the libraries, each with its replacement.
 const PHRASES: &[(&str, &str)] = &[
@@ -28,14 +29,6 @@ const PHRASES: &[(&str, &str)] = &[
     ("expected usize", "expected a whole number, 0 or more"),
     ("expected i64", "expected a whole number"),
     ("expected f64", "expected a number"),
-    ("invalid digit found in string", "expected a whole number"),
-    (
-        "cannot parse integer from empty string",
-        "expected a whole number",
-    ),
-    ("invalid float literal", "expected a number"),
-    ("number would be zero for non-zero type", "must not be 0"),
-    (" to fit in target type", ""),
     (
         "invalid socket address syntax",
         "expected an IP address and a port",
@@ -47,9 +40,6 @@ pub fn simplify_library_error_message(message: &str) -> String {
     let mut text = message.to_owned();
     for (phrase, plain) in PHRASES {
         text = text.replace(phrase, plain);
-    }
-    if text.contains(" is not in ") {
-        text = text.replace("..=", " to ");
     }
     if let Some(start) = text.strip_suffix("expected a map") {
         text = format!("{start}expected a table");
