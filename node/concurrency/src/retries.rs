@@ -76,6 +76,8 @@ impl<K: Ord, E> Retries<K, E> {
 }
 
 /// Returns the exponential backoff for a failure that follows `failures` consecutive earlier ones.
+///
+/// This is for the workers, whose delays the simulation replays from a failure count. Other retry loops use backon.
 pub fn backoff(failures: u32, first: Duration, max: Duration) -> Duration {
     first
         .saturating_mul(2_u32.saturating_pow(failures))
