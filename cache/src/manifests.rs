@@ -4,13 +4,14 @@
 //! read.
 
 use std::{
-    fs::{self, File},
-    io::{self, ErrorKind, Write as _},
-    path::{Path, PathBuf},
+    fs,
+    io::{self, ErrorKind},
+    path::PathBuf,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
+use glimpse_text::durable;
 use parking_lot::Mutex;
 
 use crate::{
@@ -150,23 +151,18 @@ impl Manifests {
         let (subdir, file) = self.dir_and_file_name(name);
         let number = self.next_temporary.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("{TEMP_PREFIX}{number}"));
-        let write = || {
-            let mut out = File::create(&temporary)?;
-            out.write_all(body)?;
-            out.sync_all()?;
-            match fs::create_dir(&subdir) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error),
-            }
-            let guard = self.rename_lock.lock();
-            fs::rename(&temporary, subdir.join(file))?;
-            drop(guard);
-            sync_dir(&subdir)?;
-            // Sync the subdirectory's own entry too. A concurrent call may have created it without syncing yet.
-            sync_dir(&self.dir)
-        };
-        write().inspect_err(|_| drop(fs::remove_file(&temporary)))
+        let temporary = durable::write_temporary(&temporary, 0o666, body)?;
+        match fs::create_dir(&subdir) {
+            Ok(()) => {}
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+        let guard = self.rename_lock.lock();
+        temporary.persist(subdir.join(file))?;
+        drop(guard);
+        durable::sync_directory(&subdir)?;
+        // Sync the subdirectory's own entry too. A concurrent call may have created it without syncing yet.
+        durable::sync_directory(&self.dir)
     }
 
     /// Returns the subdirectory and file name of a manifest.
@@ -175,10 +171,6 @@ impl Manifests {
         let subdir = self.dir.join(hex.get(..2).unwrap_or_default());
         (subdir, hex)
     }
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -234,7 +226,10 @@ mod tests {
         let old = SystemTime::now() - hour;
         let again = manifest(&7_u32.to_le_bytes());
         let (subdir, file) = manifests.dir_and_file_name(manifests.put(&again).unwrap());
-        let file = File::options().write(true).open(subdir.join(file)).unwrap();
+        let file = fs::File::options()
+            .write(true)
+            .open(subdir.join(file))
+            .unwrap();
         file.set_modified(old).unwrap();
         let (name, _) = again.encode();
         let found = manifests.list(None, 1000).unwrap();

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser as _, error::ErrorKind};
+use clap::Parser as _;
 
 /// jemalloc is designed for threads that free each other's allocations, and it returns memory to the system promptly.
 #[cfg(feature = "jemalloc")]
@@ -25,12 +25,5 @@ fn main() -> ExitCode {
         glimpse_host::build::set_build_commit(commit);
     }
     glimpse_host::tls::use_ring();
-    match glimpse_node::cli::Cli::try_parse() {
-        Ok(cli) => glimpse_node::cli::run(&cli),
-        Err(error) if error.kind() == ErrorKind::ValueValidation => {
-            let text = glimpse_text::messages::simplify_library_error_message(&error.to_string());
-            clap::Error::raw(error.kind(), text.trim_start_matches("error: ")).exit()
-        }
-        Err(error) => error.exit(),
-    }
+    glimpse_node::cli::run(&glimpse_node::cli::Cli::parse())
 }

@@ -3,11 +3,13 @@
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Write as _},
+    io,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
+
+use glimpse_text::durable;
 
 use super::{
     file_system,
@@ -356,9 +358,6 @@ fn acquire_lock_file(path: &Path) -> Result<File, Error> {
 
 fn write_format_file(dir: &Path) -> io::Result<()> {
     let temporary = dir.join("FORMAT.tmp");
-    let mut file = File::create(&temporary)?;
-    writeln!(file, "{FORMAT_LINE}{POOL_FORMAT}")?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join("FORMAT"))?;
-    File::open(dir)?.sync_all()
+    let text = format!("{FORMAT_LINE}{POOL_FORMAT}\n");
+    durable::replace(&dir.join("FORMAT"), &temporary, 0o666, text.as_bytes())
 }

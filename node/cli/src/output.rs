@@ -10,7 +10,6 @@ use std::{
 use glimpse_client::{ClientSetupError, transfer::TransferError};
 use glimpse_config::{ConfigError, cloud::Cloud};
 use glimpse_text::{
-    messages::simplify_library_error_message,
     section::join_dotted_key,
     terminal::{escape_inline, escape_output},
 };
@@ -264,7 +263,7 @@ pub fn print_message(lines: &str) {
 
 fn print_lines(prefix: &str, lines: &str) {
     let mut text = String::new();
-    for line in simplify_library_error_message(lines).lines() {
+    for line in lines.lines() {
         text.push_str(&format!("{prefix}glimpse: {line}\n"));
     }
     // If standard error is unwritable, there is nowhere to report that.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use glimpse_host::values::format_duration;
-use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
+use glimpse_text::terminal::escape_inline;
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
@@ -189,7 +189,7 @@ pub(crate) fn format_findings(all: &[NamedFinding]) -> String {
                 .as_ref()
                 .unwrap_or(&finding.subject)
                 .clone(),
-            simplify_library_error_message(&finding.wrong),
+            finding.wrong.clone(),
         ]
     };
     let mut text = String::new();

@@ -18,6 +18,7 @@ use std::{
 
 use glimpse_host::data_dir::DataDirError;
 use glimpse_store::StoreError;
+use glimpse_text::durable;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -60,7 +61,7 @@ pub(crate) fn prepare_state_directory(
         }
         drop(std::fs::remove_dir_all(&folder));
         for path in [&folder, &folder.join(IMAGES)] {
-            glimpse_store::file::disk::make_folder(path, 0o700)?;
+            durable::create_directory(path, 0o700)?;
         }
         write_checksummed_json(&folder, UPSTREAM, &upstream)
     };

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::{retries::backoff, spawn_blocking};
+use backon::{BackoffBuilder as _, ExponentialBuilder};
+use glimpse_concurrency::spawn_blocking;
 use glimpse_host::{build, data_dir::Identity};
 use glimpse_protocol::tickets::{EDGE_REPORTS, SUBSCRIBER};
 use http::{HeaderMap, Method};
@@ -52,8 +53,12 @@ impl Reporter {
 
     /// Sends reports for as long as the edge runs.
     pub(crate) async fn run(self: Arc<Self>, edge: Arc<Edge>) {
-        for round in 0.. {
-            sleep(backoff(round, FIRST_PAUSE, INTERVAL)).await;
+        let pauses = ExponentialBuilder::new()
+            .with_min_delay(FIRST_PAUSE)
+            .with_max_delay(INTERVAL)
+            .without_max_times();
+        for pause in pauses.build() {
+            sleep(pause).await;
             if self.is_wanted.load(Ordering::Relaxed)
                 && let Err(cause) = self.send(&edge).await
             {

@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::future::join4;
 use glimpse_cluster::Cluster;
-use glimpse_concurrency::retries::backoff;
 use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
 use glimpse_host::faults::FaultKind;
 use tokio::time::{Instant, sleep, timeout};
@@ -104,14 +104,18 @@ fn should_hand_over(cluster: &Cluster, raft_id: u64) -> bool {
 async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) {
     let Some(cluster) = cluster else { return };
     let registry = &plane.registry;
-    let mut handovers: u32 = 0;
+    let backoff = ExponentialBuilder::new()
+        .with_min_delay(FIRST_KEEP_TIME)
+        .with_max_delay(MAX_KEEP_TIME)
+        .without_max_times();
+    let mut keep_times = backoff.build();
     let mut keep_until = Instant::now();
     let mut has_logged = false;
     loop {
         sleep(INTERVAL).await;
         let faults = cluster.faults().list();
         if !faults.iter().any(|it| it.kind.affects_clients()) {
-            (handovers, keep_until) = (0, Instant::now());
+            (keep_times, keep_until) = (backoff.build(), Instant::now());
         }
         let status = registry.status();
         if !status.leads || !should_hand_over(cluster, registry.node()) {
@@ -139,8 +143,7 @@ async fn hand_over_while_degraded(plane: &DataPlane, cluster: Option<&Cluster>) 
                 .hand_over(Some(successor), registry.election())
                 .await
             {
-                keep_until = Instant::now() + backoff(handovers, FIRST_KEEP_TIME, MAX_KEEP_TIME);
-                handovers = handovers.saturating_add(1);
+                keep_until = Instant::now() + keep_times.next().unwrap_or(MAX_KEEP_TIME);
                 has_logged = false;
             }
             sleep(HAND_OVER_PAUSE).await;

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use glimpse_protocol::checksum::Checksum;
+use glimpse_text::messages::simplify_library_error_message;
 use jiff::civil::Date;
 use reqwest::Url;
 use serde::Deserialize;
@@ -103,10 +104,8 @@ impl Catalog {
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self> {
-        let file: CatalogFile = toml::from_str(text).map_err(|error| {
-            let message = error.to_string();
-            anyhow!(message.replace("expected u32", "expected a whole number"))
-        })?;
+        let file: CatalogFile = toml::from_str(text)
+            .map_err(|error| anyhow!(simplify_library_error_message(&error.to_string())))?;
         ensure!(
             !file.images.is_empty(),
             "the file has no images; `glimpse catalog init` prints examples"

@@ -5,9 +5,9 @@ use std::{process::ExitCode, time::Duration};
 use clap::Args;
 use glimpse_client::Client;
 use glimpse_host::values::parse_duration;
-use glimpse_text::pattern::matches_glob_pattern;
 use indicatif::BinaryBytes;
 use serde_json::Value;
+use wildmatch::WildMatch;
 
 use super::{
     last_use, mislabeled,
@@ -129,7 +129,7 @@ impl ListFilter {
             let pattern = pattern.to_lowercase();
             let name = text(&image["name"]).to_lowercase();
             if pattern.contains(['*', '?']) {
-                matches_glob_pattern(&pattern, &name)
+                WildMatch::new(&pattern).matches(&name)
             } else {
                 name.contains(&pattern)
             }

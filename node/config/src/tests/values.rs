@@ -10,6 +10,8 @@ fn sizes_parse_with_units() {
         ("0", 0),
         ("123", 123),
         ("7B", 7),
+        ("7 Bytes", 7),
+        ("1.5 TB", 3 << 39),
         ("1KiB", 1 << 10),
         ("1kb", 1 << 10),
         ("3 MB", 3 << 20),
@@ -35,6 +37,8 @@ fn sizes_parse_with_units() {
         "100Mb/s",
         "1 XB",
         "20GiBs",
+        "20iB",
+        "5e",
         "16777216TiB",
         "99999999999999999999",
     ] {
@@ -63,6 +67,12 @@ fn durations_parse_with_units() {
         ("1h30m", 5_400_000),
         ("1h 30m", 5_400_000),
         ("2d", 172_800_000),
+        ("1.5h", 5_400_000),
+        ("1.5d", 129_600_000),
+        ("0.5 years", 15_768_000_000),
+        ("1y1mo1w1d", 34_819_200_000),
+        ("100y", 3_153_600_000_000),
+        ("0.0001s", 1),
     ] {
         let duration = Duration::from_millis(millis);
         assert_eq!(parse_duration(text), Ok(duration), "{text}");
@@ -83,6 +93,9 @@ fn durations_parse_with_units() {
         "1M",
         "1,5h",
         "1h30",
+        "1h ago",
+        "1.5d2h",
+        "19998y239976mo",
         "999999999999999999d",
     ] {
         assert!(parse_duration(text).is_err(), "{text}");

@@ -30,9 +30,10 @@ use glimpse_registry::{
 };
 use glimpse_store::{
     Store, StoreError,
-    file::{self, FileStore, disk::make_folder},
+    file::{self, FileStore},
     sparse,
 };
+use glimpse_text::durable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -185,7 +186,7 @@ impl ResumableUploads {
     ) -> anyhow::Result<Self> {
         let dir = staging.join(FOLDER);
         let with_path = |cause: io::Error| anyhow!("{}: {cause}", dir.display());
-        make_folder(&dir, 0o700).map_err(with_path)?;
+        durable::create_directory(&dir, 0o700).map_err(with_path)?;
         let files = FileStore::open(file::Config::new(&dir))?;
 
         let mut open = HashMap::new();

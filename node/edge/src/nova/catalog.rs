@@ -9,9 +9,9 @@ use std::{
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
 use glimpse_mount::layout::ImageName;
 use glimpse_registry::image::ImageId;
-use glimpse_text::pattern::matches_glob_pattern;
 use serde::Deserialize as _;
 use serde_json::Value;
+use wildmatch::WildMatch;
 
 use super::{
     Nova,
@@ -220,7 +220,7 @@ fn image_matches_rule(rule: &NovaRule, record: &Value) -> bool {
             .properties
             .iter()
             .all(|(key, value)| record[key] == *value)
-        && matches_glob_pattern(&rule.name, text_field(record, "name"))
+        && WildMatch::new(&rule.name).matches(text_field(record, "name"))
 }
 
 fn check_nova_cache_eligibility(

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use glimpse_concurrency::retries::backoff;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_config::nova_settings::NovaSettings;
 use glimpse_registry::image::ImageId;
 use http::Method;
@@ -123,7 +123,11 @@ async fn poll(nova: &Arc<Nova>, listings: &watch::Sender<Listing>, changed: &Not
 /// Notifies `changed` whenever a Glimpse upstream reports a change, or may have had one between two streams.
 async fn subscribe(nova: &Nova, changed: &Notify) -> Infallible {
     let upstream = &nova.plane.upstream;
-    let mut failures = 0_u32;
+    let backoff = ExponentialBuilder::new()
+        .with_min_delay(EVENT_PAUSE)
+        .with_max_delay(MAX_SUBSCRIBE_DELAY)
+        .without_max_times();
+    let mut delays = backoff.build();
     loop {
         upstream.wait_until_online().await;
         let open = |caller: Arc<Caller>| async move {
@@ -131,7 +135,7 @@ async fn subscribe(nova: &Nova, changed: &Notify) -> Infallible {
             upstream.request_ok(request).await
         };
         if let Ok(response) = nova.with_login(open).await {
-            failures = 0;
+            delays = backoff.build();
             changed.notify_one();
             let mut lines = response.into_body();
             while let Ok(Some(piece)) = lines.next_piece().await {
@@ -140,8 +144,7 @@ async fn subscribe(nova: &Nova, changed: &Notify) -> Infallible {
                 }
             }
         }
-        sleep(backoff(failures, EVENT_PAUSE, MAX_SUBSCRIBE_DELAY)).await;
-        failures = failures.saturating_add(1);
+        sleep(delays.next().unwrap_or(MAX_SUBSCRIBE_DELAY)).await;
     }
 }
 

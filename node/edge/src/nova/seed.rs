@@ -16,6 +16,7 @@ use std::{
 use glimpse_cache::{CHUNK_SIZE, chunk_offset};
 use glimpse_host::disk_space::DiskSpace;
 use glimpse_protocol::hashes::Hashers;
+use glimpse_text::durable;
 use http::StatusCode;
 
 use super::{
@@ -103,11 +104,8 @@ pub(super) async fn download_image_for_nova_cache(
 
     let finish = move || {
         file.sync_all()?;
-        fs::rename(
-            path,
-            inventory::seeded_image_path(&nova, offer.name, offer.format),
-        )?;
-        File::open(seeds)?.sync_all()
+        let seeded = inventory::seeded_image_path(&nova, offer.name, offer.format);
+        durable::rename(&path, &seeded)
     };
     Ok(blocking(finish).await?)
 }

@@ -6,7 +6,7 @@
 use std::{
     fs,
     io::{self, ErrorKind},
-    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -15,6 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_text::durable;
 use rustix::{
     fs::{AtFlags, CWD, FallocateFlags, OFlags, RenameFlags},
     io::Errno,
@@ -111,18 +112,12 @@ impl RealDisk {
     }
 }
 
-/// Durably creates a directory if it is missing. Does not create its parents, because a missing parent suggests a disk
-/// that was not mounted. `mode` is subject to the umask.
-pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
-    create_dir_and_sync(path, mode, &mut |folder| fs::File::open(folder)?.sync_all())
-}
-
 /// Durably creates a directory and any missing parents, as Glance does for a store. `mode` is subject to the umask.
 pub(super) fn create_dir_all_durably(path: &Path, mode: u32) -> io::Result<()> {
     let is_missing = |level: &&Path| !level.as_os_str().is_empty() && !level.exists();
     let parents: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     for parent in parents.iter().rev() {
-        make_folder(parent, mode)?;
+        durable::create_directory(parent, mode)?;
     }
     if let Some(top) = parents.last() {
         tracing::warn!(
@@ -131,36 +126,7 @@ pub(super) fn create_dir_all_durably(path: &Path, mode: u32) -> io::Result<()> {
             "created the missing parents of a new directory; check whether a disk should be mounted there"
         );
     }
-    make_folder(path, mode)
-}
-
-fn create_dir_and_sync(
-    path: &Path,
-    mode: u32,
-    sync: &mut dyn FnMut(&Path) -> io::Result<()>,
-) -> io::Result<()> {
-    let parent = match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-        Some(parent) => parent,
-        // The path is the root of the file system.
-        None => return Ok(()),
-    };
-    match fs::DirBuilder::new().mode(mode).create(path) {
-        Ok(()) => {
-            sync(path)?;
-            // Also make the new entry in the parent directory durable.
-            sync(parent)
-        }
-        // The directory exists, but its creator may have crashed before syncing the parent, so sync that now. If this
-        // process may not read the parent, it did not create the directory, and no sync is needed.
-        Err(error) if error.kind() == ErrorKind::AlreadyExists && path.is_dir() => {
-            match sync(parent) {
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-                other => other,
-            }
-        }
-        Err(error) => Err(error),
-    }
+    durable::create_directory(path, mode)
 }
 
 impl Disk for RealDisk {
@@ -444,27 +410,5 @@ mod tests {
         }
         let exclusive = fs::File::open(dir.path().join("file")).unwrap().try_lock();
         assert!(matches!(exclusive, Err(fs::TryLockError::WouldBlock)));
-    }
-
-    #[test]
-    fn directory_creation_syncs_existing_parent() {
-        let dir = tempfile::tempdir().unwrap();
-        let (top, path) = (dir.path().to_owned(), dir.path().join("a"));
-        let missing = make_folder(&path.join("b"), 0o700).unwrap_err();
-        assert_eq!(missing.kind(), ErrorKind::NotFound);
-        assert!(!path.exists());
-        let mut synced = Vec::new();
-        create_dir_and_sync(&path, 0o700, &mut |folder| {
-            synced.push(folder.to_owned());
-            Ok(())
-        })
-        .unwrap();
-        assert_eq!(synced, [path.clone(), top]);
-        make_folder(&path, 0o700).unwrap();
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o700);
-        fs::write(dir.path().join("file"), "").unwrap();
-        assert!(make_folder(&dir.path().join("file"), 0o700).is_err());
-        assert!(make_folder(&dir.path().join("file/below"), 0o700).is_err());
-        make_folder(Path::new("/"), 0o700).unwrap();
     }
 }

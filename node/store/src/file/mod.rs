@@ -29,10 +29,11 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_text::durable;
 use parking_lot::Mutex;
 
 use self::{
-    disk::{Disk, Entries, File, Lock, RealDisk, make_folder},
+    disk::{Disk, Entries, File, Lock, RealDisk},
     free_space::{FreeSpace, LOG_INTERVAL},
     location::Locations,
     write::FileWrite,
@@ -79,7 +80,7 @@ impl FileStore {
     pub fn open(config: Config) -> Result<Self> {
         let store_error = |error: io::Error| StoreError::from_io(&error);
         if config.owner.is_none() {
-            make_folder(&config.path, 0o777).map_err(store_error)?;
+            durable::create_directory(&config.path, 0o777).map_err(store_error)?;
         }
         let disk = RealDisk::open(&config.path).map_err(store_error)?;
         let store = Self::on_real_disk(config, disk.root)?;

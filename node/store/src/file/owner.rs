@@ -8,11 +8,13 @@
 
 use std::{
     ffi::OsStr,
-    fs::{self, File},
-    io::{self, ErrorKind, Write as _},
+    fs,
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+
+use glimpse_text::durable;
 
 use super::disk::create_dir_all_durably;
 
@@ -195,14 +197,9 @@ impl Owner {
         let unique = format!("{nanos}-{}", std::process::id());
         let path = dir.join(MARKER);
         let new = dir.join(format!("{TEMP_MARKER_PREFIX}{unique}"));
-        let write = || {
-            let mut file = File::create(&new)?;
-            file.write_all(self.format_marker(since, &unique).as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(io_error_mapper_for_path(&path))
+        let marker = self.format_marker(since, &unique);
+        durable::replace(&path, &new, 0o666, marker.as_bytes())
+            .map_err(io_error_mapper_for_path(&path))
     }
 
     fn format_marker(&self, since: Duration, id: &str) -> String {
@@ -293,6 +290,8 @@ fn require_empty_directory(dir: &Path) -> Result<(), NotOurs> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
 
     fn owner(store: &str) -> Owner {

@@ -420,10 +420,8 @@ async fn config_check_warns_about_unusable_values() {
 }
 
 #[tokio::test]
-async fn errors_avoid_rust_terms() {
+async fn configuration_errors_avoid_rust_terms() {
     for (command, expected) in [
-        ("cluster token --count many", "expected a whole number"),
-        ("cluster token --count 0", "1 to 255"),
         ("check -c absent", "No such file or directory\n"),
         (
             "check -c glimpse.toml",

@@ -18,8 +18,9 @@ use glimpse_registry::{View, snapshot};
 use glimpse_replication::transport::Snapshot;
 use glimpse_store::{
     Listed, Result, Store, StoreError, Stored,
-    file::{self, FileStore, disk::make_folder},
+    file::{self, FileStore},
 };
+use glimpse_text::durable;
 use tokio::sync::mpsc;
 
 use super::{header::Head, name::SnapshotName};
@@ -63,7 +64,7 @@ impl Destination {
             return Ok(Self { store });
         };
         if named.is_some() {
-            make_folder(&path, 0o700).map_err(|error| StoreError::from_io(&error))?;
+            durable::create_directory(&path, 0o700).map_err(|error| StoreError::from_io(&error))?;
         }
         Self::open_directory(&plane.config, &path)
     }

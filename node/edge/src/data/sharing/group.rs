@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
+use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_cache::ChunkName;
-use glimpse_concurrency::retries::backoff;
 use glimpse_config::{
     Config, EdgeConfig,
     peer_tls::{
@@ -285,8 +285,11 @@ pub(crate) async fn announce_periodically(plane: Arc<EdgePlane>, account: Arc<Ac
     let Some(group) = &plane.group else {
         return;
     };
-    for round in 0.. {
-        let mut pause = backoff(round, FIRST_PAUSE, INTERVAL);
+    let pauses = ExponentialBuilder::new()
+        .with_min_delay(FIRST_PAUSE)
+        .with_max_delay(INTERVAL)
+        .without_max_times();
+    for mut pause in pauses.build() {
         let response = match group.update_address(port).await {
             Ok(()) => {
                 let plane = &*plane;
