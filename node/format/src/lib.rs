@@ -15,10 +15,7 @@
 //! A guest may write anything to a raw disk. [`Inspector::allow_guest_data`] therefore limits the checks of such a disk
 //! to those that keep a reader from opening another file.
 //!
-//! [`qemu_img`] converts images between formats.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
+//! [`qemu_img`] converts images between formats, and [`qcow2`] reads a qcow2 file as a raw disk.
 
 mod capture;
 mod compression;
@@ -27,7 +24,7 @@ mod header;
 mod iso;
 mod length;
 mod luks;
-mod qcow2;
+pub mod qcow2;
 mod qed;
 pub mod qemu_img;
 mod vdi;
@@ -35,9 +32,7 @@ mod vhd;
 mod vhdx;
 mod vmdk;
 
-#[doc(hidden)]
 pub use compression::{detect_compression, is_plain_disk};
-#[doc(hidden)]
 pub use length::LengthCheck;
 
 /// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
@@ -75,7 +70,6 @@ pub const VMDK_TYPES: [&str; 2] = ["streamOptimized", "monolithicSparse"];
 /// The values allowed in `gpt_safety_checks_nonfatal`.
 pub const GPT_CHECKS: [&str; 1] = [gpt::MBR];
 /// The formats that a hypervisor must decode. Data in one of them does not boot as a raw disk.
-#[doc(hidden)]
 pub const VIRTUAL_DISK_FORMATS: [&str; 6] = ["qcow2", "qcow", "vhd", "vhdx", "vmdk", "vdi"];
 
 /// The setting that can allow data which does not match its declared format. Error messages name it.
@@ -101,14 +95,12 @@ const BOOT_FILES: [&str; 2] = ["aki", "ari"];
 /// has lost its end. `is_saved_disk` says that the image's record shows a snapshot or a volume.
 ///
 /// Cinder leaves no mark in most records. Its volumes are whole GiB, which a file or a cut hardly ever is by chance.
-#[doc(hidden)]
 pub fn is_whole_disk(length: u64, is_saved_disk: bool) -> bool {
     let unit = if is_saved_disk { 512 } else { 1 << 30 };
     length > 0 && length.is_multiple_of(unit)
 }
 
 /// Returns which of [`VIRTUAL_DISK_FORMATS`] a file is in, judging by its first 512 bytes or more.
-#[doc(hidden)]
 pub fn detect_virtual_disk_format(head: &[u8]) -> Option<&'static str> {
     create_format_detectors(&[])
         .into_iter()
@@ -126,8 +118,8 @@ pub fn detect_virtual_disk_format(head: &[u8]) -> Option<&'static str> {
 /// Returns a detector for each format that is recognized by its beginning.
 fn create_format_detectors(vmdk_types: &[String]) -> Vec<Box<dyn Detector>> {
     vec![
-        qcow2::qcow2_detector(),
-        qcow2::qcow1_detector(),
+        qcow2::detector::qcow2_detector(),
+        qcow2::detector::qcow1_detector(),
         qed::qed_detector(),
         vhd::vhd_detector(),
         vhdx::vhdx_detector(),
@@ -277,7 +269,6 @@ impl Inspector {
 
     /// Creates an inspector for data that enters an image. Unlike [`Self::new`], it applies the safety checks in every
     /// container format, and rejects data that is truncated, or empty in a format that cannot be.
-    #[doc(hidden)]
     pub fn for_new_data(mut rules: InspectionRules) -> Self {
         if !matches!(&*rules.container_format, "bare" | "ovf") {
             // Kernels, file systems and compressed data can look like a broken partition table.
@@ -292,7 +283,6 @@ impl Inspector {
     }
 
     /// Accepts empty data in any declared format.
-    #[doc(hidden)]
     pub fn allow_empty(mut self) -> Self {
         self.allows_empty = true;
         self
@@ -300,7 +290,6 @@ impl Inspector {
 
     /// Accepts truncated data, and any LUKS header or partition table in a container. A disk that could refer to
     /// another file is still rejected.
-    #[doc(hidden)]
     pub fn with_waivers(mut self) -> Self {
         self.length = None;
         self.has_waivers = true;
@@ -310,7 +299,6 @@ impl Inspector {
     /// Accepts what a guest may have written, if the data is declared as raw. Any partition table and any LUKS header
     /// pass. If [`is_whole_disk`] holds, the data may also look truncated or be in several formats. A disk that could
     /// refer to another file is still rejected.
-    #[doc(hidden)]
     pub fn allow_guest_data(mut self, is_saved_disk: bool) -> Self {
         self.allows_guest_data = self.rules.disk_format == RAW;
         self.is_saved_disk = is_saved_disk;

@@ -5,13 +5,8 @@ use super::{
     Geometry, SECTOR, be32, be64,
     walk::{MinLength, Walk, table_entry_index_range},
 };
-use crate::capture::bytes_at;
+use crate::qcow2::{COMPRESSED_FLAG, Header, OFFSET_MASK, ZERO_FLAG, feature};
 
-const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
-const COMPRESSED: u64 = 1 << 62;
-const READS_AS_ZEROS: u64 = 1;
-const DIRTY_OR_CORRUPT: u64 = 0b11;
-const EXTENDED_L2: u64 = 1 << 4;
 const SUBCLUSTERS: u64 = 32;
 const MIN_SNAPSHOT_BYTES: u64 = 40;
 
@@ -41,39 +36,49 @@ pub(super) fn qcow2_length_parser() -> Box<dyn MinLength> {
     Walk::starting_at_header(0, 104, read_qcow2_header)
 }
 
-fn read_qcow2_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
-    let version = be32(header.strip_prefix(b"QFI\xfb")?, 0)?;
-    let features = match version {
-        2 => 0,
-        3 => be64(header, 72)?,
-        _ => return None,
+fn read_qcow2_header(walk: &mut Walk<Qcow>, _: u64, start: &[u8]) -> Option<u64> {
+    let header = Header::parse(start)?;
+    if !matches!(header.version, 2 | 3) || !(9..=21).contains(&header.cluster_bits) {
+        return None;
+    }
+    let features = header.incompatible_features;
+    let cluster = 1_u64 << header.cluster_bits;
+    let l2_entry_bytes: usize = if features & feature::EXTENDED_L2 == 0 {
+        8
+    } else {
+        16
     };
-    let refcount_order = if version == 2 { 4 } else { be32(header, 96)? };
-    let cluster_bits = be32(header, 20).filter(|bits| (9..=21).contains(bits))?;
-    let cluster = 1_u64 << cluster_bits;
-    let l2_entry_bytes: usize = if features & EXTENDED_L2 == 0 { 8 } else { 16 };
     walk.state = Qcow {
         geometry: Geometry {
-            disk: be64(header, 24)?,
+            disk: header.size,
             block: cluster,
         },
-        cluster_bits,
+        cluster_bits: header.cluster_bits,
         l2_entries: cluster / l2_entry_bytes as u64,
         l2_entry_bytes,
-        has_usable_refcounts: refcount_order == 4 && features & DIRTY_OR_CORRUPT == 0,
+        has_usable_refcounts: header.refcount_order == 4
+            && features & (feature::DIRTY | feature::CORRUPT) == 0,
         ..Qcow::default()
     };
-    let l1_entries = be32(header, 36)?;
-    walk.schedule_required_table_read(be64(header, 40)?, 8, 0..l1_entries, parse_qcow2_l1_entry);
-    let refcount_blocks = be32(header, 56)? * cluster / 8;
     walk.schedule_required_table_read(
-        be64(header, 48)?,
+        header.l1_table_offset,
+        8,
+        0..header.l1_size,
+        parse_qcow2_l1_entry,
+    );
+    let refcount_blocks = header.refcount_table_clusters * cluster / 8;
+    walk.schedule_required_table_read(
+        header.refcount_table_offset,
         8,
         0..refcount_blocks,
         parse_qcow2_refcount_table_entry,
     );
-    let snapshots = be32(header, 60).filter(|count| *count > 0)?;
-    be64(header, 64)?.checked_add(snapshots * MIN_SNAPSHOT_BYTES)
+    if header.snapshot_count == 0 {
+        return None;
+    }
+    header
+        .snapshots_offset
+        .checked_add(header.snapshot_count * MIN_SNAPSHOT_BYTES)
 }
 
 fn parse_qcow2_refcount_table_entry(
@@ -115,14 +120,14 @@ fn parse_qcow2_l1_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Opti
 fn parse_qcow2_l2_entry(walk: &mut Walk<Qcow>, index: u64, entry: &[u8]) -> Option<u64> {
     let qcow = &walk.state;
     let descriptor = be64(entry, 0)?;
-    if descriptor & COMPRESSED != 0 {
+    if descriptor & COMPRESSED_FLAG != 0 {
         let size_bits = qcow.cluster_bits - 8;
         let start = low_bits(descriptor, 62 - size_bits);
         let more_sectors = low_bits(descriptor >> (62 - size_bits), size_bits);
         // The data can end anywhere in its last sector.
         return Some((start / SECTOR + more_sectors) * SECTOR + 1);
     }
-    if descriptor & READS_AS_ZEROS != 0 {
+    if descriptor & ZERO_FLAG != 0 {
         return None;
     }
     let start = qcow2_entry_target_offset(entry)?;
@@ -149,14 +154,15 @@ pub(super) fn qcow1_length_parser() -> Box<dyn MinLength> {
     Walk::starting_at_header(0, 48, read_qcow1_header)
 }
 
-fn read_qcow1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64> {
-    let [cluster_bits, l2_bits] = bytes_at(header, 32)?;
-    if !header.starts_with(b"QFI\xfb\0\0\0\x01") || cluster_bits > 16 || l2_bits > 13 {
+fn read_qcow1_header(walk: &mut Walk<Qcow>, _: u64, start: &[u8]) -> Option<u64> {
+    let header = Header::parse(start)?;
+    let [cluster_bits, l2_bits] = header.v1_table_bits()?;
+    if cluster_bits > 16 || l2_bits > 13 {
         return None;
     }
     walk.state = Qcow {
         geometry: Geometry {
-            disk: be64(header, 24)?,
+            disk: header.size,
             block: 1_u64 << cluster_bits,
         },
         cluster_bits: cluster_bits.into(),
@@ -165,7 +171,12 @@ fn read_qcow1_header(walk: &mut Walk<Qcow>, _: u64, header: &[u8]) -> Option<u64
     };
     let clusters = walk.state.geometry.block_count()?;
     let l1_entries = clusters.div_ceil(walk.state.l2_entries);
-    walk.schedule_required_table_read(be64(header, 40)?, 8, 0..l1_entries, parse_qcow1_l1_entry);
+    walk.schedule_required_table_read(
+        header.l1_table_offset,
+        8,
+        0..l1_entries,
+        parse_qcow1_l1_entry,
+    );
     None
 }
 

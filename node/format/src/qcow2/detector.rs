@@ -4,72 +4,54 @@
 //! Versions other than 2 and 3 are rejected too, as is every incompatible feature that is not known to be harmless. A
 //! valid version 1 header is reported as the separate format `qcow`.
 
-use crate::{
-    Detection, Detector, Violation,
-    capture::{be64, bytes_at},
-    header::HeaderDetector,
-};
+use super::header::{Header, MAGIC, feature};
+use crate::{Detection, Detector, Violation, header::HeaderDetector};
 
-const MAGIC: &[u8] = b"QFI\xfb";
-const BACKING_FILE_OFFSET: usize = 8;
-const SIZE: usize = 24;
-const V1_CLUSTER_BITS: usize = 32;
-const INCOMPATIBLE_FEATURES: usize = 72;
-/// The incompatible feature bits that are safe: dirty, corrupt, compression type and extended L2 entries.
-const HARMLESS_FEATURES: u64 = 0b1_1011;
-const DATA_FILE_FEATURE: u64 = 0b0100;
+/// The incompatible features that are safe.
+const HARMLESS_FEATURES: u64 =
+    feature::DIRTY | feature::CORRUPT | feature::COMPRESSION_TYPE | feature::EXTENDED_L2;
 
 pub(crate) fn qcow2_detector() -> Box<dyn Detector> {
-    HeaderDetector::boxed("qcow2", 0, 512, MAGIC, parse_qcow2_header)
+    HeaderDetector::boxed("qcow2", 0, 512, MAGIC, detect_qcow2)
 }
 
 pub(crate) fn qcow1_detector() -> Box<dyn Detector> {
-    HeaderDetector::boxed("qcow", 0, 512, b"", parse_qcow1_header)
+    HeaderDetector::boxed("qcow", 0, 512, b"", detect_qcow1)
 }
 
-/// Parses a version 1 header. It has the backing file and the size at the same offsets as version 2, and no other way
-/// to refer to a file.
-fn parse_qcow1_header(header: &[u8]) -> Option<Detection> {
-    let [cluster_bits, l2_bits] = bytes_at(header, V1_CLUSTER_BITS)?;
-    let is_valid = header.starts_with(b"QFI\xfb\0\0\0\x01")
-        && (9..=16).contains(&cluster_bits)
-        && (6..=13).contains(&l2_bits);
-    if !is_valid {
+/// The backing file is the only way in which version 1 can refer to another file.
+fn detect_qcow1(start: &[u8]) -> Option<Detection> {
+    let header = Header::parse(start)?;
+    let [cluster_bits, l2_bits] = header.v1_table_bits()?;
+    if !(9..=16).contains(&cluster_bits) || !(6..=13).contains(&l2_bits) {
         return None;
     }
-    let check = match be64(header, BACKING_FILE_OFFSET)? {
+    let check = match header.backing_file_offset {
         0 => Ok(()),
         _ => Err(Violation::new("backing_file", "it has a backing file")),
     };
-    Some(Detection::from_size(be64(header, SIZE)?).with_safety_check_result(check))
+    Some(Detection::from_size(header.size).with_safety_check_result(check))
 }
 
-fn parse_qcow2_header(header: &[u8]) -> Option<Detection> {
-    if parse_qcow1_header(header).is_some() {
+fn detect_qcow2(start: &[u8]) -> Option<Detection> {
+    if detect_qcow1(start).is_some() {
         return None;
     }
-    let size = be64(header, SIZE)?;
-    Some(Detection::from_size(size).with_safety_check_result(check_qcow2_safety(header)?))
+    let header = Header::parse(start)?;
+    Some(Detection::from_size(header.size).with_safety_check_result(check_qcow2_safety(&header)))
 }
 
-fn check_qcow2_safety(header: &[u8]) -> Option<Result<(), Violation>> {
-    let version = u32::from_be_bytes(bytes_at(header, MAGIC.len())?);
-    let backing_file = be64(header, BACKING_FILE_OFFSET)?;
-    let features = match version {
-        // The field was added in version 3. Version 2 has other data at that offset.
-        2 => 0,
-        _ => be64(header, INCOMPATIBLE_FEATURES)?,
-    };
-    let violation = |check, reason| Some(Err(Violation::new(check, reason)));
-    if !matches!(version, 2 | 3) {
-        violation("unknown_features", "its version is not 2 or 3")
-    } else if backing_file != 0 {
-        violation("backing_file", "it has a backing file")
-    } else if features & DATA_FILE_FEATURE != 0 {
-        violation("data_file", "it has an external data file")
-    } else if features & !HARMLESS_FEATURES != 0 {
-        violation("unknown_features", "it has unknown incompatible features")
+fn check_qcow2_safety(header: &Header<'_>) -> Result<(), Violation> {
+    let (check, reason) = if !matches!(header.version, 2 | 3) {
+        ("unknown_features", "its version is not 2 or 3")
+    } else if header.backing_file_offset != 0 {
+        ("backing_file", "it has a backing file")
+    } else if header.incompatible_features & feature::DATA_FILE != 0 {
+        ("data_file", "it has an external data file")
+    } else if header.incompatible_features & !HARMLESS_FEATURES != 0 {
+        ("unknown_features", "it has unknown incompatible features")
     } else {
-        Some(Ok(()))
-    }
+        return Ok(());
+    };
+    Err(Violation::new(check, reason))
 }

@@ -4,10 +4,10 @@ use std::{collections::BTreeMap, io::Write as _, ops::Range};
 
 use flate2::write::DeflateEncoder;
 
-use crate::nova::qcow2::{
+use crate::qcow2::{
     COMPRESSED_FLAG, COPIED_FLAG,
     compression::Compression,
-    header::{COMPRESSION_TYPE_FEATURE, MAGIC, field},
+    header::{MAGIC, feature, field},
 };
 
 /// A file whose first three clusters are the header, the refcount table and the L1 table.
@@ -52,7 +52,7 @@ impl Builder {
         }
         if compression == Compression::Zstd {
             builder.set(field::HEADER_LENGTH, 112);
-            builder.set(field::INCOMPATIBLE_FEATURES, COMPRESSION_TYPE_FEATURE);
+            builder.set(field::INCOMPATIBLE_FEATURES, feature::COMPRESSION_TYPE);
             builder.set(field::COMPRESSION_TYPE, 1);
         }
         builder

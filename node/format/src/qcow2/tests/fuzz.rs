@@ -8,13 +8,11 @@ use std::{
     fs::{self, File},
     ops::Range,
     os::unix::fs::FileExt as _,
-    panic::AssertUnwindSafe,
+    panic::catch_unwind,
     path::Path,
     process::Command,
 };
 
-use futures_util::FutureExt as _;
-use glimpse_cache::{chunk_index, chunk_len, chunk_offset, is_zero};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use rustix::{
     fs::{SeekFrom, seek},
@@ -22,6 +20,12 @@ use rustix::{
 };
 
 use super::{Builder, COPIED_FLAG, Deflate, MIB, Qcow2Error, ZERO_FLAG, Zstd, load, read_chunk};
+use crate::qcow2::CHUNK_SIZE;
+
+fn is_zero(chunk: &[u8]) -> bool {
+    // Slices are compared by memcmp, which is fast in every build.
+    chunk == vec![0_u8; chunk.len()]
+}
 
 fn choose<T: Clone>(random: &mut StdRng, choices: &[T]) -> T {
     choices[random.random_range(0..choices.len())].clone()
@@ -97,13 +101,13 @@ fn convert(folder: &Path, file: &[u8], options: &str) {
 }
 
 /// Panics if the reader accepts the file, unless QEMU makes the same disk of it.
-async fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
-    let disk = load(file).await?;
+fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
+    let disk = load(file)?;
     let mut chunks = BTreeMap::new();
     for index in
         (0..disk.chunk_count()).filter(|index| !disk.data_clusters_in_chunk(*index).is_empty())
     {
-        chunks.insert(index, read_chunk(&disk, file, index).await?);
+        chunks.insert(index, read_chunk(&disk, file, index)?);
     }
     convert(folder, file, "-O raw");
     let raw = File::open(folder.join("output")).unwrap();
@@ -111,18 +115,18 @@ async fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
     // A mutated size can be huge, so the holes in QEMU's file are not read.
     let mut next = 0;
     loop {
-        let index = match seek(&raw, SeekFrom::Data(chunk_offset(next))) {
+        let offset = match seek(&raw, SeekFrom::Data(next)) {
             Err(Errno::NXIO) => break,
-            found => chunk_index(found.unwrap()),
+            found => found.unwrap() / CHUNK_SIZE * CHUNK_SIZE,
         };
-        let mut expected = vec![0_u8; chunk_len(disk.size(), index) as usize];
-        raw.read_exact_at(&mut expected, chunk_offset(index))
-            .unwrap();
+        let index = (offset / CHUNK_SIZE) as u32;
+        let mut expected = vec![0_u8; CHUNK_SIZE.min(disk.size() - offset) as usize];
+        raw.read_exact_at(&mut expected, offset).unwrap();
         match chunks.remove(&index) {
             Some(chunk) => assert!(chunk == expected, "chunk {index} differs"),
             None => assert!(is_zero(&expected), "chunk {index} has data"),
         }
-        next = index + 1;
+        next = offset + CHUNK_SIZE;
     }
     assert!(
         chunks.values().all(|chunk| is_zero(chunk)),
@@ -132,7 +136,7 @@ async fn compare(folder: &Path, file: &[u8]) -> Result<(), Qcow2Error> {
 }
 
 /// Checks the file with this seed, and returns the outcome.
-async fn check(seed: u64) -> String {
+fn check(seed: u64) -> String {
     let random = &mut StdRng::seed_from_u64(seed);
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path();
@@ -156,19 +160,19 @@ async fn check(seed: u64) -> String {
         structures = vec![0..512, file.len() - 1024..file.len()];
     }
     if random.random_bool(0.25) {
-        compare(folder, &file).await.unwrap();
+        compare(folder, &file).unwrap();
         return "unchanged and equal".to_owned();
     }
     mutate(random, &mut file, &structures);
-    match compare(folder, &file).await {
+    match compare(folder, &file) {
         Ok(()) => "mutated and equal".to_owned(),
         Err(cause) => format!("refused: {cause}"),
     }
 }
 
-#[tokio::test]
+#[test]
 #[ignore = "needs qemu-img: stage nova"]
-async fn accepted_files_match_qemu_conversion() {
+fn accepted_files_match_qemu_conversion() {
     let variable = |name: &str| {
         std::env::var(name)
             .ok()
@@ -178,7 +182,7 @@ async fn accepted_files_match_qemu_conversion() {
     let mut outcomes = BTreeMap::<String, u32>::new();
     let mut failed = Vec::new();
     for seed in first..first + variable("GLIMPSE_QCOW2_FILES").unwrap_or(1000) {
-        match AssertUnwindSafe(check(seed)).catch_unwind().await {
+        match catch_unwind(|| check(seed)) {
             Ok(outcome) => *outcomes.entry(outcome).or_default() += 1,
             Err(_) => failed.push(seed),
         }

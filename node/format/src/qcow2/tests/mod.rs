@@ -3,13 +3,13 @@
 mod builder;
 mod fuzz;
 
-use std::future::{Ready, ready};
+use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 
 use self::builder::Builder;
 use super::{
-    COMPRESSED_FLAG, COPIED_FLAG, Disk, MAX_L2_TABLES, Qcow2Error, ZERO_FLAG,
+    COMPRESSED_FLAG, COPIED_FLAG, Disk, Header, MAX_L2_TABLES, Qcow2Error, ZERO_FLAG,
     compression::Compression::{Deflate, Zstd},
     header::field,
 };
@@ -17,24 +17,67 @@ use super::{
 const MIB: usize = 1 << 20;
 const CLUSTER: usize = 4096;
 
-fn fetch(file: &[u8], index: u32) -> Ready<Result<Bytes, Qcow2Error>> {
-    let chunk = file.chunks(MIB).nth(index as usize).unwrap();
-    ready(Ok(Bytes::copy_from_slice(chunk)))
+fn slice<'a>(file: &'a [u8], range: &Range<u64>) -> &'a [u8] {
+    &file[range.start as usize..range.end as usize]
 }
 
-async fn load(file: &[u8]) -> Result<Disk, Qcow2Error> {
-    Disk::load(file.len() as u64, &|index| fetch(file, index)).await
+fn load(file: &[u8]) -> Result<Disk, Qcow2Error> {
+    let mut disk = Disk::new(&file[..file.len().min(MIB)], file.len() as u64)?;
+    let (indexes, ranges) = disk.locate_l2_tables(slice(file, &disk.l1_table()))?;
+    for (index, range) in indexes.into_iter().zip(ranges) {
+        disk.add_l2_table(index, slice(file, &range))?;
+    }
+    Ok(disk)
 }
 
-async fn read_chunk(disk: &Disk, file: &[u8], index: u32) -> Result<Bytes, Qcow2Error> {
-    let stored = disk
-        .fetch_clusters(index, &|source| fetch(file, source))
-        .await?;
-    disk.assemble_raw_chunk(index, &stored)
+fn read_chunk(disk: &Disk, file: &[u8], index: u32) -> Result<Bytes, Qcow2Error> {
+    let clusters = disk.data_clusters_in_chunk(index);
+    let stored = clusters
+        .iter()
+        .map(|cluster| slice(file, &cluster.source).to_vec());
+    disk.assemble_raw_chunk(index, &Vec::from_iter(stored))
 }
 
-#[tokio::test]
-async fn every_qcow2_cluster_type_converts_to_raw() {
+/// Returns the chunks of the file that a raw chunk needs.
+fn source_chunks(disk: &Disk, index: u32) -> Vec<usize> {
+    let mut chunks = BTreeSet::new();
+    for cluster in disk.data_clusters_in_chunk(index) {
+        chunks.extend(
+            cluster.source.start as usize / MIB..(cluster.source.end as usize).div_ceil(MIB),
+        );
+    }
+    Vec::from_iter(chunks)
+}
+
+#[test]
+fn header_names_its_backing_file_and_format() {
+    for (version, extensions) in [(2, 72_usize), (3, 104)] {
+        let mut builder = Builder::new(version, Deflate, CLUSTER, MIB);
+        let header = Header::parse(&builder.file).unwrap();
+        assert_eq!(
+            (header.backing_file(), header.backing_format()),
+            (None, None)
+        );
+
+        // The format follows another extension, whose data is padded to 8 bytes.
+        let both = b"\x68\x03\xf8\x57\0\0\0\x01x\0\0\0\0\0\0\0\xe2\x79\x2a\xca\0\0\0\x03raw";
+        builder.file[extensions..][..both.len()].copy_from_slice(both);
+        builder.file[512..516].copy_from_slice(b"base");
+        builder.set(field::BACKING_FILE_OFFSET, 512);
+        builder.set(field::BACKING_FILE_SIZE, 4);
+        let header = Header::parse(&builder.file).unwrap();
+        assert_eq!(header.backing_file(), Some(&b"base"[..]));
+        assert_eq!(header.backing_format(), Some(&b"raw"[..]));
+        assert_eq!(header.incompatible_features, 0);
+        assert_eq!(
+            Header::parse(&builder.file[..515]).unwrap().backing_file(),
+            None
+        );
+    }
+}
+
+#[test]
+fn every_qcow2_cluster_type_converts_to_raw() {
     for compression in [Deflate, Zstd] {
         let mut expected = vec![0_u8; 4 * MIB + 512];
         let mut builder = Builder::new(3, compression, CLUSTER, expected.len());
@@ -47,22 +90,21 @@ async fn every_qcow2_cluster_type_converts_to_raw() {
         builder.add_compressed(1024, &[4; CLUSTER]);
         expected[4 * MIB..].fill(4);
 
-        let disk = load(&builder.file).await.unwrap();
-        let sources =
-            (0..disk.chunk_count()).map(|index| Vec::from_iter(disk.source_chunk_indexes(index)));
+        let disk = load(&builder.file).unwrap();
+        let sources = (0..disk.chunk_count()).map(|index| source_chunks(&disk, index));
         assert_eq!(
             Vec::from_iter(sources),
-            [vec![0_u32], vec![0, 1], vec![], vec![], vec![1]]
+            [vec![0_usize], vec![0, 1], vec![], vec![], vec![1]]
         );
         for (index, chunk) in (0..).zip(expected.chunks(MIB)) {
-            let found = read_chunk(&disk, &builder.file, index).await.unwrap();
+            let found = read_chunk(&disk, &builder.file, index).unwrap();
             assert!(found == chunk, "{compression:?}, chunk {index}");
         }
     }
 }
 
-#[tokio::test]
-async fn invalid_or_unsupported_qcow2_headers_are_refused() {
+#[test]
+fn invalid_or_unsupported_qcow2_headers_are_refused() {
     for (field, value, reason) in [
         (field::VERSION, 4, "version"),
         (field::BACKING_FILE_OFFSET, 512, "backing file"),
@@ -88,13 +130,13 @@ async fn invalid_or_unsupported_qcow2_headers_are_refused() {
     ] {
         let mut builder = Builder::new(3, Deflate, CLUSTER, MIB);
         builder.set(field, value);
-        let cause = load(&builder.file).await.err().expect(reason);
+        let cause = load(&builder.file).err().expect(reason);
         assert!(cause.to_string().contains(reason), "{reason}: {cause}");
     }
 }
 
-#[tokio::test]
-async fn invalid_qcow2_entries_fail_at_load() {
+#[test]
+fn invalid_qcow2_entries_fail_at_load() {
     for value in [
         ZERO_FLAG,
         2,
@@ -107,30 +149,30 @@ async fn invalid_qcow2_entries_fail_at_load() {
         let mut builder = Builder::new(2, Deflate, CLUSTER, 8 * MIB);
         let entry = builder.entry(2000);
         builder.set(entry, value);
-        let cause = load(&builder.file).await.err();
+        let cause = load(&builder.file).err();
         assert_eq!(cause, Some(Qcow2Error::Invalid("L2 entry")), "{value:x}");
         builder.set(2 * CLUSTER..2 * CLUSTER + 8, value);
-        let cause = load(&builder.file).await.err();
+        let cause = load(&builder.file).err();
         assert_eq!(cause, Some(Qcow2Error::Invalid("L1 entry")), "{value:x}");
     }
 }
 
-#[tokio::test]
-async fn too_many_qcow2_tables_are_refused() {
+#[test]
+fn too_many_qcow2_tables_are_refused() {
     let mut builder = Builder::new(3, Deflate, CLUSTER, 1024 * MIB);
     for table in 0..MAX_L2_TABLES {
         builder.entry(table * 512);
     }
-    assert!(load(&builder.file).await.is_ok());
+    assert!(load(&builder.file).is_ok());
     builder.entry(MAX_L2_TABLES * 512);
     assert!(matches!(
-        load(&builder.file).await,
+        load(&builder.file),
         Err(Qcow2Error::Unsupported(_))
     ));
 }
 
-#[tokio::test]
-async fn wrong_length_clusters_decompress_like_qemu() {
+#[test]
+fn wrong_length_clusters_decompress_like_qemu() {
     for (compression, length, is_valid) in [
         (Deflate, CLUSTER - 1, false),
         (Deflate, CLUSTER + 1, true),
@@ -139,8 +181,8 @@ async fn wrong_length_clusters_decompress_like_qemu() {
     ] {
         let mut builder = Builder::new(3, compression, CLUSTER, CLUSTER);
         builder.add_compressed(0, &vec![7; length]);
-        let disk = load(&builder.file).await.unwrap();
-        let found = read_chunk(&disk, &builder.file, 0).await.ok();
+        let disk = load(&builder.file).unwrap();
+        let found = read_chunk(&disk, &builder.file, 0).ok();
         let expected = is_valid.then_some(Bytes::from_static(&[7; CLUSTER]));
         assert!(found == expected, "{compression:?}, {length} bytes");
     }

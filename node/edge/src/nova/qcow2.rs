@@ -1,0 +1,148 @@
+//! Fetches what the qcow2 reader needs to show an image as a raw disk. The chunks of the qcow2 file are called source
+//! chunks, and each `fetch` returns the one with the given index.
+
+use std::{collections::BTreeSet, ops::Range};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset, overlapping_chunks, range_in_chunk};
+use glimpse_format::qcow2::{Disk, Qcow2Error};
+
+// The edge uses one index for a raw chunk in the reader and in a backing file.
+const _: () = assert!(glimpse_format::qcow2::CHUNK_SIZE == CHUNK_SIZE as u64);
+
+/// Maximum number of source chunks that one read fetches at the same time.
+const MAX_PARALLEL_FETCHES: usize = 8;
+
+/// Reads and checks the header and all tables. Also returns the size of the source chunks that hold them.
+pub(super) async fn load<E, F>(file_size: u64, fetch: &impl Fn(u32) -> F) -> Result<(Disk, u64), E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let start = fetch(0).await?;
+    let mut disk = Disk::new(&start, file_size)?;
+    let l1_range = [disk.l1_table()];
+    let l1_table = read_ranges(&l1_range, fetch).await?.concat();
+    let (indexes, ranges) = disk.locate_l2_tables(&l1_table)?;
+    let tables = read_ranges(&ranges, fetch).await?;
+    for (index, table) in indexes.into_iter().zip(tables) {
+        disk.add_l2_table(index, &table)?;
+        tokio::task::yield_now().await;
+    }
+
+    let mut chunks = BTreeSet::from([0]);
+    chunks.extend(ranges.iter().chain(&l1_range).flat_map(overlapping_chunks));
+    let lengths = chunks
+        .into_iter()
+        .map(|index| u64::from(chunk_len(file_size, index)));
+    Ok((disk, lengths.sum()))
+}
+
+/// Returns the indexes of the source chunks that a raw chunk needs.
+pub(super) fn source_chunk_indexes(disk: &Disk, index: u32) -> BTreeSet<u32> {
+    let clusters = disk.data_clusters_in_chunk(index).into_iter();
+    clusters
+        .flat_map(|cluster| overlapping_chunks(&cluster.source))
+        .collect()
+}
+
+/// Fetches the stored data of a raw chunk's clusters, for [`Disk::assemble_raw_chunk`].
+pub(super) async fn fetch_clusters<E, F>(
+    disk: &Disk,
+    index: u32,
+    fetch: &impl Fn(u32) -> F,
+) -> Result<Vec<Vec<u8>>, E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let ranges = Vec::from_iter(
+        disk.data_clusters_in_chunk(index)
+            .into_iter()
+            .map(|cluster| cluster.source),
+    );
+    read_ranges(&ranges, fetch).await
+}
+
+/// Returns the bytes of each range of the file. It fetches each source chunk once and drops it at once, so scattered
+/// ranges take no more memory than adjacent ones.
+async fn read_ranges<E, F>(
+    ranges: &[Range<u64>],
+    fetch: &impl Fn(u32) -> F,
+) -> Result<Vec<Vec<u8>>, E>
+where
+    E: From<Qcow2Error>,
+    F: Future<Output = Result<Bytes, E>>,
+{
+    let mut buffers = Vec::new();
+    let mut indexes = BTreeSet::new();
+    for range in ranges {
+        buffers.push(vec![0_u8; (range.end - range.start) as usize]);
+        indexes.extend(overlapping_chunks(range));
+    }
+    let mut missing: usize = buffers.iter().map(Vec::len).sum();
+
+    let mut running = FuturesUnordered::new();
+    loop {
+        while running.len() < MAX_PARALLEL_FETCHES
+            && let Some(index) = indexes.pop_first()
+        {
+            let chunk = fetch(index);
+            running.push(async move { (index, chunk.await) });
+        }
+        let Some((index, chunk)) = running.next().await else {
+            break;
+        };
+        let chunk = chunk?;
+
+        for (range, buffer) in ranges.iter().zip(&mut buffers) {
+            let part = &chunk[range_in_chunk(range, index, chunk.len())];
+            if !part.is_empty() {
+                let at = chunk_offset(index).saturating_sub(range.start) as usize;
+                buffer[at..at + part.len()].copy_from_slice(part);
+                missing = missing.saturating_sub(part.len());
+            }
+        }
+    }
+
+    if missing > 0 {
+        return Err(Qcow2Error::Invalid("length").into());
+    }
+    Ok(buffers)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn ranges_are_read_across_source_chunks() {
+        let boundary = u64::from(CHUNK_SIZE);
+        let file = Vec::from_iter((0..boundary + 100).map(|at| (at % 251) as u8));
+        let fetch = |index: u32| {
+            let chunk = file
+                .chunks(CHUNK_SIZE as usize)
+                .nth(index as usize)
+                .unwrap();
+            ready(Ok::<_, Qcow2Error>(Bytes::copy_from_slice(chunk)))
+        };
+        let ranges = [
+            boundary + 1..boundary + 100,
+            boundary - 5..boundary + 5,
+            3..9,
+        ];
+        let expected = ranges
+            .clone()
+            .map(|range| file[range.start as usize..range.end as usize].to_vec());
+        assert_eq!(read_ranges(&ranges, &fetch).await.unwrap(), expected);
+
+        let past_the_end = [3..9, boundary..boundary + 101];
+        assert_eq!(
+            read_ranges(&past_the_end, &fetch).await,
+            Err(Qcow2Error::Invalid("length"))
+        );
+    }
+}
