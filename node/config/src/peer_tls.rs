@@ -5,7 +5,6 @@
 //! [`revocations`] add what the edges of a site need. Peers without a CA use `keys` instead.
 
 pub mod authority;
-#[doc(hidden)]
 pub mod keys;
 pub mod renewal;
 pub mod revocations;
@@ -13,14 +12,16 @@ pub mod site;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use glimpse_host::tls::{TlsError, read_pair};
+use glimpse_tls::{
+    TlsError, client_builder, client_verifier, read_certificates, read_pair, root_store,
+    server_builder,
+};
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
     client::verify_server_name,
-    crypto::ring,
-    pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject as _},
-    server::{ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::ParsedCertificate,
 };
 
 use crate::ClusterTls;
@@ -68,7 +69,8 @@ pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
             "the certificate is not issued for {name:?} (node.name)"
         ));
     }
-    let verifier = build_client_certificate_verifier(&Arc::new(load_ca_roots(files).ok()?)).ok()?;
+    let (_, roots) = load_ca(files).ok()?;
+    let verifier = client_verifier(&roots).build().ok()?;
     let now = UnixTime::now();
     let soon =
         UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_WARNING_PERIOD);
@@ -128,18 +130,17 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
         key: files.key.clone(),
         cause,
     };
-    let roots = Arc::new(load_ca_roots(files)?);
-    let verifier = build_client_certificate_verifier(&roots).map_err(refused)?;
-    let provider = Arc::new(ring::default_provider());
-    let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
+    let (_, roots) = load_ca(files)?;
+    let verifier = client_verifier(&roots)
+        .build()
+        .map_err(|cause| refused(rustls::Error::General(cause.to_string())))?;
+    let server = server_builder()
         .and_then(|config| {
             let config = config.with_client_cert_verifier(verifier);
             config.with_single_cert(chain.clone(), key.clone_key())
         })
         .map_err(refused)?;
-    let client = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+    let client = client_builder()
         .and_then(|config| {
             let config = config.with_root_certificates(roots);
             config.with_client_auth_cert(chain, key)
@@ -151,37 +152,17 @@ pub fn read(files: &ClusterTls) -> Result<TlsConfigs, TlsError> {
     })
 }
 
-fn unusable_ca_error(files: &ClusterTls) -> TlsError {
-    TlsError::NotPem {
+/// Loads the certificates of the cluster's CA, and the trust anchors that they make.
+fn load_ca(
+    files: &ClusterTls,
+) -> Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>), TlsError> {
+    let unusable = || TlsError::NotPem {
         path: files.ca.clone(),
         what: "certificate",
-    }
-}
-
-/// Loads the certificates of the cluster's CA.
-fn load_ca_certificates(files: &ClusterTls) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = glimpse_host::tls::read_pem(&files.ca).map_err(|_| unusable_ca_error(files))?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    let certificates = certificates.ok().filter(|all| !all.is_empty());
-    certificates.ok_or_else(|| unusable_ca_error(files))
-}
-
-/// Loads the certificates of the cluster's CA as trust anchors.
-fn load_ca_roots(files: &ClusterTls) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for signer in load_ca_certificates(files)? {
-        roots.add(signer).map_err(|_| unusable_ca_error(files))?;
-    }
-    Ok(roots)
-}
-
-/// Builds the verifier for the client certificates of connecting peers.
-fn build_client_certificate_verifier(
-    roots: &Arc<RootCertStore>,
-) -> Result<Arc<dyn ClientCertVerifier>, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider).build();
-    verifier.map_err(|error| rustls::Error::General(error.to_string()))
+    };
+    let certificates = read_certificates(&files.ca).map_err(|_| unusable())?;
+    let roots = root_store(&certificates).map_err(|_| unusable())?;
+    Ok((certificates, roots))
 }
 
 /// Returns true if a certificate is issued for the node `name`.

@@ -1,5 +1,4 @@
-//! TLS with rustls: the process-wide crypto provider, and the API listener's certificate, which is reloaded when its
-//! files change.
+//! The API listener's certificate, which is reloaded when its files change.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,51 +6,10 @@ use std::{
     time::Duration,
 };
 
+use glimpse_tls::{PemFile, TlsError};
 use parking_lot::Mutex;
-use rustls::{
-    CipherSuite, ServerConfig,
-    crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
-};
+use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider};
 use tokio_util::sync::CancellationToken;
-
-/// Installs ring as the process-wide crypto provider. This must happen before any `reqwest` client is built, even one
-/// for plain HTTP. Repeated calls are harmless.
-pub fn use_ring() {
-    // An error only means that a provider is already installed.
-    let _ = ring::default_provider().install_default();
-}
-
-/// Why a certificate cannot be used. The messages never contain key material.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be read.
-    #[error("{}: {cause}", path.display())]
-    Unreadable {
-        /// The path of the file.
-        path: PathBuf,
-        /// The I/O error.
-        cause: std::io::Error,
-    },
-    /// A file does not contain the expected PEM item.
-    #[error("{}: the file contains no {what} in PEM format", path.display())]
-    NotPem {
-        /// The path of the file.
-        path: PathBuf,
-        /// The kind of item that was expected.
-        what: &'static str,
-    },
-    /// The key does not match the certificate, or its type is not supported.
-    #[error("{} and {} cannot be used: {cause}", cert.display(), key.display())]
-    Refused {
-        /// The path of the certificate chain.
-        cert: PathBuf,
-        /// The path of the private key.
-        key: PathBuf,
-        /// The error from rustls.
-        cause: rustls::Error,
-    },
-}
 
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
@@ -59,67 +17,24 @@ fn load_tls_config_with_digest(
     cert: &Path,
     key: &Path,
 ) -> (blake3::Hash, Result<Arc<ServerConfig>, TlsError>) {
-    let (chain, secret) = match read_cert_and_key(cert, key) {
-        Ok(files) => files,
-        Err(error) => return (blake3::hash(b""), Err(error)),
+    let (chain, secret) = match (PemFile::read(cert), PemFile::read(key)) {
+        (Ok(chain), Ok(secret)) => (chain, secret),
+        (Err(error), _) | (_, Err(error)) => return (blake3::hash(b""), Err(error)),
     };
     let mut digest = blake3::Hasher::new();
-    digest.update(blake3::hash(&chain).as_bytes());
-    digest.update(blake3::hash(&secret).as_bytes());
+    digest.update(blake3::hash(chain.as_bytes()).as_bytes());
+    digest.update(blake3::hash(secret.as_bytes()).as_bytes());
     let config = build_tls_server_config(cert, &chain, key, &secret);
     (digest.finalize(), config)
 }
 
-/// Reads a PEM file, which may have a byte-order mark or CRLF line ends.
-pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
-    glimpse_text::read_pem(path).map(String::into_bytes)
-}
-
-/// Reads a certificate chain and a private key from PEM files.
-pub fn read_pair(
-    cert: &Path,
-    key: &Path,
-) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-    let (chain, secret) = read_cert_and_key(cert, key)?;
-    parse_cert_and_key(cert, &chain, key, &secret)
-}
-
-fn read_cert_and_key(cert: &Path, key: &Path) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
-    let read = |path: &Path| {
-        read_pem(path).map_err(|cause| TlsError::Unreadable {
-            path: path.to_owned(),
-            cause,
-        })
-    };
-    Ok((read(cert)?, read(key)?))
-}
-
-fn parse_cert_and_key(
-    cert: &Path,
-    chain: &[u8],
-    key: &Path,
-    secret: &[u8],
-) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-    let not_pem = |path: &Path, what| TlsError::NotPem {
-        path: path.to_owned(),
-        what,
-    };
-    let chain: Vec<_> = CertificateDer::pem_slice_iter(chain)
-        .collect::<Result<_, _>>()
-        .ok()
-        .filter(|chain: &Vec<_>| !chain.is_empty())
-        .ok_or_else(|| not_pem(cert, "certificate"))?;
-    let secret = PrivateKeyDer::from_pem_slice(secret).map_err(|_| not_pem(key, "private key"))?;
-    Ok((chain, secret))
-}
-
 fn build_tls_server_config(
     cert: &Path,
-    chain: &[u8],
+    chain: &PemFile<'_>,
     key: &Path,
-    secret: &[u8],
+    secret: &PemFile<'_>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let (chain, secret) = parse_cert_and_key(cert, chain, key, secret)?;
+    let (chain, secret) = (chain.certificates()?, secret.private_key()?);
     let mut config = ServerConfig::builder_with_provider(Arc::new(listener_crypto_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
@@ -141,7 +56,7 @@ fn listener_crypto_provider() -> CryptoProvider {
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
         CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
     ];
-    let mut provider = ring::default_provider();
+    let mut provider = CryptoProvider::clone(&glimpse_tls::provider());
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
     provider
@@ -217,12 +132,6 @@ impl Certificate {
                 "api.tls: cannot load the new certificate; the previous one stays in use"
             ),
         }
-    }
-
-    /// The released name of [`Self::reload_and_log`].
-    #[deprecated = "use `reload_and_log`"]
-    pub fn reload_and_say(&self) {
-        self.reload_and_log()
     }
 
     /// Checks the files for changes every `interval`, until `stop` is cancelled.

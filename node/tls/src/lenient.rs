@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 
 use rustls::{
-    CertificateError, Error,
+    CertificateError, DigitallySignedStruct, Error,
     client::verify_server_name,
     pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime},
     server::ParsedCertificate,
@@ -17,6 +17,8 @@ use x509_cert::{
     der::{Any, Decode as _, Encode as _, oid::db::rfc5280::ID_KP_SERVER_AUTH},
     ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints, SubjectAltName},
 };
+
+use crate::signature_algorithms;
 
 /// Returns the reason if this server certificate has a property that rustls rejects but OpenSSL accepts.
 pub(crate) fn rustls_certificate_rejection_reason(
@@ -57,8 +59,31 @@ pub(crate) fn is_signed_by(
         })
 }
 
+/// The key of an X.509 version 1 certificate, which rustls cannot parse. `None` for any other certificate.
+pub(crate) fn x509_v1_public_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> {
+    let certificate = Certificate::from_der(der).ok()?;
+    let fields = certificate.tbs_certificate();
+    (fields.version() == Version::V1).then(|| fields.subject_public_key_info().clone())
+}
+
+/// Returns true if the certificate has X.509 version 1, and its key made this TLS 1.2 signature.
+pub(crate) fn is_tls12_signature_of_v1_certificate(
+    message: &[u8],
+    der: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> bool {
+    let mut schemes = signature_algorithms().mapping.iter();
+    let scheme = schemes.find(|(scheme, _)| *scheme == signed.scheme);
+    let (Some((_, algorithms)), Some(key)) = (scheme, x509_v1_public_key(der)) else {
+        return false;
+    };
+    algorithms
+        .iter()
+        .any(|algorithm| is_valid_signature(*algorithm, &key, message, signed.signature()))
+}
+
 /// Returns true if `signature` is a valid signature of `message` by `key`.
-pub(crate) fn is_valid_signature(
+fn is_valid_signature(
     algorithm: &dyn SignatureVerificationAlgorithm,
     key: &SubjectPublicKeyInfo,
     message: &[u8],

@@ -1,23 +1,32 @@
-//! TLS settings of the clients that connect to other services: which servers they trust, and their own certificate.
+//! What all TLS connections share: the crypto provider, PEM files, and the [`Verifier`] of a peer. It also has the
+//! settings of the clients that connect to other services: which servers they trust, and their own certificate.
 //!
 //! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of
 //! rustls.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod lenient;
+mod pem;
+mod provider;
+mod trusted;
 mod verifier;
 
-use std::{fmt::Display, path::Path, sync::Arc};
+use std::{path::Path, sync::Arc};
 
 use rustls::{
     ClientConfig,
-    crypto::ring,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    client::danger::ServerCertVerifier,
+    pki_types::{CertificateDer, PrivateKeyDer},
 };
 
-use self::verifier::Verifier;
+pub use self::{
+    pem::{PemFile, TlsError, read_certificates, read_pair},
+    provider::{
+        client_builder, client_verifier, provider, root_store, server_builder, server_verifier,
+        signature_algorithms, use_ring,
+    },
+    verifier::{ClientCheck, ServerCheck, Verifier},
+};
+use self::{trusted::TrustedCertificates, verifier::AnyServer};
 
 /// Which server certificates a client accepts.
 #[derive(Debug, Clone, Copy)]
@@ -45,7 +54,9 @@ impl<'a> Trust<'a> {
     fn load_certificates(self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let (found, place) = match self {
             Self::Nothing | Self::Anything => return Ok(Vec::new()),
-            Self::File(path) if !path.is_dir() => return read_certificates(path, Error::Trust),
+            Self::File(path) if !path.is_dir() => {
+                return read_certificates(path).map_err(|cause| Error::Trust(cause.to_string()));
+            }
             Self::File(path) => (
                 rustls_native_certs::load_certs_from_paths(None, Some(path)),
                 path.display().to_string(),
@@ -82,24 +93,24 @@ pub fn client_config(
     trust: Trust<'_>,
     identity: Option<(&Path, &Path)>,
 ) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(ring::default_provider());
-    let verifier = Verifier::new(
-        trust.load_certificates()?,
-        matches!(trust, Trust::Anything),
-        provider.signature_verification_algorithms,
-    );
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+    let verifier: Arc<dyn ServerCertVerifier> = if matches!(trust, Trust::Anything) {
+        Arc::new(AnyServer::verifier())
+    } else {
+        let trusted = TrustedCertificates::new(trust.load_certificates()?);
+        Arc::new(Verifier::for_any_x509_version(trusted))
+    };
+    let builder = client_builder()
         .map_err(|cause| Error::Trust(cause.to_string()))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier));
+        .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = identity else {
         return Ok(builder.with_no_client_auth());
     };
-    let chain = read_certificates(certificate, Error::Certificate)?;
-    let key = read_private_key(key)?;
+    let chain =
+        read_certificates(certificate).map_err(|cause| Error::Certificate(cause.to_string()))?;
+    let key = read_client_key(key).map_err(|cause| Error::Key(cause.to_string()))?;
     let config = builder.with_client_auth_cert(chain, key);
-    config.map_err(|cause| Error::Certificate(describe_file_error(certificate, cause)))
+    config.map_err(|cause| Error::Certificate(format!("{}: {cause}", certificate.display())))
 }
 
 /// Builds a TLS client configuration with [`client_config`], for a client that may need only plain HTTP. If the system
@@ -114,27 +125,8 @@ pub fn client_config_or_plain(
     }
 }
 
-/// Reads a PEM file of certificates. `error` is the variant for the setting that names the file.
-fn read_certificates(
-    path: &Path,
-    error: fn(String) -> Error,
-) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text =
-        glimpse_text::read_pem(path).map_err(|cause| error(describe_file_error(path, cause)))?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let found = found.ok().filter(|found| !found.is_empty());
-    let cause = "the file contains no certificate in PEM format";
-    found.ok_or_else(|| error(describe_file_error(path, cause)))
-}
-
-fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let text = glimpse_text::read_pem(path)
-        .map_err(|cause| Error::Key(describe_file_error(path, cause)))?;
-    let cause = "the file contains no unencrypted private key in PEM format";
-    PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|_| Error::Key(describe_file_error(path, cause)))
-}
-
-fn describe_file_error(path: &Path, cause: impl Display) -> String {
-    format!("{}: {cause}", path.display())
+fn read_client_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let file = PemFile::read(path)?;
+    file.private_key()
+        .map_err(|_| file.lacks("unencrypted private key"))
 }

@@ -1,155 +1,247 @@
-//! Verifies a server's certificate with rustls, and falls back to the checks in [`lenient`] for certificates that
-//! rustls rejects but OpenSSL accepts.
+//! Verifying a peer has two parts. A [`ServerCheck`] or [`ClientCheck`] decides whether the certificate or key that the
+//! peer presents is trusted, which differs for each kind of peer. [`Verifier`] adds the part that all kinds share: the
+//! handshake's signature, which proves that the peer holds the private key.
+
+use std::fmt::Debug;
 
 use rustls::{
-    DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
-    },
-    crypto::{
-        WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-        verify_tls13_signature_with_raw_key,
-    },
+    DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    crypto::{verify_tls12_signature, verify_tls13_signature, verify_tls13_signature_with_raw_key},
     pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime},
-    server::ParsedCertificate,
+    server::danger::{ClientCertVerified, ClientCertVerifier},
 };
-use x509_cert::{
-    Certificate, SubjectPublicKeyInfo, Version,
-    der::{Decode as _, Encode as _},
-};
+use x509_cert::der::Encode as _;
 
-use crate::lenient;
+use crate::{lenient, signature_algorithms};
 
-#[derive(Debug)]
-pub(crate) struct Verifier {
-    trusted: Vec<CertificateDer<'static>>,
-    roots: RootCertStore,
-    accepts_anything: bool,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl Verifier {
-    pub(crate) fn new(
-        trusted: Vec<CertificateDer<'static>>,
-        accepts_anything: bool,
-        algorithms: WebPkiSupportedAlgorithms,
-    ) -> Self {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(trusted.iter().cloned());
-        Self {
-            trusted,
-            roots,
-            accepts_anything,
-            algorithms,
-        }
-    }
-
-    fn verify_strictly(
+/// Decides which servers a client trusts.
+pub trait ServerCheck: Debug + Send + Sync {
+    /// Fails unless the presented certificate or raw key is trusted for the server `name`.
+    fn check_server(
         &self,
-        der: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         now: UnixTime,
-    ) -> Result<(), Error> {
-        let parsed = ParsedCertificate::try_from(der)?;
-        let all = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
-        verify_server_name(&parsed, name)
-    }
+    ) -> Result<(), Error>;
+}
 
-    /// Verifies a certificate by the lenient rules. Returns `strict_error` if they do not apply to it.
-    fn verify_leniently(
+/// Decides which clients a server trusts. A client that presents nothing is always refused.
+pub trait ClientCheck: Debug + Send + Sync {
+    /// Returns the CAs that the server names to the client, so that it can choose a certificate.
+    fn root_hints(&self) -> &[DistinguishedName];
+
+    /// Fails unless the presented certificate or raw key is trusted.
+    fn check_client(
         &self,
-        der: &CertificateDer<'_>,
-        name: &ServerName<'_>,
+        presented: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-        strict_error: Error,
-    ) -> Result<(), Error> {
-        let Ok(certificate) = Certificate::from_der(der) else {
-            return Err(strict_error);
-        };
-        if !self.trusted.iter().any(|trusted| trusted[..] == der[..]) {
-            let defect =
-                lenient::rustls_certificate_rejection_reason(&certificate).ok_or(strict_error)?;
-            let is_issuer = |issuer: &CertificateDer<'_>| {
-                lenient::is_signed_by(&certificate, issuer, self.algorithms.all)
-            };
-            if !self.trusted.iter().any(is_issuer) {
-                return Err(Error::General(format!(
-                    "the server's certificate is not trusted. It {defect}, so the CA file must hold this certificate \
-                     or the one that signed it"
-                )));
-            }
+    ) -> Result<(), Error>;
+}
+
+/// A rustls verifier for the peers that a check trusts.
+#[derive(Debug)]
+pub struct Verifier<C> {
+    check: C,
+    presents: Presents,
+}
+
+impl<C> Verifier<C> {
+    /// Verifies peers that present X.509 certificates.
+    pub fn for_certificates(check: C) -> Self {
+        Self {
+            check,
+            presents: Presents::Certificate,
         }
-        lenient::check_server_certificate(&certificate, der, name, now)
+    }
+
+    /// Verifies peers that present raw public keys (RFC 7250). They must use TLS 1.3.
+    pub fn for_raw_keys(check: C) -> Self {
+        Self {
+            check,
+            presents: Presents::RawKey,
+        }
+    }
+
+    /// Like [`Self::for_certificates`], but also for X.509 version 1.
+    pub(crate) fn for_any_x509_version(check: C) -> Self {
+        Self {
+            check,
+            presents: Presents::AnyX509Version,
+        }
+    }
+
+    /// Returns the check, for its state.
+    pub fn check(&self) -> &C {
+        &self.check
     }
 }
 
-/// The key of an X.509 version 1 certificate, which rustls cannot parse. `None` for any other certificate.
-fn x509_v1_public_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfo> {
-    let certificate = Certificate::from_der(der).ok()?;
-    let fields = certificate.tbs_certificate();
-    (fields.version() == Version::V1).then(|| fields.subject_public_key_info().clone())
+/// The check of [`crate::Trust::Anything`].
+#[derive(Debug)]
+pub(crate) struct AnyServer;
+
+impl AnyServer {
+    /// Returns a verifier that checks neither the certificate nor the signature.
+    pub(crate) fn verifier() -> Verifier<Self> {
+        Verifier {
+            check: Self,
+            presents: Presents::Anything,
+        }
+    }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCheck for AnyServer {
+    fn check_server(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: UnixTime,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+}
+
+/// What a peer presents, and so where the key for its signature is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Presents {
+    Certificate,
+    AnyX509Version,
+    RawKey,
+    Anything,
+}
+
+impl Presents {
+    fn verify_tls12(
+        self,
+        message: &[u8],
+        presented: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = signature_algorithms();
+        match self {
+            Self::Certificate => verify_tls12_signature(message, presented, signed, algorithms),
+            Self::AnyX509Version => {
+                let strict = verify_tls12_signature(message, presented, signed, algorithms);
+                if strict.is_err()
+                    && lenient::is_tls12_signature_of_v1_certificate(message, presented, signed)
+                {
+                    return Ok(HandshakeSignatureValid::assertion());
+                }
+                strict
+            }
+            Self::RawKey => Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into()),
+            Self::Anything => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+
+    fn verify_tls13(
+        self,
+        message: &[u8],
+        presented: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let algorithms = signature_algorithms();
+        match self {
+            Self::Certificate => verify_tls13_signature(message, presented, signed, algorithms),
+            Self::AnyX509Version => verify_tls13_signature(message, presented, signed, algorithms)
+                .or_else(|error| {
+                    let key =
+                        lenient::x509_v1_public_key(presented).and_then(|key| key.to_der().ok());
+                    let key = SubjectPublicKeyInfoDer::from(key.ok_or(error)?);
+                    verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
+                }),
+            Self::RawKey => {
+                let key = SubjectPublicKeyInfoDer::from(&presented[..]);
+                verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
+            }
+            Self::Anything => Ok(HandshakeSignatureValid::assertion()),
+        }
+    }
+}
+
+impl<C: ServerCheck> ServerCertVerifier for Verifier<C> {
     fn verify_server_cert(
         &self,
-        der: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.accepts_anything {
-            self.verify_strictly(der, intermediates, name, now)
-                .or_else(|error| self.verify_leniently(der, name, now, error))?;
-        }
+        self.check
+            .check_server(presented, intermediates, name, now)?;
         Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        der: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if self.accepts_anything {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
-        verify_tls12_signature(message, der, signed, &self.algorithms).or_else(|error| {
-            let mut schemes = self.algorithms.mapping.iter();
-            let scheme = schemes.find(|(scheme, _)| *scheme == signed.scheme);
-            if let Some((_, algorithms)) = scheme
-                && let Some(key) = x509_v1_public_key(der)
-                && algorithms
-                    .iter()
-                    .any(|it| lenient::is_valid_signature(*it, &key, message, signed.signature()))
-            {
-                return Ok(HandshakeSignatureValid::assertion());
-            }
-            Err(error)
-        })
+        self.presents.verify_tls12(message, presented, signed)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        der: &CertificateDer<'_>,
+        presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if self.accepts_anything {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
-        verify_tls13_signature(message, der, signed, &self.algorithms).or_else(|error| {
-            let key = x509_v1_public_key(der).and_then(|key| key.to_der().ok());
-            let key = SubjectPublicKeyInfoDer::from(key.ok_or(error)?);
-            verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
-        })
+        self.presents.verify_tls13(message, presented, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        signature_algorithms().supported_schemes()
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        self.presents == Presents::RawKey
+    }
+}
+
+impl<C: ClientCheck> ClientCertVerifier for Verifier<C> {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.check.root_hints()
+    }
+
+    fn verify_client_cert(
+        &self,
+        presented: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.check.check_client(presented, intermediates, now)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        presented: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.presents.verify_tls12(message, presented, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        presented: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.presents.verify_tls13(message, presented, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        signature_algorithms().supported_schemes()
+    }
+
+    fn requires_raw_public_keys(&self) -> bool {
+        self.presents == Presents::RawKey
     }
 }

@@ -13,7 +13,6 @@ use rcgen::{
     NameConstraints, PublicKeyData as _, SigningKey as _, date_time_ymd,
 };
 use rustls::{
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -124,7 +123,7 @@ impl Authority {
         Ok(CertifiedKey::from_der(
             chain,
             key.into(),
-            &ring::default_provider(),
+            &glimpse_tls::provider(),
         )?)
     }
 

@@ -10,22 +10,13 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use glimpse_tls::{ClientCheck, ServerCheck, Verifier, provider};
 use parking_lot::RwLock;
 use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme,
-    client::{
-        ResolvesClientCert,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key},
-    pki_types::{
-        CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-        pem::PemObject as _,
-    },
-    server::{
-        ClientHello, ResolvesServerCert,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    DistinguishedName, Error, SignatureScheme,
+    client::ResolvesClientCert,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 
@@ -35,7 +26,7 @@ use super::{TlsConfigs, renewal::tls_configs};
 pub struct KeyTls {
     public_key: String,
     fingerprint: String,
-    verifier: Arc<Verifier>,
+    verifier: Arc<Verifier<TrustedKeys>>,
     configs: TlsConfigs,
 }
 
@@ -51,10 +42,9 @@ impl KeyTls {
     }
 
     fn build(private_key: &str, names_are_fingerprints: bool) -> Result<Self, String> {
-        let provider = ring::default_provider();
         let key = PrivateKeyDer::from_pem_slice(private_key.as_bytes());
         let key = key.map_err(|_| "there is no private key in PEM format")?;
-        let key = provider.key_provider.load_private_key(key);
+        let key = provider().key_provider.load_private_key(key);
         let key = key.map_err(|cause| cause.to_string())?;
         let public = key
             .public_key()
@@ -65,15 +55,14 @@ impl KeyTls {
 
         // rustls passes a raw key wherever it would pass a certificate.
         let own = CertifiedKey::new(vec![CertificateDer::from(public)], key);
-        let verifier = Arc::new(Verifier {
+        let verifier = Arc::new(Verifier::for_raw_keys(TrustedKeys {
             trusted: RwLock::default(),
             names_are_fingerprints,
-            algorithms: provider.signature_verification_algorithms,
-        });
+        }));
         let configs = tls_configs(
             Arc::new(OwnKey(Arc::new(own))),
-            Arc::<Verifier>::clone(&verifier),
-            Arc::<Verifier>::clone(&verifier),
+            Arc::<Verifier<TrustedKeys>>::clone(&verifier),
+            Arc::<Verifier<TrustedKeys>>::clone(&verifier),
         );
         Ok(Self {
             public_key,
@@ -95,18 +84,18 @@ impl KeyTls {
 
     /// Replaces the trusted public keys, which are given by name. Connections that are already open stay open.
     pub fn trust(&self, keys: BTreeMap<String, String>) {
-        *self.verifier.trusted.write() = keys;
+        *self.verifier.check().trusted.write() = keys;
     }
 
     /// Returns true if a key is trusted for `name`.
     pub fn has_key_of(&self, name: &str) -> bool {
-        self.verifier.trusted.read().contains_key(name)
+        self.verifier.check().trusted.read().contains_key(name)
     }
 
     /// Returns the name for which the key that a peer presented is trusted, or `None` if it is a stranger's.
     pub fn name_of(&self, presented: &CertificateDer<'_>) -> Option<String> {
         let presented = STANDARD.encode(presented);
-        let trusted = self.verifier.trusted.read();
+        let trusted = self.verifier.check().trusted.read();
         let (name, _) = trusted.iter().find(|(_, key)| **key == presented)?;
         Some(name.clone())
     }
@@ -153,110 +142,44 @@ impl ResolvesClientCert for OwnKey {
 }
 
 #[derive(Debug)]
-struct Verifier {
+struct TrustedKeys {
     trusted: RwLock<BTreeMap<String, String>>,
     names_are_fingerprints: bool,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
-    fn verify_signature(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let key = SubjectPublicKeyInfoDer::from(&key[..]);
-        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
-    }
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl ServerCheck for TrustedKeys {
+    fn check_server(
         &self,
         key: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        _: &[u8],
         _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         let name = name.to_str().into_owned();
         if (self.names_are_fingerprints && name == fingerprint(key))
             || self.trusted.read().get(&name) == Some(&STANDARD.encode(key))
         {
-            Ok(ServerCertVerified::assertion())
+            Ok(())
         } else {
             let cause = format!("the peer does not have the key that is known for {name}");
             Err(Error::General(cause))
         }
     }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify_signature(message, key, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
-
-    fn requires_raw_public_keys(&self) -> bool {
-        true
-    }
 }
 
-impl ClientCertVerifier for Verifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+impl ClientCheck for TrustedKeys {
+    fn root_hints(&self) -> &[DistinguishedName] {
         &[]
     }
 
-    fn verify_client_cert(
+    fn check_client(
         &self,
         _: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
+    ) -> Result<(), Error> {
         // The server's caller checks the key after the handshake.
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(PeerIncompatible::Tls12NotOfferedOrEnabled.into())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify_signature(message, key, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
-
-    fn requires_raw_public_keys(&self) -> bool {
-        true
+        Ok(())
     }
 }
 
@@ -341,15 +264,13 @@ mod tests {
         trust(&member, &[("member", &member)]);
         trust(&stranger, &[("member", &member)]);
         let other_key = PrivateKeyDer::from_pem_slice(generate_key().unwrap().as_bytes()).unwrap();
-        let other_key = ring::default_provider()
-            .key_provider
-            .load_private_key(other_key);
+        let other_key = provider().key_provider.load_private_key(other_key);
         let public = STANDARD.decode(member.public_key()).unwrap();
         let mismatched = CertifiedKey::new(vec![public.into()], other_key.unwrap());
         let mismatched = tls_configs(
             Arc::new(OwnKey(Arc::new(mismatched))),
-            Arc::<Verifier>::clone(&stranger.verifier),
-            Arc::<Verifier>::clone(&stranger.verifier),
+            Arc::<Verifier<TrustedKeys>>::clone(&stranger.verifier),
+            Arc::<Verifier<TrustedKeys>>::clone(&stranger.verifier),
         )
         .unwrap();
 

@@ -7,9 +7,8 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use rustls::{
-    ClientConfig, ServerConfig, SignatureScheme,
+    SignatureScheme,
     client::{ResolvesClientCert, Resumption, danger::ServerCertVerifier},
-    crypto::ring,
     pki_types::UnixTime,
     server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, danger::ClientCertVerifier},
     sign::CertifiedKey,
@@ -106,15 +105,12 @@ pub fn tls_configs<R: ResolvesServerCert + ResolvesClientCert + 'static>(
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<dyn ServerCertVerifier>,
 ) -> Result<TlsConfigs, rustls::Error> {
-    let provider = Arc::new(ring::default_provider());
-    let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()?
+    let mut server = glimpse_tls::server_builder()?
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::<R>::clone(&own));
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    let mut client = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
+    let mut client = glimpse_tls::client_builder()?
         .dangerous()
         .with_custom_certificate_verifier(servers)
         .with_client_cert_resolver(own);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustls::{crypto::ring, pki_types::CertificateDer, server::ParsedCertificate};
+use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 
 use super::authority::{Authority, extract_certificate_public_key};
 use crate::ClusterTls;
@@ -106,9 +106,7 @@ impl Revocations {
             return false;
         };
         let message = revocation_message_to_sign(id);
-        let algorithms = ring::default_provider()
-            .signature_verification_algorithms
-            .all;
+        let algorithms = glimpse_tls::signature_algorithms().all;
         self.signers.iter().any(|key| {
             algorithms.iter().any(|algorithm| {
                 algorithm

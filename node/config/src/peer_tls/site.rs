@@ -10,23 +10,21 @@ use std::{
 };
 
 use anyhow::Context as _;
-use glimpse_host::{data_dir, tls::read_pair};
+use glimpse_host::data_dir;
+use glimpse_tls::{
+    ClientCheck, ServerCheck, Verifier, client_verifier, provider, read_pair, server_verifier,
+};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
-    SignatureScheme,
-    client::{
-        WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::ring,
+    CertificateError, ClientConfig, DistinguishedName, Error, ServerConfig,
+    client::{WebPkiServerVerifier, danger::ServerCertVerifier},
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::danger::{ClientCertVerified, ClientCertVerifier},
+    server::danger::ClientCertVerifier,
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
 use super::{
     authority::{self, Authority},
-    build_client_certificate_verifier, load_ca_certificates, load_ca_roots,
+    load_ca,
     renewal::{RenewingCertificate, tls_configs},
     revocations::{self, Revocations},
 };
@@ -44,7 +42,7 @@ pub struct SiteTls {
     pub client: Arc<ClientConfig>,
     /// The ID by which this edge's certificate is revoked.
     pub id: String,
-    verifier: Arc<SiteVerifier>,
+    verifier: Arc<Verifier<SiteCheck>>,
     /// This edge's certificate, unless it comes unchanged from a file.
     renewing: Option<Arc<RenewingCertificate>>,
     /// The certificate from `edge.site.tls`, with its key.
@@ -80,7 +78,6 @@ impl SiteTls {
 
     fn from_files(site: &EdgeSiteConfig) -> anyhow::Result<Self> {
         let files = &site.tls;
-        let provider = Arc::new(ring::default_provider());
         let (chain, key) = read_pair(&files.cert, &files.key)?;
         let own = chain.first().context("there is no certificate")?;
         let id = revocations::certificate_id(own).context("the certificate cannot be parsed")?;
@@ -91,17 +88,16 @@ impl SiteTls {
                 .map_err(anyhow::Error::msg)?;
             renewing = Some(Arc::new(issued));
         }
-        let configured = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
+        let configured = Arc::new(CertifiedKey::from_der(chain, key, &provider())?);
 
-        let authorities = load_ca_certificates(files)?;
-        let roots = Arc::new(load_ca_roots(files)?);
-        let verifier = Arc::new(SiteVerifier {
-            clients: build_client_certificate_verifier(&roots)?,
-            servers: WebPkiServerVerifier::builder_with_provider(roots, provider).build()?,
+        let (authorities, roots) = load_ca(files)?;
+        let verifier = Arc::new(Verifier::for_certificates(SiteCheck {
+            clients: client_verifier(&roots).build()?,
+            servers: server_verifier(&roots).build()?,
             revocations: Revocations::new(&authorities),
-        });
-        let clients: Arc<dyn ClientCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
-        let servers: Arc<dyn ServerCertVerifier> = Arc::<SiteVerifier>::clone(&verifier);
+        }));
+        let clients: Arc<dyn ClientCertVerifier> = Arc::<Verifier<SiteCheck>>::clone(&verifier);
+        let servers: Arc<dyn ServerCertVerifier> = Arc::<Verifier<SiteCheck>>::clone(&verifier);
         let configs = match renewing.clone() {
             Some(own) => tls_configs(own, clients, servers),
             None => {
@@ -136,7 +132,7 @@ impl SiteTls {
 
     /// Returns the revocations that apply to new connections.
     pub fn revocations(&self) -> &Revocations {
-        &self.verifier.revocations
+        &self.verifier.check().revocations
     }
 
     /// Adds the revocations that `glimpse edge revoke` has left for this edge. Blocks on disk I/O.
@@ -153,15 +149,15 @@ impl SiteTls {
     }
 }
 
-/// Verifies the certificate of another edge against the site's CA and its revocations.
+/// Checks the certificate of another edge against the site's CA and its revocations.
 #[derive(Debug)]
-struct SiteVerifier {
+struct SiteCheck {
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
     revocations: Revocations,
 }
 
-impl SiteVerifier {
+impl SiteCheck {
     fn reject_revoked(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -178,86 +174,33 @@ impl SiteVerifier {
     }
 }
 
-impl ServerCertVerifier for SiteVerifier {
-    fn verify_server_cert(
+impl ServerCheck for SiteCheck {
+    fn check_server(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp_response: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let verified =
-            self.servers
-                .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)?;
-        self.reject_revoked(end_entity, intermediates)?;
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
+    ) -> Result<(), Error> {
         self.servers
-            .verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.servers
-            .verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.servers.supported_verify_schemes()
+            .verify_server_cert(end_entity, intermediates, name, &[], now)?;
+        self.reject_revoked(end_entity, intermediates)
     }
 }
 
-impl ClientCertVerifier for SiteVerifier {
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+impl ClientCheck for SiteCheck {
+    fn root_hints(&self) -> &[DistinguishedName] {
         self.clients.root_hint_subjects()
     }
 
-    fn verify_client_cert(
+    fn check_client(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
-        let verified = self
-            .clients
+    ) -> Result<(), Error> {
+        self.clients
             .verify_client_cert(end_entity, intermediates, now)?;
-        self.reject_revoked(end_entity, intermediates)?;
-        Ok(verified)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients
-            .verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients
-            .verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.clients.supported_verify_schemes()
+        self.reject_revoked(end_entity, intermediates)
     }
 }
