@@ -24,6 +24,6 @@ fn main() -> ExitCode {
     if let Some(commit) = option_env!("BUILD_COMMIT") {
         glimpse_host::build::set_build_commit(commit);
     }
-    glimpse_host::tls::use_ring();
+    glimpse_tls::use_ring();
     glimpse_node::cli::run(&glimpse_node::cli::Cli::parse())
 }

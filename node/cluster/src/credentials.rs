@@ -17,9 +17,7 @@ use glimpse_config::{
     },
 };
 use glimpse_host::data_dir::{CLUSTER_CA, DataDir};
-use rustls::{
-    RootCertStore, client::WebPkiServerVerifier, crypto::ring, server::WebPkiClientVerifier,
-};
+use glimpse_tls::{client_verifier, root_store, server_verifier};
 use serde::{Deserialize, Serialize};
 
 use crate::{MembersError, node_keys::NodeKeys};
@@ -110,16 +108,10 @@ impl Credentials {
     }
 
     fn issue_certificate(config: &Config, ca: ClusterCa, authority: Authority) -> Result<Self> {
-        let mut roots = RootCertStore::empty();
-        roots.add(authority.certificate().clone())?;
-        let roots = Arc::new(roots);
-        let provider = Arc::new(ring::default_provider());
+        let roots = root_store(std::slice::from_ref(authority.certificate()))?;
         // A joining node has no certificate yet. The listener lets such a connection do nothing but redeem a token.
-        let clients =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-                .allow_unauthenticated()
-                .build()?;
-        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider).build()?;
+        let clients = client_verifier(&roots).allow_unauthenticated().build()?;
+        let servers = server_verifier(&roots).build()?;
         let lifetime = config.cluster.certificate_lifetime;
         let certificate = RenewingCertificate::new(authority, &config.node.name, lifetime);
         let certificate = Arc::new(certificate.map_err(Error::msg)?);

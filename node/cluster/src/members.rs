@@ -14,12 +14,10 @@ use std::{
 
 use anyhow::{Result, bail};
 use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
-use glimpse_host::{
-    data_dir::{DataDir, DataDirError, InitialIdentity},
-    tls::TlsError,
-};
+use glimpse_host::data_dir::{DataDir, DataDirError, InitialIdentity};
 use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
 use glimpse_replication::{Beginning, Peer, Status};
+use glimpse_tls::TlsError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

@@ -9,13 +9,10 @@ use std::{fmt, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use glimpse_config::{peer_tls::authority::Authority, sections::cluster::parse};
 use glimpse_host::data_dir::new_raft_id;
+use glimpse_tls::{ServerCheck, Verifier, client_builder, root_store, signature_algorithms};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor,
-    },
-    crypto::{self, WebPkiSupportedAlgorithms, ring},
+    CertificateError, ClientConfig, Error,
+    client::verify_server_cert_signed_by_trust_anchor,
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::ParsedCertificate,
 };
@@ -135,13 +132,10 @@ impl JoinToken {
 
     /// Returns a TLS configuration that presents no certificate, and accepts only a member of the token's cluster.
     pub(crate) fn pinned_tls_client_config(&self) -> Result<Arc<ClientConfig>, Error> {
-        let provider = ring::default_provider();
-        let verifier = PinnedCaVerifier {
+        let verifier = Verifier::for_certificates(PinnedCa {
             fingerprint: self.fingerprint,
-            algorithms: provider.signature_verification_algorithms,
-        };
-        let config = ClientConfig::builder_with_provider(Arc::new(provider))
-            .with_safe_default_protocol_versions()?
+        });
+        let config = client_builder()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
@@ -152,50 +146,26 @@ impl JoinToken {
 /// Accepts a server whose certificate was issued by the CA with a given fingerprint. A member sends the CA's
 /// certificate after its own. Any member can admit a node, so the name does not matter.
 #[derive(Debug)]
-struct PinnedCaVerifier {
+struct PinnedCa {
     fingerprint: [u8; 32],
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for PinnedCaVerifier {
-    fn verify_server_cert(
+impl ServerCheck for PinnedCa {
+    fn check_server(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         _: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         let pinned = intermediates
             .iter()
-            .find(|ca| blake3::hash(ca) == self.fingerprint);
-        let mut roots = RootCertStore::empty();
-        roots.add(pinned.ok_or(CertificateError::UnknownIssuer)?.clone())?;
+            .find(|ca| blake3::hash(ca) == self.fingerprint)
+            .ok_or(CertificateError::UnknownIssuer)?;
+        let roots = root_store(std::slice::from_ref(pinned))?;
         let server = ParsedCertificate::try_from(end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(&server, &roots, &[], now, self.algorithms.all)?;
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        let algorithms = signature_algorithms().all;
+        verify_server_cert_signed_by_trust_anchor(&server, &roots, &[], now, algorithms)
     }
 }
 

@@ -17,7 +17,7 @@ use glimpse_host::{
     data_dir::{DataDir, DataDirError},
     metrics::Metrics,
     overload::{self, OverloadDetector},
-    tls::{Certificate, TlsError},
+    tls::Certificate,
 };
 use glimpse_http::{
     overload_queue::OverloadQueue,
@@ -28,6 +28,7 @@ use glimpse_http::{
 };
 use glimpse_protocol::batch::Encoder;
 use glimpse_replication::Clock as _;
+use glimpse_tls::TlsError;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;

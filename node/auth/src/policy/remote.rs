@@ -49,7 +49,7 @@ impl RemoteChecker {
     /// # Errors
     /// Fails if a certificate or private key is unusable. The message names the configuration key.
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
-        glimpse_host::tls::use_ring();
+        glimpse_tls::use_ring();
         Ok(Self {
             client: build_remote_policy_client(config).map_err(|error| error.to_string())?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),

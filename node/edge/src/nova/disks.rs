@@ -8,14 +8,13 @@ use std::{
     path::Path,
 };
 
-use bytes::Buf as _;
+use glimpse_format::qcow2::Header;
 use glimpse_mount::layout::linked_image;
 
 use super::base::{not_found_as_none, nova_cache_file_name, read_file_start};
 
 /// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
 const MAX_HEADER_BYTES: u64 = 8 << 10;
-const BACKING_FORMAT_EXTENSION: usize = 0xe279_2aca;
 
 /// The file names that disks have as their backing file, each with the formats that those disks expect. A copied
 /// link adds the names of its entry and of its file in the view.
@@ -81,11 +80,16 @@ fn visit_backing_files(
                 continue;
             }
 
-            let header = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
+            let start = not_found_as_none(read_file_start(&path, MAX_HEADER_BYTES))
                 .map_err(|cause| read_error_with_path(&path, &cause))?
                 .unwrap_or_default();
-            if let Some(name) = parse_qcow2_backing_name(&header) {
-                visit(&folder, name, parse_qcow2_backing_format(&header));
+            if let Some(header) = Header::parse(&start)
+                && let Some(backing) = header.backing_file()
+                // Only the file name counts, because Nova in a container may have written another directory.
+                && let Some(name) = backing.rsplit(|byte| *byte == b'/').next()
+            {
+                let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+                visit(&folder, text(name), header.backing_format().map(text));
             }
         }
     }
@@ -104,39 +108,6 @@ fn read_error_with_path(path: &Path, cause: &io::Error) -> io::Error {
         cause.kind(),
         format!("cannot read {}: {cause}", path.display()),
     )
-}
-
-/// Reads a big-endian number of `len` bytes.
-fn read_big_endian(header: &[u8], at: usize, len: usize) -> Option<usize> {
-    let value = header.get(at..)?.try_get_uint(len).ok()?;
-    usize::try_from(value).ok()
-}
-
-/// Returns the last component of a qcow2 file's backing file. Nova in a container may have written another directory.
-fn parse_qcow2_backing_name(header: &[u8]) -> Option<String> {
-    header.strip_prefix(b"QFI\xfb")?;
-    let at = read_big_endian(header, 8, 8).filter(|at| *at > 0)?;
-    let path = header.get(at..)?.get(..read_big_endian(header, 16, 4)?)?;
-    let name = path.rsplit(|byte| *byte == b'/').next()?;
-    Some(String::from_utf8_lossy(name).into_owned())
-}
-
-/// Returns the format that a qcow2 file expects of its backing file, if a header extension names it.
-fn parse_qcow2_backing_format(header: &[u8]) -> Option<String> {
-    let mut at = match read_big_endian(header, 4, 4)? {
-        2 => 72,
-        _ => read_big_endian(header, 100, 4)?,
-    };
-    loop {
-        let kind = read_big_endian(header, at, 4).filter(|kind| *kind != 0)?;
-        let data = header
-            .get(at + 8..)?
-            .get(..read_big_endian(header, at + 4, 4)?)?;
-        if kind == BACKING_FORMAT_EXTENSION {
-            return Some(String::from_utf8_lossy(data).into_owned());
-        }
-        at += 8 + data.len().next_multiple_of(8);
-    }
 }
 
 #[cfg(test)]

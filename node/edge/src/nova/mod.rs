@@ -21,7 +21,7 @@
 //! | `listing`, `catalog`, `entry_index` | The upstream's images, the rules that select them, and their entries' names. |
 //! | `base`, `inventory`, `disks` | Nova's entries and locks, the edge's own files, and the instances' disks. |
 //! | `format` | The format checks that Nova skips for a cached file. |
-//! | `qcow2` | Reads a qcow2 image as a raw disk. |
+//! | `qcow2` | Fetches the tables and clusters of a qcow2 image that is shown as a raw disk. |
 
 mod apply;
 mod base;

@@ -1,9 +1,8 @@
 //! The failures of a lazy image that an immediate retry would not cure.
 
-use crate::{
-    error::EdgeError,
-    nova::{plan::NO_SPACE, qcow2::Qcow2Error},
-};
+use glimpse_format::qcow2::Qcow2Error;
+
+use crate::{error::EdgeError, nova::plan::NO_SPACE};
 
 /// The reason why the edge cannot supply a lazy image, or one of its chunks.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -43,7 +43,7 @@ use crate::{
     caller::Caller,
     data::{Image, MISSING_CHUNK, Reader},
     error::EdgeError,
-    nova::{Nova, blocking, format},
+    nova::{Nova, blocking, format, qcow2},
     upstream::Priority,
 };
 
@@ -145,7 +145,7 @@ impl Filler {
     /// Returns the indexes of the source chunks that a chunk of the backing file is made from.
     fn source_chunk_indexes(&self, index: u32) -> BTreeSet<u32> {
         match &self.translation {
-            Some(translation) => translation.disk.source_chunk_indexes(index),
+            Some(translation) => qcow2::source_chunk_indexes(&translation.disk, index),
             None => BTreeSet::from([index]),
         }
     }
@@ -355,7 +355,7 @@ impl Filler {
         priority: Priority,
     ) -> Result<Bytes, LazyError> {
         let fetch = |source: u32| self.fetch_source_chunk(source, priority);
-        let stored = translation.disk.fetch_clusters(index, &fetch).await?;
+        let stored = qcow2::fetch_clusters(&translation.disk, index, &fetch).await?;
         let translate = move |translation: &Translation| match translation
             .disk
             .assemble_raw_chunk(index, &stored)

@@ -16,7 +16,7 @@ use crate::{
         Nova, blocking,
         catalog::Offer,
         format::{QCOW2, RAW, check_first_chunk_format},
-        qcow2::Disk,
+        qcow2,
     },
     upstream::Priority,
 };
@@ -94,13 +94,13 @@ async fn measure_raw_disk(reader: &Reader) -> Result<Measurement, OfferError> {
     let start = fetch(0).await?;
     check_first_chunk_format(&reader.plane.config, QCOW2, &start)
         .map_err(|cause| OfferError::Unsuitable(cause.0))?;
-    let disk = Disk::load(reader.image.size(), &fetch).await?;
-    let stored = disk.fetch_clusters(0, &fetch).await?;
+    let (disk, table_chunk_bytes) = qcow2::load(reader.image.size(), &fetch).await?;
+    let stored = qcow2::fetch_clusters(&disk, 0, &fetch).await?;
     let image = Arc::clone(&reader.image);
     let translate = move || {
         let measurement = Measurement {
             size: disk.size(),
-            needed: translation::raw_conversion_disk_bytes(&disk, &image) + disk.table_chunk_bytes,
+            needed: translation::raw_conversion_disk_bytes(&disk, &image) + table_chunk_bytes,
         };
         Ok((disk.assemble_raw_chunk(0, &stored), measurement))
     };

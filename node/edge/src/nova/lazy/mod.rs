@@ -31,6 +31,7 @@ mod waits;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
+use glimpse_format::qcow2::Qcow2Error;
 use glimpse_http::serve::SocketFile;
 use glimpse_mount::{chunk_map, layout::ImageName};
 use parking_lot::Mutex;
@@ -44,9 +45,7 @@ use self::{
     measure::Measurement,
     pacing::Pacer,
 };
-use super::{
-    Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE, qcow2::Qcow2Error,
-};
+use super::{Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE};
 use crate::{
     account::AccountError, error::EdgeError, state_file::list_file_names, upstream::Priority,
 };

@@ -9,6 +9,7 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset, overlapping_chunks};
+use glimpse_format::qcow2::{Disk, Qcow2Error};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::Errno,
@@ -17,10 +18,7 @@ use rustix::{
 use super::{backing::BackingFile, error::LazyError};
 use crate::{
     data::Image,
-    nova::{
-        blocking,
-        qcow2::{Disk, Qcow2Error},
-    },
+    nova::{blocking, qcow2},
 };
 
 const DIGEST_BYTES: u64 = blake3::OUT_LEN as u64;
@@ -51,7 +49,7 @@ impl Translation {
             };
             copy.read_or_fetch(fetch(index))
         };
-        let disk = Disk::load(image.size(), &read).await?;
+        let (disk, _) = qcow2::load(image.size(), &read).await?;
         if disk.size() != size {
             return Err(Qcow2Error::Invalid("virtual size").into());
         }
@@ -103,7 +101,7 @@ impl Translation {
             ];
             hasher.update(entry.map(u64::to_le_bytes).as_flattened());
         }
-        for source in self.disk.source_chunk_indexes(index) {
+        for source in qcow2::source_chunk_indexes(&self.disk, index) {
             hasher.update(
                 &self
                     .image
