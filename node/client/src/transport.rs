@@ -1,10 +1,10 @@
 //! The HTTP client for requests to an OpenStack cloud. It applies the cloud's TLS settings, never follows redirects,
 //! and limits the size and duration of responses other than image data.
 
-use std::{error::Error as _, io, iter::successors, time::Duration};
+use std::{io, time::Duration};
 
 use glimpse_config::cloud::{Cloud, credentials};
-use glimpse_http::outbound;
+use glimpse_tls::http_client::{self, Proxies};
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 
@@ -48,15 +48,11 @@ impl HttpTransport {
         stalls: StallPolicy,
     ) -> Result<Self, ClientSetupError> {
         let tls = credentials::tls_config(cloud, url).map_err(ClientSetupError::Settings)?;
-        let builder = reqwest::Client::builder()
-            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            // Following a redirect could send the token to another server.
-            .redirect(reqwest::redirect::Policy::none())
+        let builder = http_client::builder(tls, Proxies::FromEnvironment)
             .connect_timeout(CONNECT_TIMEOUT)
-            .tls_backend_preconfigured(tls)
             // Detects a peer that disappeared without closing the connection.
             .tcp_user_timeout((stalls == StallPolicy::Disconnect).then_some(RESPONSE_TIMEOUT));
-        let client = builder.build().map_err(outbound::format_request_error);
+        let client = builder.build().map_err(http_client::format_request_error);
         client.map(Self).map_err(ClientSetupError::Settings)
     }
 
@@ -69,15 +65,12 @@ impl HttpTransport {
 
 /// Reads a whole response into memory. Fails if the body exceeds the size limit.
 pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedResponse, String> {
-    let mut body = Vec::new();
-    while let Some(piece) = response.chunk().await.map_err(format_request_error)? {
-        if body.len() + piece.len() > MAX_RESPONSE_BYTES {
-            return Err(format!(
-                "the response is larger than {MAX_RESPONSE_BYTES} bytes"
-            ));
-        }
-        body.extend_from_slice(&piece);
-    }
+    let body = http_client::read_body(&mut response, MAX_RESPONSE_BYTES).await;
+    let Some(body) = body.map_err(format_request_error)? else {
+        return Err(format!(
+            "the response is larger than {MAX_RESPONSE_BYTES} bytes"
+        ));
+    };
     Ok(BufferedResponse {
         status: response.status(),
         headers: std::mem::take(response.headers_mut()),
@@ -88,11 +81,11 @@ pub async fn read_response(mut response: reqwest::Response) -> Result<BufferedRe
 /// Formats a request error with the server's origin and the full chain of causes. The rest of the URL is omitted
 /// because it may contain secrets.
 pub fn format_request_error(error: reqwest::Error) -> String {
-    let is_refused = successors(error.source(), |&cause| cause.source())
+    let is_refused = http_client::causes(&error)
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
         .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
     let server = error.url().map(|url| url.origin().ascii_serialization());
-    let cause = outbound::format_request_error(error);
+    let cause = http_client::format_request_error(error);
     match server {
         Some(server) if is_refused => {
             format!("{server}: {cause}; check that the server is running at this address")

@@ -3,10 +3,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use glimpse_concurrency::retries::backoff;
-use glimpse_http::outbound::format_request_error;
-use glimpse_tls::Trust;
+use glimpse_tls::{
+    Trust,
+    http_client::{self, Proxies, format_request_error},
+};
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 use tokio::sync::Semaphore;
@@ -101,13 +103,8 @@ impl Transport {
             glimpse_tls::Error::Certificate(cause) => failed("certfile", cause),
             glimpse_tls::Error::Key(cause) => failed("keyfile", cause),
         })?;
-        let http = reqwest::Client::builder()
-            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            // Following a redirect would send tokens to another server.
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
+        let http = http_client::builder(tls, Proxies::Explicit)
             .connect_timeout(settings.connect_timeout)
-            .tls_backend_preconfigured(tls)
             .build();
         Ok(Self {
             http: http.map_err(|error| failed("cafile", error.to_string()))?,
@@ -145,17 +142,14 @@ impl Transport {
 
     async fn send_once(&self, request: RequestBuilder) -> Result<BufferedResponse, TransportError> {
         let mut response = request.send().await.map_err(to_transport_error)?;
-        let mut body = BytesMut::new();
-        while let Some(chunk) = response.chunk().await.map_err(to_transport_error)? {
-            if body.len() + chunk.len() > self.max_response_bytes {
-                return Err(TransportError::TooLong(self.max_response_bytes));
-            }
-            body.extend_from_slice(&chunk);
-        }
+        let body = http_client::read_body(&mut response, self.max_response_bytes).await;
+        let Some(body) = body.map_err(to_transport_error)? else {
+            return Err(TransportError::TooLong(self.max_response_bytes));
+        };
         Ok(BufferedResponse {
             status: response.status(),
             headers: std::mem::take(response.headers_mut()),
-            body: body.freeze(),
+            body: body.into(),
         })
     }
 }

@@ -11,14 +11,17 @@ use std::{
 
 use axum::BoxError;
 use glimpse_config::{Config, OutboundConfig, UriFilter, no_proxy};
-use glimpse_tls::Trust;
+use glimpse_tls::{
+    Trust,
+    http_client::{self, Proxies, format_request_error},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
-use reqwest::{Client, Proxy, Response, Url, redirect::Policy};
+use reqwest::{Client, Proxy, Response, Url};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::{
     dns::{Dns, FilteredResolver, SystemDns},
-    error::{FetchError, format_request_error},
+    error::FetchError,
     fetch::{Fetch, FetchSource},
     filter::{UrlFilter, UrlRejected},
     retry_delays::RetryAfterTable,
@@ -82,12 +85,6 @@ impl SourceInfo {
     pub fn matches_validator(&self, data: &str) -> bool {
         let validator = self.validator.as_ref();
         validator.is_some_and(|validator| validator.as_bytes() == data.as_bytes())
-    }
-
-    /// The released name of [`Self::matches_validator`].
-    #[deprecated = "use `matches_validator`"]
-    pub fn is_of(&self, data: &str) -> bool {
-        self.matches_validator(data)
     }
 }
 
@@ -359,7 +356,7 @@ impl Outbound {
             }
             tls => tls,
         }?;
-        let builder = Client::builder().no_proxy();
+        let builder = http_client::builder(tls, Proxies::Explicit);
         // A client with a proxy connects only to the proxy, so it needs no filtering resolver.
         let builder = match proxy {
             "" => builder.dns_resolver(FilteredResolver {
@@ -369,7 +366,6 @@ impl Outbound {
             proxy => builder.proxy(Proxy::all(proxy).map_err(|_| "the proxy is not a valid URL")?),
         };
         builder
-            .redirect(Policy::none())
             .retry(reqwest::retry::never())
             .referer(false)
             // Request the data exactly as it is stored, without compression.
@@ -377,11 +373,9 @@ impl Outbound {
                 header::ACCEPT_ENCODING,
                 HeaderValue::from_static("identity"),
             )]))
-            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
             .connect_timeout(self.config.connect_timeout)
             .pool_max_idle_per_host(MAX_IDLE_PER_HOST)
             .pool_idle_timeout(Duration::from_secs(30))
-            .tls_backend_preconfigured(tls)
             .build()
             .map_err(|error| format_request_error(error).into())
     }

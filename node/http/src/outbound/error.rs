@@ -1,6 +1,6 @@
 //! Errors of outbound fetches. Each has a message that is safe to show to a client, and a detailed cause for the log.
 
-use std::{error::Error, iter::successors};
+use glimpse_tls::http_client::{causes, format_request_error};
 
 use super::filter::UrlRejected;
 
@@ -54,25 +54,11 @@ impl FetchError {
     /// Creates the error for a request that got no response.
     pub(super) fn no_response(error: reqwest::Error) -> Self {
         // If the URI filter rejected all of the host's addresses, reqwest has wrapped that rejection in its own error.
-        let rejection = error_source_chain(&error)
-            .find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
+        let rejection =
+            causes(&error).find_map(|cause| cause.downcast_ref::<UrlRejected>().copied());
         match rejection {
             Some(rejection) => Self::Refused(rejection),
             None => Self::Unreachable(format_request_error(error)),
         }
     }
-}
-
-fn error_source_chain(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
-    successors(error.source(), |&cause| cause.source())
-}
-
-/// Formats a request error and its causes, without the URL.
-pub fn format_request_error(error: reqwest::Error) -> String {
-    format_causes(&error.without_url())
-}
-
-/// Formats an error and its chain of causes on one line.
-pub fn format_causes(error: &dyn Error) -> String {
-    error_source_chain(error).fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

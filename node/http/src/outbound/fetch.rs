@@ -6,6 +6,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use glimpse_concurrency::min_rate::MinRateMeter;
+use glimpse_tls::http_client::format_request_error;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::Response;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -15,7 +16,7 @@ use super::{
         Outbound, RedirectPolicy, SourceInfo, content_length, etag_or_last_modified,
         require_success_status,
     },
-    error::{FetchError, format_request_error},
+    error::FetchError,
     retry_delays::parse_retry_after,
 };
 

@@ -19,6 +19,6 @@ pub use client::{
     Outbound, RedirectPolicy, SourceInfo, TlsVerification, redact_url, without_credentials,
 };
 pub use dns::{Dns, SystemDns};
-pub use error::{FetchError, format_causes, format_request_error};
+pub use error::FetchError;
 pub use fetch::Fetch;
 pub use filter::{UrlFilter, UrlRejected};

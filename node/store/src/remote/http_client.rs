@@ -5,10 +5,13 @@ use std::{error::Error, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use glimpse_tls::Trust;
+use glimpse_tls::{
+    Trust,
+    http_client::{self, Proxies},
+};
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
-use reqwest::{Body, Client, Proxy, Response, Url, redirect::Policy};
+use reqwest::{Body, Client, Proxy, Response, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
@@ -134,14 +137,9 @@ impl HttpClient {
         let tls = glimpse_tls::client_config_or_plain(trust, None).map_err(|_| {
             StoreError::unavailable("no certificates could be loaded from its CA file")
         })?;
-        let mut builder = Client::builder()
-            .no_proxy()
-            // Never follow redirects, because that would send the credentials to another server.
-            .redirect(Policy::none())
+        let mut builder = http_client::builder(tls, Proxies::Explicit)
             .retry(reqwest::retry::never())
-            .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .tls_backend_preconfigured(tls);
+            .pool_idle_timeout(IDLE_TIMEOUT);
         if !settings.proxy.is_empty() {
             let proxy = Proxy::all(settings.proxy.reveal());
             let proxy = proxy
