@@ -1,12 +1,12 @@
 //! A client for the Image API. It logs in, adds the token to each request, renews an expired token and follows
 //! pagination links.
 
-use std::{collections::HashSet, pin::pin, time::Duration};
+use std::{collections::HashSet, pin::pin, sync::Arc, time::Duration};
 
 use glimpse_config::cloud::Cloud;
+use glimpse_keystone::session::IssuedToken;
 use glimpse_text::terminal::escape_inline;
 use http::{HeaderValue, StatusCode};
-use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::Value;
@@ -27,7 +27,7 @@ pub const NO_IMAGE_API: &str = "the server does not respond like an Image API";
 const SLOW_RESPONSE: Duration = Duration::from_secs(5);
 
 /// The reason why a client could not be created.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientSetupError {
     /// The cloud's settings are invalid.
     #[error("{0}")]
@@ -41,7 +41,8 @@ pub enum ClientSetupError {
 pub struct Client {
     transport: HttpTransport,
     base: String,
-    pub(crate) token: Mutex<Option<HeaderValue>>,
+    /// The token that is sent if there was no login.
+    fixed_token: Option<HeaderValue>,
     pub(crate) keystone: Option<Box<Keystone>>,
     on_slow_response: Option<fn()>,
     /// Whether downloads count as uses of their images. Those of replication do not.
@@ -57,7 +58,7 @@ impl Client {
         endpoint: Option<String>,
         stalls: StallPolicy,
     ) -> Result<Self, ClientSetupError> {
-        let (token, keystone, endpoint) = match (login, endpoint) {
+        let (fixed_token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
             (Login::Ready(_), None) => {
                 let cause = "no Image API address is set: set auth_url for a login, or endpoint";
@@ -67,12 +68,12 @@ impl Client {
                 (keystone.supplied_token.clone(), Some(keystone), endpoint)
             }
             (Login::Keystone(keystone), endpoint) => {
-                let (token, catalog) = keystone.fetch_token_and_catalog().await?;
+                let token = keystone.session.set(keystone.log_in().await?);
                 let endpoint = match endpoint {
                     Some(endpoint) => endpoint,
-                    None => keystone.find_endpoint(&catalog)?,
+                    None => keystone.find_endpoint(&token.details)?,
                 };
-                (Some(token), Some(keystone), endpoint)
+                (None, Some(keystone), endpoint)
             }
         };
         let endpoint = endpoint.trim_end_matches('/');
@@ -81,7 +82,7 @@ impl Client {
         Ok(Self {
             transport: HttpTransport::new(cloud, base, stalls)?,
             base: base.to_owned(),
-            token: Mutex::new(token),
+            fixed_token,
             keystone,
             on_slow_response: None,
             counts_as_use: true,
@@ -89,7 +90,6 @@ impl Client {
     }
 
     /// Makes [`Self::call`] run `notify` when it has waited several seconds for a response.
-    #[doc(hidden)]
     pub fn on_slow_response(mut self, notify: fn()) -> Self {
         self.on_slow_response = Some(notify);
         self
@@ -101,26 +101,27 @@ impl Client {
     }
 
     /// Returns the current token.
-    #[doc(hidden)]
     pub fn token(&self) -> Option<HeaderValue> {
-        self.token.lock().clone()
+        match self.issued_token() {
+            Some(token) => Some(token.value.clone()),
+            None => self.fixed_token.clone(),
+        }
+    }
+
+    fn issued_token(&self) -> Option<Arc<IssuedToken<Value>>> {
+        self.keystone.as_ref()?.session.latest()
     }
 
     /// Returns the whole lifetime of the current token, if a login issued it.
-    #[doc(hidden)]
     pub fn token_lifetime(&self) -> Option<Duration> {
-        *self.keystone.as_ref()?.lifetime.lock()
+        self.issued_token()?.lifetime
     }
 
     /// Logs in again and uses the new token. Does nothing without Keystone.
-    #[doc(hidden)]
     pub async fn renew_token(&self) -> Result<(), String> {
         if let Some(keystone) = &self.keystone {
-            let (token, _) = keystone
-                .fetch_token_and_catalog()
-                .await
-                .map_err(|error| error.to_string())?;
-            *self.token.lock() = Some(token);
+            let token = keystone.log_in().await.map_err(|error| error.to_string())?;
+            keystone.session.set(token);
         }
         Ok(())
     }
@@ -132,8 +133,8 @@ impl Client {
         if !self.counts_as_use {
             request = request.header(glimpse_protocol::image_use::HEADER, "?0");
         }
-        match &*self.token.lock() {
-            Some(token) => request.header("x-auth-token", token.clone()),
+        match self.token() {
+            Some(token) => request.header("x-auth-token", token),
             None => request,
         }
     }
@@ -147,16 +148,18 @@ impl Client {
         with: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, String> {
         let request = || with(self.request(method.clone(), path));
+        let sent_token = self.issued_token();
         let response = request().send().await.map_err(format_request_error)?;
-        match &self.keystone {
-            Some(keystone)
-                if response.status() == StatusCode::UNAUTHORIZED && keystone.can_renew() =>
-            {
-                self.renew_token().await?;
-                request().send().await.map_err(format_request_error)
-            }
-            _ => Ok(response),
+        if response.status() == StatusCode::UNAUTHORIZED
+            && let (Some(keystone), Some(sent_token)) = (&self.keystone, sent_token)
+            && keystone.can_renew()
+        {
+            sent_token.reject();
+            let renewed = keystone.session.token(|| keystone.log_in()).await;
+            renewed.map_err(|error| error.to_string())?;
+            return request().send().await.map_err(format_request_error);
         }
+        Ok(response)
     }
 
     /// Sends a request that expects a small response, and reads the whole response within a timeout. It does not count
@@ -270,7 +273,6 @@ impl BufferedResponse {
     }
 
     /// Fails unless the status is a success.
-    #[doc(hidden)]
     pub fn require_success(&self) -> Result<(), TransferError> {
         if self.status.is_success() {
             return Ok(());

@@ -1,16 +1,15 @@
 //! Logs in to Keystone with a cloud's settings, and finds the Image API endpoint in the service catalog.
 
-use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
     refusals::{self, LoginId},
+    session::{IssuedToken, Session},
     token::TokenFields,
 };
 use http::{HeaderValue, StatusCode};
-use jiff::Timestamp;
-use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -35,8 +34,8 @@ pub struct Keystone {
     pub(crate) url: String,
     /// The ID of the token's project, once it is known. A token can have none.
     pub(crate) project: OnceLock<Option<String>>,
-    /// The lifetime of the last token that a login returned.
-    pub(crate) lifetime: Mutex<Option<Duration>>,
+    /// The current token, with its service catalog.
+    pub(crate) session: Session<Value, ClientSetupError>,
     /// The JSON body of the login request, or `None` if the client uses `supplied_token` without logging in.
     request: Option<Value>,
     /// The token supplied in the settings, if any.
@@ -67,7 +66,7 @@ impl Login {
             url,
             request,
             project: OnceLock::new(),
-            lifetime: Mutex::new(None),
+            session: Session::default(),
             supplied_token: given,
             service: cloud
                 .text(&["image_service_type"])
@@ -94,7 +93,6 @@ impl Login {
 
     /// Logs in and returns a client for Nova in every region of the service catalog, with the region's name. Fails
     /// rather than omit a region.
-    #[doc(hidden)]
     pub async fn nova_clients_by_region(
         &self,
         cloud: &Cloud,
@@ -105,14 +103,14 @@ impl Login {
             ));
         };
 
-        let (token, catalog) = keystone.fetch_token_and_catalog().await?;
+        let token = keystone.log_in().await?;
         let filter = EndpointFilter {
             service_type: "compute",
             service_name: None,
             region: Region::IdOrName(""),
         };
         let mut regions = BTreeMap::<&str, Vec<&str>>::new();
-        for endpoint in filter.endpoints(&catalog) {
+        for endpoint in filter.endpoints(&token.details) {
             let region = endpoint["region_id"]
                 .as_str()
                 .or(endpoint["region"].as_str());
@@ -142,7 +140,7 @@ impl Login {
                 return Err(missing(&format!("region {region}")));
             }
             for url in urls {
-                let login = Self::Ready(Some(token.clone()));
+                let login = Self::Ready(Some(token.value.clone()));
                 let client =
                     Client::new(cloud, login, Some(url.to_owned()), StallPolicy::Disconnect);
                 clients.push((region.to_owned(), client.await?));
@@ -156,30 +154,18 @@ impl Login {
         match self {
             Self::Ready(token) => Ok(token),
             Self::Keystone(keystone) if keystone.can_renew() => {
-                let (token, _) = keystone
-                    .fetch_token_and_catalog()
-                    .await
-                    .map_err(|error| error.to_string())?;
-                Ok(Some(token))
+                let token = keystone.log_in().await.map_err(|error| error.to_string())?;
+                Ok(Some(token.value))
             }
             Self::Keystone(keystone) => Ok(keystone.supplied_token),
         }
     }
 }
 
-/// Returns how long a token is valid. Both times come from Keystone, so this machine's clock does not matter.
-fn token_lifetime(token: &Value) -> Option<Duration> {
-    let issued: Timestamp = token["issued_at"].as_str()?.parse().ok()?;
-    let expires: Timestamp = token["expires_at"].as_str()?.parse().ok()?;
-    expires.duration_since(issued).try_into().ok()
-}
-
 impl Keystone {
     /// Logs in and returns the new token and the service catalog. If the settings supply a token that needs no login,
     /// returns that token and fetches only the catalog.
-    pub(crate) async fn fetch_token_and_catalog(
-        &self,
-    ) -> Result<(HeaderValue, Value), ClientSetupError> {
+    pub(crate) async fn log_in(&self) -> Result<IssuedToken<Value>, ClientSetupError> {
         let (method, url) = match &self.request {
             Some(_) => (Method::POST, format!("{}/auth/tokens", self.url)),
             None => (Method::GET, format!("{}/auth/catalog", self.url)),
@@ -192,7 +178,10 @@ impl Keystone {
         }
 
         let failed = ClientSetupError::Login;
-        let id = self.request.as_ref().map(|it| LoginId::new(&self.url, it));
+        let id = self
+            .request
+            .as_ref()
+            .map(|body| LoginId::new(&self.url, body));
         if id.is_some_and(LoginId::is_refused) {
             return Err(failed(format!(
                 "the login at {} failed: 401 Unauthorized; {}",
@@ -216,27 +205,24 @@ impl Keystone {
 
         let issued = response.headers.get("x-subject-token").cloned();
         let token = match (response.status, issued, &self.supplied_token) {
-            (StatusCode::CREATED, Some(mut issued), _) => {
-                issued.set_sensitive(true);
-                issued
-            }
+            (StatusCode::CREATED, Some(issued), _) => issued,
             (StatusCode::OK, _, Some(given)) => given.clone(),
             _ => {
                 let cause = format!("{} does not respond like Keystone", self.url);
                 return Err(failed(cause));
             }
         };
-        let catalog = match &self.request {
-            Some(_) => {
-                let fields = TokenFields::new(&body);
-                self.project
-                    .get_or_init(|| fields.project_id.map(str::to_owned));
-                *self.lifetime.lock() = token_lifetime(&body["token"]);
-                fields.catalog
-            }
-            None => &body["catalog"],
-        };
-        Ok((token, catalog.clone()))
+        if self.request.is_none() {
+            return Ok(IssuedToken::new(token, None, body["catalog"].clone()));
+        }
+        let fields = TokenFields::new(&body);
+        self.project
+            .get_or_init(|| fields.project_id.map(str::to_owned));
+        Ok(IssuedToken::new(
+            token,
+            fields.lifetime(),
+            fields.catalog.clone(),
+        ))
     }
 
     /// Returns true if this login can obtain a new token.

@@ -19,7 +19,6 @@ use crate::{
 impl Client {
     /// Returns true if the client's token is not for `project`. Without Keystone, the client cannot know and returns
     /// false.
-    #[doc(hidden)]
     pub async fn is_other_project(&self, project: &str) -> Result<bool, String> {
         let Some(keystone) = &self.keystone else {
             return Ok(false);
@@ -40,7 +39,6 @@ impl Client {
 
     /// Returns the IDs of the projects that have `name` as their ID or else as their name, among those that the user
     /// may see. Returns `None` if there is no Keystone that offers a list of projects.
-    #[doc(hidden)]
     pub async fn find_projects(&self, name: &str) -> Result<Option<Vec<String>>, String> {
         let Some(keystone) = &self.keystone else {
             return Ok(None);
@@ -62,7 +60,6 @@ impl Client {
     }
 
     /// Returns the names of the projects that the user may see, by ID.
-    #[doc(hidden)]
     pub async fn project_names(&self) -> Result<BTreeMap<String, String>, String> {
         let mut names = BTreeMap::new();
         let Some(keystone) = &self.keystone else {
@@ -113,8 +110,7 @@ impl Client {
     ) -> Result<BufferedResponse, String> {
         let url = format!("{}{path}", keystone.url);
         let mut request = keystone.transport.request(Method::GET, &url);
-        let token = self.token.lock().clone();
-        if let Some(token) = token {
+        if let Some(token) = self.token() {
             request = request
                 .header("x-auth-token", token.clone())
                 .header("x-subject-token", token);

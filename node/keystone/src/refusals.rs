@@ -114,7 +114,6 @@ impl LoginId {
     }
 
     /// Returns true if Keystone refused the latest attempt, even if the wait after it has ended.
-    #[doc(hidden)]
     pub fn was_refused(self) -> bool {
         last_attempts()
             .iter()

@@ -3,8 +3,9 @@
 //! [`Token`] is used to authorize a caller, so parsing it rejects a response that lacks the user or the expiry time, or
 //! that contradicts itself. [`TokenFields`] accepts any response.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -148,11 +149,19 @@ fn non_empty_domain_id(named: Option<RawId>) -> Option<String> {
     named?.id.filter(|id| !id.is_empty())
 }
 
+/// Returns the time between two RFC 3339 timestamps. Without a valid `issued_at`, counts from now.
+pub fn lifetime(issued_at: Option<&str>, expires_at: &str) -> Option<Duration> {
+    let issued_at = issued_at.and_then(|time| time.parse::<Timestamp>().ok());
+    let expires_at: Timestamp = expires_at.parse().ok()?;
+    let lifetime = expires_at.duration_since(issued_at.unwrap_or_else(Timestamp::now));
+    lifetime.try_into().ok()
+}
+
 /// Individual fields of a token response, without validation. A missing or mistyped field is `None`.
 #[derive(Debug, Clone, Copy)]
 pub struct TokenFields<'a> {
-    /// When the token expires, as Keystone wrote it.
-    pub expires_at: Option<&'a str>,
+    issued_at: Option<&'a str>,
+    expires_at: Option<&'a str>,
     /// The ID of the token's user.
     pub user_id: Option<&'a str>,
     /// The ID of the token's project.
@@ -168,12 +177,18 @@ impl<'a> TokenFields<'a> {
     pub fn new(body: &'a Value) -> Self {
         let token = &body["token"];
         Self {
+            issued_at: token["issued_at"].as_str(),
             expires_at: token["expires_at"].as_str(),
             user_id: token["user"]["id"].as_str(),
             project_id: token["project"]["id"].as_str(),
             is_admin_project: token["is_admin_project"].as_bool().unwrap_or(true),
             catalog: &token["catalog"],
         }
+    }
+
+    /// Returns how long a new token is valid. If Keystone gives both times, this machine's clock does not matter.
+    pub fn lifetime(&self) -> Option<Duration> {
+        lifetime(self.issued_at, self.expires_at?)
     }
 }
 
@@ -218,6 +233,15 @@ mod tests {
         ] {
             assert!(parse_with(key, value).is_err(), "{key}");
         }
+    }
+
+    #[test]
+    fn lifetime_does_not_depend_on_the_local_clock() {
+        let expires_at = "2020-01-01T01:00:00.000000Z";
+        let found = lifetime(Some("2020-01-01T00:00:00.000000Z"), expires_at);
+        assert_eq!(found, Some(Duration::from_secs(3600)));
+        assert_eq!(lifetime(None, expires_at), None);
+        assert!(lifetime(None, "2999-01-01T00:00:00Z").is_some());
     }
 
     #[test]

@@ -10,7 +10,6 @@ use super::{Error, Keystone, SUBJECT_TOKEN, own_token::OwnToken};
 impl Keystone {
     /// Tries this client's logins, including the one for unified limits if `reads_limits` is set. Makes no call while
     /// the tokens are fresh and requests reach Keystone.
-    #[doc(hidden)]
     pub async fn check_login(&self, reads_limits: bool) -> Option<Problem> {
         let before = self.failure.lock().clone();
         let was_unreachable = matches!(before, Some(Error::Unreachable(_) | Error::Late));
@@ -44,21 +43,19 @@ impl Keystone {
     }
 
     /// Returns a problem if no token can be validated, because Keystone has refused this client's own login.
-    #[doc(hidden)]
     pub fn login_refusal(&self) -> Option<Problem> {
         let is_refused = self.project_token.is_missing_after_refusal();
         is_refused.then(|| self.describe_failure(&Error::Refused(StatusCode::UNAUTHORIZED)))
     }
 
     /// Returns why the most recent call for a request failed, if it did.
-    #[doc(hidden)]
     pub fn last_failure(&self) -> Option<Problem> {
         let failure = self.failure.lock().clone()?;
         Some(self.describe_failure(&failure))
     }
 
     async fn try_account(&self, account: &OwnToken, must_connect: bool) -> Result<(), Error> {
-        let renewal = timeout(self.timeout, account.get_or_renew(&self.transport, None));
+        let renewal = timeout(self.timeout, account.get_or_renew(&self.transport));
         let token = renewal.await.map_err(|_| Error::Late)??;
         // Report a refused renewal while the old token still works.
         if account.is_refused() {
@@ -96,7 +93,7 @@ impl Keystone {
                 format!("the login at Keystone returned {status}"),
             ),
 
-            // The released error has only the text of its cause.
+            // The error has only the text of its cause.
             Error::Unreachable(cause) if cause.contains("UnknownIssuer") => (
                 ".cafile",
                 format!("Keystone's certificate is from an unknown CA; set {section}.cafile"),

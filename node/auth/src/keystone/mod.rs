@@ -222,7 +222,7 @@ impl Keystone {
 
     /// Returns the node's own token, for calling another service.
     pub async fn own_token(&self) -> Result<HeaderValue, Error> {
-        let renewal = self.project_token.get_or_renew(&self.transport, None);
+        let renewal = self.project_token.get_or_renew(&self.transport);
         let token = timeout(self.timeout, renewal).await;
         Ok(token.map_err(|_| Error::Late)??.value.clone())
     }
@@ -236,18 +236,19 @@ impl Keystone {
         headers: &[(HeaderName, HeaderValue)],
     ) -> Result<BufferedResponse, Error> {
         let attempts = async {
-            let mut refused = None;
-            loop {
-                let token = account
-                    .get_or_renew(&self.transport, refused.as_ref())
-                    .await?;
-                let response = self.send_get(&token.value, path, headers).await?;
-                match response.status {
-                    StatusCode::UNAUTHORIZED if refused.is_none() => refused = Some(token),
-                    StatusCode::UNAUTHORIZED => return Err(Error::Refused(response.status)),
-                    _ => return Ok(response),
-                }
+            let token = account.get_or_renew(&self.transport).await?;
+            let response = self.send_get(&token.value, path, headers).await?;
+            if response.status != StatusCode::UNAUTHORIZED {
+                return Ok(response);
             }
+
+            token.reject();
+            let token = account.get_or_renew(&self.transport).await?;
+            let response = self.send_get(&token.value, path, headers).await?;
+            if response.status == StatusCode::UNAUTHORIZED {
+                return Err(Error::Refused(response.status));
+            }
+            Ok(response)
         };
         let result = timeout(self.timeout, attempts).await;
         result.unwrap_or(Err(Error::Late))

@@ -1,56 +1,19 @@
-//! The node's own Keystone token. It is renewed while the old one is still valid.
+//! The logins of the node's service account.
 
-use std::{
-    fmt,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{fmt, sync::Arc};
 
 use glimpse_config::KeystoneConfig;
 use glimpse_keystone::{
     login::{Domain, Identity, LoginScope, Reference},
     refusals::LoginId,
+    session::{IssuedToken, Session},
+    token::TokenFields,
 };
-use http::{HeaderValue, Method, StatusCode};
+use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{Error, SUBJECT_TOKEN, parse_keystone_token_response, transport::Transport};
-
-/// A token is renewed when less than a fifth of its lifetime remains.
-const RENEWAL_DIVISOR: u32 = 5;
-/// A token is not used in the last twentieth of its lifetime or its last 15 seconds, whichever is shorter, because it
-/// must stay valid for a whole call.
-const EXPIRY_MARGIN_DIVISOR: u32 = 20;
-const MAX_EXPIRY_MARGIN: Duration = Duration::from_secs(15);
-
-/// A token issued to this node, with its lifetime.
-pub(super) struct IssuedToken {
-    pub(super) value: HeaderValue,
-    issued_at: SystemTime,
-    expires: SystemTime,
-}
-
-impl IssuedToken {
-    fn remaining_lifetime(&self, now: SystemTime) -> Duration {
-        self.expires.duration_since(now).unwrap_or_default()
-    }
-
-    fn lifetime(&self) -> Duration {
-        self.remaining_lifetime(self.issued_at)
-    }
-
-    fn is_usable(&self, now: SystemTime) -> bool {
-        // Distrust the token if the clock was set back, which would make it look newer than it is.
-        now >= self.issued_at
-            && self.remaining_lifetime(now)
-                > (self.lifetime() / EXPIRY_MARGIN_DIVISOR).min(MAX_EXPIRY_MARGIN)
-    }
-
-    fn needs_renewal(&self, now: SystemTime) -> bool {
-        self.remaining_lifetime(now) < self.lifetime() / RENEWAL_DIVISOR
-    }
-}
 
 /// Caches and renews the token of one service account.
 pub(super) struct OwnToken {
@@ -58,9 +21,7 @@ pub(super) struct OwnToken {
     is_system_scoped: bool,
     /// The body of the login request, which contains the account's secret.
     login: Mutex<Value>,
-    current: Mutex<Option<Arc<IssuedToken>>>,
-    /// Held while a token is requested, so that concurrent callers share one request.
-    renewal_lock: tokio::sync::Mutex<()>,
+    session: Session<(), Error>,
 }
 
 impl fmt::Debug for OwnToken {
@@ -138,8 +99,7 @@ impl OwnToken {
             config: config.clone(),
             is_system_scoped,
             login: Mutex::new(login_request(config, is_system_scoped, None)),
-            current: Mutex::new(None),
-            renewal_lock: tokio::sync::Mutex::new(()),
+            session: Session::default(),
         }
     }
 
@@ -154,9 +114,7 @@ impl OwnToken {
 
     /// Returns true if there is no usable token, and Keystone refused the latest login.
     pub(super) fn is_missing_after_refusal(&self) -> bool {
-        let token = self.current.lock().clone();
-        token.is_none_or(|token| !token.is_usable(SystemTime::now()))
-            && self.login_id().was_refused()
+        self.session.usable().is_none() && self.login_id().was_refused()
     }
 
     /// Returns the current content of the secret's file. An empty file is probably being written.
@@ -172,65 +130,32 @@ impl OwnToken {
         (!secret.is_empty()).then(|| secret.to_owned())
     }
 
-    /// Returns a valid token for the service account, but never `refused`, a token that Keystone has just rejected.
-    /// When the current token is due for renewal, one caller renews it while the others keep using it.
+    /// Returns a valid token for the service account.
     pub(super) async fn get_or_renew(
         &self,
         transport: &Transport,
-        refused: Option<&Arc<IssuedToken>>,
     ) -> Result<Arc<IssuedToken>, Error> {
-        if let Some(refused) = refused {
-            self.current
-                .lock()
-                .take_if(|token| Arc::ptr_eq(token, refused));
-        }
-        let current = || {
-            let token = self.current.lock().clone();
-            token.filter(|token| token.is_usable(SystemTime::now()))
-        };
-        let _renewing = match current() {
-            Some(token) if !token.needs_renewal(SystemTime::now()) => return Ok(token),
-            Some(token) => match self.renewal_lock.try_lock() {
-                Ok(guard) => guard,
-                Err(_) => return Ok(token),
-            },
-            None => self.renewal_lock.lock().await,
-        };
-
-        // Another task may have renewed the token in the meantime.
-        let old = current();
-        if let Some(token) = &old
-            && !token.needs_renewal(SystemTime::now())
-        {
-            return Ok(Arc::clone(token));
-        }
-
-        match (self.log_in(transport).await, old) {
-            (Ok(token), _) => {
-                let token = Arc::new(token);
-                *self.current.lock() = Some(Arc::clone(&token));
-                Ok(token)
-            }
-            // The node reports a refusal as a fault.
-            (Err(_), Some(token)) if self.is_refused() => Ok(token),
-            (Err(cause), Some(token)) => {
-                tracing::warn!(%cause, "cannot renew this node's service token; using the old \
-                                        one, which is still valid");
-                Ok(token)
-            }
-            (Err(cause), None) => Err(cause),
-        }
+        self.session.token(|| self.log_in(transport)).await
     }
 
     /// Logs in. The secret's file is read again only after a refusal, so a new password can be put there before it is
     /// set in Keystone.
     async fn log_in(&self, transport: &Transport) -> Result<IssuedToken, Error> {
-        let result = self.request_token(transport).await;
+        let mut result = self.request_token(transport).await;
         if self.is_refused()
             && let Some(secret) = self.read_secret_file().await
         {
             *self.login.lock() = login_request(&self.config, self.is_system_scoped, Some(&secret));
-            return self.request_token(transport).await;
+            result = self.request_token(transport).await;
+        }
+
+        // A refusal needs no warning, because the node reports it as a fault.
+        if let Err(cause) = &result
+            && self.session.usable().is_some()
+            && !self.is_refused()
+        {
+            tracing::warn!(%cause, "cannot renew this node's service token; using the old \
+                                    one, which is still valid");
         }
         result
     }
@@ -240,7 +165,6 @@ impl OwnToken {
             return Err(Error::Refused(StatusCode::UNAUTHORIZED));
         }
 
-        let issued_at = SystemTime::now();
         let response = transport.call(|| {
             let request = transport.request(Method::POST, "/auth/tokens?nocatalog");
             request.json(&*self.login.lock())
@@ -256,15 +180,13 @@ impl OwnToken {
             let cause = format!("the token request returned {status}");
             return Err(Error::Answer(cause));
         }
-        let expires = parse_keystone_token_response(&response.body)?.expires_at;
-        let value = response.headers.get(SUBJECT_TOKEN).cloned();
-        let mut value =
-            value.ok_or_else(|| Error::Answer("the response has no token".to_owned()))?;
-        value.set_sensitive(true);
-        Ok(IssuedToken {
-            value,
-            issued_at,
-            expires,
-        })
+        // `TokenFields` would accept any body.
+        parse_keystone_token_response(&response.body)?;
+        let Some(value) = response.headers.get(SUBJECT_TOKEN) else {
+            return Err(Error::Answer("the response has no token".to_owned()));
+        };
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let lifetime = TokenFields::new(&body).lifetime();
+        Ok(IssuedToken::new(value.clone(), lifetime, ()))
     }
 }

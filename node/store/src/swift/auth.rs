@@ -6,10 +6,10 @@ use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
     login::{Domain, Identity, LoginScope, Reference},
     refusals::{self, LoginId},
-    token::TokenFields,
+    session::IssuedToken,
+    token::{self, TokenFields},
 };
 use http::{HeaderValue, Method};
-use jiff::Timestamp;
 use reqwest::Response;
 use serde_json::{Value, json};
 
@@ -23,11 +23,10 @@ use crate::{
 };
 
 /// The result of a successful login.
-#[derive(Clone)]
-pub(super) struct Login {
-    pub(super) token: HeaderValue,
-    /// The token's lifetime. With `None`, it is used until the server rejects it.
-    pub(super) lifetime: Option<Duration>,
+pub(super) type Login = IssuedToken<LoginDetails>;
+
+pub(super) struct LoginDetails {
+    /// The URL of the account.
     pub(super) account: String,
     /// The IDs of the authenticated user and project, if `auth_version` is 3. With version 1, `user` is empty and
     /// `project` is the account name.
@@ -78,10 +77,10 @@ impl Authenticator<'_> {
         let lifetime = header("x-auth-token-expires").and_then(|seconds| seconds.parse().ok());
         let (project, _) = self.config.user.split_once(':').unwrap_or_default();
         let lifetime = lifetime.map(Duration::from_secs);
-        Ok(Login {
-            project: project.to_owned(),
-            ..self.build_login(header("x-auth-token"), lifetime, header("x-storage-url"))?
-        })
+        let mut login =
+            self.build_login(header("x-auth-token"), lifetime, header("x-storage-url"))?;
+        project.clone_into(&mut login.details.project);
+        Ok(login)
     }
 
     async fn login_v2(&self) -> Result<Login> {
@@ -94,7 +93,9 @@ impl Authenticator<'_> {
         let field = format!("{}URL", self.config.interface);
         let endpoints = self.endpoint_filter().endpoints(catalog);
         let accounts = endpoints.filter_map(|endpoint| endpoint[&field].as_str());
-        let lifetime = token["expires"].as_str().and_then(time_until);
+        let lifetime = token["expires"]
+            .as_str()
+            .and_then(|expires| token::lifetime(None, expires));
         self.build_login(token["id"].as_str(), lifetime, accounts)
     }
 
@@ -120,15 +121,13 @@ impl Authenticator<'_> {
         let accounts = (self.endpoint_filter().endpoints(fields.catalog))
             .filter(|endpoint| endpoint["interface"] == config.interface)
             .filter_map(|endpoint| endpoint["url"].as_str());
-        let lifetime = fields.expires_at.and_then(time_until);
         let (Some(user), Some(project)) = (fields.user_id, fields.project_id) else {
             return Err(http_client::malformed_response_error());
         };
-        Ok(Login {
-            user: user.to_owned(),
-            project: project.to_owned(),
-            ..self.build_login(token.as_deref(), lifetime, accounts)?
-        })
+        let mut login = self.build_login(token.as_deref(), fields.lifetime(), accounts)?;
+        user.clone_into(&mut login.details.user);
+        project.clone_into(&mut login.details.project);
+        Ok(login)
     }
 
     /// Returns the catalog filter for the configured service type and region.
@@ -147,8 +146,7 @@ impl Authenticator<'_> {
         accounts: impl IntoIterator<Item = &'a str>,
     ) -> Result<Login> {
         let token = token.and_then(|token| HeaderValue::from_str(token).ok());
-        let mut token = token.ok_or_else(http_client::malformed_response_error)?;
-        token.set_sensitive(true);
+        let token = token.ok_or_else(http_client::malformed_response_error)?;
         let mut accounts = Vec::from_iter(accounts);
         accounts.dedup();
         let account = match (self.config.endpoint.as_str(), accounts.as_slice()) {
@@ -163,13 +161,12 @@ impl Authenticator<'_> {
             }
             (configured, _) => configured,
         };
-        Ok(Login {
-            token,
-            lifetime,
+        let details = LoginDetails {
             account: account.trim_end_matches('/').to_owned(),
             user: String::new(),
             project: String::new(),
-        })
+        };
+        Ok(Login::new(token, lifetime, details))
     }
 
     /// Posts an authentication request to Keystone. Returns the token from the response headers, and the response body.
@@ -231,10 +228,4 @@ fn domain_by_name_or_id<'a>(name: &'a str, id: &'a str) -> Domain<'a> {
         "" => Domain::Id(id),
         _ => Domain::Name(name),
     }
-}
-
-/// Returns the time remaining until an RFC 3339 timestamp.
-fn time_until(time: &str) -> Option<Duration> {
-    let time: Timestamp = time.parse().ok()?;
-    time.duration_since(Timestamp::now()).try_into().ok()
 }

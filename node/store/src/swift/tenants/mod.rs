@@ -91,8 +91,9 @@ impl TenantStore {
             .base_store
             .account
             .service_client
-            .get_or_renew_login(None)
+            .get_or_renew_login()
             .await?;
+        let login = &login.details;
         let accounts = login.account.strip_suffix(&login.project).ok_or_else(|| {
             StoreError::unavailable("its account URL does not end with its project ID")
         })?;

@@ -53,7 +53,7 @@ impl TrustRecord {
 
 /// Lists all trusts that have been granted to the store.
 pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
-    let trustee = &client.get_or_renew_login(None).await?.user;
+    let trustee = &client.get_or_renew_login().await?.details.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustee_user_id", trustee);
     let response = client.send(Some(client.config.auth_url()), &request).await;
     // Never return `NotFound` here, because callers would take it to mean that an object is missing.
@@ -70,7 +70,7 @@ pub(super) async fn list_trusts(client: &Client) -> Result<Vec<TrustRecord>> {
 /// Returns the trust that `user` has granted to the store, creating it if there is none. Lists only that user's trusts,
 /// so it works however many trusts other users have granted.
 pub(super) async fn find_or_create_trust(client: &Client, user: &User<'_>) -> Result<TrustRecord> {
-    let trustee = &client.get_or_renew_login(None).await?.user;
+    let trustee = &client.get_or_renew_login().await?.details.user;
     let request = Request::new(Method::GET, TRUSTS_PATH).query("trustor_user_id", user.id);
     let TrustList { trusts } = send_as_user(client, user, request).await?;
     let is_match = |trust: &TrustRecord| {
