@@ -70,7 +70,7 @@ fn nonempty_environment_variable<'e>(environment: &'e Environment, name: &str) -
 
 /// Loads the cloud `name` from the file at `path`, ignoring other files and the environment. Without a file, the cloud
 /// has no settings.
-pub(crate) fn load_cloud_from_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
+pub fn load_cloud_from_file(path: Option<&Path>, name: &str) -> anyhow::Result<Cloud> {
     let Some(path) = path else {
         return Ok(Cloud::default());
     };

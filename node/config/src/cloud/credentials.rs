@@ -187,7 +187,7 @@ impl Credentials {
 }
 
 /// Checks that the cloud `name` in `file` has all settings for a login, and that the TLS files it names are usable.
-pub(crate) fn validate_cloud_login_settings(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
+pub fn validate_cloud_login_settings(file: Option<&Path>, name: &str) -> anyhow::Result<()> {
     let cloud = super::load_cloud_from_file(file, name)?;
     if let Credentials::Keystone { url, .. } = Credentials::from_settings(&cloud)? {
         tls_config(&cloud, &url).map_err(anyhow::Error::msg)?;
