@@ -1,12 +1,11 @@
-//! A client for the Image API. It logs in, adds the token to each request, renews an expired token and follows
-//! pagination links.
+//! A client for the Image API. It logs in, adds the token to each request and renews an expired token.
 
-use std::{collections::HashSet, pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use glimpse_config::cloud::Cloud;
 use glimpse_keystone::session::IssuedToken;
 use glimpse_text::terminal::escape_inline;
-use http::{HeaderValue, StatusCode};
+use http::{HeaderValue, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::Value;
@@ -22,6 +21,9 @@ use crate::{
 
 /// The error message for a server whose response is not that of an Image API.
 pub const NO_IMAGE_API: &str = "the server does not respond like an Image API";
+
+/// The media type of a request that changes an image's record.
+pub const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
 
 /// The time after which a response counts as slow.
 const SLOW_RESPONSE: Duration = Duration::from_secs(5);
@@ -202,42 +204,6 @@ impl Client {
         response.json()
     }
 
-    /// Fetches a paginated list, starting at the path `first`. Returns at most `limit` items of the pages' `key`
-    /// arrays.
-    pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
-        let found = self.fetch_pages(first, key, limit).await;
-        let mut found = found.map_err(TransferError::cause)?;
-        found.truncate(limit);
-        Ok(found)
-    }
-
-    /// Fetches the pages of a list and returns their items without duplicates. Stops requesting pages once it has
-    /// `limit` items, so it may return more than that.
-    pub(crate) async fn fetch_pages(
-        &self,
-        first: &str,
-        key: &str,
-        limit: usize,
-    ) -> Result<Vec<Value>, TransferError> {
-        let mut found = Vec::new();
-        let mut seen = HashSet::new();
-        let mut next = Some(first.to_owned());
-        while let Some(link) = next.take().filter(|_| found.len() < limit) {
-            let response = self.call(Method::GET, &link, |request| request).await;
-            let mut page = response
-                .map_err(TransferError::Cut)?
-                .json_or_transfer_error()?;
-            let before = found.len();
-            // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
-            let is_new = |item: &Value| seen.insert(item.get("id").unwrap_or(item).to_string());
-            found.extend(take_page_items(&mut page, key)?.into_iter().filter(is_new));
-            // Stop at a page with no new items, because the server might keep sending such pages forever.
-            let link = page["next"].as_str().filter(|_| found.len() > before);
-            next = link.map(str::to_owned);
-        }
-        Ok(found)
-    }
-
     /// Sends a modifying request and returns the JSON of the response. Any status other than success is an error.
     pub async fn change(
         &self,
@@ -245,11 +211,37 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Value, String> {
-        let response = self.call(method, path, |request| match body {
+        let response = self.call_json(method, path, body).await;
+        response.map_err(TransferError::cause)
+    }
+
+    /// Works like [`Self::change`], with an error that tells the caller whether a retry may help.
+    pub(crate) async fn call_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, TransferError> {
+        self.send(method, path, body)
+            .await?
+            .json_or_transfer_error()
+    }
+
+    /// Sends a request with an optional JSON body, and returns the response whatever its status.
+    pub(crate) async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<BufferedResponse, TransferError> {
+        let is_patch = method == Method::PATCH;
+        let with = |request: RequestBuilder| match body {
+            Some(body) if is_patch => request.header(header::CONTENT_TYPE, PATCH_TYPE).json(body),
             Some(body) => request.json(body),
             None => request,
-        });
-        response.await?.json()
+        };
+        let response = self.call(method, path, with).await;
+        response.map_err(TransferError::Cut)
     }
 }
 
@@ -278,14 +270,6 @@ impl BufferedResponse {
             return Ok(());
         }
         Err(TransferError::from_status(self.status, &self.body))
-    }
-}
-
-/// Takes the array of items under `key` out of one page of a list.
-pub(crate) fn take_page_items(page: &mut Value, key: &str) -> Result<Vec<Value>, TransferError> {
-    match page.get_mut(key).map(Value::take) {
-        Some(Value::Array(items)) => Ok(items),
-        _ => Err(TransferError::Refused(NO_IMAGE_API.to_owned())),
     }
 }
 

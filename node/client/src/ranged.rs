@@ -7,15 +7,14 @@ use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 
 use crate::{
-    header_text,
-    replicate::endpoint::Endpoint,
+    Client, header_text,
     transfer::TransferError,
     transport::{RESPONSE_TIMEOUT, read_response},
 };
 
 /// One image on a remote Image API.
 pub struct RangedImage {
-    endpoint: Arc<Endpoint>,
+    client: Arc<Client>,
     path: String,
     size: u64,
     /// The image's manifest, if available, which shows which chunks are all zeros.
@@ -32,12 +31,12 @@ pub struct RangeResponse {
 
 impl RangedImage {
     /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
-    pub async fn open(endpoint: Arc<Endpoint>, id: ImageId, size: u64) -> Self {
+    pub async fn open(client: Arc<Client>, id: ImageId, size: u64) -> Self {
         // Ignore a failure. Without a manifest, the chunks of zeros are just not known.
-        let manifest = endpoint.fetch_manifest(id).await.ok().flatten();
+        let manifest = client.fetch_manifest(id).await.ok().flatten();
         Self {
             manifest: manifest.filter(|manifest| manifest.length() == size),
-            endpoint,
+            client,
             path: format!("/v2/images/{id}/file"),
             size,
         }
@@ -58,7 +57,7 @@ impl RangedImage {
     pub async fn read(&self, range: &Range<u64>) -> Result<RangeResponse, TransferError> {
         let span = format!("{}-{}", range.start, range.end - 1);
         // `Client::call` would not count as a use of the image.
-        let call = self.endpoint.0.open(Method::GET, &self.path, |request| {
+        let call = self.client.open(Method::GET, &self.path, |request| {
             request
                 .header(header::RANGE, format!("bytes={span}"))
                 .timeout(RESPONSE_TIMEOUT)

@@ -69,14 +69,14 @@ impl Record {
     }
 
     /// Returns the hashes that a target can verify the data against, or `None` if the record lacks the required hashes.
-    pub(super) fn expected_hashes(&self) -> Option<ExpectedHashes> {
+    pub(crate) fn expected_hashes(&self) -> Option<ExpectedHashes> {
         let md5 = self.text("checksum").map(|value| ("md5", value));
         let other = self.text("os_hash_algo").zip(self.text("os_hash_value"));
         ExpectedHashes::of(md5.into_iter().chain(other))
     }
 
     /// Returns a copy of the record with the status `queued`, as if no upload had begun.
-    pub(super) fn as_queued(&self) -> Self {
+    pub(crate) fn as_queued(&self) -> Self {
         let mut queued = self.clone();
         queued.image["status"] = "queued".into();
         queued

@@ -14,8 +14,7 @@ use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{endpoint::Endpoint, record::Record};
-use crate::transfer::TransferError;
+use crate::{Client, Record, transfer::TransferError};
 
 /// Maximum number of concurrent manifest requests.
 const MAX_CONCURRENT_MANIFESTS: usize = 8;
@@ -97,7 +96,7 @@ impl ChunkCatalog {
     /// Computes which chunks of an image must be sent. Waits first if other transfers are sending many of them.
     pub(super) async fn plan_delta(
         &self,
-        target: &Endpoint,
+        target: &Client,
         image: ImageId,
         manifest: &Manifest,
     ) -> Result<Delta<'_>, TransferError> {
@@ -117,13 +116,13 @@ impl ChunkCatalog {
         })
     }
 
-    async fn refresh(&self, target: &Endpoint) -> Result<(), TransferError> {
+    async fn refresh(&self, target: &Client) -> Result<(), TransferError> {
         let _guard = self.refresh_lock.lock().await;
         if self.state.lock().is_fresh {
             return Ok(());
         }
         let max_images = self.max_chunks.div_ceil(RECORD_COST_IN_CHUNKS);
-        let listed = target.list(max_images).await?;
+        let listed = target.list_all_images(max_images).await?;
         // If the target no longer lists a known image, rebuild the whole catalog. Removing only that image's chunks
         // would be wrong: the catalog records one image per chunk, and other images may contain the chunk too.
         let is_gone = |id: &ImageId| !listed.contains_key(id);

@@ -10,15 +10,14 @@ use tokio::sync::OnceCell;
 use super::{
     Source,
     catalog::ChunkCatalog,
-    endpoint::{Endpoint, Extensions},
     meter::Meter,
     plan::{CopyConflict, CopyOptions, Step, can_resume_upload, plan_copy_steps},
-    record::Record,
     report::{ImageReport, Outcome},
     retry::{RetryState, RunOptions},
     send::{BaseUse, Transfer},
+    site::Extensions,
 };
-use crate::transfer::TransferError;
+use crate::{Client, Record, transfer::TransferError};
 
 /// Maximum number of changes made at the target per image. It is reached only if another client keeps changing the
 /// image.
@@ -30,7 +29,7 @@ const MAX_BASE_OFFERS: usize = 3;
 /// Copies images to one target site.
 pub struct Copier {
     /// The site that receives the images.
-    pub target: Endpoint,
+    pub target: Client,
     /// Counts the transferred bytes and limits their rate.
     pub meter: Meter,
     options: CopyOptions,
@@ -55,7 +54,7 @@ pub struct TransferLimits {
 
 impl Copier {
     /// Creates a copier for `target`.
-    pub fn new(target: Endpoint, options: CopyOptions, limits: &TransferLimits) -> Self {
+    pub fn new(target: Client, options: CopyOptions, limits: &TransferLimits) -> Self {
         Self {
             target,
             meter: Meter::new(limits.rate),
@@ -137,10 +136,10 @@ impl Copier {
         loop {
             let mut existing = match last_seen.take() {
                 Some(existing) => existing,
-                None => self.target.show(wanted.id).await?,
+                None => self.target.show_image(wanted.id).await?,
             };
             if let Some(existing) = existing.as_mut().filter(|_| wanted.members.is_some()) {
-                existing.members = self.target.members(existing).await?;
+                existing.members = self.target.image_members(existing).await?;
             }
 
             let upload_offset = self
@@ -202,8 +201,8 @@ impl Copier {
         let target = &self.target;
         let id = transfer.image.id;
         match step {
-            Step::Create(attributes) => target.create_image(id, attributes).await,
-            Step::Patch(operations) => target.patch(id, operations).await,
+            Step::Create(attributes) => target.create_copy(id, attributes).await,
+            Step::Patch(operations) => target.patch_image(id, operations).await.map(drop),
             Step::Data => self.send_data(transfer, upload_offset).await,
             Step::Deactivate => target.run_image_action(id, "deactivate").await,
             Step::Reactivate => target.run_image_action(id, "reactivate").await,

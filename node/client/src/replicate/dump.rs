@@ -26,11 +26,13 @@ use super::{
     DataStream, Source,
     meter::Meter,
     plan::CopyConflict,
-    record::Record,
     report::{ImageReport, Outcome},
     retry::{RetryState, RunOptions},
 };
-use crate::transfer::{Hashes, TransferError, read_piece};
+use crate::{
+    Record,
+    transfer::{Hashes, TransferError, read_piece},
+};
 
 /// A directory that holds dumped images.
 pub struct Dump(pub PathBuf);

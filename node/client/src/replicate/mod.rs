@@ -7,14 +7,13 @@
 mod catalog;
 pub mod copier;
 pub mod dump;
-pub mod endpoint;
 pub mod meter;
 pub mod plan;
 mod range_reader;
-pub mod record;
 pub mod report;
 pub mod retry;
 mod send;
+mod site;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -22,8 +21,7 @@ use futures_util::stream::BoxStream;
 use glimpse_cache::Manifest;
 use glimpse_registry::image::ImageId;
 
-use self::record::Record;
-use crate::transfer::TransferError;
+use crate::{Record, transfer::TransferError};
 
 /// A stream of image data.
 pub type DataStream = BoxStream<'static, Result<Bytes, TransferError>>;

@@ -5,7 +5,7 @@ use std::fmt;
 use glimpse_protocol::attribute::{self, AttributeKind};
 use serde_json::{Map, Value, json};
 
-use super::record::Record;
+use crate::Record;
 
 /// The operator's options for a copy.
 #[derive(Debug, Clone, Default)]

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
-use super::{DataStream, Source, record::Record, retry::RetryState, send::Transfer};
-use crate::transfer::TransferError;
+use super::{DataStream, Source, retry::RetryState, send::Transfer};
+use crate::{Record, transfer::TransferError};
 
 pub(super) struct RangeReader<'a> {
     source: &'a dyn Source,

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::record::Record;
+use crate::Record;
 
 /// The outcome for one image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]

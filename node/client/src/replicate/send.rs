@@ -21,15 +21,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
-    Source,
-    endpoint::{Endpoint, image_api_path},
-    meter::Meter,
-    range_reader::RangeReader,
-    record::Record,
-    retry::RunOptions,
-};
+use super::{Source, meter::Meter, range_reader::RangeReader, retry::RunOptions};
 use crate::{
+    Client, Record,
+    images::image_api_path,
     resumable::is_upload_resumable,
     transfer::{Hashes, STALL_TIMEOUT, TransferError},
 };
@@ -49,7 +44,7 @@ const MIN_TARGET_RATE: u64 = 4 << 20;
 /// The upload of one image's data.
 pub(super) struct Transfer<'a> {
     pub(super) source: &'a dyn Source,
-    pub(super) target: &'a Endpoint,
+    pub(super) target: &'a Client,
     pub(super) meter: &'a Meter,
     pub(super) image: &'a Record,
     pub(super) options: RunOptions,
@@ -281,7 +276,7 @@ impl Transfer<'_> {
 
     fn build_put_request(&self, suffix: &str) -> RequestBuilder {
         let path = image_api_path(self.image.id, suffix);
-        let request = self.target.0.request(Method::PUT, &path);
+        let request = self.target.request(Method::PUT, &path);
         request.header(header::CONTENT_TYPE, "application/octet-stream")
     }
 

@@ -1,0 +1,145 @@
+//! The calls that read and change images.
+//!
+//! The calls that change an image take its ID as any text, so that the commands can pass on what the server sent.
+
+use std::{collections::BTreeMap, fmt::Display};
+
+use glimpse_cache::{Manifest, ManifestName};
+use glimpse_registry::image::ImageId;
+use http::{Method, StatusCode};
+use serde_json::{Value, json};
+
+use crate::{
+    Client, PAGE_SIZE, Record, escape, header_text, record::Members, transfer::TransferError,
+};
+
+/// Returns the URL path of an image, with `suffix` appended.
+pub(crate) fn image_api_path(id: impl Display, suffix: &str) -> String {
+    format!("/v2/images/{id}{suffix}")
+}
+
+impl Client {
+    /// Lists the images visible to the user, fetching the newest first. Stops requesting pages once it has `limit`
+    /// images.
+    pub async fn list_all_images(
+        &self,
+        limit: usize,
+    ) -> Result<BTreeMap<ImageId, Record>, TransferError> {
+        let mut all = BTreeMap::new();
+        for hidden in [false, true] {
+            let first = format!(
+                "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
+            );
+            let remaining = limit.saturating_sub(all.len());
+            for image in self.fetch_pages(&first, "images", remaining).await? {
+                let image = Record::new(image).map_err(TransferError::Refused)?;
+                all.insert(image.id, image);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Fetches an image's record without its members. Returns `None` if it is not found.
+    pub async fn show_image(&self, id: ImageId) -> Result<Option<Record>, TransferError> {
+        let response = self
+            .send(Method::GET, &image_api_path(id, ""), None)
+            .await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        let record = Record::new(response.json_or_transfer_error()?);
+        record.map(Some).map_err(TransferError::Refused)
+    }
+
+    /// Fetches an image's members. Returns `None` if the image is not shared.
+    pub async fn image_members(&self, image: &Record) -> Result<Option<Members>, TransferError> {
+        if !image.is_shared() {
+            return Ok(None);
+        }
+        let path = image_api_path(image.id, "/members");
+        let response = self.send(Method::GET, &path, None).await?;
+        let list = response.json_or_transfer_error()?;
+        let member = |entry: &Value| {
+            let (id, status) = entry["member_id"].as_str().zip(entry["status"].as_str())?;
+            Some((id.to_owned(), status.to_owned()))
+        };
+        let members = list["members"].as_array();
+        let members = members.and_then(|all| all.iter().map(member).collect());
+        let unreadable = || TransferError::Refused("the list of members cannot be read".to_owned());
+        members.ok_or_else(unreadable).map(Some)
+    }
+
+    /// Fetches an image's manifest, if the service supports manifests and has this one ready.
+    pub async fn fetch_manifest(&self, id: ImageId) -> Result<Option<Manifest>, TransferError> {
+        let path = image_api_path(id, "/glimpse/v1/manifest?wait=false");
+        let response = self.send(Method::GET, &path, None).await?;
+        if response.status.is_server_error() {
+            return Err(TransferError::from_status(response.status, &response.body));
+        }
+        let tag = header_text(&response.headers, "etag");
+        let name = tag.and_then(|tag| hex::decode(tag.trim_matches('"')).ok()?.try_into().ok());
+        Ok(name.and_then(|name| Manifest::decode(ManifestName(name), &response.body).ok()))
+    }
+
+    /// Creates an image and returns its record.
+    pub async fn create_image(&self, attributes: &Value) -> Result<Value, TransferError> {
+        self.call_json(Method::POST, "/v2/images", Some(attributes))
+            .await
+    }
+
+    /// Applies JSON Patch operations to an image, and returns its new record.
+    pub async fn patch_image(
+        &self,
+        id: impl Display,
+        operations: &[Value],
+    ) -> Result<Value, TransferError> {
+        let path = image_api_path(id, "");
+        let body = Value::from(operations);
+        self.call_json(Method::PATCH, &path, Some(&body)).await
+    }
+
+    /// Deletes an image.
+    pub async fn delete_image(&self, id: impl Display) -> Result<(), TransferError> {
+        let path = image_api_path(id, "");
+        self.call_json(Method::DELETE, &path, None).await.map(drop)
+    }
+
+    /// Performs an image action, such as `deactivate`.
+    pub async fn run_image_action(
+        &self,
+        id: impl Display,
+        action: &str,
+    ) -> Result<(), TransferError> {
+        let path = image_api_path(id, &format!("/actions/{action}"));
+        self.call_json(Method::POST, &path, None).await.map(drop)
+    }
+
+    /// Changes an image's members from `present` to `wanted`.
+    pub(crate) async fn set_members(
+        &self,
+        id: ImageId,
+        present: &Members,
+        wanted: &Members,
+    ) -> Result<(), TransferError> {
+        let all = image_api_path(id, "/members");
+        let member_path = |member: &str| format!("{all}/{}", escape(member));
+        for member in present.keys() {
+            if !wanted.contains_key(member) {
+                self.call_json(Method::DELETE, &member_path(member), None)
+                    .await?;
+            }
+        }
+        for (member, status) in wanted {
+            if !present.contains_key(member) {
+                let body = json!({"member": member});
+                self.call_json(Method::POST, &all, Some(&body)).await?;
+            }
+            if present.get(member).map_or("pending", String::as_str) != status {
+                let path = member_path(member);
+                let body = json!({"status": status});
+                self.call_json(Method::PUT, &path, Some(&body)).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads a list of the Image API one page at a time, so that a search can drop items and stop early.
+
+use std::collections::HashSet;
+
+use http::Method;
+use serde_json::Value;
+
+use crate::{Client, NO_IMAGE_API, transfer::TransferError};
+
+/// The requested page size. Servers may return fewer items.
+pub const PAGE_SIZE: usize = 1000;
+
+/// One page of a list.
+#[derive(Default)]
+pub struct Page {
+    /// The page's items.
+    pub items: Vec<Value>,
+    /// The link to the next page.
+    pub next: Option<String>,
+    /// How completely use is tracked. Only Glimpse sends it, and only if the query asks about use.
+    pub last_use: Option<Value>,
+}
+
+impl Page {
+    /// Reads a response body whose items are in the array `key`.
+    pub fn parse(mut body: Value, key: &str) -> Result<Self, TransferError> {
+        let Some(Value::Array(items)) = body.get_mut(key).map(Value::take) else {
+            return Err(TransferError::Refused(NO_IMAGE_API.to_owned()));
+        };
+        let last_use = body["last_use"].take();
+        Ok(Self {
+            items,
+            next: body["next"].as_str().map(str::to_owned),
+            last_use: (!last_use.is_null()).then_some(last_use),
+        })
+    }
+}
+
+/// A list that is being read. It returns each item once, even if the server repeats it.
+pub struct Pager<'a> {
+    client: &'a Client,
+    key: &'a str,
+    seen: HashSet<String>,
+    /// The current page, without the items that earlier pages had.
+    pub page: Page,
+}
+
+impl<'a> Pager<'a> {
+    /// Fetches the first page of the list at `path`, whose items are in the array `key`.
+    pub async fn open(client: &'a Client, path: &str, key: &'a str) -> Result<Self, TransferError> {
+        let mut pager = Self {
+            client,
+            key,
+            seen: HashSet::new(),
+            page: Page::default(),
+        };
+        pager.fetch(path).await?;
+        Ok(pager)
+    }
+
+    /// Passes each item of this page and the following ones to `visit`, until it returns false.
+    pub async fn visit(
+        mut self,
+        mut visit: impl FnMut(Value) -> bool,
+    ) -> Result<(), TransferError> {
+        while self.page.items.drain(..).all(&mut visit) && self.advance().await? {}
+        Ok(())
+    }
+
+    /// Fetches the next page. Returns false if there is none.
+    async fn advance(&mut self) -> Result<bool, TransferError> {
+        let Some(link) = self.page.next.take() else {
+            return Ok(false);
+        };
+        self.fetch(&link).await?;
+        Ok(true)
+    }
+
+    async fn fetch(&mut self, path: &str) -> Result<(), TransferError> {
+        let body = self.client.call_json(Method::GET, path, None).await?;
+        let mut page = Page::parse(body, self.key)?;
+        // Metadata namespaces have no ID, so duplicates among them are detected by comparing the whole JSON object.
+        page.items
+            .retain(|item| self.seen.insert(item.get("id").unwrap_or(item).to_string()));
+
+        // Stop at a page with no new items, because the server might keep sending such pages forever. A search for
+        // missing copies has empty pages, so there a new link is enough.
+        if page.items.is_empty()
+            && let Some(link) = &page.next
+            && (page.last_use.is_none() || !self.seen.insert(link.clone()))
+        {
+            page.next = None;
+        }
+        self.page = page;
+        Ok(())
+    }
+}
+
+impl Client {
+    /// Fetches a paginated list, starting at the path `first`. Returns at most `limit` items of the pages' `key`
+    /// arrays.
+    pub async fn list(&self, first: &str, key: &str, limit: usize) -> Result<Vec<Value>, String> {
+        let found = self.fetch_pages(first, key, limit).await;
+        let mut found = found.map_err(TransferError::cause)?;
+        found.truncate(limit);
+        Ok(found)
+    }
+
+    /// Fetches whole pages until it has `limit` items, so it may return more than that.
+    pub(crate) async fn fetch_pages(
+        &self,
+        first: &str,
+        key: &str,
+        limit: usize,
+    ) -> Result<Vec<Value>, TransferError> {
+        let mut found = Vec::new();
+        if limit == 0 {
+            return Ok(found);
+        }
+        let mut pager = Pager::open(self, first, key).await?;
+        loop {
+            found.append(&mut pager.page.items);
+            if found.len() >= limit || !pager.advance().await? {
+                return Ok(found);
+            }
+        }
+    }
+}
