@@ -16,8 +16,10 @@ use anyhow::anyhow;
 use async_trait::async_trait;
 use bytes::Bytes;
 use glimpse_config::{Config, TracingConfig};
-use glimpse_http::outbound::format_causes;
-use glimpse_tls::Trust;
+use glimpse_tls::{
+    Trust,
+    http_client::{self, Proxies, format_causes},
+};
 use glimpse_trace::{COUNTERS, Settings, SpanQueue};
 use http::{Request, Response};
 use opentelemetry::KeyValue;
@@ -151,13 +153,9 @@ impl CollectorClient {
         let tls = tls.map_err(|cause| anyhow!("tracing.ca_file: {cause}"))?;
         let headers = settings.read_headers();
         let headers = headers.map_err(|cause| anyhow!("tracing.headers_file: {cause}"))?;
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            // A redirect would send the credentials to another server.
-            .redirect(reqwest::redirect::Policy::none())
+        let client = http_client::builder(tls, Proxies::Explicit)
             .default_headers(headers)
             .timeout(settings.timeout)
-            .tls_backend_preconfigured(tls)
             .build();
         Ok(Self {
             client: client.map_err(|cause| anyhow!("tracing: {cause}"))?,

@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Error, Result, ensure};
 use glimpse_client::{Client, Login, StallPolicy};
 use glimpse_config::cloud::{self, Cloud, credentials};
+use glimpse_tls::http_client::{self, Proxies};
 use reqwest::{ClientBuilder, header::HeaderValue};
 use tokio::sync::Mutex;
 
@@ -191,12 +192,9 @@ impl Connection {
         let scheme = if is_plain { "http://" } else { "https://" };
         let tls = credentials::tls_config(&self.cloud, scheme).map_err(Error::msg)?;
 
-        Ok(reqwest::Client::builder()
+        Ok(http_client::builder(tls, Proxies::Explicit)
             .user_agent(concat!("glimpse-bench/", env!("CARGO_PKG_VERSION")))
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
             .http1_only()
-            .tls_backend_preconfigured(tls)
             // Close idle connections before the server does. Otherwise its close could race with a new request.
             .pool_idle_timeout(Duration::from_secs(5))
             .connect_timeout(Duration::from_secs(5)))

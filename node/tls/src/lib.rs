@@ -4,6 +4,7 @@
 //! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of
 //! rustls.
 
+pub mod http_client;
 mod lenient;
 mod pem;
 mod provider;

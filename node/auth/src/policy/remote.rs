@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use glimpse_config::{RemoteConfig, RemoteContent};
-use glimpse_tls::Trust;
+use glimpse_tls::{
+    Trust,
+    http_client::{self, Proxies},
+};
 use moka::{policy::EvictionPolicy, sync::Cache};
 use prometheus_client::metrics::counter::Counter;
 use reqwest::{Client, Url, header::CONTENT_TYPE};
@@ -186,12 +189,8 @@ fn build_remote_policy_client(config: &RemoteConfig) -> anyhow::Result<Client> {
         };
         anyhow!("auth.remote.{key}: {cause}")
     })?;
-    Client::builder()
-        .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-        // Follow no redirect and use no proxy: the caller's details must reach only the server that the rule names.
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .tls_backend_preconfigured(tls)
+    // The caller's details must reach only the server that the rule names.
+    http_client::builder(tls, Proxies::Explicit)
         .build()
         .map_err(|cause| anyhow!("auth.remote: {cause}"))
 }

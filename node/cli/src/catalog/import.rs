@@ -10,7 +10,6 @@ use glimpse_client::{
 use glimpse_format::detect_compression;
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
 use glimpse_text::terminal::escape_inline;
-use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -87,9 +86,7 @@ impl<'a> Import<'a> {
     pub(super) async fn run(&self, previous: Option<&Value>) -> Result<Value, CommandError> {
         let client = self.client;
         // The new record also tells which project this client acts for, whatever kind of login it has.
-        let mut candidate = client
-            .change(Method::POST, "/v2/images", Some(&self.record()))
-            .await?;
+        let mut candidate = client.create_image(&self.record()).await?;
         let candidates =
             list_unpublished_images(client, &self.entry.name, &candidate["owner"]).await?;
         let interrupted = candidates.into_iter().find(|image| {

@@ -3,11 +3,14 @@
 use std::{borrow::Cow, sync::LazyLock, time::Duration};
 
 use glimpse_client::{format_request_error, header_text, read_response};
-use glimpse_tls::{Trust, client_config_or_plain};
+use glimpse_tls::{
+    Trust, client_config_or_plain,
+    http_client::{self, Proxies},
+};
 use http::header::ACCEPT_ENCODING;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;
-use reqwest::{Client, Method, Response, Url};
+use reqwest::{Client, Method, Response, Url, redirect::Policy};
 
 use super::{
     checksums::{matches_wildcard_pattern, version_sort_key},
@@ -118,9 +121,9 @@ pub(super) async fn send_request(
 
 fn build_client(is_https_only: bool) -> Result<Client, String> {
     let tls = client_config_or_plain(Trust::System, None).map_err(|cause| cause.to_string())?;
-    Client::builder()
-        .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
-        .tls_backend_preconfigured(tls)
+    http_client::builder(tls, Proxies::FromEnvironment)
+        // Distributions redirect to their mirrors.
+        .redirect(Policy::default())
         .https_only(is_https_only)
         // Requests are not retried, so none may meet a connection that the server is just closing.
         .pool_max_idle_per_host(0)

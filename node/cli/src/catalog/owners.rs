@@ -6,7 +6,6 @@
 
 use glimpse_client::Client;
 use glimpse_protocol::checksum::Checksum;
-use reqwest::Method;
 use serde_json::Value;
 
 use super::{
@@ -77,9 +76,7 @@ async fn add_own_project(
 /// Returns the project for which the client acts. Only a new record shows that for every kind of login.
 pub(super) async fn find_own_project(client: &Client, name: &str) -> Result<String, CommandError> {
     let record = candidate_record(name);
-    let created = client
-        .change(Method::POST, "/v2/images", Some(&record))
-        .await?;
+    let created = client.create_image(&record).await?;
     // If this fails, a later run deletes the empty candidate.
     drop(delete_image_if_unchanged(client, &created).await);
     Ok(text(&created["owner"]).to_owned())

@@ -1,13 +1,13 @@
 //! Changes and deletes image records, unless another client has changed them since they were read.
 
-use glimpse_client::Client;
+use glimpse_client::{Client, PATCH_TYPE};
 use http::{HeaderMap, header};
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
 use super::versions::SERIAL;
 use crate::{
-    image::{PATCH_TYPE, find::image_api_path, id},
+    image::{find::image_api_path, id},
     output::CommandError,
 };
 

@@ -4,19 +4,16 @@ use std::collections::BTreeSet;
 
 use clap::Args;
 use glimpse_client::Client;
-use reqwest::{Method, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 
 use super::{
-    find::{find_and_announce, find_image_to_change, image_api_path},
+    find::{find_and_announce, find_image_to_change, id},
     list::parse_pair,
 };
 use crate::{
     json::{items, text},
     output::{CommandError, CommandResult, Output, run_and_report_each},
 };
-
-pub(crate) const PATCH_TYPE: &str = "application/openstack-images-v2.1-json-patch";
 
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
@@ -171,10 +168,10 @@ impl ImageNames {
         done: &'static str,
         output: Output,
     ) -> CommandResult {
-        let request = async |image: &str| -> Result<Value, CommandError> {
+        let request = async |image: &str| -> Result<(), CommandError> {
             let image = find_and_announce(client, image, output).await?;
-            let path = format!("{}/actions/{action}", image_api_path(&image));
-            Ok(client.change(Method::POST, &path, None).await?)
+            client.run_image_action(id(&image), action).await?;
+            Ok(())
         };
         run_and_report_each(&self.images, done, output, request).await
     }
@@ -202,11 +199,5 @@ async fn patch_image(
         let message = "nothing to change; --help lists the options";
         return Err(CommandError::Usage(message.to_owned()));
     }
-    let path = image_api_path(image);
-    let response = client.call(Method::PATCH, &path, |request| {
-        request
-            .header(CONTENT_TYPE, PATCH_TYPE)
-            .body(json!(changes).to_string())
-    });
-    Ok(response.await?.json()?)
+    Ok(client.patch_image(id(image), changes).await?)
 }

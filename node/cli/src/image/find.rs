@@ -1,10 +1,9 @@
 //! Looks up images by ID, name or the prefix of an ID.
 
-use glimpse_client::{Client, escape};
+use glimpse_client::{Client, PAGE_SIZE, Pager, escape};
 use glimpse_text::terminal::escape_inline;
 use serde_json::Value;
 
-use super::pages::{PAGE_SIZE, Page};
 use crate::{
     json::text,
     output::{CommandError, Output, print_message},
@@ -224,19 +223,20 @@ async fn find_images_by_id_prefix(
         let path = format!(
             "/v2/images?limit={PAGE_SIZE}&visibility=all&member_status=all&os_hidden={hidden}"
         );
-        let sample = Page::fetch(client, &path).await?;
+        let sample = Pager::open(client, &path, "images").await?.page;
         if sample.next.is_none() {
-            found.extend(sample.images.into_iter().filter(is_match));
+            found.extend(sample.items.into_iter().filter(is_match));
             continue;
         }
         let closest = sample
-            .images
+            .items
             .iter()
             .filter(|image| is_before(image))
             .map(id)
             .max();
         let marker = closest.map_or_else(String::new, |id| format!("&marker={id}"));
-        let sorted = Page::fetch(client, &format!("{path}&sort=id:asc{marker}")).await?;
+        let path = format!("{path}&sort=id:asc{marker}");
+        let sorted = Pager::open(client, &path, "images").await?;
         let collect = |image: Value| {
             if !is_match(&image) {
                 return is_before(&image);
@@ -244,7 +244,7 @@ async fn find_images_by_id_prefix(
             found.push(image);
             found.len() < MAX_MATCHES
         };
-        sorted.visit_images_across_pages(client, collect).await?;
+        sorted.visit(collect).await?;
     }
     Ok(found)
 }

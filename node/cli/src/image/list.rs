@@ -3,17 +3,13 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
-use glimpse_client::Client;
+use glimpse_client::{Client, PAGE_SIZE, Pager};
 use glimpse_host::values::parse_duration;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 use wildmatch::WildMatch;
 
-use super::{
-    last_use, mislabeled,
-    pages::{PAGE_SIZE, Page},
-    projects::table_with_names,
-};
+use super::{last_use, mislabeled, projects::table_with_names};
 use crate::{
     json::{items, text, u64_or_zero},
     output::{CommandError, CommandResult, Output, print, print_json, print_message},
@@ -136,25 +132,30 @@ impl ListFilter {
         })
     }
 
-    async fn fetch_first_page(&self, client: &Client, size: usize) -> Result<Page, CommandError> {
+    async fn fetch_first_page<'a>(
+        &self,
+        client: &'a Client,
+        size: usize,
+    ) -> Result<Pager<'a>, CommandError> {
         let path = self.request_path(size);
         let needs_glimpse = self.needs_last_use() || self.short_of_copies;
         // `--long` does without the last use if the server lacks it or denies it to this user.
         if self.long
             && !needs_glimpse
-            && let Ok(page) = Page::fetch(client, &format!("{path}&os_glance_last_use=show")).await
-            && page.last_use.is_some()
+            && let Ok(pager) =
+                Pager::open(client, &format!("{path}&os_glance_last_use=show"), "images").await
+            && pager.page.last_use.is_some()
         {
-            return Ok(page);
+            return Ok(pager);
         }
-        let page = Page::fetch(client, &path).await?;
+        let pager = Pager::open(client, &path, "images").await?;
         // Other servers take Glimpse's parameters for property filters, and wrongly report that nothing matches.
-        if needs_glimpse && page.last_use.is_none() {
+        if needs_glimpse && pager.page.last_use.is_none() {
             let message = "this server does not track the use or the copies of images: --unused-for, \
                 --short-of-copies and --sort last_use do not work with Glance or older versions of Glimpse";
             return Err(message.into());
         }
-        Ok(page)
+        Ok(pager)
     }
 
     /// Returns at most `limit` matching images, and the `last_use` field of the first page.
@@ -169,8 +170,8 @@ impl ListFilter {
         } else {
             limit
         };
-        let page = self.fetch_first_page(client, size).await?;
-        let coverage = page.last_use.clone();
+        let pager = self.fetch_first_page(client, size).await?;
+        let coverage = pager.page.last_use.clone();
         let mut images = Vec::new();
         let collect = |image: Value| {
             if images.len() < limit && self.matches_name(&image) {
@@ -178,7 +179,7 @@ impl ListFilter {
             }
             images.len() < limit
         };
-        page.visit_images_across_pages(client, collect).await?;
+        pager.visit(collect).await?;
         Ok((images, coverage))
     }
 }

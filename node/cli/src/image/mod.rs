@@ -10,7 +10,6 @@ mod last_use;
 pub(crate) mod list;
 mod members;
 mod mislabeled;
-mod pages;
 mod projects;
 mod record;
 mod resume;
@@ -29,7 +28,6 @@ use crate::{
     output::{CommandError, CommandResult, run_and_report_each, show},
 };
 
-pub(crate) use change::PATCH_TYPE;
 pub use find::{find, id};
 pub(crate) use import::request_import;
 pub(crate) use mislabeled::download_first_bytes;
@@ -195,8 +193,7 @@ pub fn run(command: &ImageCommand) -> CommandResult {
         ImageAction::Delete { images } => {
             let delete = async |image: &str| {
                 let image = find::find_image_to_delete(client, image, output).await?;
-                let path = find::image_api_path(&image);
-                client.change(Method::DELETE, &path, None).await?;
+                client.delete_image(id(&image)).await?;
                 Ok::<(), CommandError>(())
             };
             run_and_report_each(images, "deleted", output, delete).await

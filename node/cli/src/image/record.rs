@@ -2,7 +2,6 @@
 
 use clap::Args;
 use glimpse_client::Client;
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::list::parse_pair;
@@ -66,7 +65,6 @@ impl NewImageArgs {
                 body[name] = value;
             }
         }
-        let created = client.change(Method::POST, "/v2/images", Some(&body)).await;
-        Ok(created?)
+        Ok(client.create_image(&body).await?)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use glimpse_client::replicate::record::Record;
+use glimpse_client::Record;
 use glimpse_host::{
     timestamp,
     values::{parse_duration, parse_size},

@@ -12,10 +12,10 @@ use std::{
 
 use clap::{Args, Subcommand};
 use glimpse_client::{
+    Client,
     replicate::{
         copier::{Copier, TransferLimits},
         dump::VerifyMode,
-        endpoint::Endpoint,
         plan::CopyOptions,
         retry::{RetryState, RunOptions},
     },
@@ -181,7 +181,7 @@ pub struct UploadArgs {
 }
 
 impl UploadArgs {
-    fn create_copier(&self, target: Endpoint, copy_args: &CopyArgs, known_chunks: usize) -> Copier {
+    fn create_copier(&self, target: Client, copy_args: &CopyArgs, known_chunks: usize) -> Copier {
         let options = CopyOptions {
             owner: copy_args.owner.clone(),
             without_data: copy_args.metadata_only,
@@ -207,7 +207,7 @@ fn print_over_progress_bar(text: &str) {
 
 impl CommonArgs {
     /// Logs in to a site and checks that its Image API responds.
-    async fn connect(&self, site: &str) -> Result<Endpoint, CommandError> {
+    async fn connect(&self, site: &str) -> Result<Client, CommandError> {
         let url = site.contains("://").then_some(site);
         let mut cloud = match url {
             // Ignore the `OS_*` variables. They describe a single cloud, whose token must not be sent to the other
@@ -227,7 +227,7 @@ impl CommonArgs {
         }
         let _notice =
             crate::progress::WaitNotice::start("the login and the first response of a site");
-        let endpoint = Endpoint::connect(&cloud, url).await?;
+        let endpoint = Client::connect_to_site(&cloud, url).await?;
         // Strip any credentials from the URL.
         let subject = format!("site {}", site.rsplit('@').next().unwrap_or_default());
         self.with_retries(&subject, async || endpoint.check_reachable().await)

@@ -4,12 +4,13 @@
 use std::{collections::BTreeMap, path::Path, pin::pin, process::ExitCode, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use glimpse_client::replicate::{
-    dump::{Dump, VerifyMode},
-    endpoint::Endpoint,
-    meter::Meter,
-    record::Record,
-    report::{ImageReport, Outcome},
+use glimpse_client::{
+    Client, Record,
+    replicate::{
+        dump::{Dump, VerifyMode},
+        meter::Meter,
+        report::{ImageReport, Outcome},
+    },
 };
 use glimpse_registry::image::ImageId;
 use indicatif::BinaryBytes;
@@ -153,7 +154,7 @@ async fn sync_sites(
 }
 
 async fn list_filtered_source_images(
-    source: &Endpoint,
+    source: &Client,
     common: &CommonArgs,
 ) -> Result<Vec<Record>, CommandError> {
     let mut images = list_site_images(source, "source", common).await?;
@@ -162,11 +163,11 @@ async fn list_filtered_source_images(
 }
 
 async fn list_site_images(
-    site: &Endpoint,
+    site: &Client,
     role: &str,
     common: &CommonArgs,
 ) -> Result<BTreeMap<ImageId, Record>, CommandError> {
-    let list = async || site.list(usize::MAX).await;
+    let list = async || site.list_all_images(usize::MAX).await;
     common
         .with_retries(&format!("listing the {role}"), list)
         .await
@@ -176,7 +177,7 @@ async fn list_site_images(
 /// rather than a dump, each image's members are fetched from it first.
 async fn sync_images_concurrently(
     mut images: Vec<Record>,
-    source: Option<&Endpoint>,
+    source: Option<&Client>,
     meter: &Meter,
     common: &CommonArgs,
     sync: impl AsyncFn(Record) -> ImageReport,
@@ -198,7 +199,7 @@ async fn sync_images_concurrently(
         if let Some(source) = source.filter(|_| common.members) {
             let subject = format!("the members of image {}", image.id);
             match common
-                .with_retries(&subject, async || source.members(&image).await)
+                .with_retries(&subject, async || source.image_members(&image).await)
                 .await
             {
                 Ok(members) => image.members = members,

@@ -5,7 +5,6 @@ use std::{net::IpAddr, ops::Range, sync::Arc, time::Duration};
 use bytes::Bytes;
 use glimpse_client::{
     Client, RangedImage,
-    replicate::endpoint::Endpoint,
     transfer::{Attempts, TransferError},
 };
 use glimpse_registry::image::ImageId;
@@ -23,7 +22,7 @@ impl RemoteDisk {
     /// Opens the image `id` of `size` bytes, and fetches its manifest if the service has one.
     pub async fn new(client: Client, id: ImageId, size: u64, retry_timeout: Duration) -> Self {
         Self {
-            image: RangedImage::open(Arc::new(Endpoint(client)), id, size).await,
+            image: RangedImage::open(Arc::new(client), id, size).await,
             retry_timeout,
         }
     }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use glimpse_config::nova_settings::NovaSettings;
 use glimpse_registry::image::ImageId;
@@ -302,19 +302,21 @@ impl Page {
                 .await
         };
         let body = nova.with_login(fetch).await?;
-        let mut page: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let Some(Value::Array(records)) = page.get_mut("images").map(Value::take) else {
-            bail!("the response is not a list of images");
-        };
+        let body = serde_json::from_slice(&body).unwrap_or_default();
+        let page = glimpse_client::Page::parse(body, "images").ok();
+        let page = page.context("the response is not a list of images")?;
 
         // Take only the marker from the link, so that the upstream cannot send the edge's token to another path.
-        let next = page["next"].as_str().map(|link| {
+        let next = page.next.as_deref().map(|link| {
             link.split(['?', '&'])
                 .find_map(|pair| pair.strip_prefix("marker=")?.parse::<ImageId>().ok())
                 .context("the link to the next page has no marker")
         });
         let next = next.transpose()?;
-        Ok(Self { records, next })
+        Ok(Self {
+            records: page.items,
+            next,
+        })
     }
 
     fn change_times(&self) -> BTreeSet<String> {

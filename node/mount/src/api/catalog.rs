@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_client::{Client, replicate::record::Record};
+use glimpse_client::{Client, PAGE_SIZE, Record};
 use glimpse_host::timestamp;
 use glimpse_registry::image::ImageId;
 use glimpse_text::terminal::escape_inline;
@@ -107,7 +107,7 @@ async fn list_active_images(
     filter: &str,
     limit: usize,
 ) -> io::Result<Vec<Record>> {
-    let path = format!("/v2/images?status=active&limit=1000{filter}");
+    let path = format!("/v2/images?status=active&limit={PAGE_SIZE}{filter}");
     let images = client.list(&path, "images", limit).await;
     Ok(images
         .map_err(io::Error::other)?

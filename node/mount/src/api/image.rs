@@ -7,7 +7,7 @@ use std::{io, mem, ops::Range, sync::Arc, time::Duration};
 
 use backon::{ExponentialBuilder, Retryable as _};
 use glimpse_cache::{chunk_index, overlapping_chunks};
-use glimpse_client::{RangedImage, replicate::endpoint::Endpoint, transfer::TransferError};
+use glimpse_client::{Client, RangedImage, transfer::TransferError};
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
@@ -23,7 +23,7 @@ const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 pub(super) struct RemoteImage {
-    endpoint: Arc<Endpoint>,
+    client: Arc<Client>,
     version: Arc<ImageVersion>,
     /// Set by the first request, which `confirm` makes. That request's check also covers the manifest in here.
     ranged: OnceCell<RangedImage>,
@@ -33,9 +33,9 @@ pub(super) struct RemoteImage {
 }
 
 impl RemoteImage {
-    pub(super) fn new(endpoint: Arc<Endpoint>, version: Arc<ImageVersion>) -> Self {
+    pub(super) fn new(client: Arc<Client>, version: Arc<ImageVersion>) -> Self {
         Self {
-            endpoint,
+            client,
             version,
             ranged: OnceCell::new(),
             validator: Mutex::new(None),
@@ -51,11 +51,11 @@ impl RemoteImage {
 
     async fn read_once(&self, range: &Range<u64>) -> Result<Vec<u8>, TransferError> {
         let ImageVersion { id, size, .. } = *self.version;
-        let open = || RangedImage::open(Arc::clone(&self.endpoint), id, size);
+        let open = || RangedImage::open(Arc::clone(&self.client), id, size);
         let response = self.ranged.get_or_init(open).await.read(range).await?;
         let is_known = response.validator.is_some() && response.validator == *self.validator.lock();
         if !is_known {
-            let record = self.endpoint.show(id).await?;
+            let record = self.client.show_image(id).await?;
             let current = record.as_ref().and_then(ImageVersion::from_record);
             if !current.is_some_and(|current| self.version.is_same_data(&current)) {
                 return Err(TransferError::Refused(

@@ -12,7 +12,7 @@ use std::{
 };
 
 use fuser::FileType;
-use glimpse_client::{Client, replicate::endpoint::Endpoint};
+use glimpse_client::Client;
 use parking_lot::RwLock;
 use rustix::{io::Errno, process};
 
@@ -35,18 +35,18 @@ pub async fn mount_api(
     refresh_interval: Duration,
     allow_other: bool,
 ) -> io::Result<Mount> {
-    let endpoint = Arc::new(Endpoint(client));
-    let catalog = Catalog::fetch(&endpoint.0).await;
+    let client = Arc::new(client);
+    let catalog = Catalog::fetch(&client).await;
     let catalog =
         catalog.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
     let catalog = Arc::new(RwLock::new(catalog));
     glimpse_concurrency::spawn(refresh_catalog(
-        Arc::clone(&endpoint),
+        Arc::clone(&client),
         Arc::downgrade(&catalog),
         refresh_interval,
     ));
     let view = ApiView {
-        endpoint,
+        client,
         catalog,
         mounted_at: SystemTime::now(),
     };
@@ -58,15 +58,11 @@ pub async fn mount_api(
 }
 
 /// Replaces the catalog periodically, as long as the file system has it.
-async fn refresh_catalog(
-    endpoint: Arc<Endpoint>,
-    catalog: Weak<RwLock<Catalog>>,
-    interval: Duration,
-) {
+async fn refresh_catalog(client: Arc<Client>, catalog: Weak<RwLock<Catalog>>, interval: Duration) {
     let mut was_failing = false;
     loop {
         tokio::time::sleep(interval).await;
-        let fetched = Catalog::fetch(&endpoint.0).await;
+        let fetched = Catalog::fetch(&client).await;
         let Some(catalog) = catalog.upgrade() else {
             return;
         };
@@ -82,7 +78,7 @@ async fn refresh_catalog(
 }
 
 struct ApiView {
-    endpoint: Arc<Endpoint>,
+    client: Arc<Client>,
     catalog: Arc<RwLock<Catalog>>,
     mounted_at: SystemTime,
 }
@@ -154,7 +150,7 @@ impl Source for ApiView {
             return Err(Errno::ISDIR.into());
         };
         Ok(Arc::new(RemoteImage::new(
-            Arc::clone(&self.endpoint),
+            Arc::clone(&self.client),
             Arc::clone(version),
         )))
     }

@@ -1,6 +1,6 @@
 //! Pure functions that decide what to do for an image at a remote site, and what may be deleted there.
 
-use glimpse_client::replicate::record::Record;
+use glimpse_client::Record;
 
 use super::ledger::Entry;
 

@@ -3,9 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_client::{
-    replicate::{
-        copier::Copier, plan::CopyConflict, record::Record, report::Outcome, retry::RunOptions,
-    },
+    Record,
+    replicate::{copier::Copier, plan::CopyConflict, report::Outcome, retry::RunOptions},
     transfer::TransferError,
 };
 use glimpse_config::SiteConfig;
@@ -94,7 +93,7 @@ impl ImageSync<'_> {
         let id = image.id;
         let target = &self.copier.target;
         let wanted = build_image_record(image, members);
-        let remote = target.show(id).await?;
+        let remote = target.show_image(id).await?;
 
         let has_its_data = remote
             .as_ref()
@@ -132,7 +131,7 @@ impl ImageSync<'_> {
             has_changed = line.result != Outcome::Equal;
             if image.checksum.is_none() {
                 // The data was never hashed locally, so record the site's size and checksum.
-                let remote = target.show(id).await?;
+                let remote = target.show_image(id).await?;
                 entry.size = remote.as_ref().and_then(Record::size);
                 entry.checksum =
                     remote.and_then(|remote| Some(remote.text("checksum")?.to_owned()));
@@ -151,11 +150,11 @@ impl ImageSync<'_> {
     async fn delete_at_remote_site(&self, id: ImageId, entry: Entry) -> Result<bool, SyncError> {
         let site = &self.site.name;
         let target = &self.copier.target;
-        let mut remote = target.show(id).await?.filter(|_| entry.is_ours);
+        let mut remote = target.show_image(id).await?.filter(|_| entry.is_ours);
         // Cancel an interrupted upload, which would otherwise wait a day for its remaining data.
         let is_saving = remote.as_ref().map(Record::status) == Some("saving");
         if is_saving && target.cancel_resumable(id).await? {
-            remote = target.show(id).await?;
+            remote = target.show_image(id).await?;
         }
         let is_deleted = match remote {
             None => false,
@@ -173,9 +172,9 @@ impl ImageSync<'_> {
                 if remote.image["protected"] == true {
                     let unprotect =
                         [json!({"op": "replace", "path": "/protected", "value": false})];
-                    target.patch(id, &unprotect).await?;
+                    target.patch_image(id, &unprotect).await?;
                 }
-                target.delete(id).await?;
+                target.delete_image(id).await?;
                 tracing::info!(image.id = %id, site, "replicated the deletion of an image to a site");
                 true
             }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use glimpse_cache::Manifest;
 use glimpse_client::{
-    replicate::{DataStream, Source, record::Record},
+    Record,
+    replicate::{DataStream, Source},
     transfer::TransferError,
 };
 use glimpse_data::{

@@ -16,10 +16,12 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use glimpse_client::replicate::{
-    copier::{Copier, TransferLimits},
-    endpoint::Endpoint,
-    plan::CopyOptions,
+use glimpse_client::{
+    Client,
+    replicate::{
+        copier::{Copier, TransferLimits},
+        plan::CopyOptions,
+    },
 };
 use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
@@ -58,10 +60,10 @@ pub struct SiteReplicator {
     report: Report,
 }
 
-async fn connect_to_site(site: &SiteConfig) -> anyhow::Result<Endpoint> {
+async fn connect_to_site(site: &SiteConfig) -> anyhow::Result<Client> {
     let cloud = load_site_cloud(site).map_err(anyhow::Error::msg)?;
     let url = Some(site.endpoint.as_str()).filter(|url| !url.is_empty());
-    let endpoint = Endpoint::connect(&cloud, url).await?;
+    let endpoint = Client::connect_to_site(&cloud, url).await?;
     let checked = endpoint.check_reachable().await;
     checked.map_err(|error| anyhow::Error::msg(error.cause()))?;
     Ok(endpoint)
