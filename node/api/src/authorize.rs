@@ -13,7 +13,7 @@ use glimpse_auth::{
 use glimpse_data::stores::location_repair;
 use glimpse_http::error::ApiError;
 use glimpse_registry::{
-    Confirmed, View,
+    View,
     image::{Image, ImageId, Visibility},
     query::Scope,
     restoring,
@@ -21,16 +21,6 @@ use glimpse_registry::{
 };
 
 use crate::{ApiResult, state::ApiState};
-
-/// What a handler's decision to serve a read depended on. Only a response that comes with a grant can be repeated by a
-/// prepared read.
-pub(crate) struct ReadGrant {
-    /// The record that the handler has served.
-    pub(crate) image: Arc<Image>,
-    /// Runs the handler's own access rules again, and returns true if they allow a repetition. They may depend on
-    /// anything in the registry, the policy and the configuration.
-    pub(crate) recheck: fn(&ApiState, &Context, &Image) -> bool,
-}
 
 /// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn visibility_scope(context: &Context) -> Scope {
@@ -64,21 +54,11 @@ pub(crate) async fn find_current_visible_image(
     id: &str,
 ) -> ApiResult<Arc<Image>> {
     let now = app.registry.confirm().await?;
-    let image = find_visible_image_as_of(app, context, id, now)?;
+    let image = match find_visible_image_locally(app, context, id) {
+        Some(image) => image,
+        None => find_visible_image(&app.registry.read_at(now)?, context, id)?,
+    };
     Ok(location_repair::repair_and_save(app, image).await)
-}
-
-/// Like [`find_visible_image`], in a state at least as new as `now`. Takes a registry view only if it must.
-pub(crate) fn find_visible_image_as_of(
-    app: &ApiState,
-    context: &Context,
-    id: &str,
-    now: Confirmed,
-) -> ApiResult<Arc<Image>> {
-    match find_visible_image_locally(app, context, id) {
-        Some(image) => Ok(image),
-        None => find_visible_image(&app.registry.read_at(now)?, context, id),
-    }
 }
 
 /// Returns the up-to-date record of the image in the path if it is visible to the caller and the policy allows `rule`.

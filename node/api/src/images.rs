@@ -45,8 +45,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::{
-    ApiResult,
-    authorize::{self, ReadGrant},
+    ApiResult, authorize,
     concurrency::{acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,
@@ -283,7 +282,6 @@ pub(crate) async fn show_image(
     context: &Context,
     id: &str,
     headers: &HeaderMap,
-    grant: &mut Option<ReadGrant>,
 ) -> ApiResult {
     if headers.contains_key(hold::GONE) {
         Box::pin(holds::reject_if_gone(app, id)).await?;
@@ -300,22 +298,13 @@ pub(crate) async fn show_image(
             (authorize::find_visible_image(&view, context, id)?, age)
         }
     };
-    check_show_access(app, context, &image)?;
+    authorize::enforce_image_policy(app, "get_image", context, &image)?;
     let render = || image_response_with_etag(app, context, &image, app.memory.reservation());
     let response = precondition::respond_if_modified(headers, image.version, render)?;
     if last_use::show_counts_as_use(app, context, &image, headers) {
         usage::last_use::record_image_use(app, image.id);
     }
-    *grant = Some(ReadGrant {
-        image,
-        recheck: |app, context, image| check_show_access(app, context, image).is_ok(),
-    });
     Ok(age.add_header(response))
-}
-
-/// Applies all access rules for showing an image that is visible to the caller. Prepared reads run it too.
-fn check_show_access(app: &ApiState, context: &Context, image: &Image) -> ApiResult<()> {
-    authorize::enforce_image_policy(app, "get_image", context, image)
 }
 
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no

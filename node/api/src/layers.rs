@@ -14,6 +14,7 @@ use glimpse_config::AuthMode;
 use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
+    admin::panic_message,
     cors,
     error::ApiError,
     framing, range,
@@ -33,8 +34,6 @@ use crate::{
         versions::{self, Negotiated, OfferedVersions},
     },
     gzip, memory, openapi,
-    prepared::Candidate,
-    recording,
     request::caller,
     resource::{Flag, Resource},
     responses, router,
@@ -70,12 +69,6 @@ impl Service for Api {
 /// Handles one request, from assigning its ID to logging its response.
 async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Response {
     let app = &api.app;
-    let client = request.extensions().get::<Client>().cloned();
-    // This comes first, because a candidate must note the configuration's version before anything reads a setting.
-    let mut candidate = client
-        .as_ref()
-        .and_then(|client| Candidate::from_repeated_request(app, client, &request));
-
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = app.config.limits.max_request_id_length;
@@ -89,7 +82,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
     }
 
     let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
-    entry.client = client;
+    entry.client = request.extensions().get::<Client>().cloned();
     if !method.is_safe() && app.config.api.enable_proxy_headers_parsing {
         entry.record_forwarded_for(request.headers());
     }
@@ -104,12 +97,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = pin!(authenticate_and_route_request(
-                api,
-                request,
-                &mut entry,
-                candidate.as_deref_mut()
-            ));
+            let answer = pin!(authenticate_and_route_request(api, request, &mut entry));
             let answer = AssertUnwindSafe(trace.scope(answer));
             let caught = answer.catch_unwind().await;
             caught.unwrap_or_else(|panic| Err(record_panic_as_500(&app.metrics, panic.as_ref())))
@@ -144,7 +132,9 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
     }
 
     let route = app.metrics.route(entry.route, &method, response.status());
-    recording::record_request_duration(app, &route, entry.elapsed());
+    let elapsed = entry.elapsed();
+    route.record(elapsed);
+    app.overload.record_request(elapsed);
 
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
@@ -152,9 +142,6 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         cors_headers.apply(response.headers_mut());
     }
 
-    if let Some(candidate) = candidate {
-        response = candidate.offer_prepared_read(app, &entry, response);
-    }
     entry.record_response(response)
 }
 
@@ -183,9 +170,11 @@ fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
     );
 }
 
-/// Records a handler panic and returns a 500.
+/// Records a handler panic and returns a 500. A panic caused by corrupt data may recur, so the node reports itself as
+/// not ready for a while.
 fn record_panic_as_500(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
-    recording::record_panic(metrics, panic);
+    tracing::error!(panic = panic_message(panic), "a handler panicked");
+    metrics.record_panic();
     responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }
 
@@ -193,7 +182,6 @@ async fn authenticate_and_route_request(
     api: &Api,
     mut request: Request<Body>,
     entry: &mut AccessLogEntry,
-    candidate: Option<&mut Candidate>,
 ) -> ApiResult {
     let app = &api.app;
     framing::check(&request)?;
@@ -360,14 +348,9 @@ async fn authenticate_and_route_request(
             .inspect_err(|_| app.metrics.refuse_download("overload"))?;
     }
 
-    let mut grant = None;
-    let response = router::route_request(api, &context, resource, request, &mut grant).await?;
+    let response = router::route_request(api, &context, resource, request).await?;
     if temp_url.is_some() {
-        // The grant is dropped, because a prepared read would not check the URL's expiry.
         return temp_urls::adapt_temp_url_response(response);
-    }
-    if let Some(candidate) = candidate {
-        candidate.granted = grant.map(|grant| (context, grant));
     }
     Ok(response)
 }

@@ -3,14 +3,10 @@
 //!
 //! `layers` receives a request, finds its row in `routes`, and has `router` call the row's handler. The handler
 //! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
-//! logs the request. `prepared` serves the shows and ranges that a connection repeats.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
+//! logs the request.
 
 mod authorize;
 mod cache;
-mod compat;
 mod concurrency;
 pub mod create_rate;
 pub(crate) mod discovery;
@@ -20,8 +16,6 @@ pub(crate) mod layers;
 pub mod memory;
 mod metadefs;
 mod openapi;
-mod prepared;
-mod recording;
 mod request;
 mod resource;
 mod responses;
@@ -34,9 +28,7 @@ pub mod state;
 mod tasks;
 pub mod transfer;
 
-#[doc(hidden)]
 pub use discovery::healthcheck::can_serve;
-#[doc(hidden)]
 pub use metadefs::create_namespace_command;
 pub use service::Api as ImageApi;
 

@@ -10,9 +10,7 @@ use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
 use crate::{
-    ApiResult,
-    authorize::ReadGrant,
-    cache, memory,
+    ApiResult, cache, memory,
     request::body,
     resource::{Effect, Flag, Resource},
     routes::call_handler,
@@ -21,14 +19,12 @@ use crate::{
     transfer::chunks::{continuation, continuation_keys::rotate_continuation_keys, tickets},
 };
 
-/// Checks an authenticated request's resource, method and body, and passes the request to its handler. A handler whose
-/// response may be repeated sets `grant`.
+/// Checks an authenticated request's resource, method and body, and passes the request to its handler.
 pub(crate) async fn route_request(
     api: &Api,
     context: &Arc<Context>,
     resource: Option<&Resource<'_>>,
     request: Request<Body>,
-    grant: &mut Option<ReadGrant>,
 ) -> ApiResult {
     let app = &api.app;
     let method = request.method();
@@ -77,13 +73,7 @@ pub(crate) async fn route_request(
     let relayed = (rules.effect == Some(Effect::CacheChange)).then(|| Box::new(head.clone()));
     let handler = pin!(memory::with_memory_charged_to_caller(
         Arc::clone(context),
-        call_handler(
-            api,
-            context,
-            resource,
-            Request::from_parts(head, body),
-            grant
-        )
+        call_handler(api, context, resource, Request::from_parts(head, body))
     ));
 
     let result = match write {
@@ -137,7 +127,7 @@ mod tests {
                     .body(Body::empty())
                     .unwrap();
                 let caller = Arc::new(user_context("p", &["admin", "member", "reader"], true));
-                let answer = call_handler(&api, &caller, &resource, request, &mut None).await;
+                let answer = call_handler(&api, &caller, &resource, request).await;
                 // Deleting a task is listed as allowed but always returns 405, with an explanation from
                 // `tasks::reject_task_deletion`.
                 let task = *template == "tasks/{id}" && method == Method::DELETE;

@@ -19,7 +19,6 @@ use http::{Method, Request, request::Parts};
 
 use crate::{
     ApiResult,
-    authorize::ReadGrant,
     cache::{self, explain, legacy},
     discovery::info,
     images::{self, actions, deleted, import, locations, members, tags},
@@ -54,7 +53,7 @@ macro_rules! segment {
 /// `[value, default][0]` gives an optional column its default.
 macro_rules! routes {
     (
-        |$api:ident, $app:ident, $caller:ident, $request:ident, $query:ident, $headers:ident, $grant:ident|
+        |$api:ident, $app:ident, $caller:ident, $request:ident, $query:ident, $headers:ident|
         $($first:ident $(/ $segment:tt)*: $authentication:ident $([$($route_flag:ident),+])? $(as $label:ident)? {
             $($($method:ident)|+: $body:ident $([$effect:ident])? => $handler:expr),+ $(,)?
         })+
@@ -88,7 +87,6 @@ macro_rules! routes {
             $caller: &Arc<Context>,
             resource: &Resource<'_>,
             $request: Request<Body>,
-            $grant: &mut Option<ReadGrant>,
         ) -> ApiResult {
             let $app = &$api.app;
             let $query = $request.uri().query().unwrap_or_default();
@@ -111,19 +109,19 @@ const DEFINITIONS: &str = "/v2/metadefs/namespaces/{namespace}/{part}";
 const DEFINITION: &str = "/v2/metadefs/namespaces/{namespace}/{part}/{name}";
 
 routes! {
-    |api, app, caller, request, query, headers, grant|
+    |api, app, caller, request, query, headers|
 
     images: Token {
         GET: Allowed => images::list_images(api, Arc::clone(caller), query, headers),
         POST: Allowed [Change] => images::handle_create_image(app, caller, request),
     }
     images/{id}: Token {
-        GET: Refused => images::show_image(app, caller, id, headers, grant),
+        GET: Refused => images::show_image(app, caller, id, headers),
         PATCH: Allowed [Update] => images::update_image(api, caller, id, request),
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
-        GET | HEAD: Refused => image_data::serve_image_download(app, caller, id, request, grant),
+        GET | HEAD: Refused => image_data::download(app, caller, id, request),
         PUT: ImageData [Transfer] => image_data::dispatch_plain_or_resumable_upload(app, caller, id, request),
     }
     images/{id}/uploads/{upload}: Token {

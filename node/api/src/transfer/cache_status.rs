@@ -13,7 +13,7 @@ use crate::state::ApiState;
 const MAX_CHUNKS: u64 = 4096;
 
 /// The value for a range whose chunks are all on this node.
-pub(crate) const HIT: &str = "glimpse; hit";
+const HIT: &str = "glimpse; hit";
 
 /// Returns the `Cache-Status` value for a byte range of an image.
 pub(crate) fn cache_status_header(

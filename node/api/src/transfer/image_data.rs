@@ -29,8 +29,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
-    ApiResult,
-    authorize::{self, ReadGrant},
+    ApiResult, authorize,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staged_upload_api_error,
@@ -250,23 +249,12 @@ pub async fn download(
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    serve_image_download(app, context, id, request, &mut None).await
-}
-
-/// Like [`download`], and sets `grant` if a prepared read may repeat the response.
-pub(crate) async fn serve_image_download(
-    app: &Arc<ApiState>,
-    context: &Context,
-    id: &str,
-    request: Request<Body>,
-    grant: &mut Option<ReadGrant>,
-) -> ApiResult {
     // Dropping the body is safe, because the router has already rejected downloads that have one.
     let (request, _) = request.into_parts();
     let prefer = parse_preferred_stores(request.uri.query().unwrap_or_default());
     let headers = &request.headers;
     let (mut image, mut age, mut edge_headers) =
-        authorize_download(app, context, id, headers, &prefer, grant).await?;
+        authorize_download(app, context, id, headers, &prefer).await?;
     if !has_data(&image) {
         return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     }
@@ -274,10 +262,8 @@ pub(crate) async fn serve_image_download(
     // HEAD needs a permit too, because it may also wait while a lost manifest is rebuilt from the full data.
     let slot = wait_for_download_slot(app, context).await?;
     if slot.has_waited() {
-        (image, age, edge_headers) = Box::pin(authorize_download(
-            app, context, id, headers, &prefer, grant,
-        ))
-        .await?;
+        (image, age, edge_headers) =
+            Box::pin(authorize_download(app, context, id, headers, &prefer)).await?;
     }
 
     let options = DownloadOptions {
@@ -342,23 +328,11 @@ async fn authorize_download(
     id: &str,
     headers: &HeaderMap,
     prefer: &[String],
-    grant: &mut Option<ReadGrant>,
 ) -> ApiResult<(Arc<Image>, staleness::Age, HeaderMap)> {
     let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let image = authorize::find_visible_image(&view, context, id)?;
     let issuer = tickets::is_ticket_requested(app, headers).then(|| TicketIssuer::new(app, view));
     check_download_access(app, context, &image, prefer)?;
-
-    let wants_continuation = continuation::is_continuation_requested(app, headers);
-    if issuer.is_none() && !wants_continuation && prefer.is_empty() {
-        *grant = Some(ReadGrant {
-            image: Arc::clone(&image),
-            recheck: |app, context, image| {
-                check_download_access(app, context, image, &[]).is_ok()
-                    && has_member_rejected_image(app, context, image) == Ok(false)
-            },
-        });
-    }
 
     let mut edge_headers = match issuer {
         Some(issuer) => issuer?.build_edge_response_headers(app, context, image.id)?,
@@ -367,13 +341,13 @@ async fn authorize_download(
     edge_headers.extend(tickets::property_protection_header(app, headers));
 
     let image = location_repair::repair_and_save(app, image).await;
-    // As in Glance, such a download is allowed. Each one is logged, so a prepared read must not repeat it.
+    // As in Glance, such a download is allowed.
     if has_member_rejected_image(app, context, &image)? {
         let project = context.project_id.as_deref();
         tracing::info!(image.id = %image.id, project.id = project, "a member is downloading an image it rejected");
     }
 
-    if wants_continuation
+    if continuation::is_continuation_requested(app, headers)
         && let Some(token) =
             Box::pin(continuation::issue_continuation_token(app, &image, headers)).await
     {
@@ -382,8 +356,8 @@ async fn authorize_download(
     Ok((image, age, edge_headers))
 }
 
-/// Applies all access rules for downloading an image that is visible to the caller. Prepared reads run it too. The
-/// order decides which error the client sees.
+/// Applies all access rules for downloading an image that is visible to the caller. The order decides which error the
+/// client sees.
 pub(super) fn check_download_access(
     app: &ApiState,
     context: &Context,

@@ -1,5 +1,5 @@
 //! Per-connection information for the access log: the client's address, and why the connection was lost. Every request
-//! carries it as an extension. It also lets a handler send interim (1xx) responses and offer a prepared read.
+//! carries it as an extension. It also lets a handler send interim (1xx) responses.
 
 use std::{
     io,
@@ -15,8 +15,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
-
-use super::prepared::Handover;
 
 /// The client of one connection. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -38,7 +36,6 @@ struct Connection {
     interim: Mutex<Option<Interim>>,
     /// True if an interim response is pending. It is an atomic because it is checked for every write.
     has_interim: AtomicBool,
-    handover: Handover,
 }
 
 /// An interim (1xx) response that is waiting to be sent.
@@ -63,12 +60,7 @@ impl Client {
             aborted,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
-            handover: Handover::default(),
         }))
-    }
-
-    pub(super) fn handover(&self) -> &Handover {
-        &self.0.handover
     }
 
     /// Returns when the connection was accepted, which is before its TLS handshake.
@@ -101,12 +93,6 @@ impl Client {
         drop(sent.await);
     }
 
-    /// The released name of [`Self::send_interim`].
-    #[deprecated = "use `send_interim`"]
-    pub async fn interim(&self, head: String) {
-        self.send_interim(head).await
-    }
-
     /// Takes the pending interim response, if there is one.
     pub(super) fn take_interim_response(&self) -> Option<Interim> {
         let is_pending = self.0.has_interim.load(Ordering::Acquire);
@@ -129,12 +115,6 @@ impl Client {
         &self.0.address_text
     }
 
-    /// The released name of [`Self::address_text`].
-    #[deprecated = "use `address_text`"]
-    pub fn shown(&self) -> &str {
-        self.address_text()
-    }
-
     /// Returns the reason why a response was not completed:
     /// - `broken`: the disk failed while data was being sent from it.
     /// - `slow`: the client accepted no data for `limits.slow_client_timeout`, or became unreachable.
@@ -150,12 +130,6 @@ impl Client {
         } else {
             "left"
         }
-    }
-
-    /// The released name of [`Self::disconnect_reason`].
-    #[deprecated = "use `disconnect_reason`"]
-    pub fn lost(&self) -> &'static str {
-        self.disconnect_reason()
     }
 
     /// Records what a socket error reveals about why the connection was lost.

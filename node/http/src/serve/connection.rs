@@ -1,5 +1,4 @@
-//! Serves one connection with hyper and with the prepared reads that the service offers, and shuts it down
-//! gracefully when the listener drains.
+//! Serves one connection with hyper, and shuts it down gracefully when the listener drains.
 
 use std::{
     convert::Infallible,
@@ -36,7 +35,6 @@ use tower_http::sensitive_headers::SetSensitiveRequestHeaders;
 use super::{
     Client, Counters, LOCAL, Server, Service, Settings, Tls,
     peers::{PeerLimiter, PeerPermit},
-    prepared::{Offer, Offers},
     proxy::{self, HeaderError},
     reject::ConnectionRejector,
     socket::{CountedStream, Stream},
@@ -67,8 +65,6 @@ pub(super) struct ConnectionError {
 pub(super) enum FailureCause {
     #[error(transparent)]
     Http(hyper::Error),
-    #[error(transparent)]
-    PreparedRead(io::Error),
     #[error("TLS: {0}")]
     Handshake(io::Error),
     #[error("PROXY protocol: {0}")]
@@ -80,7 +76,6 @@ impl FailureCause {
     pub(super) fn is_wrong_protocol(&self) -> bool {
         match self {
             Self::Http(cause) => cause.is_parse(),
-            Self::PreparedRead(_) => false,
             Self::Handshake(cause) => cause.kind() == io::ErrorKind::InvalidData,
             Self::Proxy(cause) => !matches!(cause, HeaderError::Io(_)),
         }
@@ -225,10 +220,10 @@ impl<S: Service> ListenerState<S> {
         {
             client.set_certificate(certificate);
         }
-        let mut stream = CountedStream::new(
+        let stream = CountedStream::new(
             stream,
             &self.counters,
-            client,
+            client.clone(),
             self.mappings.clone(),
             (peer == LOCAL).then_some(self.settings.slow_client_timeout),
         );
@@ -238,28 +233,6 @@ impl<S: Service> ListenerState<S> {
         let mut drained = pin!(self.drain.notified());
         let _: Poll<()> = poll_fn(|context| Poll::Ready(drained.as_mut().poll(context))).await;
 
-        let mut offers = Offers::default();
-        loop {
-            let served = self.serve_with_hyper(stream).await;
-            let Some((offer, idle)) = served.map_err(|cause| failed(FailureCause::Http(cause)))?
-            else {
-                return Ok(());
-            };
-            let draining = Arc::clone(&self.draining);
-            offers.add_prepared_read(offer);
-            let served = offers.serve_prepared_reads(idle, &self.settings, draining);
-            stream = served
-                .await
-                .map_err(|cause| failed(FailureCause::PreparedRead(cause)))?;
-        }
-    }
-
-    /// Serves requests until the connection closes, or until a response that offers a prepared read has been sent.
-    async fn serve_with_hyper(
-        &self,
-        stream: CountedStream,
-    ) -> Result<Option<(Offer, CountedStream)>, hyper::Error> {
-        let client = stream.client().clone();
         // The service is cloned for each request. It holds only references and this connection's own list of credential
         // header names, so the clone allocates nothing and does not contend with other connections.
         let service =
@@ -270,7 +243,7 @@ impl<S: Service> ListenerState<S> {
 
         let mut finishing = false;
         let mut grace = None;
-        let offer = poll_fn(|context| {
+        poll_fn(|context| {
             // Poll the connection first, so that a request that has already arrived is served instead of dropped.
             let mut ended = Pin::new(&mut connection).poll(context);
             if ended.is_pending()
@@ -283,26 +256,13 @@ impl<S: Service> ListenerState<S> {
                     .is_ready()
             {
                 finishing = true;
-                client.handover().cancel();
                 Pin::new(&mut connection).graceful_shutdown();
                 ended = Pin::new(&mut connection).poll(context);
             }
-            if ended.is_pending()
-                && let Some(offer) = client.handover().take_offer_if_flushed()
-            {
-                return Poll::Ready(Ok(Some(offer)));
-            }
-            ended.map_ok(|()| None)
+            ended
         })
-        .await?;
-
-        let Some(offer) = offer else {
-            return Ok(None);
-        };
-        let parts = connection.into_parts();
-        let mut stream = parts.io.into_inner();
-        stream.push_back_unread_bytes(&parts.read_buf);
-        Ok(Some((offer, stream)))
+        .await
+        .map_err(|cause| failed(FailureCause::Http(cause)))
     }
 
     async fn respond(
@@ -322,7 +282,6 @@ impl<S: Service> ListenerState<S> {
 
         let mut response = self.service.answer(request).await;
         if self.draining.load(Ordering::Relaxed) {
-            client.handover().cancel();
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }

@@ -13,7 +13,6 @@ mod connection;
 mod file_reads;
 pub mod open_files;
 mod peers;
-pub mod prepared;
 mod proxy;
 mod reject;
 mod running;

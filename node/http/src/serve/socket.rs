@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
 use glimpse_cache::Mappings;
 use prometheus_client::metrics::counter::Counter;
 use tokio::{
@@ -49,8 +49,6 @@ pub struct CountedStream {
     write_timeout: Option<Duration>,
     /// The timer that fails a write which has been blocked for too long.
     write_timer: Option<Pin<Box<Sleep>>>,
-    /// Bytes that were read and counted, but put back for the next reader.
-    unread: Bytes,
 }
 
 impl CountedStream {
@@ -70,7 +68,6 @@ impl CountedStream {
             blocked_since: None,
             write_timeout,
             write_timer: None,
-            unread: Bytes::new(),
         }
     }
 
@@ -85,15 +82,6 @@ impl CountedStream {
         let write_timeout = (peer == LOCAL).then_some(slow_client_timeout);
         let stream = Stream::Plain(stream);
         Self::new(stream, counters, client, mappings, write_timeout)
-    }
-
-    pub(super) fn client(&self) -> &Client {
-        &self.client
-    }
-
-    /// Makes `bytes` the next bytes to be read.
-    pub(super) fn push_back_unread_bytes(&mut self, bytes: &[u8]) {
-        self.unread = [bytes, &self.unread[..]].concat().into();
     }
 
     /// Handles a blocked write. Stays pending, or fails once the write has been blocked for too long.
@@ -153,11 +141,6 @@ impl AsyncRead for CountedStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            let count = self.unread.len().min(buffer.remaining());
-            buffer.put_slice(&self.unread.split_to(count));
-            return Poll::Ready(Ok(()));
-        }
         let before = buffer.filled().len();
         let read = match &mut self.stream {
             Stream::Plain(stream) => ready!(Pin::new(stream).poll_read(context, buffer)),
@@ -232,15 +215,9 @@ impl AsyncWrite for CountedStream {
             self.client.requeue_interim_response(left);
             ready!(written)?;
         }
-        ready!(match &mut self.stream {
+        match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_flush(context),
             Stream::Tls(stream) => Pin::new(stream).poll_flush(context),
-        })?;
-        // No waker is needed, because the connection's task looks for a handover whenever hyper is pending.
-        if self.client.handover().record_flush_and_check_ready() {
-            Poll::Pending
-        } else {
-            Poll::Ready(Ok(()))
         }
     }
 

@@ -89,7 +89,7 @@ impl GuardedUpload {
         };
         let run_handler = async |body| {
             let request = Request::from_parts(head, body);
-            route_request(api, context, Some(resource), request, &mut None).await
+            route_request(api, context, Some(resource), request).await
         };
 
         match self.begin(api, context, length.ok().flatten()).await {

@@ -1,9 +1,9 @@
-//! Tests that a change affects the very next request of a connection with a prepared read.
+//! Tests that a change affects the very next request of an open connection.
 
 use std::fs;
 
 use glimpse_tests::{Node, Persona, Setup, eventually};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::reader::{Reader, any_image, identity_headers, warm_image};
 use crate::{
@@ -29,12 +29,13 @@ async fn assert_changes_take_effect(writer: &Node, node: &Node) {
         "member",
         "delete",
     ] {
-        data.prepare(node).await;
-        record.prepare(node).await;
+        data.get_ok().await;
+        record.get_ok().await;
         match change {
             "unrelated" => {
                 client.create_queued(json!({})).await;
-                assert!(data.probe(node).await.1 && record.probe(node).await.1);
+                data.get_ok().await;
+                record.get_ok().await;
             }
             "property" => {
                 client.replace(&id, "a", json!("2")).await.expect(200);
@@ -83,55 +84,18 @@ async fn assert_changes_take_effect(writer: &Node, node: &Node) {
 }
 
 #[tokio::test]
-async fn image_change_invalidates_prepared_read() {
+async fn image_change_affects_next_request() {
     let node = Setup::trusted().start().await;
     assert_changes_take_effect(&node, &node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn change_on_another_node_invalidates_prepared_read() {
+async fn change_on_another_node_affects_next_request() {
     let shared = tempfile::tempdir().unwrap();
     let setup = || cluster::setup(shared.path()).set("auth.mode", "trusted-headers");
     let nodes = cluster::start_each(3, setup).await;
     let leader = cluster::wait_for_leader(&nodes).await;
     assert_changes_take_effect(&nodes[leader], &nodes[(leader + 1) % 3]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn prepared_read_never_lags_behind_normal_read() {
-    let node = Node::start().await;
-    let client = node.client();
-    let id = client.create_queued(json!({})).await;
-    // Writes to large records keep the node busy between applying a change and acknowledging it.
-    let large = Value::from_iter((0..12).map(|number| (format!("p{number}"), "x".repeat(60_000))));
-    let mut written = vec![id.clone()];
-    for _ in 0..3 {
-        written.push(client.create_queued(large.clone()).await);
-    }
-    let writers = written.into_iter().map(|id| {
-        let client = node.client();
-        tokio::spawn(async move {
-            for value in 1..=60 {
-                client
-                    .replace(&id, "min_ram", json!(value))
-                    .await
-                    .expect(200);
-            }
-        })
-    });
-    let writers = Vec::from_iter(writers);
-    // A request with a query is never prepared.
-    let mut usual = Reader::for_show(&node, &format!("{id}?usual"), "").await;
-    let mut repeated = Reader::for_show(&node, &id, "").await;
-    while !writers.iter().all(|writer| writer.is_finished()) {
-        let first = usual.get().await.json()["min_ram"].as_u64();
-        let second = repeated.get().await.json()["min_ram"].as_u64();
-        assert!(first <= second, "read {second:?} after {first:?}");
-    }
-    for writer in writers {
-        writer.await.unwrap();
-    }
-    assert_eq!(repeated.prepare(&node).await.json()["min_ram"], 60);
 }
 
 #[tokio::test]
@@ -146,14 +110,14 @@ async fn new_caller_on_connection_is_authorized_again() {
         (identity_headers(&owner) + "If-None-Match: *\r\n", 304),
     ] {
         reader.headers = identity_headers(&owner);
-        reader.prepare(&node).await;
+        reader.get_ok().await;
         reader.headers = headers;
         assert_eq!(reader.get().await.status, status);
     }
 }
 
 #[tokio::test]
-async fn reload_invalidates_prepared_read() {
+async fn reload_affects_next_request() {
     let setup = Setup::trusted();
     let policy = setup.folder().join("policy.yaml");
     fs::write(&policy, "download_image: \"@\"\n").unwrap();
@@ -164,27 +128,17 @@ async fn reload_invalidates_prepared_read() {
     let owner = Persona::member("p");
     let (id, _) = warm_image(&node, &owner, json!({})).await;
     let mut record = Reader::for_show(&node, &id, &identity_headers(&owner)).await;
-    assert!(record.prepare(&node).await.json()["direct_url"].is_null());
+    assert!(record.get_ok().await.json()["direct_url"].is_null());
     node.configure("api.show_image_direct_url", true);
     node.write_config_file();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
     assert!(record.get().await.json()["direct_url"].is_string());
 
     let mut data = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
-    data.prepare(&node).await;
+    data.get_ok().await;
     fs::write(&policy, "download_image: \"!\"\n").unwrap();
     assert_eq!(node.command(&["reload"]).await.code, Some(0));
     assert_eq!(data.get().await.status, 403);
-
-    // The first check decides, so the server is never asked.
-    let remote = format!(
-        "download_image: \"role:member or http://{}/\"\n",
-        node.admin_address()
-    );
-    fs::write(&policy, remote).unwrap();
-    assert_eq!(node.command(&["reload"]).await.code, Some(0));
-    let mut data = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
-    data.assert_never_prepared(&node).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -199,7 +153,7 @@ async fn revoked_token_fails_after_cache_expiry() {
     let client = node.client().with_header("x-auth-token", "one");
     let id = client.create_queued(json!({})).await;
     let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: one\r\n").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     keystone.respond_with("404 Not Found", "");
     eventually("another connection is refused", async || {
         (client.show(&id).await.status == 401).then_some(())
@@ -220,7 +174,7 @@ async fn expired_token_is_rejected_while_cached() {
     let expiring = token_body(json!({"expires_at": format!("{expires_at:.6}")}));
     keystone.respond_with("200 OK", &expiring.to_string());
     let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: expiring\r\n").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     eventually("the token has expired", async || {
         (jiff::Timestamp::now() > expires_at).then_some(())
     })
@@ -236,9 +190,9 @@ async fn another_token_on_same_connection_is_validated() {
     let client = node.client().with_header("x-auth-token", "one");
     let id = client.create_queued(json!({})).await;
     let mut reader = Reader::for_show(&node, &id, "X-Auth-Token: one\r\n").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     let hits = node.metric("auth_cache_hits_total").await;
-    assert!(reader.probe(&node).await.1);
+    reader.get_ok().await;
     assert_eq!(node.metric("auth_cache_hits_total").await, hits + 1.0);
     keystone.respond_with("404 Not Found", "");
     reader.headers = "X-Auth-Token: ONE\r\n".to_owned();
@@ -246,11 +200,11 @@ async fn another_token_on_same_connection_is_validated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_without_quorum_serves_no_prepared_read() {
+async fn node_without_quorum_refuses_next_request() {
     let (_shared, mut nodes) = cluster::start(3).await;
     let (id, _) = any_image(&nodes[0]).await;
     let mut reader = Reader::for_download(&nodes[0], &id, "").await;
-    reader.prepare(&nodes[0]).await;
+    reader.get_ok().await;
     nodes[1].kill();
     nodes[2].kill();
     assert_eq!(reader.get().await.status, 503);

@@ -1,6 +1,5 @@
-//! Tests that a prepared read sends and records what the usual handlers would.
+//! Tests what a node sends and records for requests that follow each other on one connection.
 
-mod alternating;
 mod changes;
 mod connections;
 mod reader;
@@ -10,24 +9,23 @@ use std::time::{Duration, Instant};
 use glimpse_tests::{Node, Persona, Setup, eventually};
 use serde_json::{Value, json};
 
-pub(crate) use self::reader::prepared_response_count;
 use self::reader::{MIB, Reader, Response, any_image, identity_headers, warm_image};
 use crate::operations::{traces::Collector, usage::last_use};
 
 const REQUEST_ID: &str = "X-OpenStack-Request-ID: req-same\r\n";
 
-fn assert_same(prepared: &Response, usual: &Response) {
+fn assert_same(repeated: &Response, first: &Response) {
     let undated = |response: &Response| {
         let date = response.header("date").unwrap();
         assert!(date.len() == 29 && date.ends_with(" GMT"), "{date}");
         response.head.replace(date, "")
     };
-    assert_eq!(undated(prepared), undated(usual));
-    assert!(prepared.body == usual.body, "{}", prepared.head);
+    assert_eq!(undated(repeated), undated(first));
+    assert!(repeated.body == first.body, "{}", repeated.head);
 }
 
 #[tokio::test]
-async fn prepared_ranges_match_normal_responses() {
+async fn ranges_match_those_of_new_connections() {
     // Without a memory tier, large ranges are sent from the cache's files.
     for setup in [Setup::new(), Setup::on_disk().set("cache.memory", 0)] {
         let node = setup.start().await;
@@ -47,24 +45,18 @@ async fn prepared_ranges_match_normal_responses() {
                 cases.push((range, start..start + length));
             }
         }
-        reader.prepare(&node).await;
+        reader.get_ok().await;
         for (range, bytes) in cases {
-            let before = prepared_response_count(&node).await;
             let response = reader.range(&range).await;
             let mut new = Reader::for_download(&node, &id, REQUEST_ID).await;
             assert_same(&response, &new.range(&range).await);
             assert!(response.body == data[bytes], "{range}");
-            assert_eq!(
-                prepared_response_count(&node).await,
-                before + 1.0,
-                "{range}"
-            );
         }
     }
 }
 
 #[tokio::test]
-async fn long_or_invalid_range_is_not_prepared() {
+async fn long_or_invalid_range_keeps_connection_usable() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, REQUEST_ID).await;
@@ -77,20 +69,16 @@ async fn long_or_invalid_range_is_not_prepared() {
         ("bytes=99999999-", 416),
         ("pages=0-1", 416),
     ] {
-        reader.prepare(&node).await;
-        let before = prepared_response_count(&node).await;
+        reader.get_ok().await;
         let response = reader.range(range).await;
-        assert_eq!(
-            (response.status, prepared_response_count(&node).await),
-            (status, before)
-        );
+        assert_eq!(response.status, status);
         let mut new = Reader::for_download(&node, &id, REQUEST_ID).await;
         assert_same(&response, &new.range(range).await);
     }
 }
 
 #[tokio::test]
-async fn prepared_show_matches_normal_response() {
+async fn each_show_gets_its_own_request_id() {
     let node = Node::start().await;
     let id = node
         .client()
@@ -98,17 +86,16 @@ async fn prepared_show_matches_normal_response() {
         .await;
     let mut reader = Reader::for_show(&node, &id, REQUEST_ID).await;
     let mut new = Reader::for_show(&node, &id, REQUEST_ID).await;
-    assert_same(&reader.prepare(&node).await, &new.get().await);
+    assert_same(&reader.get_ok().await, &new.get().await);
 
     reader.headers = REQUEST_ID.replace("req-same", "other");
-    let (response, is_prepared) = reader.probe(&node).await;
-    assert!(is_prepared);
+    let response = reader.get().await;
     assert_eq!(response.header("x-openstack-request-id"), Some("req-other"));
     reader.headers = REQUEST_ID.replace("same", &"x".repeat(1000));
     assert_eq!(reader.get().await.status, 431);
 
     let mut reader = Reader::for_show(&node, &id, "").await;
-    let responses = [reader.prepare(&node).await, reader.get().await];
+    let responses = [reader.get_ok().await, reader.get().await];
     let [first, second] = responses
         .each_ref()
         .map(|it| it.header("x-openstack-request-id"));
@@ -116,65 +103,8 @@ async fn prepared_show_matches_normal_response() {
 }
 
 #[tokio::test]
-async fn gzip_or_cache_bypass_prevents_prepared_reads() {
-    let setup = Setup::new()
-        .set("api.gzip", true)
-        .set_store_key("cache", "trust");
-    let node = setup.start().await;
-    let (id, _) = any_image(&node).await;
-    Reader::for_show(&node, &id, "")
-        .await
-        .assert_never_prepared(&node)
-        .await;
-    Reader::for_download(&node, &id, "")
-        .await
-        .assert_never_prepared(&node)
-        .await;
-
-    let node = Node::start().await;
-    let (id, _) = any_image(&node).await;
-    let mut reader = Reader::for_download(&node, &id, "Cache-Control: max-stale=5\r\n").await;
-    reader.assert_never_prepared(&node).await;
-}
-
-#[tokio::test]
-async fn large_image_record_gets_no_prepared_read() {
-    let node = Node::start().await;
-    let (id, _) = warm_image(&node, &Persona::admin(), json!({"a": "x".repeat(9000)})).await;
-    let mut record = Reader::for_show(&node, &id, "").await;
-    record.assert_never_prepared(&node).await;
-    let mut data = Reader::for_download(&node, &id, "").await;
-    data.assert_never_prepared(&node).await;
-}
-
-#[tokio::test]
-async fn abandoned_prepared_range_is_logged() {
-    let node = Node::start().await;
-    let (id, _) = any_image(&node).await;
-    let mut reader = Reader::for_download(&node, &id, REQUEST_ID).await;
-    reader.prepare(&node).await;
-    // The responses do not fit into the sockets' buffers.
-    let requests = reader.request(&format!("bytes=0-{}", MIB - 1)).repeat(50);
-    reader.exchange(&requests).await;
-    drop(reader);
-    eventually("the lost response is logged", async || {
-        let log = node.log();
-        let mut lines = log.lines().filter(|line| line.contains("req-same"));
-        lines
-            .any(|line| line.contains(r#""outcome":"left""#))
-            .then_some(())
-    })
-    .await;
-    eventually("the lost response is counted", async || {
-        (node.metric("download_left_total").await == 1.0).then_some(())
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn prepared_range_emits_usual_telemetry() {
-    const COUNTERS: [(&str, f64); 6] = [
-        ("http_prepared_responses_total", 1.0),
+async fn range_is_counted_logged_and_traced() {
+    const COUNTERS: [(&str, f64); 5] = [
         ("http_requests_total", 1.0),
         ("http_request_duration_seconds_count", 1.0),
         ("cache_hits_total", 1.0),
@@ -186,7 +116,7 @@ async fn prepared_range_emits_usual_telemetry() {
     let owner = Persona::member("p");
     let (id, _) = warm_image(&node, &owner, json!({})).await;
     let mut reader = Reader::for_download(&node, &id, &identity_headers(&owner)).await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     let mut expected = Vec::new();
     for (name, step) in COUNTERS {
         expected.push((name, node.metric(name).await + step));
@@ -226,22 +156,22 @@ async fn prepared_range_emits_usual_telemetry() {
 }
 
 #[tokio::test]
-async fn prepared_read_fallback_counts_request_once() {
+async fn range_misses_after_cache_is_cleared() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     node.client().delete("/v2/cache").await.expect(204);
     let requests = node.metric("http_requests_total").await;
-    let (response, is_prepared) = reader.probe(&node).await;
-    assert!(!is_prepared && response.body == data[100..4196]);
+    let response = reader.get().await;
+    assert!(response.body == data[100..4196]);
     assert_eq!(response.header("cache-status"), Some("glimpse; fwd=miss"));
     assert_eq!(node.metric("http_requests_total").await, requests + 1.0);
-    reader.prepare(&node).await;
+    reader.get_ok().await;
 }
 
 #[tokio::test]
-async fn prepared_range_needs_download_permit() {
+async fn range_needs_download_permit() {
     let setup = Setup::new()
         .set("limits.concurrent_downloads", 1)
         .set("limits.concurrent_downloads_per_project", 1);
@@ -252,7 +182,7 @@ async fn prepared_range_needs_download_permit() {
         .await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     let stalled = node.stalled_download(&large).await;
     let (waited, ()) = tokio::join!(reader.get(), async {
         node.wait_for_queue("download_limit", 1).await;
@@ -262,7 +192,7 @@ async fn prepared_range_needs_download_permit() {
 }
 
 #[tokio::test]
-async fn prepared_range_counts_against_project_limit() {
+async fn range_counts_against_project_limit() {
     let setup = Setup::trusted()
         .set("limits.concurrent_downloads", 2)
         .set("limits.concurrent_downloads_per_project", 1);
@@ -276,8 +206,8 @@ async fn prepared_range_counts_against_project_limit() {
     let (id, _) = warm_image(&node, &Persona::admin(), json!({"visibility": "public"})).await;
     let mut limited = Reader::for_download(&node, &id, &identity_headers(&busy)).await;
     let mut unaffected = Reader::for_download(&node, &id, &identity_headers(&other)).await;
-    limited.prepare(&node).await;
-    unaffected.prepare(&node).await;
+    limited.get_ok().await;
+    unaffected.get_ok().await;
 
     let mut stalled = Reader::for_download(&node, &large, &identity_headers(&busy)).await;
     let request = stalled.request("bytes=0-");
@@ -286,23 +216,23 @@ async fn prepared_range_counts_against_project_limit() {
     assert!(head.starts_with("HTTP/1.1 206"), "{head}");
     let (waited, ()) = tokio::join!(limited.get(), async {
         node.wait_for_queue("download_limit", 1).await;
-        assert!(unaffected.probe(&node).await.1);
+        unaffected.get_ok().await;
         drop(stalled);
     });
     assert_eq!(waited.status, 206);
 }
 
 #[tokio::test]
-async fn prepared_reads_update_image_last_use() {
+async fn ranges_update_image_last_use() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let before = last_use(&node, &id).await;
-        let (_, is_prepared) = reader.probe(&node).await;
-        if is_prepared && last_use(&node, &id).await != before {
+        reader.get_ok().await;
+        if last_use(&node, &id).await != before {
             break;
         }
         assert!(Instant::now() < deadline, "the last use does not advance");

@@ -1,11 +1,9 @@
-//! Tests that a connection behaves the same while it passes between hyper and a prepared read.
+//! Tests pipelining, framing, timeouts and the drain on a connection that is kept open.
 
 use glimpse_tests::{Client, Node, Setup, TestCertificate, eventually, random_bytes};
 use serde_json::json;
 
-use super::reader::{
-    MIB, RANGE, Reader, any_image, prepared_response_count, wait_for_no_connection,
-};
+use super::reader::{MIB, RANGE, Reader, any_image, wait_for_no_connection};
 
 #[tokio::test]
 async fn pipelined_requests_get_their_responses_in_order() {
@@ -33,26 +31,10 @@ async fn pipelined_requests_get_their_responses_in_order() {
             assert_eq!(response.body, data[number..number + 10])
         }
     }
-    assert!(prepared_response_count(&node).await > 200.0);
 }
 
 #[tokio::test]
-async fn health_checks_do_not_delay_prepared_read() {
-    let node = Node::start().await;
-    let (id, _) = any_image(&node).await;
-    let mut reader = Reader::for_download(&node, &id, "").await;
-    for _ in 0..100 {
-        reader
-            .exchange("GET /healthcheck HTTP/1.1\r\nHost: a\r\n\r\n")
-            .await;
-    }
-    reader.get().await;
-    reader.get().await;
-    assert!(reader.probe(&node).await.1);
-}
-
-#[tokio::test]
-async fn prepared_read_accepts_request_split_across_writes() {
+async fn request_may_be_split_across_writes() {
     let node = Node::start().await;
     let (id, data) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
@@ -64,7 +46,7 @@ async fn prepared_read_accepts_request_split_across_writes() {
         request.len() - 2,
         request.len() - 1,
     ] {
-        reader.prepare(&node).await;
+        reader.get_ok().await;
         let received = node.metric("http_received_bytes_total").await;
         assert!(reader.connection.send(&request[..at]).await);
         eventually("the first part is read", async || {
@@ -78,20 +60,17 @@ async fn prepared_read_accepts_request_split_across_writes() {
 }
 
 #[tokio::test]
-async fn prepared_reads_respect_http_framing() {
+async fn repeated_requests_respect_http_framing() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     let body = reader.request(RANGE);
-    let before = prepared_response_count(&node).await;
     reader.headers = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     let request = reader.request(RANGE) + &body;
     assert_eq!(reader.exchange(&request).await.status, 400);
     assert!(reader.connection.read_to_end().await.is_empty());
-    assert_eq!(prepared_response_count(&node).await, before);
 
-    // The second request of a connection is the first that may be prepared.
     for (from, to) in [
         ("Host: a", "Host: a\r\nConnection: close"),
         ("HTTP/1.1", "HTTP/1.0"),
@@ -105,7 +84,7 @@ async fn prepared_reads_respect_http_framing() {
 }
 
 #[tokio::test]
-async fn ranges_are_prepared_over_tls() {
+async fn ranges_are_repeated_over_tls() {
     let setup = Setup::on_disk();
     let certificate = TestCertificate::generate();
     let (cert, key) = certificate.write(setup.folder());
@@ -123,7 +102,6 @@ async fn ranges_are_prepared_over_tls() {
             .await;
         assert!(response.expect(206).body == data[start..start + MIB]);
     }
-    assert!(prepared_response_count(&node).await > 0.0);
     client.show(&id).await.expect(200);
 }
 
@@ -135,17 +113,17 @@ async fn only_idle_connections_time_out() {
         .await;
     let (id, _) = any_image(&node).await;
     let mut busy = Reader::for_download(&node, &id, "").await;
-    busy.prepare(&node).await;
+    busy.get_ok().await;
     let mut idle = Reader::for_download(&node, &id, "").await;
-    idle.prepare(&node).await;
+    idle.get_ok().await;
     tokio::select! {
         unread = idle.connection.read_to_end() => assert!(unread.is_empty()),
-        () = async { while busy.probe(&node).await.1 {} } => panic!("the busy connection lost its prepared read"),
+        () = async { while busy.get().await.status == 206 {} } => panic!("a request of the busy connection failed"),
     }
 }
 
 #[tokio::test]
-async fn idle_prepared_connection_timeout_counts_as_failure() {
+async fn idle_connection_timeout_counts_as_failure() {
     const FAILED: &str = "http_failed_connections_total";
     let setup = Setup::new().set("limits.header_timeout", "2s");
     let node = setup.start().await;
@@ -155,7 +133,7 @@ async fn idle_prepared_connection_timeout_counts_as_failure() {
     let mut usual = Reader::for_download(&node, &id, "").await;
     usual.get().await;
     let mut repeating = Reader::for_download(&node, &id, "").await;
-    repeating.prepare(&node).await;
+    repeating.get_ok().await;
     let requests = node.metric("http_requests_total").await;
     assert!(usual.connection.read_to_end().await.is_empty());
     assert!(repeating.connection.read_to_end().await.is_empty());
@@ -171,14 +149,14 @@ async fn client_disconnect_is_not_counted_as_failure() {
     let node = Node::start().await;
     let (id, _) = any_image(&node).await;
     let mut reader = Reader::for_download(&node, &id, "").await;
-    reader.prepare(&node).await;
+    reader.get_ok().await;
     drop(reader);
     wait_for_no_connection(&node).await;
     assert_eq!(node.metric("http_failed_connections_total").await, 0.0);
 }
 
 #[tokio::test]
-async fn drain_closes_prepared_connections_gracefully() {
+async fn drain_closes_connections_gracefully() {
     let setup = Setup::new()
         .set("limits.header_timeout", "10m")
         .set("limits.idle_grace", "2s");
@@ -186,8 +164,8 @@ async fn drain_closes_prepared_connections_gracefully() {
     let (id, _) = any_image(&node).await;
     let mut idle = Reader::for_download(&node, &id, "").await;
     let mut busy = Reader::for_download(&node, &id, "").await;
-    idle.prepare(&node).await;
-    busy.prepare(&node).await;
+    idle.get_ok().await;
+    busy.get_ok().await;
     node.terminate();
     loop {
         let response = busy.get().await;
@@ -213,14 +191,12 @@ async fn only_fully_stalled_reader_is_disconnected() {
     let requests = reader
         .request(&format!("bytes=5-{}", MIB + 4))
         .repeat(COUNT);
-    reader.prepare(&node).await;
-    let before = prepared_response_count(&node).await;
+    reader.get_ok().await;
     assert!(reader.connection.send(&requests).await);
     assert!(reader.connection.read_slowly().await);
     for _ in 0..COUNT {
         assert!(reader.receive().await.body == data[5..MIB + 5]);
     }
-    assert_eq!(prepared_response_count(&node).await, before + COUNT as f64);
     assert!(reader.connection.send(&requests).await);
     wait_for_no_connection(&node).await;
 }

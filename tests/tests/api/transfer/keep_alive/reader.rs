@@ -1,4 +1,4 @@
-//! A client that repeats one request on one connection, and knows whether a prepared read responded.
+//! A client that repeats one request on one connection.
 
 use bytes::Bytes;
 use glimpse_tests::{Node, Persona, RawConnection, eventually, random_bytes};
@@ -8,11 +8,6 @@ pub(super) const MIB: usize = 1 << 20;
 
 /// The range that a [`Reader`] asks for unless a test chooses another.
 pub(super) const RANGE: &str = "bytes=100-4195";
-
-/// Returns the number of responses that prepared reads have sent.
-pub(crate) async fn prepared_response_count(node: &Node) -> f64 {
-    node.metric("http_prepared_responses_total").await
-}
 
 /// Creates an image of `owner`'s and reads it into the cache. Its second chunk is all zeros, and its fourth is short.
 pub(super) async fn warm_image(node: &Node, owner: &Persona, attributes: Value) -> (String, Bytes) {
@@ -78,11 +73,6 @@ impl Reader {
         }
     }
 
-    /// Reads ranges of another image from now on, on the same connection.
-    pub(super) fn switch_to_data(&mut self, id: &str) {
-        self.path = format!("/v2/images/{id}/file");
-    }
-
     /// Returns the text of a request. A show ignores `range`.
     pub(super) fn request(&self, range: &str) -> String {
         let range = if self.path.ends_with("/file") {
@@ -124,32 +114,11 @@ impl Reader {
         self.range(RANGE).await
     }
 
-    /// Sends the request once. Returns the response, and whether a prepared read sent it.
-    pub(super) async fn probe(&mut self, node: &Node) -> (Response, bool) {
-        let before = prepared_response_count(node).await;
+    /// Sends the request, and checks that it succeeds.
+    pub(super) async fn get_ok(&mut self) -> Response {
         let response = self.get().await;
-        (response, prepared_response_count(node).await > before)
-    }
-
-    /// Repeats the request until a prepared read responds to it.
-    pub(super) async fn prepare(&mut self, node: &Node) -> Response {
-        for _ in 0..200 {
-            let (response, is_prepared) = self.probe(node).await;
-            assert!(matches!(response.status, 200 | 206), "{}", response.head);
-            if is_prepared {
-                return response;
-            }
-        }
-        panic!("no read was prepared for {}", self.path);
-    }
-
-    /// Repeats the request, and checks that it succeeds without a prepared read.
-    pub(super) async fn assert_never_prepared(&mut self, node: &Node) {
-        for _ in 0..20 {
-            let (response, is_prepared) = self.probe(node).await;
-            assert!(matches!(response.status, 200 | 206), "{}", response.head);
-            assert!(!is_prepared, "{}", response.head);
-        }
+        assert!(matches!(response.status, 200 | 206), "{}", response.head);
+        response
     }
 }
 
