@@ -23,7 +23,7 @@ const MAX_BUCKETS: u64 = 16 << 10;
 
 /// The per-project token buckets that limit the image creation rate.
 #[derive(Debug)]
-pub struct CreateRateLimiter {
+pub(crate) struct CreateRateLimiter {
     buckets: Cache<String, Arc<Mutex<Instant>>>,
 }
 

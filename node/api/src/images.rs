@@ -61,7 +61,6 @@ use crate::{
         staleness::{self, Age},
     },
     responses::{budgeted_json_response, created_with_location, no_content},
-    service::Api,
     shares,
     state::ApiState,
     transfer::chunks::holds,
@@ -165,12 +164,11 @@ fn authorize_image_creation(
 
 /// `GET /v2/images`
 pub(crate) async fn list_images(
-    api: &Api,
+    app: &Arc<ApiState>,
     context: Arc<Context>,
     query: &str,
     headers: &HeaderMap,
 ) -> ApiResult {
-    let app = &api.app;
     let scope = authorize::visibility_scope(&context);
     let mut listing = list_query::parse(query, scope, &app.config.limits)?;
     check_project(&app.policy, "get_images", &context)?;
@@ -193,8 +191,8 @@ pub(crate) async fn list_images(
     }
 
     // Take the permit before building the page, so that waiting requests use little memory.
-    let share = shares::acquire_project_permit(app, &api.shares.pages, &context).await?;
-    let permit = acquire_with_timeout(app, Arc::clone(&api.page_limiter).acquire_owned()).await?;
+    let share = shares::acquire_project_permit(app, &app.shares.pages, &context).await?;
+    let permit = acquire_with_timeout(app, Arc::clone(&app.page_limiter).acquire_owned()).await?;
 
     let (view, age) = staleness::read_registry_honoring_max_stale(app, headers).await?;
     let app = Arc::clone(app);
@@ -310,12 +308,11 @@ pub(crate) async fn show_image(
 /// `PATCH /v2/images/{id}`. Applies the patch to the record as read, and retries on a version conflict so that no
 /// update is lost. The client's preconditions are checked again on each attempt.
 pub(crate) async fn update_image(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let headers = request.headers().clone();
     let media = patch::MediaType::parse(header_text(&headers, "content-type"))?;
     let (document, _reserved) = body::read_json_body(request, app).await?;
@@ -335,7 +332,7 @@ pub(crate) async fn update_image(
     }
 
     let mut queued = None;
-    let mut patcher = LocationPatcher::new(api, context);
+    let mut patcher = LocationPatcher::new(app, context);
     for _ in 0..MAX_ATTEMPTS {
         // Try this node's copy of the record first, since it is almost always current. If it is stale, the write fails
         // with a version conflict, by which time this node has the newer record. A client error may also be caused by
@@ -388,7 +385,7 @@ pub(crate) async fn update_image(
         match updated {
             Err(Rejected(Rejection::VersionConflict { .. })) => {
                 if queued.is_none() {
-                    let lock = api.retry_locks.lock_for(image.id).lock();
+                    let lock = app.retry_locks.lock_for(image.id).lock();
                     queued = Some(acquire_with_timeout(app, lock).await?);
                 }
             }

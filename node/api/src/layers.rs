@@ -37,13 +37,13 @@ use crate::{
     request::caller,
     resource::{Flag, Resource},
     responses, router,
-    service::Api,
+    state::ApiState,
     transfer::{image_data::drain_body_and_reject, resumable, retries::GuardedUpload},
 };
 
 // Rust compiles an `async` or generic function in the crate that calls it. These two functions are neither, so the
 // handlers are compiled in this crate and not with every rebuild of the binary's crate.
-impl Api {
+impl ApiState {
     /// Serves the API on `server` in a new task, until `stop` is cancelled.
     pub fn spawn(
         self: Arc<Self>,
@@ -51,24 +51,26 @@ impl Api {
         mappings: Mappings,
         stop: CancellationToken,
     ) -> RunningListener {
-        server.spawn(self, mappings, stop)
+        server.spawn(ApiService(self), mappings, stop)
     }
 
     /// Handles a request that another node has forwarded.
-    pub fn answer_forwarded(&self, request: Request<Body>) -> BoxFuture<'_, Response> {
+    pub fn answer_forwarded(self: &Arc<Self>, request: Request<Body>) -> BoxFuture<'_, Response> {
         Box::pin(handle_and_log_request(self, request))
     }
 }
 
-impl Service for Api {
+/// The API as a listener runs it. Handlers need the `Arc`, because some responses outlive their request.
+struct ApiService(Arc<ApiState>);
+
+impl Service for ApiService {
     async fn answer(&self, request: Request<Body>) -> Response {
-        handle_and_log_request(self, request).await
+        handle_and_log_request(&self.0, request).await
     }
 }
 
 /// Handles one request, from assigning its ID to logging its response.
-async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Response {
-    let app = &api.app;
+async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>) -> Response {
     let method = request.method().clone();
     let accept = request.headers().get(header::ACCEPT).cloned();
     let limit = app.config.limits.max_request_id_length;
@@ -81,7 +83,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
         request.headers_mut().insert(REQUEST_ID, id.clone());
     }
 
-    let mut entry = AccessLogEntry::new(api.log, method.clone(), id.clone());
+    let mut entry = AccessLogEntry::new(app.log, method.clone(), id.clone());
     entry.client = request.extensions().get::<Client>().cloned();
     if !method.is_safe() && app.config.api.enable_proxy_headers_parsing {
         entry.record_forwarded_for(request.headers());
@@ -97,7 +99,7 @@ async fn handle_and_log_request(api: &Api, mut request: Request<Body>) -> Respon
     let result = match refused {
         None => {
             // Unwinding is safe: a panic can leave only the handler's own state incomplete.
-            let answer = pin!(authenticate_and_route_request(api, request, &mut entry));
+            let answer = pin!(authenticate_and_route_request(app, request, &mut entry));
             let answer = AssertUnwindSafe(trace.scope(answer));
             let caught = answer.catch_unwind().await;
             caught.unwrap_or_else(|panic| Err(record_panic_as_500(&app.metrics, panic.as_ref())))
@@ -179,11 +181,10 @@ fn record_panic_as_500(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) ->
 }
 
 async fn authenticate_and_route_request(
-    api: &Api,
+    app: &Arc<ApiState>,
     mut request: Request<Body>,
     entry: &mut AccessLogEntry,
 ) -> ApiResult {
-    let app = &api.app;
     framing::check(&request)?;
     if let Err(refusal) = cors::check_origin(&app.config.api, request.method(), request.headers())
         && !(app.config.auth.mode == AuthMode::Keystone
@@ -237,7 +238,7 @@ async fn authenticate_and_route_request(
     if path == openapi::PATH {
         entry.route = openapi::PATH;
         return match *request.method() {
-            Method::GET => Ok(responses::json(api.openapi.clone())),
+            Method::GET => Ok(responses::json(app.openapi.clone())),
             Method::OPTIONS => Ok(Response::new(Body::empty())),
             _ => Err(ApiError::method_not_allowed("GET")),
         };
@@ -278,7 +279,7 @@ async fn authenticate_and_route_request(
                      rejoined the cluster.";
         let error = ApiError::unavailable(error);
         return match guarded_upload {
-            Some(upload) => reject_upload(api, request, upload.unrecorded_error(error)),
+            Some(upload) => reject_upload(app, request, upload.unrecorded_error(error)),
             None => Err(error),
         };
     }
@@ -322,14 +323,14 @@ async fn authenticate_and_route_request(
                 Some(upload) => upload.unrecorded_error(error),
                 None => error,
             };
-            return reject_upload(api, request, error);
+            return reject_upload(app, request, error);
         }
         other => other?,
     };
     entry.caller = Some(context.clone());
 
     if let Some((upload, resource)) = guarded_upload.zip(resource) {
-        return Box::pin(upload.route(api, &context, resource, request)).await;
+        return Box::pin(upload.route(app, &context, resource, request)).await;
     }
 
     // This follows authentication, so that projects can take turns. It precedes authorization, which must be current.
@@ -348,7 +349,7 @@ async fn authenticate_and_route_request(
             .inspect_err(|_| app.metrics.refuse_download("overload"))?;
     }
 
-    let response = router::route_request(api, &context, resource, request).await?;
+    let response = router::route_request(app, &context, resource, request).await?;
     if temp_url.is_some() {
         return temp_urls::adapt_temp_url_response(response);
     }
@@ -356,11 +357,11 @@ async fn authenticate_and_route_request(
 }
 
 /// Rejects an upload whose caller is not known.
-fn reject_upload(api: &Api, request: Request<Body>, error: ApiError) -> ApiResult {
+fn reject_upload(app: &ApiState, request: Request<Body>, error: ApiError) -> ApiResult {
     let expects_continue = request.headers().contains_key(header::EXPECT);
     let anonymous = Context::default();
     drain_body_and_reject(
-        &api.app,
+        app,
         &anonymous,
         error,
         request.into_body(),

@@ -8,7 +8,7 @@
 mod authorize;
 mod cache;
 mod concurrency;
-pub mod create_rate;
+mod create_rate;
 pub(crate) mod discovery;
 mod gzip;
 mod images;
@@ -22,7 +22,6 @@ mod responses;
 mod router;
 mod routes;
 mod schemas;
-mod service;
 mod shares;
 pub mod state;
 mod tasks;
@@ -30,7 +29,6 @@ pub mod transfer;
 
 pub use discovery::healthcheck::can_serve;
 pub use metadefs::create_namespace_command;
-pub use service::Api as ImageApi;
 
 /// The result of a handler or of one of its steps.
 type ApiResult<T = axum::response::Response> = Result<T, glimpse_http::error::ApiError>;

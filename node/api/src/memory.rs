@@ -72,7 +72,8 @@ struct Reserved {
 
 impl MemoryBudget {
     /// Creates an unused budget of `limit` bytes.
-    pub fn new(limit: usize) -> Arc<Self> {
+    #[cfg(test)]
+    pub(crate) fn new(limit: usize) -> Arc<Self> {
         Self::with_project_limit(limit, limit)
     }
 

@@ -14,26 +14,25 @@ use crate::{
     request::body,
     resource::{Effect, Flag, Resource},
     routes::call_handler,
-    service::Api,
     shares,
+    state::ApiState,
     transfer::chunks::{continuation, continuation_keys::rotate_continuation_keys, tickets},
 };
 
 /// Checks an authenticated request's resource, method and body, and passes the request to its handler.
 pub(crate) async fn route_request(
-    api: &Api,
+    app: &Arc<ApiState>,
     context: &Arc<Context>,
     resource: Option<&Resource<'_>>,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let method = request.method();
     let headers = request.headers();
 
     let resource = resource.ok_or_else(|| unknown_path_error(method))?;
     let schema = resource.schema_name();
     if resource.is_disabled(&app.config)
-        || schema.is_some_and(|name| api.schemas.get(name).is_none())
+        || schema.is_some_and(|name| app.schemas.get(name).is_none())
     {
         return Err(unknown_path_error(method));
     }
@@ -51,12 +50,12 @@ pub(crate) async fn route_request(
     if resource.has_flag(Flag::ImageFile) && tickets::is_ticket_requested(app, headers) {
         Box::pin(tickets::ensure_ticket_signing_key(
             &app.registry,
-            &api.edges,
+            &app.edges,
         ))
         .await;
     }
     if resource.has_flag(Flag::ImageFile) && continuation::is_continuation_requested(app, headers) {
-        Box::pin(rotate_continuation_keys(&app.registry, &api.edges)).await;
+        Box::pin(rotate_continuation_keys(&app.registry, &app.edges)).await;
     }
     if app.stores.has_multi_tenant()
         && (method != Method::GET || resource.has_flag(Flag::NeedsTrust))
@@ -73,13 +72,13 @@ pub(crate) async fn route_request(
     let relayed = (rules.effect == Some(Effect::CacheChange)).then(|| Box::new(head.clone()));
     let handler = pin!(memory::with_memory_charged_to_caller(
         Arc::clone(context),
-        call_handler(api, context, resource, Request::from_parts(head, body))
+        call_handler(app, context, resource, Request::from_parts(head, body))
     ));
 
     let result = match write {
         Some(write) => {
             Box::pin(
-                api.shares
+                app.shares
                     .run_write_within_project_limits(app, write, handler),
             )
             .await
@@ -108,13 +107,12 @@ fn unknown_path_error(method: &Method) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::ApiState;
     use glimpse_data::testing::{Fixture, user_context};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn only_listed_methods_have_handlers() {
         let rig = Fixture::open();
-        let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
+        let app = Arc::new(ApiState::new(Arc::clone(&rig.services)));
         for template in crate::routes::PATHS {
             let path = template.replace("{id}", "11111111-2222-3333-4444-555555555555");
             let resource = Resource::from_path(&path).unwrap();
@@ -127,7 +125,7 @@ mod tests {
                     .body(Body::empty())
                     .unwrap();
                 let caller = Arc::new(user_context("p", &["admin", "member", "reader"], true));
-                let answer = call_handler(&api, &caller, &resource, request).await;
+                let answer = call_handler(&app, &caller, &resource, request).await;
                 // Deleting a task is listed as allowed but always returns 405, with an explanation from
                 // `tasks::reject_task_deletion`.
                 let task = *template == "tasks/{id}" && method == Method::DELETE;

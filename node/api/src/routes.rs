@@ -24,7 +24,7 @@ use crate::{
     images::{self, actions, deleted, import, locations, members, tags},
     metadefs::{self, definitions::Definitions, namespaces},
     resource::{Authentication, BodyRule, Effect, Flag, MethodRules, Resource, Route},
-    service::Api,
+    state::ApiState,
     tasks,
     transfer::{
         chunks,
@@ -53,7 +53,7 @@ macro_rules! segment {
 /// `[value, default][0]` gives an optional column its default.
 macro_rules! routes {
     (
-        |$api:ident, $app:ident, $caller:ident, $request:ident, $query:ident, $headers:ident|
+        |$app:ident, $caller:ident, $request:ident, $query:ident, $headers:ident|
         $($first:ident $(/ $segment:tt)*: $authentication:ident $([$($route_flag:ident),+])? $(as $label:ident)? {
             $($($method:ident)|+: $body:ident $([$effect:ident])? => $handler:expr),+ $(,)?
         })+
@@ -83,12 +83,11 @@ macro_rules! routes {
         /// Runs the request's handler. Its future is boxed, because the largest one would otherwise determine the size
         /// of this future, which is moved several times for every request.
         pub(crate) async fn call_handler(
-            $api: &Api,
+            $app: &Arc<ApiState>,
             $caller: &Arc<Context>,
             resource: &Resource<'_>,
             $request: Request<Body>,
         ) -> ApiResult {
-            let $app = &$api.app;
             let $query = $request.uri().query().unwrap_or_default();
             let $headers = $request.headers();
             let method = $request.method().clone();
@@ -109,15 +108,15 @@ const DEFINITIONS: &str = "/v2/metadefs/namespaces/{namespace}/{part}";
 const DEFINITION: &str = "/v2/metadefs/namespaces/{namespace}/{part}/{name}";
 
 routes! {
-    |api, app, caller, request, query, headers|
+    |app, caller, request, query, headers|
 
     images: Token {
-        GET: Allowed => images::list_images(api, Arc::clone(caller), query, headers),
+        GET: Allowed => images::list_images(app, Arc::clone(caller), query, headers),
         POST: Allowed [Change] => images::handle_create_image(app, caller, request),
     }
     images/{id}: Token {
         GET: Refused => images::show_image(app, caller, id, headers),
-        PATCH: Allowed [Update] => images::update_image(api, caller, id, request),
+        PATCH: Allowed [Update] => images::update_image(app, caller, id, request),
         DELETE: Refused => images::delete_image(app, caller, id, headers),
     }
     images/{id}/file: Token [ImageFile, Download, NeedsTrust] {
@@ -136,33 +135,33 @@ routes! {
         PUT: ImageData [Transfer] => chunks::receive_delta_upload(app, caller, id, request),
     }
     images/{id}/glimpse/v1/chunks: TokenOrContinuation [ChunkApi, Download, NeedsTrust] {
-        GET: Refused => chunks::serve_chunk_batch(app, &api.edges, caller, id, &into_request_head(request)),
+        GET: Refused => chunks::serve_chunk_batch(app, &app.edges, caller, id, &into_request_head(request)),
     }
     images/{id}/glimpse/v1/bootset: Token [ChunkApi] {
         GET: Refused => chunks::boot_sets::show_boot_set(app, caller, id),
-        POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &api.edges, caller, id, request),
+        POST: Allowed => chunks::boot_sets::record_chunks_read_during_boot(app, &app.edges, caller, id, request),
     }
     images/{id}/glimpse/v1/hold: Token [ChunkApi, HoldApi] {
-        POST: Refused => chunks::holds::grant_image_hold(app, &api.edges, caller, id),
+        POST: Refused => chunks::holds::grant_image_hold(app, &app.edges, caller, id),
     }
     images/{id}/glimpse/v1/hold/chunks: ByHandler [ChunkApi, HoldApi, Download] {
-        GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &api.edges, id, &into_request_head(request)),
+        GET: Refused => chunks::holds::serve_chunks_by_hold_token(app, &app.edges, id, &into_request_head(request)),
     }
-    glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &api.edges, request) }
+    glimpse/v1/events: ByHandler [ChunkApi] { POST: Allowed => chunks::events(app, &app.edges, request) }
     glimpse/v1/changes: Token [ChunkApi] {
-        GET: Refused => chunks::changes::follow_changes(app, &api.edges, caller, query),
+        GET: Refused => chunks::changes::follow_changes(app, &app.edges, caller, query),
     }
     glimpse/v1/peers: Token [ChunkApi] {
-        GET: Refused => ready(chunks::groups::show_group(app, &api.edges, caller, headers)),
+        GET: Refused => ready(chunks::groups::show_group(app, &app.edges, caller, headers)),
     }
     images/{id}/stage: Token [Stage] {
         PUT: ImageData [Transfer] => image_data::receive_upload(app, caller, id, request, UploadTarget::Staging),
     }
-    images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(api, caller, id, request) }
+    images/{id}/import: Token { POST: Allowed [Transfer] => import::start_import(app, caller, id, request) }
     images/{id}/tasks: Token { GET: Refused => tasks::list_image_tasks(app, caller, id) }
     images/{id}/locations: Token {
         GET: Allowed => locations::list_locations(app, caller, id),
-        POST: Allowed [Transfer] => locations::start_add_location_task(api, caller, id, request),
+        POST: Allowed [Transfer] => locations::start_add_location_task(app, caller, id, request),
     }
     images/{id}/actions/deactivate: Token {
         POST: Refused => actions::deactivate_or_reactivate_image(app, caller, id, headers, false),
@@ -187,8 +186,8 @@ routes! {
     }
     stores/{store}/{id}: Token { DELETE: Refused => locations::remove_image_copy_from_store(app, caller, store, id, headers) }
 
-    schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(api.schemas.show(&format!("metadefs/{name}"))) }
-    schemas/{name}: Token { GET: Refused => ready(api.schemas.show(name)) }
+    schemas/metadefs/{name}: Token as SCHEMA { GET: Refused => ready(app.schemas.show(&format!("metadefs/{name}"))) }
+    schemas/{name}: Token { GET: Refused => ready(app.schemas.show(name)) }
     info/import: Token { GET: Refused => ready(Ok(info::list_import_methods(app))) }
     info/stores: Token { GET: Refused => ready(Ok(info::list_stores(app))) }
     info/stores/detail: Token { GET: Refused => ready(info::list_store_details(app, caller)) }
@@ -196,7 +195,7 @@ routes! {
 
     tasks: Token {
         GET: Allowed => tasks::list_tasks(app, caller, query),
-        POST: Allowed [Transfer] => tasks::create_task(api, caller, request),
+        POST: Allowed [Transfer] => tasks::create_task(app, caller, request),
     }
     tasks/{id}: Token [TaskId] {
         GET: Allowed => tasks::show_task(app, caller, id),

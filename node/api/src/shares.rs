@@ -21,7 +21,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::{
     ApiResult, concurrency,
     resource::{BodyRule, Effect, MethodRules, Resource},
-    service::Api,
     state::ApiState,
 };
 
@@ -241,11 +240,11 @@ pub(crate) async fn acquire_project_permit(
 /// Runs `check`, which resolves a host name, with a permit of the caller's project. The check continues if the client
 /// disconnects, because the lookup does too.
 pub(crate) async fn run_url_check_with_permit<T: Send + 'static>(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
-    let permit = acquire_project_permit(&api.app, &api.shares.lookups, context).await?;
+    let permit = acquire_project_permit(app, &app.shares.lookups, context).await?;
     let task = glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
         let _permit = permit;
         check.await

@@ -2,40 +2,73 @@
 
 use std::{ops::Deref, sync::Arc};
 
+use bytes::Bytes;
 use glimpse_data::services::Services;
+use glimpse_host::telemetry::{self, AccessLog};
 use http::HeaderMap;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
+    concurrency::RetryLocks,
     create_rate::CreateRateLimiter,
     memory::MemoryBudget,
+    openapi,
     request::forwarded::{Forwarded, header_text},
+    schemas::Schemas,
+    shares::Shares,
+    transfer::chunks::edges::EdgeApiState,
 };
 
-/// The state of the request handlers: the node's `Services`, to which it dereferences, and the API's own limits.
-// This struct is released and cannot gain fields. New state goes into `service::Api`, which holds it.
+/// The state of the request handlers: the node's `Services`, to which it dereferences, and the API's own.
 pub struct ApiState {
     /// The components that the API shares with the workers.
     pub services: Arc<Services>,
     /// Limits the rate at which each project creates images.
-    pub creates: CreateRateLimiter,
+    pub(crate) creates: CreateRateLimiter,
     /// Limits the memory held by JSON bodies that are still being received or sent (`limits.json_memory`).
     pub memory: Arc<MemoryBudget>,
+    pub(crate) schemas: Schemas,
+    pub(crate) openapi: Bytes,
+    /// State of the endpoints that edges use.
+    pub(crate) edges: Arc<EdgeApiState>,
+    /// Serializes the retries of conflicting image updates.
+    pub(crate) retry_locks: RetryLocks,
+    /// Limits how many pages of expensive image list queries are built at once.
+    pub(crate) page_limiter: Arc<Semaphore>,
+    pub(crate) shares: Shares,
+    pub(crate) log: &'static AccessLog,
 }
 
 impl ApiState {
-    /// Sets up the API's limits from the configuration in `services`.
+    /// Sets up the API from the configuration in `services`.
     pub fn new(services: Arc<Services>) -> Self {
-        let memory = services.config.limits.json_memory;
-        let per_project = if services.config.auth.enables_per_project_resource_limits() {
+        let config = &services.config;
+        let memory = config.limits.json_memory;
+        let per_project = if config.auth.enables_per_project_resource_limits() {
             memory / 2
         } else {
             memory
         };
+        let schemas = Schemas::new(&config.image_format);
+        let pages = config.limits.concurrent_pages;
         Self {
             creates: CreateRateLimiter::default(),
             memory: MemoryBudget::with_project_limit(memory, per_project),
+            openapi: openapi::build_openapi_document(config, &schemas),
+            schemas,
+            edges: Arc::new(EdgeApiState::new(config)),
+            retry_locks: RetryLocks::new(),
+            page_limiter: Arc::new(Semaphore::new(pages.min(Semaphore::MAX_PERMITS))),
+            shares: Shares::new(config),
+            log: telemetry::access_log(),
             services,
         }
+    }
+
+    /// Returns the token to cancel at shutdown. Cancelling it ends streaming responses that would otherwise stay open.
+    pub fn stopping(&self) -> CancellationToken {
+        self.edges.stopping.clone()
     }
 
     /// Returns the base URL for absolute links, without a trailing slash. It is `api.public_endpoint` if set, and

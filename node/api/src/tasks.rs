@@ -21,7 +21,6 @@ use crate::{
     },
     request::body,
     responses::{self, pagination_link},
-    service::Api,
     state::ApiState,
 };
 
@@ -116,8 +115,11 @@ fn parse_task_query(query: &str) -> ApiResult<TaskQuery> {
 
 /// `POST /v2/tasks` (deprecated in Glance): creates a task of type `import`, which creates an image and downloads its
 /// data.
-pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<Body>) -> ApiResult {
-    let app = &api.app;
+pub(crate) async fn create_task(
+    app: &ApiState,
+    context: &Context,
+    request: Request<Body>,
+) -> ApiResult {
     let base = app.base_url(request.headers());
     check_tasks_access(app, context)?;
     let headers = request.headers().clone();
@@ -156,7 +158,7 @@ pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<B
             "You are not permitted to import into an image that you do not own.",
         ));
     }
-    import::check_web_download_uri(api, context, uri).await?;
+    import::check_web_download_uri(app, context, uri).await?;
 
     let mut properties = properties.clone();
     for (key, value) in [("disk_format", format), ("container_format", "bare")] {
@@ -181,7 +183,7 @@ pub(crate) async fn create_task(api: &Api, context: &Context, request: Request<B
         must_succeed: true,
     };
 
-    let begun = import::create_import_task(api, context, &image, spec, &headers).await;
+    let begun = import::create_import_task(app, context, &image, spec, &headers).await;
     let task = match begun {
         Ok(task) => task,
         Err(error) => {

@@ -7,27 +7,25 @@ use glimpse_auth::policy::Sources;
 use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::Config;
 use glimpse_data::testing::{Fixture, attributes};
-use glimpse_http::serve::Service as _;
 use glimpse_registry::image::{ImageId, Visibility};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::service::Api;
 use crate::state::ApiState;
 
 const V21: &str = "application/openstack-images-v2.1-json-patch";
 
 struct Node {
     rig: Fixture,
-    api: Api,
+    api: Arc<ApiState>,
 }
 
 impl Node {
     fn with_config(change: impl FnOnce(&mut Config)) -> Self {
         let rig = Fixture::with(change);
-        let api = Api::from_state(Arc::new(ApiState::new(Arc::clone(&rig.services))));
+        let api = Arc::new(ApiState::new(Arc::clone(&rig.services)));
         Self { rig, api }
     }
 
@@ -60,7 +58,7 @@ impl Node {
             .header(header::CONTENT_LENGTH, body.len())
             .body(Body::from(body.to_owned()))
             .unwrap();
-        self.api.answer(request).await
+        self.api.answer_forwarded(request).await
     }
 
     async fn get(&self, path: &str) -> Response {
@@ -111,8 +109,8 @@ async fn unread_large_responses_respect_memory_budget() {
     drop(held);
     assert_eq!(read_json(node.get(&large).await).await["name"], Value::Null);
     assert_eq!(node.get("/v2/images").await.status(), 200);
-    assert_eq!(node.api.app.memory.held(), 0);
-    assert_eq!(node.api.app.memory.refused(), 5);
+    assert_eq!(node.api.memory.held(), 0);
+    assert_eq!(node.api.memory.refused(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +150,7 @@ async fn image_json_fits_reserved_size() {
     attributes.name = Some("\u{3}".repeat(255));
     let most = super::images::image_view::max_image_json_bytes(&attributes);
     let id = ImageId::from_random(rand::random());
-    let registry = &node.api.app.registry;
+    let registry = &node.api.registry;
     registry.create_image(id, attributes).await.unwrap();
     let shown = node.get(&format!("/v2/images/{id}")).await.into_body();
     let shown = shown.collect().await.unwrap().to_bytes().len();
@@ -173,19 +171,19 @@ async fn queue_timeout_gives_503() {
     assert_eq!(node.get("/v2/images?sort_key=name").await.status(), 200);
 
     let turn = super::concurrency::acquire_with_timeout(
-        &node.api.app,
+        &node.api,
         node.api.retry_locks.lock_for(id).lock(),
     );
     let first = turn.await.unwrap();
     let turn = super::concurrency::acquire_with_timeout(
-        &node.api.app,
+        &node.api,
         node.api.retry_locks.lock_for(id).lock(),
     );
     let error = turn.await.unwrap_err();
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());
     drop(first);
-    assert_eq!(node.api.app.metrics.http_refused_turns.get(), 2);
+    assert_eq!(node.api.metrics.http_refused_turns.get(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -259,14 +257,14 @@ async fn pagination_reveals_no_hidden_images() {
         file: Some(file),
         ..Sources::none()
     };
-    node.api.app.policy.replace(sources).unwrap();
+    node.api.policy.replace(sources).unwrap();
     let shown = node.create_image(10).await;
     let mut hidden = Vec::new();
     for _ in 0..2 {
         // A public image matches everyone's query, but this policy shows it only to its owner.
         let attributes = attributes("another", Visibility::Public);
         let id = ImageId::from_random(rand::random());
-        let registry = &node.api.app.registry;
+        let registry = &node.api.registry;
         registry.create_image(id, attributes).await.unwrap();
         hidden.push(id.to_string());
     }
@@ -294,7 +292,7 @@ async fn invalid_host_header_is_never_reflected() {
             .header(header::HOST, host)
             .body(Body::empty())
             .unwrap();
-        let (head, body) = node.api.answer(request).await.into_parts();
+        let (head, body) = node.api.answer_forwarded(request).await.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
         (head.status, head.headers, String::from_utf8(body).unwrap())
     };

@@ -22,7 +22,6 @@ use crate::{
     ApiResult, authorize,
     images::{import_checksums, stage_host},
     request::{body, forwarded::header_text, precondition},
-    service::Api,
     shares,
     state::ApiState,
 };
@@ -48,12 +47,11 @@ pub(crate) struct ImportRequest {
 
 /// `POST .../import`
 pub(crate) async fn start_import(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let headers = request.headers().clone();
     let (body, _reserved) = body::read_json_body(request, app).await?;
     let import = parse_import_request(app, &body)?;
@@ -92,7 +90,7 @@ pub(crate) async fn start_import(
     }
 
     if let Source::Web { uri } = &import.source {
-        check_web_download_uri(api, context, uri).await?;
+        check_web_download_uri(app, context, uri).await?;
     }
     if import.must_succeed {
         for store in stores.iter().filter_map(|name| app.stores.get(name)) {
@@ -113,7 +111,7 @@ pub(crate) async fn start_import(
         stores,
         must_succeed: import.must_succeed,
     };
-    create_import_task(api, context, &image, spec, &headers).await?;
+    create_import_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 
@@ -141,15 +139,15 @@ async fn check_owner_storage_quota(app: &ApiState, image: &Image) -> ApiResult<(
 
 /// Checks that the node may fetch a `web-download` URI. Every rejection gives the same 400, whatever the reason.
 pub(crate) async fn check_web_download_uri(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     uri: &str,
 ) -> ApiResult<()> {
     let invalid = || ApiError::bad_request("URI for web-download does not pass filtering");
-    let outbound = Arc::clone(&api.app.outbound);
+    let outbound = Arc::clone(&app.outbound);
     let uri = uri.to_owned();
     let check = async move { outbound.check(&uri).await };
-    let checked = shares::run_url_check_with_permit(api, context, check).await?;
+    let checked = shares::run_url_check_with_permit(app, context, check).await?;
     checked.map_err(|refused| invalid().with_cause(refused))
 }
 
@@ -169,13 +167,12 @@ pub(crate) struct ImportTaskSpec {
 
 /// Creates an import task and wakes the job runner.
 pub(crate) async fn create_import_task(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     image: &Image,
     spec: ImportTaskSpec,
     headers: &HeaderMap,
 ) -> ApiResult<Task> {
-    let app = &api.app;
     let config = &app.config.import;
     let exempt = &config.inject.ignore_user_roles;
     // Fetch a signed image's certificate now: that needs the caller's token, which is not stored with the task.
@@ -212,7 +209,7 @@ pub(crate) async fn create_import_task(
     let region = matches!(task.plan.origin(), Source::Region { .. });
 
     let allowed = app.allowed(image.attributes.owner.as_deref()).await?;
-    let _permit = shares::acquire_project_permit(app, &api.shares.task_creations, context).await?;
+    let _permit = shares::acquire_project_permit(app, &app.shares.task_creations, context).await?;
     let max_jobs = open_task_limit_for_caller(app, context)?;
 
     // Keep the caller's token before the task exists, because a worker may start the task at once.

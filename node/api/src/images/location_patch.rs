@@ -27,9 +27,7 @@ use glimpse_registry::{
 use http::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::{
-    ApiResult, images::location_access::LocationAuthorizer, service::Api, shares, state::ApiState,
-};
+use crate::{ApiResult, images::location_access::LocationAuthorizer, shares, state::ApiState};
 
 /// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -221,17 +219,15 @@ fn parse_string_map(members: &Map<String, Value>) -> Option<BTreeMap<String, Str
 /// Applies the location changes of one PATCH request. It remembers the size of the data at each new URL, so that a
 /// retry after a version conflict does not ask the store again.
 pub(crate) struct LocationPatcher<'a> {
-    api: &'a Api,
     pub(super) app: &'a ApiState,
     pub(super) context: &'a Context,
     sizes: BTreeMap<String, u64>,
 }
 
 impl<'a> LocationPatcher<'a> {
-    pub(crate) fn new(api: &'a Api, context: &'a Context) -> Self {
+    pub(crate) fn new(app: &'a ApiState, context: &'a Context) -> Self {
         Self {
-            api,
-            app: &api.app,
+            app,
             context,
             sizes: BTreeMap::new(),
         }
@@ -321,7 +317,7 @@ impl<'a> LocationPatcher<'a> {
             let url = location.url.clone();
             let check =
                 async move { external::check_location_not_truncated(&store, &url, size).await };
-            shares::run_url_check_with_permit(self.api, self.context, check)
+            shares::run_url_check_with_permit(self.app, self.context, check)
                 .await?
                 .map_err(|refused| ApiError::bad_request(refused.to_string()))?;
         }
@@ -338,7 +334,7 @@ impl<'a> LocationPatcher<'a> {
             let store = store.clone();
             let url = url.to_owned();
             let query = async move { external::size_at(&plane, &store, &url).await };
-            shares::run_url_check_with_permit(self.api, self.context, query).await?
+            shares::run_url_check_with_permit(self.app, self.context, query).await?
         };
         Ok(size.ok_or(BadLocation::Invalid)?)
     }

@@ -30,9 +30,7 @@ use crate::{
         location_patch::BadLocation,
     },
     request::{body, precondition},
-    responses,
-    service::Api,
-    shares,
+    responses, shares,
     state::ApiState,
 };
 
@@ -57,12 +55,11 @@ pub(crate) async fn list_locations(app: &ApiState, context: &Context, id: &str) 
 
 /// `POST /v2/images/{id}/locations`: creates a task that adds the location.
 pub(crate) async fn start_add_location_task(
-    api: &Api,
+    app: &ApiState,
     context: &Context,
     id: &str,
     request: Request<Body>,
 ) -> ApiResult {
-    let app = &api.app;
     let headers = request.headers().clone();
     let (Value::Object(members), _reserved) = body::read_json_body(request, app).await? else {
         return Err(ApiError::bad_request("A location must be a JSON object."));
@@ -97,7 +94,7 @@ pub(crate) async fn start_add_location_task(
         let url = url.clone();
         async move { external::check_outbound_filter(&plane, &store, &url).await }
     };
-    if let Err(refused) = shares::run_url_check_with_permit(api, context, check).await? {
+    if let Err(refused) = shares::run_url_check_with_permit(app, context, check).await? {
         let message = "URI for add location does not pass filtering";
         return Err(ApiError::bad_request(message).with_cause(refused));
     }
@@ -119,7 +116,7 @@ pub(crate) async fn start_add_location_task(
         stores: Vec::new(),
         must_succeed: true,
     };
-    import::create_import_task(api, context, &image, spec, &headers).await?;
+    import::create_import_task(app, context, &image, spec, &headers).await?;
     Ok(StatusCode::ACCEPTED.into_response())
 }
 

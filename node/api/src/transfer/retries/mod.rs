@@ -30,7 +30,7 @@ use crate::{
     ApiResult, authorize,
     resource::{Flag, Resource},
     router::route_request,
-    service::Api,
+    state::ApiState,
     transfer::image_data::{self, UploadTarget},
 };
 
@@ -75,24 +75,24 @@ impl GuardedUpload {
     /// Passes the request to its handler, and records it or checks it against the record of its first attempt.
     pub(crate) async fn route(
         &self,
-        api: &Api,
+        app: &Arc<ApiState>,
         context: &Arc<Context>,
         resource: &Resource<'_>,
         request: Request<Body>,
     ) -> ApiResult {
-        let registry = &api.app.registry;
+        let registry = &app.registry;
         let (head, body) = request.into_parts();
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let length = image_data::parse_byte_count_header(&head.headers, "content-length");
         let reject = |error, body| {
-            image_data::drain_body_and_reject(&api.app, context, error, body, expects_continue)
+            image_data::drain_body_and_reject(app, context, error, body, expects_continue)
         };
         let run_handler = async |body| {
             let request = Request::from_parts(head, body);
-            route_request(api, context, Some(resource), request).await
+            route_request(app, context, Some(resource), request).await
         };
 
-        match self.begin(api, context, length.ok().flatten()).await {
+        match self.begin(app, context, length.ok().flatten()).await {
             Ok(Plan::Record(attempt)) => {
                 let (sender, updates) = watch::channel(attempt.clone());
                 let saving = save_updates(registry.clone(), self.image, updates);
@@ -139,7 +139,12 @@ impl GuardedUpload {
     }
 
     /// Looks for an earlier attempt of this request, and records this one if there is none.
-    async fn begin(&self, api: &Api, context: &Context, length: Option<u64>) -> ApiResult<Plan> {
+    async fn begin(
+        &self,
+        app: &ApiState,
+        context: &Context,
+        length: Option<u64>,
+    ) -> ApiResult<Plan> {
         let Some(request_id) = self.upload.request_id() else {
             return Ok(Plan::Pass);
         };
@@ -148,13 +153,13 @@ impl GuardedUpload {
         // in its own order. This read is linearizable, so the record below is up to date too.
         let (rule, to) = self.target.rule_and_status();
         let id = self.image.to_string();
-        let image = match authorize::find_allowed_image(&api.app, context, &id, rule).await {
+        let image = match authorize::find_allowed_image(app, context, &id, rule).await {
             Ok(image) => image,
             Err(error) if error.status.is_server_error() => return Err(error),
             Err(_) => return Ok(Plan::Pass),
         };
 
-        let registry = &api.app.registry;
+        let registry = &app.registry;
         let earlier = load(registry, self.image)?;
         if let Some(first) = earlier.filter(|first| first.request_id == request_id) {
             return Ok(match Verifier::new(first, length) {
