@@ -11,7 +11,6 @@ use glimpse_auth::{
     },
 };
 use glimpse_data::stores::location_repair;
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     View,
     image::{Image, ImageId, Visibility},
@@ -20,7 +19,7 @@ use glimpse_registry::{
     status::Status,
 };
 
-use crate::{ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 /// Returns the scope that restricts a registry query to the images that the caller may see.
 pub(crate) fn visibility_scope(context: &Context) -> Scope {

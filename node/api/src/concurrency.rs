@@ -1,10 +1,9 @@
 //! Lets a handler wait for a lock or permit within a time limit, and run blocking work off the async threads.
 
-use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
 use tokio::{sync::Mutex, task::JoinError, time::timeout};
 
-use crate::{ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 /// Number of locks in `RetryLocks`. An image's ID selects its lock. Few images are contended at once, so two of them
 /// rarely share a lock, and a lock costs only a few bytes.

@@ -10,12 +10,11 @@ use std::{
 
 use glimpse_auth::Context;
 use glimpse_config::Limits;
-use glimpse_http::error::ApiError;
 use http::StatusCode;
 use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
-use crate::{ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 /// Maximum number of projects whose token bucket is tracked. Beyond this, the least recently used bucket is dropped,
 /// and its project starts again with a full one.
@@ -50,16 +49,15 @@ impl CreateRateLimiter {
         taken.map_err(|wait| {
             app.metrics.http_refused_creates.inc();
             let seconds = wait.as_secs_f64().ceil() as u32;
-            ApiError {
-                retry_after: Some(seconds),
-                ..ApiError::new(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    format!(
-                        "This project has exceeded its image creation rate limit. Retry in \
-                         {seconds} seconds."
-                    ),
-                )
-            }
+            let mut error = ApiError::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                format!(
+                    "This project has exceeded its image creation rate limit. Retry in \
+                     {seconds} seconds."
+                ),
+            );
+            error.retry_after = Some(seconds);
+            error
         })
     }
 

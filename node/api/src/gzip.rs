@@ -10,12 +10,11 @@ use axum::{
     response::Response,
 };
 use flate2::{Compression, write::GzEncoder};
-use glimpse_http::error::ApiError;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Body as _;
 
 use crate::{
-    ApiResult, concurrency,
+    ApiError, ApiResult, concurrency,
     memory::{self, MemoryBudget},
 };
 

@@ -28,7 +28,6 @@ use glimpse_data::{
     key_deletion,
     usage::{self, listing::UsePage},
 };
-use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     attribute, hold,
     list_query::{self, BadQuery, Listing},
@@ -45,7 +44,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use serde_json::{Map, Value};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     concurrency::{acquire_with_timeout, run_blocking},
     create_rate::CreateRateLimiter,
     discovery::info,

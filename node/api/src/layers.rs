@@ -15,9 +15,7 @@ use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
     admin::panic_message,
-    cors,
-    error::ApiError,
-    framing, range,
+    cors, framing, range,
     request_id::{REQUEST_ID, adopt_or_generate, generate_id},
     serve::{Client, RunningListener, Server, Service},
 };
@@ -28,7 +26,7 @@ use percent_encoding::percent_decode_str;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     discovery::{
         healthcheck,
         versions::{self, Negotiated, OfferedVersions},
@@ -76,7 +74,7 @@ async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>)
     let limit = app.config.limits.max_request_id_length;
     let (id, refused) = match adopt_or_generate(request.headers().get(&REQUEST_ID), limit) {
         Ok(id) => (id, None),
-        Err(error) => (generate_id(), Some(error)),
+        Err(error) => (generate_id(), Some(ApiError(error))),
     };
     if method == Method::POST {
         // Pass the ID to the handler, because a task records the ID of the request that created it.
@@ -126,7 +124,7 @@ async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>)
         if matches!(error.status.as_u16(), 401 | 403) {
             log_denial(&entry, &error);
         }
-        error.render(accept.as_ref())
+        error.0.render(accept.as_ref())
     });
 
     if response.status() == StatusCode::CREATED && entry.route == "/v2/images" {
@@ -190,7 +188,7 @@ async fn authenticate_and_route_request(
         && !(app.config.auth.mode == AuthMode::Keystone
             && cors::is_same_origin_with_token(request.headers()))
     {
-        return Err(refusal);
+        return Err(refusal.into());
     }
 
     let temp_url_config = &app.config.api.temp_urls;
@@ -351,7 +349,7 @@ async fn authenticate_and_route_request(
 
     let response = router::route_request(app, &context, resource, request).await?;
     if temp_url.is_some() {
-        return temp_urls::adapt_temp_url_response(response);
+        return Ok(temp_urls::adapt_temp_url_response(response)?);
     }
     Ok(response)
 }

@@ -2,7 +2,7 @@
 //! operation and render the result.
 //!
 //! `layers` receives a request, finds its row in `routes`, and has `router` call the row's handler. The handler
-//! returns a response or an [`glimpse_http::error::ApiError`]. `layers` then renders any error, adds the request ID and
+//! returns a response or an [`ApiError`]. `layers` then renders any error, adds the request ID and
 //! logs the request.
 
 mod authorize;
@@ -10,6 +10,7 @@ mod cache;
 mod concurrency;
 mod create_rate;
 pub(crate) mod discovery;
+mod error;
 mod gzip;
 mod images;
 pub(crate) mod layers;
@@ -28,10 +29,11 @@ mod tasks;
 pub mod transfer;
 
 pub use discovery::healthcheck::can_serve;
+pub use error::ApiError;
 pub use metadefs::create_namespace_command;
 
 /// The result of a handler or of one of its steps.
-type ApiResult<T = axum::response::Response> = Result<T, glimpse_http::error::ApiError>;
+type ApiResult<T = axum::response::Response> = Result<T, ApiError>;
 
 #[cfg(test)]
 mod operations;

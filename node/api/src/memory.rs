@@ -14,10 +14,9 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use parking_lot::Mutex;
 
-use crate::ApiResult;
+use crate::{ApiError, ApiResult};
 
 /// Bodies up to this many bytes do not count against the budget. A typical list page fits, and with the default
 /// `limits.connections` all uncounted bodies together are no larger than the budget.

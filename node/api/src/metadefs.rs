@@ -18,7 +18,6 @@ use glimpse_auth::{
     },
 };
 use glimpse_config::Limits;
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Error as RegistryError,
     Error::Rejected,
@@ -30,7 +29,7 @@ use http::HeaderMap;
 use serde_json::Value;
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     request::precondition::{self, with_etag},
     responses::budgeted_json_value,
     state::ApiState,
@@ -48,7 +47,7 @@ pub(crate) async fn list_resource_types(app: &ApiState, context: &Context) -> Ap
 #[doc(hidden)]
 pub fn create_namespace_command(file: &Value, limits: &Limits) -> Result<MetadefCommand, String> {
     let (attributes, definitions) =
-        bodies::parse_namespace_file(file).map_err(|error| error.message)?;
+        bodies::parse_namespace_file(file).map_err(|error| error.0.message)?;
     Ok(MetadefCommand::CreateNamespace {
         id: NamespaceId(rand::random()),
         attributes,

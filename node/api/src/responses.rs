@@ -4,13 +4,12 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use serde_json::Value;
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     memory::{self, MemoryReservation},
     state::ApiState,
 };

@@ -6,11 +6,10 @@ use std::{pin::pin, sync::Arc};
 use axum::body::Body;
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_data::stores::projects::ensure_location_trusts;
-use glimpse_http::error::ApiError;
 use http::{Method, Request, StatusCode};
 
 use crate::{
-    ApiResult, cache, memory,
+    ApiError, ApiResult, cache, memory,
     request::body,
     resource::{Effect, Flag, Resource},
     routes::call_handler,

@@ -13,12 +13,11 @@ use std::{future::ready, sync::Arc};
 
 use axum::body::Body;
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use glimpse_registry::metadef::Kind;
 use http::{Method, Request, request::Parts};
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     cache::{self, explain, legacy},
     discovery::info,
     images::{self, actions, deleted, import, locations, members, tags},

@@ -2,11 +2,10 @@
 //! generated once, from the configured formats and properties.
 
 use bytes::Bytes;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::{image_format::ImageFormatConfig, properties::UUID_PATTERN};
 use serde_json::{Value, json};
 
-use crate::{ApiResult, responses};
+use crate::{ApiError, ApiResult, responses};
 
 mod metadefs;
 pub(crate) mod schema_check;

@@ -7,7 +7,6 @@ use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::Config;
 use glimpse_data::upload::{UploadError, pipeline::TransferError};
 use glimpse_host::disk_space::DiskSpace;
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::ImageId,
     shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits},
@@ -19,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{
-    ApiResult, concurrency,
+    ApiError, ApiResult, concurrency,
     resource::{BodyRule, Effect, MethodRules, Resource},
     state::ApiState,
 };

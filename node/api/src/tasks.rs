@@ -4,7 +4,6 @@ pub(crate) mod task_view;
 
 use axum::body::Body;
 use glimpse_auth::{Context, policy::image::check_project};
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::{
     View,
@@ -14,7 +13,7 @@ use http::{HeaderValue, Request, StatusCode, header};
 use serde_json::{Value, json};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     images::{
         self,
         import::{self, MAX_STRING_BYTES},

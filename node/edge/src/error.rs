@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_http::error::ApiError;
+use glimpse_http::error::HttpError;
 use http::StatusCode;
 
 /// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
@@ -65,7 +65,7 @@ impl EdgeError {
     }
 }
 
-impl From<EdgeError> for ApiError {
+impl From<EdgeError> for HttpError {
     fn from(failure: EdgeError) -> Self {
         let message = failure.to_string();
         match failure {

@@ -1,10 +1,6 @@
-//! The single place where errors are mapped to HTTP status codes and response bodies.
+//! The error response that nodes and edges send, and its body in each format.
 
 use axum::{body::Body, response::Response};
-use glimpse_protocol::{attribute::AttributeError, list_query::BadQuery};
-use glimpse_registry::{Error as RegistryError, outcome::Rejection};
-use glimpse_replication::Unavailable;
-use glimpse_store::StoreError;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 
 use crate::range::{self, RangeError};
@@ -15,7 +11,7 @@ pub const RETRY_AFTER_SECONDS: u32 = 2;
 
 /// An error response. `message` is shown to the client, and is escaped when rendered as HTML.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ApiError {
+pub struct HttpError {
     /// The HTTP status code.
     pub status: StatusCode,
     /// The explanation shown to the client.
@@ -30,32 +26,7 @@ pub struct ApiError {
     pub problem: Option<serde_json::Value>,
 }
 
-/// An error whose HTTP response may name the image that the request was about.
-pub trait ImageError {
-    /// Returns the response for the image with this id.
-    fn for_image(self, id: &str) -> ApiError;
-}
-
-impl ApiError {
-    /// Creates the 412 error for a request whose preconditions, such as `If-Match`, do not hold for the current record.
-    pub fn record_changed() -> Self {
-        Self::new(
-            StatusCode::PRECONDITION_FAILED,
-            "The record has changed and does not match the request's preconditions. Fetch it again and retry.",
-        )
-    }
-
-    /// Converts the error of a failed upload to the image `id`.
-    pub fn from_upload(error: impl ImageError, id: &str) -> Self {
-        error.for_image(id)
-    }
-
-    /// The released name of [`Self::from_upload`].
-    #[deprecated = "use `from_upload`"]
-    pub fn of_upload(error: impl ImageError, id: &str) -> Self {
-        Self::from_upload(error, id)
-    }
-
+impl HttpError {
     /// Creates an error with a status and a message for the client.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
@@ -86,11 +57,6 @@ impl ApiError {
     /// Creates a 409 error.
     pub fn conflict(message: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
-    }
-
-    /// Creates a 413 error.
-    pub fn too_large(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     }
 
     /// Creates a 503 error with `Retry-After`.
@@ -131,26 +97,6 @@ impl ApiError {
         self
     }
 
-    /// Converts a registry error. If the registry rejected a change of the image's status, the HTTP status is
-    /// `refused`: callers pass 409 for an upload, 403 for deactivation or reactivation, and 400 for a delete.
-    pub fn from_status_change(error: RegistryError, refused: StatusCode) -> Self {
-        let is_status_change = matches!(
-            error,
-            RegistryError::Rejected(Rejection::ForbiddenMove { .. })
-        );
-        let mut converted = Self::from(error);
-        if is_status_change {
-            converted.status = refused;
-        }
-        converted
-    }
-
-    /// The released name of [`Self::from_status_change`].
-    #[deprecated = "use `from_status_change`"]
-    pub fn moving(error: RegistryError, refused: StatusCode) -> Self {
-        Self::from_status_change(error, refused)
-    }
-
     /// Converts an invalid range request for image data of `length` bytes.
     pub fn from_range(error: RangeError, length: u64) -> Self {
         match error {
@@ -160,12 +106,6 @@ impl ApiError {
                     .with_header(header::CONTENT_RANGE, range::unsatisfied_range(length))
             }
         }
-    }
-
-    /// The released name of [`Self::from_range`].
-    #[deprecated = "use `from_range`"]
-    pub fn of_range(error: RangeError, length: u64) -> Self {
-        Self::from_range(error, length)
     }
 
     /// Builds the response, choosing the body format from the request's `Accept` header.
@@ -189,122 +129,6 @@ impl ApiError {
             headers.append(name, value);
         }
         response
-    }
-}
-
-impl From<RegistryError> for ApiError {
-    fn from(error: RegistryError) -> Self {
-        match error {
-            RegistryError::Rejected(rejection) => rejection.into(),
-            RegistryError::Unavailable(Unavailable::TooLarge { .. }) => {
-                Self::too_large(error.to_string())
-            }
-            RegistryError::Unavailable(
-                Unavailable::Overloaded
-                | Unavailable::NoLeader
-                | Unavailable::Full
-                | Unavailable::Timeout
-                | Unavailable::Stopped(_),
-            ) => Self::unavailable(error.to_string()),
-            RegistryError::Unavailable(Unavailable::Away(cause)) => {
-                Self::unavailable("The database is unavailable; try again later").with_cause(cause)
-            }
-            RegistryError::Fault(fault) => {
-                tracing::error!(error = %fault, "the registry failed");
-                Self::new(StatusCode::INTERNAL_SERVER_ERROR, "")
-            }
-        }
-    }
-}
-
-impl From<Rejection> for ApiError {
-    fn from(rejection: Rejection) -> Self {
-        let status = match &rejection {
-            Rejection::ImageNotFound
-            | Rejection::MemberNotFound
-            | Rejection::TagNotFound
-            | Rejection::TaskNotFound
-            | Rejection::NamespaceNotFound
-            | Rejection::DefinitionNotFound => StatusCode::NOT_FOUND,
-            // Handlers retry a version conflict themselves unless the request has a precondition, so respond with 412.
-            Rejection::VersionConflict { .. } => return Self::record_changed(),
-            Rejection::IdTaken
-            | Rejection::ForbiddenMove { .. }
-            | Rejection::UploadAlive
-            | Rejection::ImportLocked
-            | Rejection::TaskEnded
-            | Rejection::TaskLost
-            | Rejection::TaskCancelled
-            | Rejection::StoreLeaving(_)
-            | Rejection::NodeNotFound
-            | Rejection::NodeNameTaken
-            | Rejection::NodeRemoved
-            | Rejection::NodeHasOtherDisk
-            | Rejection::DutyHeld
-            | Rejection::NodeTooOld
-            | Rejection::Collides(_)
-            | Rejection::NamespaceExists
-            | Rejection::DefinitionExists { .. }
-            | Rejection::MemberExists => StatusCode::CONFLICT,
-            Rejection::Protected
-            | Rejection::FormatsFrozen
-            | Rejection::NotShared
-            | Rejection::LastLocation
-            | Rejection::NamespaceProtected => StatusCode::FORBIDDEN,
-            Rejection::FormatsUnset | Rejection::StoreHolds(_) | Rejection::Unstorable(_) => {
-                StatusCode::BAD_REQUEST
-            }
-            Rejection::TooManyTasks => return Self::busy("tasks"),
-            Rejection::StorageQuota { .. } | Rejection::CountQuota { .. } => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
-            Rejection::UploadLost => StatusCode::GONE,
-            Rejection::Closed => StatusCode::SERVICE_UNAVAILABLE,
-        };
-        Self::new(status, rejection.to_string())
-    }
-}
-
-/// Converts the error of a write to a store. Failed reads never get here, because downloads try another location and
-/// report only that the data is unavailable. `NotFound` therefore means that the store's directory is gone: a 500.
-impl From<StoreError> for ApiError {
-    fn from(error: StoreError) -> Self {
-        let message = error.to_string();
-        match error {
-            StoreError::Exists | StoreError::InUse => Self::conflict(message),
-            StoreError::Full | StoreError::KeptFree => Self::too_large(message),
-            StoreError::Denied(_) | StoreError::Unavailable(_) => Self::unavailable(message),
-            StoreError::Unsupported(_) => Self::new(StatusCode::GONE, message),
-            StoreError::BadLocation => Self::bad_request(message),
-            StoreError::NotFound | StoreError::Damaged(_) => {
-                Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
-            }
-        }
-    }
-}
-
-impl From<AttributeError> for ApiError {
-    fn from(invalid: AttributeError) -> Self {
-        let status = match &invalid {
-            AttributeError::ReadOnly(_)
-            | AttributeError::Reserved(_)
-            | AttributeError::FormatsFrozen(_)
-            | AttributeError::NotRemovable(_) => StatusCode::FORBIDDEN,
-            AttributeError::Schema { .. }
-            | AttributeError::KeyLength(_)
-            | AttributeError::WideCharacter => StatusCode::BAD_REQUEST,
-            AttributeError::Present(_) | AttributeError::Absent(_) => StatusCode::CONFLICT,
-            AttributeError::Quota { .. } | AttributeError::Length { .. } => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
-        };
-        Self::new(status, invalid.to_string())
-    }
-}
-
-impl From<BadQuery> for ApiError {
-    fn from(bad: BadQuery) -> Self {
-        Self::bad_request(bad.to_string())
     }
 }
 
@@ -374,7 +198,7 @@ fn status_reason(status: StatusCode) -> &'static str {
 const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Returns the error's message, truncated, or a default text for its status if the message is empty.
-fn client_error_message(error: &ApiError) -> &str {
+fn client_error_message(error: &HttpError) -> &str {
     let message = error.message.as_str();
     if !message.is_empty() {
         let end = message.char_indices().nth(MAX_MESSAGE_CHARS);
@@ -397,12 +221,12 @@ fn client_error_message(error: &ApiError) -> &str {
     }
 }
 
-fn render_plain_text_error(error: &ApiError) -> String {
+fn render_plain_text_error(error: &HttpError) -> String {
     let status = format_http_status(error.status);
     format!("{status}\n\n{}\n\n   ", client_error_message(error))
 }
 
-fn render_html_error(error: &ApiError) -> String {
+fn render_html_error(error: &HttpError) -> String {
     let status = format_http_status(error.status);
     format!(
         "<html>\n <head>\n  <title>{status}</title>\n </head>\n <body>\n  <h1>{status}</h1>\n  \
@@ -411,7 +235,7 @@ fn render_html_error(error: &ApiError) -> String {
     )
 }
 
-fn render_json_error(error: &ApiError) -> String {
+fn render_json_error(error: &HttpError) -> String {
     serde_json::json!({
         "message": client_error_message(error),
         "code": format_http_status(error.status),
@@ -472,7 +296,7 @@ mod tests {
 
     #[test]
     fn html_errors_escape_client_input() {
-        let error = ApiError::bad_request("<script>alert('x & \"y\"')</script>");
+        let error = HttpError::bad_request("<script>alert('x & \"y\"')</script>");
         let body = render_html_error(&error);
         assert!(!body.contains("<script>"), "{body}");
         assert!(body.contains("&lt;script&gt;alert(&#x27;x &amp; &quot;y&quot;&#x27;)"));
@@ -480,13 +304,13 @@ mod tests {
 
     #[test]
     fn error_message_length_is_bounded() {
-        let error = ApiError::bad_request("é".repeat(1 << 20));
+        let error = HttpError::bad_request("é".repeat(1 << 20));
         assert_eq!(client_error_message(&error), "é".repeat(MAX_MESSAGE_CHARS));
     }
 
     #[test]
     fn json_errors_have_standard_fields() {
-        let error = ApiError::no_image("x\"y");
+        let error = HttpError::no_image("x\"y");
         let value: serde_json::Value = serde_json::from_str(&render_json_error(&error)).unwrap();
         assert_eq!(value["code"], "404 Not Found");
         assert_eq!(value["title"], "Not Found");
@@ -495,33 +319,11 @@ mod tests {
 
     #[test]
     fn errors_carry_status_specific_headers() {
-        let response = ApiError::method_not_allowed("GET, POST").render(None);
+        let response = HttpError::method_not_allowed("GET, POST").render(None);
         assert_eq!(response.status(), 405);
         assert_eq!(response.headers()[header::ALLOW], "GET, POST");
-        let response =
-            ApiError::from(RegistryError::Unavailable(Unavailable::NoLeader)).render(None);
+        let response = HttpError::unavailable("").render(None);
         assert_eq!(response.status(), 503);
         assert_eq!(response.headers()[header::RETRY_AFTER], "2");
-    }
-
-    #[test]
-    fn refused_transition_uses_given_http_status() {
-        use glimpse_registry::status::Status;
-        let refusal = || {
-            RegistryError::Rejected(Rejection::ForbiddenMove {
-                from: Status::Queued,
-                to: Status::Deactivated,
-            })
-        };
-        assert_eq!(ApiError::from(refusal()).status, 409);
-        assert_eq!(
-            ApiError::from_status_change(refusal(), StatusCode::FORBIDDEN).status,
-            403
-        );
-        let other = RegistryError::Rejected(Rejection::ImageNotFound);
-        assert_eq!(
-            ApiError::from_status_change(other, StatusCode::FORBIDDEN).status,
-            404
-        );
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use glimpse_auth::Context;
 use glimpse_cluster::wire::Relayed;
 use glimpse_data::cached::chunk_runs;
-use glimpse_http::error::ApiError;
 use glimpse_registry::image::ImageId;
 use http::{Method, request::Parts};
 
@@ -17,7 +16,7 @@ use super::{
     fill_path_template_id,
     reports::{ChunkRun, ExplainResponse, Explanation},
 };
-use crate::{ApiResult, authorize, concurrency, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, concurrency, state::ApiState};
 
 pub(crate) async fn handle_cache_explain_request(
     app: &Arc<ApiState>,

@@ -12,12 +12,11 @@ use axum::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use glimpse_cluster::{Cluster, Peer, wire::Relayed};
-use glimpse_http::error::ApiError;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::{ApiResult, responses, state::ApiState};
+use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 /// The response header that lists the nodes that did not carry out the request, each with a reason.
 const MISSED_NODES_HEADER: HeaderName = HeaderName::from_static("x-glimpse-missed-nodes");

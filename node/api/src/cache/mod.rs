@@ -21,7 +21,6 @@ use axum::{
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_cache::Keep;
 use glimpse_data::{cached, download::locations::Locations};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::{Image, ImageId},
     status::Status,
@@ -31,7 +30,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use self::fan_out::PeerResponses;
-use crate::{ApiResult, authorize, concurrency, resource::Resource, responses, state::ApiState};
+use crate::{
+    ApiError, ApiResult, authorize, concurrency, resource::Resource, responses, state::ApiState,
+};
 
 /// The path that this node requests from each peer to list the cached images of the whole cluster.
 const LIST_PATH: &str = "/v2/cache?detail=true";

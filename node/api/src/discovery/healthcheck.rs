@@ -9,11 +9,11 @@ use axum::response::IntoResponse as _;
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
 use glimpse_config::{ApiConfig, Network};
 use glimpse_data::plane::DataPlane;
-use glimpse_http::error::{ApiError, ErrorFormat, preferred_format};
+use glimpse_http::error::{ErrorFormat, preferred_format};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     responses::{typed_body_response, with_status},
 };
 

@@ -1,11 +1,10 @@
 //! Handlers for `POST /v2/images/{id}/actions/{deactivate, reactivate, restore}`.
 
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use glimpse_registry::{Error::Rejected, image::ImageId, outcome::Rejection, status::Status};
 use http::{HeaderMap, StatusCode};
 
-use crate::{ApiResult, authorize, request::precondition, responses, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, request::precondition, responses, state::ApiState};
 
 /// Restores a deleted image whose data is still retained. Non-admins get 404.
 pub(crate) async fn restore_image(app: &ApiState, context: &Context, id: &str) -> ApiResult {

@@ -3,7 +3,6 @@
 
 use glimpse_auth::Context;
 use glimpse_host::timestamp;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::{
     image::{Image, Timestamp},
@@ -11,7 +10,7 @@ use glimpse_registry::{
 };
 use serde_json::{Value, json};
 
-use crate::{ApiResult, responses, state::ApiState};
+use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 /// Returns one page of restorable images. The pagination marker is the registry's row number, not an image ID, because
 /// an ID would no longer identify a position once its image is purged.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
 use glimpse_data::{copies::writer, imports::Caller, stores::projects::ensure_trust};
-use glimpse_http::error::ApiError;
 use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
     Error::Rejected,
@@ -19,7 +18,7 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     images::{import_checksums, stage_host},
     request::{body, forwarded::header_text, precondition},
     shares,

@@ -9,7 +9,6 @@ use glimpse_data::usage::{
     listing::UseQuery,
 };
 use glimpse_host::timestamp;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::image_use;
 use glimpse_registry::{
     image::Image,
@@ -19,7 +18,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method};
 use serde_json::json;
 
-use crate::{ApiResult, authorize, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, state::ApiState};
 
 const LAST_USE: &str = "os_glance_last_use";
 const UNUSED_FOR: &str = "os_glance_unused_for";

@@ -16,7 +16,7 @@ use glimpse_data::{
     manifests::external,
     stores::{named::NamedStore, objects, references},
 };
-use glimpse_http::{error::ApiError, outbound::without_credentials};
+use glimpse_http::outbound::without_credentials;
 use glimpse_protocol::{attribute, hashes::Algorithm};
 use glimpse_registry::{
     command::ImageData,
@@ -27,7 +27,9 @@ use glimpse_registry::{
 use http::StatusCode;
 use serde_json::{Map, Value};
 
-use crate::{ApiResult, images::location_access::LocationAuthorizer, shares, state::ApiState};
+use crate::{
+    ApiError, ApiResult, images::location_access::LocationAuthorizer, shares, state::ApiState,
+};
 
 /// The reason a location change is rejected. The messages never contain a URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

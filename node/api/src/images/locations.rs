@@ -7,7 +7,7 @@ use glimpse_data::{
     manifests::external,
     stores::{objects, references},
 };
-use glimpse_http::{error::ApiError, outbound::without_credentials};
+use glimpse_http::outbound::without_credentials;
 use glimpse_protocol::{attribute, hashes::Algorithm};
 use glimpse_registry::{
     Error::Rejected,
@@ -21,7 +21,7 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     images::{
         self,
         image_view::{self, write_comma_separated},

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_host::timestamp;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::attribute;
 use glimpse_registry::{
     Error::Rejected,
@@ -17,7 +16,7 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::Value;
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     images::image_view::{write_comma_separated, write_json_string},
     request::{body, precondition},
     responses,
@@ -96,7 +95,7 @@ pub(crate) async fn show_image_member(
         .and_then(|()| find_visible_member(app, context, &view, &image, member))
         .map(|found| image_member_response(&found))
         .map_err(|error| match error.status {
-            StatusCode::FORBIDDEN => ApiError::not_found(error.message),
+            StatusCode::FORBIDDEN => ApiError::not_found(error.0.message),
             _ => error,
         })
 }

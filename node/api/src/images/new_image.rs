@@ -66,7 +66,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use glimpse_http::error::ApiError;
+    use crate::ApiError;
     use glimpse_protocol::properties::Properties;
 
     fn formats() -> ImageFormatConfig {

@@ -1,7 +1,6 @@
 //! Parses the JSON patch of `PATCH /v2/images/{id}`, in either media type, and applies it to an image's attributes. It
 //! does no I/O and no authorization.
 
-use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     attribute::{self, AttributeError, AttributeKind},
     image_format::ImageFormatConfig,
@@ -10,7 +9,10 @@ use glimpse_registry::{image::Attributes, status::Status};
 use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 
-use crate::images::location_patch::{BadLocation, LocationChange};
+use crate::{
+    ApiError,
+    images::location_patch::{BadLocation, LocationChange},
+};
 
 /// The media types of a PATCH body, as `Accept-Patch` lists them.
 pub(crate) const ACCEPT_PATCH: &str = "application/openstack-images-v2.0-json-patch, \

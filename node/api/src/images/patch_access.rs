@@ -4,12 +4,11 @@
 //! policy server, and a patch can have tens of thousands of operations.
 
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use glimpse_registry::image::{Image, Visibility};
 use serde_json::Value;
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     authorize::{authorize_visibility_change, enforce_image_policy},
     images::{location_patch::LocationChange, patch::Change},
     state::ApiState,

@@ -3,12 +3,11 @@
 
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::keystone::transport::{Transport, TransportSettings};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
 use http::{HeaderMap, Method, StatusCode, header};
 use serde_json::Value;
 
-use crate::{ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 /// The `Via` value that marks a forwarded request, so that it is not forwarded again. Such a loop would occur if a
 /// Glance worker recorded the load balancer's URL as its own.

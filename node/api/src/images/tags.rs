@@ -1,12 +1,11 @@
 //! Handlers for `/v2/images/{id}/tags/{tag}`.
 
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::attribute;
 use glimpse_registry::{Error::Rejected, outcome::Rejection};
 use http::HeaderMap;
 
-use crate::{ApiResult, authorize, request::precondition, responses, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, request::precondition, responses, state::ApiState};
 
 /// `PUT`: adds the tag. Also returns 204 if the image already has it.
 pub(crate) async fn add_tag(

@@ -3,14 +3,13 @@
 use std::sync::LazyLock;
 
 use axum::body::Body;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::attribute;
 use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use http::Request;
 use serde_json::{Map, Value};
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     memory::MemoryReservation,
     request::body,
     schemas::{MetadefBodies, metadef_bodies, schema_check},

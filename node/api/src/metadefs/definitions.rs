@@ -2,7 +2,6 @@
 
 use axum::body::Body;
 use glimpse_auth::Context;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{
     Error as RegistryError,
@@ -20,7 +19,7 @@ use super::{
     metadef_change_api_error, metadef_limits, render,
 };
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     request::{forwarded::header_text, precondition::with_etag},
     responses::{self, budgeted_json_value, with_status},
     state::ApiState,

@@ -4,7 +4,6 @@
 use std::{cmp::Ordering, collections::BTreeSet};
 
 use glimpse_config::Limits;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query::{BadQuery, decode, parse_limit};
 use glimpse_registry::{
     View,
@@ -12,7 +11,7 @@ use glimpse_registry::{
     metadef::{Definition, Kind, Namespace},
 };
 
-use crate::{ApiResult, responses::pagination_link};
+use crate::{ApiError, ApiResult, responses::pagination_link};
 
 /// The value of a sort key. All items of one list, across all its pages, use the same variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,7 +5,6 @@ use glimpse_auth::{
     Context,
     policy::metadef::{self, check_project},
 };
-use glimpse_http::error::ApiError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{
     Error::Rejected,
@@ -23,7 +22,7 @@ use super::{
     metadef_change_api_error, metadef_limits, namespace_not_found, render,
 };
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     request::precondition::with_etag,
     responses::{self, budgeted_json_value},
     state::ApiState,

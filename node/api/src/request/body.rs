@@ -4,7 +4,6 @@ use std::{io, sync::Arc};
 
 use axum::body::Body;
 use glimpse_config::Limits;
-use glimpse_http::error::ApiError;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
@@ -12,7 +11,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     memory::{MAX_UNCOUNTED_BYTES, MemoryBudget, MemoryReservation},
     responses::with_connection_close,
     state::ApiState,

@@ -4,11 +4,10 @@
 use std::sync::Arc;
 
 use glimpse_auth::{AuthError, AuthRequest, Context};
-use glimpse_http::error::ApiError;
 use http::{HeaderValue, Method, StatusCode, header};
 
 use crate::{
-    ApiResult,
+    ApiError, ApiResult,
     resource::{Authentication, Resource},
     state::ApiState,
     transfer::chunks::continuation::authenticate_continuation_token,

@@ -2,17 +2,14 @@
 //! version is its strong `ETag`.
 
 use axum::response::{IntoResponse as _, Response};
-use glimpse_http::{
-    conditional::{self, Condition},
-    error::ApiError,
-};
+use glimpse_http::conditional::{self, Condition};
 use glimpse_registry::{
     Registry,
     image::{Image, Version},
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use crate::{ApiResult, responses};
+use crate::{ApiError, ApiResult, responses};
 
 /// A precondition failed. The response is 412 and nothing is changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,10 +2,9 @@
 //! keywords they use: `type`, `enum`, `required`, `properties`, `additionalProperties`, `items`, `uniqueItems`,
 //! `minItems`, `minimum`, `maxLength`, `$ref` to `#/definitions/...` and `allOf`. All other keywords are ignored.
 
-use glimpse_http::error::ApiError;
 use serde_json::{Map, Value};
 
-use crate::ApiResult;
+use crate::{ApiError, ApiResult};
 
 /// Validates `value` against `schema`, or fails with 400. References are resolved against the schema's `definitions`.
 pub(crate) fn validate_against_json_schema(schema: &Value, value: &Value) -> ApiResult<()> {

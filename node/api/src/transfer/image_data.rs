@@ -14,7 +14,7 @@ use glimpse_data::{
     upload::{self, UploadJob, pipeline::TransferError},
     usage::last_use,
 };
-use glimpse_http::{conditional, delivery::Delivery, error::ApiError, serve::Client, slots::Slot};
+use glimpse_http::{conditional, delivery::Delivery, serve::Client, slots::Slot};
 use glimpse_protocol::{
     chunk_use::ChunkUse,
     image_use,
@@ -29,7 +29,7 @@ use glimpse_registry::{
 use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staged_upload_api_error,
@@ -273,7 +273,7 @@ pub async fn download(
         is_plain_get: request.method == Method::GET
             && conditional::is_unconditional(&request.headers),
     };
-    let Some(download) = app.open_download_with_slot(&image, options, slot).await? else {
+    let Some(download) = app.open_download(&image, options, slot).await? else {
         return Ok(age.add_header(StatusCode::NO_CONTENT.into_response()));
     };
     // Without the chunk API, edges report no uses, so their authorization checks count instead.

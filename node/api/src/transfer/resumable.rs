@@ -19,7 +19,7 @@ use glimpse_data::upload::{
     pipeline::TransferError,
     resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
-use glimpse_http::{error::ApiError, fields, serve::Client, slots::Slot};
+use glimpse_http::{fields, serve::Client, slots::Slot};
 use glimpse_protocol::{delta, expected::ExpectedHashes, tickets::boolean_header_value};
 use glimpse_registry::image::{Image, ImageId, UploadId};
 use http::{
@@ -29,7 +29,7 @@ use http::{
 use serde_json::json;
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     request::{body, precondition},
     responses::{self, with_connection_close},
     shares::staged_upload_api_error,
@@ -460,7 +460,7 @@ impl PartHeaders {
 fn upload_failure_response(error: ApiError) -> FinalResponse {
     FinalResponse {
         status: error.status.as_u16(),
-        message: error.message,
+        message: error.0.message,
     }
 }
 

@@ -1,10 +1,10 @@
 //! Tests of patch parsing and application in [`super`].
 
-use glimpse_http::error::ApiError;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
+use crate::ApiError;
 
 fn formats() -> ImageFormatConfig {
     ImageFormatConfig {

@@ -24,7 +24,7 @@ use glimpse_data::{
     stores::read_limiter::{ReadPriority, Reader},
     usage::last_use,
 };
-use glimpse_http::{error::ApiError, serve::Client, slots::Slot};
+use glimpse_http::{serve::Client, slots::Slot};
 use glimpse_protocol::{
     batch,
     blocks::BlockIndex,
@@ -41,7 +41,7 @@ use super::{
     continuation, deltas_accepted_response, edges::EdgeApiState, find_downloadable_image,
     groups::Applicant, wait_to_download,
 };
-use crate::{ApiResult, responses, state::ApiState};
+use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 const CHUNK_LEN: u64 = CHUNK_SIZE as u64;
 
@@ -147,7 +147,7 @@ pub(super) async fn stream_requested_chunks(
     let used = used.cloned().unwrap_or_default();
     let etag = known.etag.clone();
     let chunks = reader.chunks(&to_send, used, slot).await;
-    let chunks = chunks.map_err(|error| unreadable(app, &error))?;
+    let chunks = chunks.map_err(|error| unreadable(app, error))?;
 
     let renewed =
         continuation::renew_continuation_token(app, edges, image, &request.headers, &indexes).await;

@@ -7,7 +7,6 @@ use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{stored_boots::StoredBoots, usage::last_use};
-use glimpse_http::error::ApiError;
 use glimpse_protocol::boot_set::MAX_BOOT_CHUNKS;
 use glimpse_registry::image::Image;
 use http::Request;
@@ -15,7 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{edges::EdgeApiState, find_downloadable_image};
-use crate::{ApiResult, concurrency, request::body, responses, state::ApiState};
+use crate::{ApiError, ApiResult, concurrency, request::body, responses, state::ApiState};
 
 #[derive(Deserialize)]
 struct BootReport {

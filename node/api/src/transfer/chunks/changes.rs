@@ -9,7 +9,6 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::{Context, policy::image::check_project};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{View, image::Timestamp, query::Scope, status::Status};
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -20,7 +19,7 @@ use super::{
     edges::EdgeApiState,
     events::{HEARTBEAT, line_stream_response, try_acquire_or_503},
 };
-use crate::{ApiResult, authorize, concurrency, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, concurrency, state::ApiState};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A stream ends after this time, so that its caller is authenticated again.

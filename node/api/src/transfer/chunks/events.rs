@@ -23,7 +23,7 @@ use axum::{
 };
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
-use glimpse_http::{error::ApiError, serve::Client};
+use glimpse_http::serve::Client;
 use glimpse_protocol::tickets::MAX_TICKETS;
 use glimpse_registry::image::ImageId;
 use http::{HeaderName, HeaderValue, Request, StatusCode};
@@ -36,7 +36,7 @@ use tokio::{
 
 use super::{edges::EdgeApiState, subscribers, tickets::TicketIssuer};
 use crate::{
-    ApiResult, concurrency,
+    ApiError, ApiResult, concurrency,
     responses::{self, with_connection_close},
     state::ApiState,
 };

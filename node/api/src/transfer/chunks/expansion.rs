@@ -17,7 +17,6 @@ use glimpse_data::{
     },
     upload::drain,
 };
-use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     batch::{self, DeltaError},
     delta::{ChunkAddress, DeltaEntry},
@@ -28,7 +27,7 @@ use http_body_util::BodyExt as _;
 use tokio::sync::{Mutex, oneshot};
 
 use super::find_downloadable_image;
-use crate::{ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, state::ApiState};
 
 struct Expansion {
     app: Arc<ApiState>,

@@ -11,7 +11,6 @@ use std::{
 
 use glimpse_auth::{Context, policy::image::check_project};
 use glimpse_cache::ChunkName;
-use glimpse_http::error::ApiError;
 use glimpse_protocol::{
     referrals::Tracker,
     sharing::{self, Announcement, GroupState, Referral},
@@ -23,7 +22,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::edges::EdgeApiState;
-use crate::{ApiResult, responses, state::ApiState};
+use crate::{ApiError, ApiResult, responses, state::ApiState};
 
 /// Maximum number of projects with hosts. The hosts of further ones get their chunks from the node.
 const MAX_PROJECTS: usize = 256;

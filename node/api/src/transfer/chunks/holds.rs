@@ -11,14 +11,13 @@ use glimpse_data::{
     download::open::wait_for_download_slot,
     holds::{self, Hold},
 };
-use glimpse_http::error::ApiError;
 use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
 use glimpse_registry::image::{Image, Visibility};
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 
 use super::{batch, edges::EdgeApiState, find_downloadable_image};
-use crate::{ApiResult, authorize, concurrency, responses, state::ApiState};
+use crate::{ApiError, ApiResult, authorize, concurrency, responses, state::ApiState};
 
 /// Returns a hold that is valid for at least half of `api.hold_ttl`. All callers of a project share it, so a boot on
 /// many hosts costs one write for each node at most.

@@ -28,13 +28,13 @@ use glimpse_data::{
     download::open::{has_data, wait_for_download_slot},
     stores::location_repair,
 };
-use glimpse_http::{error::ApiError, slots::Slot};
+use glimpse_http::slots::Slot;
 use glimpse_protocol::delta_base;
 use glimpse_registry::image::Image;
 use http::{HeaderValue, Request, header};
 
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     responses::{self, with_connection_close},
     state::ApiState,
     transfer::image_data::{self, UploadTarget, drain_body_and_reject},

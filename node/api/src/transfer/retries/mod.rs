@@ -18,7 +18,7 @@ use std::{
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::Context;
-use glimpse_http::{error::ApiError, upload_retries::UnsizedUpload};
+use glimpse_http::upload_retries::UnsizedUpload;
 use glimpse_registry::{
     Registry, image::ImageId, outcome::Rejection, status::Status, upload_attempts::record_key,
 };
@@ -27,7 +27,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::attempt::{Attempt, LostStart, Recorder, Verifier};
 use crate::{
-    ApiResult, authorize,
+    ApiError, ApiResult, authorize,
     resource::{Flag, Resource},
     router::route_request,
     state::ApiState,
