@@ -392,12 +392,6 @@ impl Cache {
         self.fills.contains(name) || self.count_held(&[name]) > 0
     }
 
-    /// The released name of [`Self::is_cached_or_filling`].
-    #[deprecated = "use `is_cached_or_filling`"]
-    pub fn has_or_gets(&self, name: ChunkName) -> bool {
-        self.is_cached_or_filling(name)
-    }
-
     /// Drops every chunk that is currently cached, frees its disk space and returns the number of bytes dropped. Blocks.
     pub fn clear(&self) -> u64 {
         let bytes = self.forget(self.names());

@@ -8,7 +8,6 @@
 mod catalog;
 mod clock;
 pub(crate) mod cluster;
-mod compat;
 mod console;
 pub(crate) mod doctor;
 pub(crate) mod holds;
@@ -42,7 +41,6 @@ use http::StatusCode;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-pub use self::compat::{CacheStatus, Load, RegistryStatus, Status};
 use crate::{
     app::App,
     backup::{self, BackupError},
@@ -61,7 +59,7 @@ const NOT_READY_AFTER_PANIC: Duration = Duration::from_secs(60);
 const NO_LEADER: &str = "the registry has no leader";
 
 /// State shared by the admin handlers.
-pub struct Admin {
+pub(crate) struct Admin {
     /// The components of the running node.
     pub app: Arc<App>,
     /// The node's cluster ID and Raft ID.
@@ -198,7 +196,7 @@ impl Admin {
     }
 
     /// Builds the router for the admin listener.
-    pub fn router(self) -> Router {
+    pub(crate) fn router(self) -> Router {
         let routes = console::console_router(&self.app)
             .route("/reload", post(reload))
             .route("/snapshot", post(handle_registry_backup_request))

@@ -12,11 +12,9 @@ use glimpse_registry::{
 use glimpse_workers::{notifier, reaper, replicator};
 use parking_lot::Mutex;
 
-pub use glimpse_data::stores::named::{NamedStore, Stores};
-
 /// The components of a running node, built once at startup and shared as `Arc<App>`. It dereferences to `ApiState` and
 /// the layers inside that, so their fields, such as `registry`, can be used directly on an `App`.
-pub struct App {
+pub(crate) struct App {
     /// The state of the API, which holds the services and the data plane.
     pub(crate) state: Arc<ApiState>,
     /// Held while the configuration is reloaded.
@@ -28,7 +26,7 @@ pub struct App {
 impl App {
     /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster, the
     /// images' copies and notifications. Blocks briefly.
-    pub fn warnings(&self) -> Vec<Problem> {
+    pub(crate) fn warnings(&self) -> Vec<Problem> {
         let mut copies = Vec::from_iter(replicator::single_copy_warning(self));
         if let count @ 1.. = self.metrics.images_unavailable.get() {
             let message = format!(
@@ -107,7 +105,7 @@ impl App {
     }
 
     /// Returns warnings about the configuration and the policy.
-    pub fn advice(&self) -> Vec<Problem> {
+    pub(crate) fn advice(&self) -> Vec<Problem> {
         let mut found = self.config.warnings();
         found.extend(self.policy.warnings());
         found.extend(reaper::unknown_retention_warning(self));
@@ -115,7 +113,7 @@ impl App {
     }
 
     /// Returns a warning for each fault of this node, and for each external service or store that is unavailable.
-    pub fn outages(&self) -> Vec<Problem> {
+    pub(crate) fn outages(&self) -> Vec<Problem> {
         let clients = crate::logins::keystone_clients(self);
         let mut found = Vec::from_iter(clients.iter().filter_map(|(_, it)| it.last_failure()));
         found.extend(self.stores.failing().map(|why| Problem::new("stores", why)));

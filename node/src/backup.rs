@@ -18,7 +18,7 @@ use std::{
 };
 
 use glimpse_config::Config;
-pub use glimpse_data::snapshots::header::Head;
+pub(crate) use glimpse_data::snapshots::header::Head;
 use glimpse_data::stores::{fence, server};
 use glimpse_host::{
     data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots},
@@ -43,13 +43,13 @@ use crate::migration::{self, ScratchDir, export};
 
 /// The name of the backup file that a running node writes to its data directory. `glimpse cluster snapshot` then moves
 /// the file to its destination.
-pub const MADE: &str = "SNAPSHOT";
+pub(crate) const MADE: &str = "SNAPSHOT";
 /// The size of the read and write buffers, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// An error in writing, reading or restoring a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub(crate) enum BackupError {
     /// An I/O error on the backup file or in the data directory.
     #[error("{}: {cause}", path.display())]
     Io {
@@ -122,7 +122,7 @@ fn map_io_error_with_path(path: &Path) -> impl FnOnce(io::Error) -> BackupError 
 
 /// Writes a backup to `path`, which must not exist, and returns its size in bytes. The file appears whole or not at
 /// all. Blocks.
-pub fn write(
+pub(crate) fn write(
     path: &Path,
     cluster_id: &str,
     node: &str,
@@ -169,7 +169,7 @@ pub(crate) fn open_backup(path: &Path) -> Result<(Head, impl Read + use<>), Back
 }
 
 /// Reads and verifies a whole backup, and returns its header and a summary. Blocks.
-pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
+pub(crate) fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
     let (head, mut from) = open_backup(path)?;
     let summary = snapshot::inspect(&mut from).map_err(|cause| BackupError::Damaged {
         path: path.to_owned(),
@@ -179,7 +179,7 @@ pub fn inspect(path: &Path) -> Result<(Head, Summary), BackupError> {
 }
 
 /// What a restore skipped or could not do.
-pub struct Restored {
+pub(crate) struct Restored {
     /// Deletions that were pending in the old cluster and are not carried out.
     pub spared: Vec<PendingDelete>,
     /// Soft-deleted rows that the new cluster's database cannot hold.
@@ -190,18 +190,8 @@ pub struct Restored {
 }
 
 /// Creates the data directory for the first node of a new cluster from a backup, and transfers the stores to that
-/// cluster. If `database` is given, it must be empty, and the registry is restored into it. Blocks.
-pub async fn restore(
-    config: &Config,
-    database: Option<&glimpse_sql::Config>,
-    path: &Path,
-    now: Duration,
-) -> Result<Restored, BackupError> {
-    restore_cluster(config, database, path, now, true).await
-}
-
-/// Restores a backup as [`restore`] does. Unless `is_confirmed`, everything that the old cluster may still be using
-/// stays unchanged until [`confirm`]. Blocks.
+/// cluster. If `database` is given, it must be empty, and the registry is restored into it. Unless `is_confirmed`,
+/// everything that the old cluster may still be using stays unchanged until [`confirm`]. Blocks.
 pub(crate) async fn restore_cluster(
     config: &Config,
     database: Option<&glimpse_sql::Config>,
@@ -466,7 +456,7 @@ async fn restore_into_database<T>(
 
 /// Writes a backup from the data directory of a stopped node, including every entry of its log. This is for clusters
 /// that have permanently lost quorum. The data directory is not modified. Blocks.
-pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, BackupError> {
+pub(crate) fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, BackupError> {
     let open = |dir: &Path, scratch: &Path| {
         let salvaged = snapshot::salvage(dir, &scratch.join(glimpse_registry::TABLES))?;
         Ok((salvaged, ()))
@@ -475,7 +465,7 @@ pub fn salvage(config: &Config, path: &Path, now: Duration) -> Result<u64, Backu
 }
 
 /// Writes a backup from a stopped node as [`salvage`] does, but skips damaged table rows and reports them. Blocks.
-pub fn salvage_damaged(
+pub(crate) fn salvage_damaged(
     config: &Config,
     path: &Path,
     now: Duration,

@@ -22,7 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_api::ImageApi;
 use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
 use glimpse_config::{Config, Override};
 use glimpse_host::{
@@ -40,14 +39,11 @@ use glimpse_workers::WorkersHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::{backend::MetadataBackend, components::build_app};
-pub use self::{
-    error::{RunError, StartError},
-    signals::serve,
-};
+pub(crate) use self::{error::StartError, signals::serve};
 use crate::{admin::Admin, app::App, cli::host_checks, migration, readiness::Disks};
 
 /// A running node.
-pub struct Node {
+pub(crate) struct Node {
     app: Arc<App>,
     api: RunningListener,
     admin: Option<RunningListener>,
@@ -64,7 +60,8 @@ pub struct Node {
 impl Node {
     /// Builds the components in order and starts serving. The configuration must have no [`Config::problems`]. At the
     /// first start of a cluster from `cluster.bootstrap`, this waits for a quorum.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
+    #[cfg(test)]
+    pub(crate) async fn start(config: Config) -> Result<Self, StartError> {
         Self::start_unless_stopped(config, std::future::pending()).await
     }
 
@@ -158,11 +155,9 @@ impl Node {
         {
             cluster.register_in_database(&app.registry).await;
         }
-        let service = Arc::new(ImageApi::from_state(Arc::clone(&app)));
         if let Some(cluster) = &cluster {
             let handler = peers::NodePeerHandler {
                 app: Arc::clone(&app),
-                api: Arc::clone(&service),
             };
             cluster.serve(&handler_slot, Arc::new(handler), app.cache.mappings());
         }
@@ -171,7 +166,7 @@ impl Node {
             Arc::clone(&app),
             data_dir.identity().cluster_id.clone(),
         );
-        let stopping = service.stopping();
+        let stopping = app.stopping();
         crate::logins::start_watching(&app, &stopping).await;
         let workers = glimpse_workers::spawn_all(&app, &stopping);
         let admin = admin.map(|server| {
@@ -212,7 +207,7 @@ impl Node {
             );
         }
         let api = api.with_uploads(app.data.incoming.clone());
-        let api = service.spawn(api, app.cache.mappings().clone(), stopping.clone());
+        let api = Arc::clone(&app.state).spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
             socket: AbortOnDropHandle::new(glimpse_concurrency::spawn(socket)),
@@ -229,12 +224,13 @@ impl Node {
     }
 
     /// Returns the address of the API listener.
-    pub fn api_address(&self) -> SocketAddr {
+    #[cfg(test)]
+    pub(crate) fn api_address(&self) -> SocketAddr {
         self.api.address
     }
 
     /// Returns the address of the admin listener, if it is enabled.
-    pub fn admin_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn admin_address(&self) -> Option<SocketAddr> {
         self.admin.as_ref().map(|admin| admin.address)
     }
 

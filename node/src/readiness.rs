@@ -28,7 +28,7 @@ const FIRST_CHECK_POLL: Duration = Duration::from_millis(5);
 const UNRESPONSIVE: &str = "the disks are not responding";
 
 /// The directories that a node writes to.
-pub struct Disks {
+pub(crate) struct Disks {
     watched: Arc<[WatchedDir]>,
     /// The image stores. A store that reports a problem for the operator to fix makes the node not ready.
     stores: Stores,
@@ -52,7 +52,7 @@ struct WatchedDir {
 
 /// The problems found by the disk checks.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub(crate) struct Found {
     /// Problems that keep the node from writing, and thus from being ready.
     pub reasons: Vec<String>,
     /// Problems that the node can keep serving with.
@@ -61,7 +61,7 @@ pub struct Found {
 
 impl Disks {
     /// Collects the directories to check from a configuration.
-    pub fn from_config(config: &Config) -> Self {
+    pub(crate) fn from_config(config: &Config) -> Self {
         let data_dir = &config.node.data_dir;
         let required = |label: &str, path: PathBuf| WatchedDir {
             label: label.to_owned(),
@@ -106,23 +106,11 @@ impl Disks {
         }
     }
 
-    /// The released name of [`Self::from_config`].
-    #[deprecated = "use `from_config`"]
-    pub fn of(config: &Config) -> Self {
-        Self::from_config(config)
-    }
-
     /// Adds the open stores, which check their own directories.
     #[must_use]
-    pub fn with_stores(mut self, stores: &Stores) -> Self {
+    pub(crate) fn with_stores(mut self, stores: &Stores) -> Self {
         self.stores = stores.clone();
         self
-    }
-
-    /// The released name of [`Self::with_stores`].
-    #[deprecated = "use `with_stores`"]
-    pub fn and(self, stores: &Stores) -> Self {
-        self.with_stores(stores)
     }
 
     /// Adds the node's faults, and the cluster, whose other members decide which of them make the node not ready.
@@ -143,7 +131,7 @@ impl Disks {
 
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it
     /// stalls requests.
-    pub async fn check_directories(&self) -> Found {
+    pub(crate) async fn check_directories(&self) -> Found {
         let (mut found, faults) = tokio::join!(self.check_own_directories(), self.check_faults());
         found.reasons.extend(faults);
         found.reasons.dedup();
@@ -233,12 +221,6 @@ impl Disks {
             is_disabling
         };
         counts.then_some(cause)
-    }
-
-    /// The released name of [`Self::check_directories`].
-    #[deprecated = "use `check_directories`"]
-    pub async fn look(&self) -> Found {
-        self.check_directories().await
     }
 }
 

@@ -1,8 +1,7 @@
 //! Reloads a node's configuration on `SIGHUP`, `glimpse reload` or `POST /reload`. Nodes and edges share the steps,
 //! which are in [`glimpse_auth::reload`].
 
-use glimpse_auth::reload::ReloadTargets;
-pub use glimpse_auth::reload::{ReloadError, Reloaded};
+use glimpse_auth::reload::{ReloadError, ReloadTargets, Reloaded};
 
 use crate::app::App;
 
@@ -10,7 +9,7 @@ use crate::app::App;
 ///
 /// # Errors
 /// See [`ReloadError`]. The configuration is unchanged on error.
-pub fn reload(app: &App) -> Result<Reloaded, ReloadError> {
+pub(crate) fn reload(app: &App) -> Result<Reloaded, ReloadError> {
     let _reloading = app.reloading.lock();
     let targets = ReloadTargets {
         config: &app.config,

@@ -24,12 +24,6 @@ pub(crate) enum RequestPattern {
     Same(String),
     /// `GET` of random aligned ranges of `len` bytes within `size`.
     Ranges { path: String, len: u64, size: u64 },
-    /// `GET` of random aligned ranges of `len` bytes within `size`. Each connection requests the paths in turn.
-    AlternatingRanges {
-        paths: Vec<String>,
-        len: u64,
-        size: u64,
-    },
     /// `GET` of one of these paths, chosen at random.
     Paths(Vec<String>),
     /// `POST` of a JSON body to a path.
@@ -73,7 +67,6 @@ struct Connection {
     /// Index of the server at the other end.
     server: usize,
     sent_at: Instant,
-    requests_sent: usize,
     /// Body bytes still expected, or `None` until the response headers have arrived.
     remaining_bytes: Option<u64>,
     closes: bool,
@@ -87,7 +80,6 @@ impl Connection {
             stream,
             server,
             sent_at: Instant::now(),
-            requests_sent: 0,
             remaining_bytes: None,
             closes: false,
         })
@@ -327,8 +319,7 @@ fn no_events() -> Vec<epoll::Event> {
 fn send(connection: &mut Connection, asker: &mut RequestGenerator<'_>, due: Instant) -> Result<()> {
     connection.remaining_bytes = None;
     connection.sent_at = due;
-    let request = asker.next(connection.server, connection.requests_sent);
-    connection.requests_sent += 1;
+    let request = asker.next(connection.server);
     Ok(connection.stream.write_all(request.as_bytes())?)
 }
 
@@ -423,27 +414,23 @@ struct RequestGenerator<'a> {
 }
 
 impl RequestGenerator<'_> {
-    /// Returns the next request for a connection to `server` that has sent `requests_sent` requests.
-    fn next(&mut self, server: usize, requests_sent: usize) -> String {
+    /// Returns the next request for a connection to `server`.
+    fn next(&mut self, server: usize) -> String {
         // xorshift
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
         self.state ^= self.state << 17;
         let Api { port, headers } = self.apis[server];
-        let range = |path: &str, len: u64, size: u64| {
-            let start = self.state % (size / len) * len;
-            format!(
-                "GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}Range: bytes={start}-{}\r\n\r\n",
-                start + len - 1
-            )
-        };
         match self.pattern {
             RequestPattern::Same(path) => {
                 format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}\r\n")
             }
-            RequestPattern::Ranges { path, len, size } => range(path, *len, *size),
-            RequestPattern::AlternatingRanges { paths, len, size } => {
-                range(&paths[requests_sent % paths.len()], *len, *size)
+            RequestPattern::Ranges { path, len, size } => {
+                let start = self.state % (size / len) * len;
+                format!(
+                    "GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\n{headers}Range: bytes={start}-{}\r\n\r\n",
+                    start + len - 1
+                )
             }
             RequestPattern::Paths(paths) => {
                 let path = &paths[usize::try_from(self.state % paths.len() as u64).unwrap_or(0)];

@@ -5,10 +5,7 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 
-use super::{
-    serve::{SMALL_RANGE, alternating_paths},
-    side::Side,
-};
+use super::{serve::SMALL_RANGE, side::Side};
 use crate::{
     Options,
     api::Api,
@@ -35,21 +32,15 @@ pub(super) fn run(options: &Options, rows: &mut Vec<Row>) -> Result<()> {
     super::write_random(&file, IMAGE_BYTES)?;
     super::with_pinned_cpu(|| {
         let (node, api) = start_node(options, &dir)?;
-        let upload = || Side::upload("glimpse", &node, api, &file);
-        let first = upload()?;
+        let first = Side::upload("glimpse", &node, api, &file)?;
         first.warm_up()?;
         let len = SMALL_RANGE;
         let size = IMAGE_BYTES;
         let path = first.path.clone();
-        let paths = alternating_paths(&first, upload)?;
         let loads = [
             (
                 "per warm 4 KiB range",
                 RequestPattern::Ranges { path, len, size },
-            ),
-            (
-                "per warm 4 KiB range of five images in turn",
-                RequestPattern::AlternatingRanges { paths, len, size },
             ),
             (
                 "per image show",

@@ -75,7 +75,6 @@ pub(crate) fn node(options: &Options) -> Result<Vec<Row>> {
         "ranges",
         "ranges-4k",
         "ranges-1m",
-        serve::ALTERNATING,
         serve::SHOW_STATIC,
         tls::ROW,
         fresh_image::UPLOAD,

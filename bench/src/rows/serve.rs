@@ -1,6 +1,6 @@
-//! The `download`, `ranges`, `ranges-4k`, `ranges-1m`, `ranges-alternating` and `show-static` benchmarks: serving an
-//! uploaded image from its third download on, compared with nginx, lighttpd and Glance. Servers and client are pinned
-//! to one CPU, and Glimpse and the file servers write no access log.
+//! The `download`, `ranges`, `ranges-4k`, `ranges-1m` and `show-static` benchmarks: serving an uploaded image from its
+//! third download on, compared with nginx, lighttpd and Glance. Servers and client are pinned to one CPU, and Glimpse
+//! and the file servers write no access log.
 
 use std::path::Path;
 
@@ -11,22 +11,17 @@ use crate::{
     Options,
     glance::Glance,
     glimpse::{Glimpse, NO_ACCESS_LOG},
-    load::{self, LoadStats, RequestPattern},
+    load::LoadStats,
     row::{PassCriterion, Row},
     web::HttpServer,
 };
 
-pub(super) const ALTERNATING: &str = "ranges-alternating";
 pub(super) const SHOW_STATIC: &str = "show-static";
 
 pub(super) const RANGE: u64 = 64 << 10;
 pub(super) const SMALL_RANGE: u64 = 4 << 10;
 pub(super) const RANGE_CONNECTIONS: usize = 32;
 const SHOW_CONNECTIONS: usize = 64;
-
-/// The number of images that a connection reads in turn. A node keeps prepared reads for one fewer (`MAX_READS` in
-/// node/http/src/serve/prepared), so every request goes to the usual handlers.
-const ALTERNATING_IMAGES: usize = 5;
 
 /// The ID and the range size of each row of ranges, and its goals against nginx and against lighttpd.
 const RANGE_ROWS: [(&str, u64, [f64; 2]); 3] = [
@@ -44,9 +39,7 @@ pub(super) fn run(
     rows: &mut Vec<Row>,
 ) -> Result<()> {
     let ranges = RANGE_ROWS.map(|(id, ..)| id);
-    let mut ids = ["download", ALTERNATING, SHOW_STATIC]
-        .into_iter()
-        .chain(ranges);
+    let mut ids = ["download", SHOW_STATIC].into_iter().chain(ranges);
     if !ids.any(|id| options.is_row_selected(id)) {
         return Ok(());
     }
@@ -63,8 +56,7 @@ pub(super) fn run(
             Vec::new()
         };
         let node = Glimpse::start_with(options, &data, NO_ACCESS_LOG)?;
-        let upload = || Side::upload("glimpse", &node.process, node.api, &file);
-        let mut sides = vec![upload()?];
+        let mut sides = vec![Side::upload("glimpse", &node.process, node.api, &file)?];
         for (name, server) in &servers {
             sides.push(Side::from_process(
                 name,
@@ -87,14 +79,10 @@ pub(super) fn run(
         }
         sides.truncate(1 + FILE_SERVERS);
         ranges_of_one_image(options, &sides, rows)?;
-        // The remaining rows compare Glimpse with nginx only.
+        // The remaining row compares Glimpse with nginx only.
         sides.truncate(2);
         if options.is_row_selected(SHOW_STATIC) {
             rows.push(measure_shows(options, &sides, &root)?);
-        }
-        if options.is_row_selected(ALTERNATING) {
-            let paths = alternating_paths(&sides[0], upload)?;
-            rows.push(ranges_of_several_images(options, &sides, &paths)?);
         }
         Ok(())
     })
@@ -146,52 +134,6 @@ fn ranges_of_one_image(options: &Options, sides: &[Side], rows: &mut Vec<Row>) -
         }
     }
     Ok(())
-}
-
-/// Returns the data paths of [`ALTERNATING_IMAGES`] warm images: `first`, and others that `upload` creates.
-pub(super) fn alternating_paths(
-    first: &Side,
-    upload: impl Fn() -> Result<Side>,
-) -> Result<Vec<String>> {
-    let mut paths = vec![first.path.clone()];
-    while paths.len() < ALTERNATING_IMAGES {
-        let image = upload()?;
-        image.warm_up()?;
-        paths.push(image.path);
-    }
-    Ok(paths)
-}
-
-/// Measures ranges that get no prepared read. The images at `paths` all have the same data, so the node sends the same
-/// chunks as in `ranges-4k`. nginx serves its one file.
-fn ranges_of_several_images(options: &Options, sides: &[Side], paths: &[String]) -> Result<Row> {
-    let (ours, peers) = measure(options, sides, ALTERNATING, |side| {
-        let paths = if side.pid == sides[0].pid {
-            paths.to_vec()
-        } else {
-            vec![side.path.clone()]
-        };
-        let pattern = RequestPattern::AlternatingRanges {
-            paths,
-            len: SMALL_RANGE,
-            size: options.object_bytes(),
-        };
-        load::run_load(
-            side.pid,
-            side.api,
-            RANGE_CONNECTIONS,
-            options.seconds(),
-            &pattern,
-        )
-    })?;
-    let what = "warm random 4 KiB ranges of five images in turn";
-    Ok(rate_row(
-        ALTERNATING,
-        what,
-        &ours,
-        peers.first(),
-        PassCriterion::Informational,
-    ))
 }
 
 /// Compares image shows with a file server that sends the same bytes from a file in `root`.

@@ -17,7 +17,6 @@ pub mod policy;
 pub mod quotas;
 pub mod reload;
 mod request;
-mod responses;
 pub mod signatures;
 #[doc(hidden)]
 pub mod temp_urls;

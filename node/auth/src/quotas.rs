@@ -103,12 +103,6 @@ impl Quotas {
         })
     }
 
-    /// The released name of [`Self::for_owner`].
-    #[deprecated = "use `for_owner`"]
-    pub async fn of(&self, owner: Option<&str>, bytes: Option<u64>) -> Result<OwnerQuota, Error> {
-        self.for_owner(owner, bytes).await
-    }
-
     /// Returns a project's unified limits, or `None` if unified limits are off.
     pub async fn limits(&self, project: &str) -> Result<Option<Arc<Limits>>, Error> {
         let Some(unified) = &self.unified else {

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use glimpse_config::TempUrlsConfig;
 use glimpse_host::values::{Secret, format_duration};
-use glimpse_http::error::ApiError;
+use glimpse_http::error::HttpError;
 use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
@@ -62,9 +62,9 @@ pub fn verify_and_rewrite_temp_url(
     config: &TempUrlsConfig,
     id: ImageId,
     head: &mut Parts,
-) -> Result<(), ApiError> {
+) -> Result<(), HttpError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
-        return Err(ApiError::method_not_allowed("GET, HEAD"));
+        return Err(HttpError::method_not_allowed("GET, HEAD"));
     }
     let expires = verified_temp_url_expiry(&config.keys, head)
         .ok_or_else(|| invalid_temp_url_error("has no valid temp_url_sig and temp_url_expires"))?;
@@ -115,10 +115,10 @@ fn verified_temp_url_expiry(keys: &[Secret], head: &Parts) -> Option<Duration> {
     is_signed.then_some(Duration::from_secs(expires))
 }
 
-fn invalid_temp_url_error(reason: &str) -> ApiError {
+fn invalid_temp_url_error(reason: &str) -> HttpError {
     let message = format!("The temporary URL {reason}.");
     let challenge = HeaderValue::from_static("Swift realm=\"glimpse\"");
-    ApiError::new(StatusCode::UNAUTHORIZED, message)
+    HttpError::new(StatusCode::UNAUTHORIZED, message)
         .with_header(header::WWW_AUTHENTICATE, challenge)
 }
 
@@ -135,10 +135,10 @@ pub fn context(config: &TempUrlsConfig, policy: &Policy) -> Context {
 }
 
 /// Adapts the response of a download for a client that knows nothing of the Image API.
-pub fn adapt_temp_url_response<B>(mut response: Response<B>) -> Result<Response<B>, ApiError> {
+pub fn adapt_temp_url_response<B>(mut response: Response<B>) -> Result<Response<B>, HttpError> {
     // Such a client would take a 204 for an empty image.
     if response.status() == StatusCode::NO_CONTENT {
-        return Err(ApiError::not_found("The image has no data."));
+        return Err(HttpError::not_found("The image has no data."));
     }
     // A shared cache would serve the URL after its expiry.
     let private = HeaderValue::from_static("private");

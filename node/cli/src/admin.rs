@@ -130,12 +130,6 @@ impl AdminListener {
         }
     }
 
-    /// The released name of [`Self::from_config`].
-    #[deprecated = "use `from_config`"]
-    pub fn of(config: &Config) -> Self {
-        Self::from_config(config)
-    }
-
     /// Returns the listener at a URL. Reads its status first, so that no command is sent to another kind of server.
     fn from_url(endpoint: &str) -> Result<Self, CommandError> {
         // The error omits the URL, which may contain credentials.

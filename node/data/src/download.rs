@@ -5,7 +5,6 @@
 //! verified, the body ends with an error, which aborts the connection so that the client sees a failed transfer.
 
 mod accounting;
-pub mod cached_ranges;
 pub(crate) mod local_files;
 pub mod locations;
 pub mod open;

@@ -25,20 +25,17 @@
 
 pub mod base_indexes;
 pub mod cached;
-mod compat;
 pub mod copies;
 mod counters;
 pub mod download;
 #[doc(hidden)]
 pub mod edges;
 pub mod imports;
-pub use glimpse_concurrency::keyed_locks;
 pub mod log_throttle;
 pub mod manifests;
 pub mod no_pause;
 pub mod peers;
 pub mod plane;
-pub(crate) mod responses;
 pub mod services;
 mod state;
 pub mod stores;

@@ -32,12 +32,6 @@ impl LogThrottle {
         self.0.run_pending_tasks();
         self.0.entry_count() < MAX_ENTRIES && self.0.entry((image, event)).or_default().is_fresh()
     }
-
-    /// The released name of [`Self::should_log`].
-    #[deprecated = "use `should_log`"]
-    pub fn first(&self, image: ImageId, event: &'static str) -> bool {
-        self.should_log(image, event)
-    }
 }
 
 #[cfg(test)]

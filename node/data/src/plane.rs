@@ -57,11 +57,6 @@ impl DataPlane {
         self.quotas.for_owner(owner, bytes).await
     }
 
-    /// Does nothing. It keeps code written for release 8cb8618e compiling.
-    #[doc(hidden)]
-    #[deprecated = "`stores::open` decides which stores are served in place"]
-    pub fn select_stores_served_in_place(&mut self) {}
-
     /// Returns this node's faults.
     #[doc(hidden)]
     pub fn faults(&self) -> &Faults {

@@ -198,10 +198,4 @@ impl DataState {
             .await
             .is_ok()
     }
-
-    /// The released name of [`Self::wait_for_uploads`].
-    #[deprecated = "use `wait_for_uploads`"]
-    pub async fn settle(&self, deadline: Duration) -> bool {
-        self.wait_for_uploads(deadline).await
-    }
 }

@@ -111,7 +111,8 @@ pub fn services(
                 by_name: [(store.name.clone(), store)].into(),
             },
             cluster: None,
-            staging: Staging::open(&dir.join("staging"), "test", 1 << 30, 0, MIB as u64).unwrap(),
+            staging: Staging::open(&dir.join("staging"), None, "test", 1 << 30, 0, MIB as u64)
+                .unwrap(),
         }),
     }
 }

@@ -26,7 +26,6 @@ use std::sync::LazyLock;
 use bytemuck::cast;
 
 use compress::BLOCK;
-pub use timing::{SAMPLE_BYTES, Timings};
 
 /// The number of blocks that are tested for zeros together: 256 KiB.
 const RUN_BLOCKS: usize = 2048;

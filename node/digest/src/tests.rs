@@ -1,13 +1,11 @@
 //! Compares the results with the library implementations. On a CPU without the required instructions there is nothing
 //! to compare.
 
-use std::time::Duration;
-
 use md5::Md5;
 use proptest::{collection::vec, prelude::*};
 use sha2::{Digest, Sha512};
 
-use super::{InstructionSet, OnePass, Timings};
+use super::{InstructionSet, OnePass};
 
 /// Returns the hashes from each instruction set that the CPU supports.
 fn hash_in_one_pass(pieces: &[&[u8]]) -> Vec<([u8; 16], [u8; 64])> {
@@ -69,31 +67,6 @@ fn hashes_match_libraries_around_zeros() {
 fn combined_hasher_is_available_with_avx2() {
     let has_avx2 = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi1");
     assert_eq!(OnePass::new().is_some(), has_avx2);
-}
-
-#[test]
-#[expect(deprecated, reason = "tests a released function")]
-fn timings_prefer_two_threads_only_if_faster() {
-    for (one_pass, cores, expected) in [
-        (90, 64, true),
-        (105, 64, true),
-        (130, 64, false),
-        (130, 2, true),
-        (170, 2, false),
-        (170, 1, true),
-        (250, 1, false),
-    ] {
-        let timings = Timings {
-            one_pass: Duration::from_micros(one_pass),
-            md5: Duration::from_micros(80),
-            sha512: Duration::from_micros(100),
-        };
-        assert_eq!(
-            timings.prefers_one_pass(cores),
-            expected,
-            "{timings:?}, {cores} cores"
-        );
-    }
 }
 
 proptest! {

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use glimpse_config::NameMatch;
-use glimpse_http::error::ApiError;
+use glimpse_http::error::HttpError;
 use glimpse_protocol::list_query;
 use glimpse_registry::{collation::names_equal, image::ImageId};
 use http::{HeaderMap, Method, StatusCode, header, request::Parts};
@@ -98,7 +98,7 @@ pub(crate) async fn serve_metadata_offline(
             // Answer 404 for anything but an id. Clients try an image name as an id first, and search by name only
             // after a 404.
             let Ok(id) = name.parse() else {
-                return Ok(ApiError::no_image(name).render(head.headers.get(header::ACCEPT)));
+                return Ok(HttpError::no_image(name).render(head.headers.get(header::ACCEPT)));
             };
             let (granted, record) = edge.authorizer.authorize_offline(caller, id).await?;
             age = granted.age;

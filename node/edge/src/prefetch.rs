@@ -16,7 +16,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use glimpse_http::error::ApiError;
+use glimpse_http::error::HttpError;
 use http::{header, request::Parts};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -47,7 +47,7 @@ pub(crate) async fn serve_prefetch(
             ("only=bootset", _) => only_set = true,
             (_, Some(Ok(bytes))) => rate = bytes,
             _ => {
-                let error = ApiError::bad_request(
+                let error = HttpError::bad_request(
                     "A prefetch accepts only the parameters only=bootset and rate=BYTES.",
                 );
                 return Ok(error.render(head.headers.get(header::ACCEPT)));

@@ -15,7 +15,7 @@ use glimpse_host::telemetry;
 use glimpse_http::{
     access::AccessLogEntry,
     cors,
-    error::ApiError,
+    error::HttpError,
     framing, range,
     request_id::{REQUEST_ID, adopt_or_generate},
     serve::{Client, Service},
@@ -138,12 +138,12 @@ async fn handle_request(
     edge: &Edge,
     request: Request<Body>,
     line: &mut AccessLogEntry,
-) -> Result<Response, ApiError> {
+) -> Result<Response, HttpError> {
     framing::check(&request)?;
     let (mut head, body) = request.into_parts();
     validate_request_target(&head)?;
     if edge_names_in_via_header(&head.headers).any(|hop| hop == edge.pseudonym) {
-        return Err(ApiError::new(
+        return Err(HttpError::new(
             StatusCode::LOOP_DETECTED,
             "The request looped back to this edge. Check edge.upstream on each edge in the chain.",
         ));
@@ -209,7 +209,7 @@ async fn wait_if_overloaded(
     local: LocalRoute,
     head: &Parts,
     caller: Option<&Caller>,
-) -> Result<(), ApiError> {
+) -> Result<(), HttpError> {
     let max_delay = edge.config.limits.max_scheduling_delay;
     if edge.overload.should_reject(max_delay)
         && !(local == LocalRoute::File && range::is_small(&head.headers))
@@ -250,7 +250,7 @@ fn mark_or_reject_unverified_download(
     edge: &Edge,
     head: &Parts,
     mut response: Response,
-) -> Result<Response, ApiError> {
+) -> Result<Response, HttpError> {
     let has_data = [StatusCode::OK, StatusCode::PARTIAL_CONTENT].contains(&response.status());
     let is_file = |parts: &[&str]| matches!(parts, ["images", _, file] if file.starts_with("file"));
     let is_download =
@@ -261,7 +261,7 @@ fn mark_or_reject_unverified_download(
     if edge.config.edge.unverified == Unverified::Hold {
         let message = "This edge cannot verify this download, and edge.unverified forbids \
                        serving unverified data.";
-        return Err(ApiError::new(StatusCode::BAD_GATEWAY, message));
+        return Err(HttpError::new(StatusCode::BAD_GATEWAY, message));
     }
     response
         .headers_mut()
@@ -271,13 +271,13 @@ fn mark_or_reject_unverified_download(
 
 /// Rejects a request target that is not a path, or that could escape the upstream's path prefix, however the upstream's
 /// server interprets it.
-fn validate_request_target(head: &Parts) -> Result<(), ApiError> {
+fn validate_request_target(head: &Parts) -> Result<(), HttpError> {
     let path = percent_decode_str(head.uri.path()).decode_utf8_lossy();
     let escapes = path
         .split(['/', '\\'])
         .any(|part| part.split(';').next() == Some(".."));
     if head.method == Method::CONNECT || !path.starts_with('/') || escapes {
-        Err(ApiError::bad_request(
+        Err(HttpError::bad_request(
             "The request target is not a path of the Image API.",
         ))
     } else {

@@ -7,7 +7,7 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
-use glimpse_http::error::ApiError;
+use glimpse_http::error::HttpError;
 use glimpse_registry::image::ImageId;
 use http::{StatusCode, request::Parts};
 
@@ -30,7 +30,7 @@ pub(crate) async fn serve_temp_url(
     id: ImageId,
     head: &Parts,
     client: IpAddr,
-) -> Result<Download, ApiError> {
+) -> Result<Download, HttpError> {
     match download_with_relogin(edge, id, head, client).await {
         Ok(download) => Ok(download),
         Err(AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::NO_CONTENT))) => {
@@ -41,7 +41,7 @@ pub(crate) async fn serve_temp_url(
             | AccountError::Edge(EdgeError::UpstreamStatus(StatusCode::UNAUTHORIZED)),
         ) => {
             let message = "This edge cannot log in with api.temp_urls.credentials.";
-            Err(ApiError::unavailable(message))
+            Err(HttpError::unavailable(message))
         }
         Err(AccountError::Edge(failure)) => Err(failure.into()),
     }

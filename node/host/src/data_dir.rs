@@ -191,12 +191,6 @@ impl DataDir {
         Ok(Some((identity, read_store_roots(root)?)))
     }
 
-    /// The released name of [`Self::inspect`].
-    #[deprecated = "use `inspect`"]
-    pub fn look(root: &Path) -> Result<Option<(Identity, StoreRoots)>, DataDirError> {
-        Self::inspect(root)
-    }
-
     /// Returns the directory's cluster and node identity.
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -240,21 +234,9 @@ impl DataDir {
         remove_durably(&self.root, JOINING_MARK)
     }
 
-    /// The released name of [`Self::mark_registry_created`].
-    #[deprecated = "use `mark_registry_created`"]
-    pub fn keep_registry(&self) -> Result<(), DataDirError> {
-        self.mark_registry_created()
-    }
-
     /// Returns true if this node's registry is in a database.
     pub fn is_database_backed(&self) -> bool {
         Self::is_database_at(&self.root)
-    }
-
-    /// The released name of [`Self::is_database_backed`].
-    #[deprecated = "use `is_database_backed`"]
-    pub fn is_of_database(&self) -> bool {
-        self.is_database_backed()
     }
 
     /// Returns true if the registry of the data directory at `root` is in a database.
@@ -269,12 +251,6 @@ impl DataDir {
         }
         let text = "The registry of this node is in a database.\n";
         replace(&self.root, DATABASE_MARK, text)
-    }
-
-    /// The released name of [`Self::mark_database_backed`].
-    #[deprecated = "use `mark_database_backed`"]
-    pub fn keep_database(&self) -> Result<(), DataDirError> {
-        self.mark_database_backed()
     }
 
     /// Returns true if a registry import into `root` has started and not finished.
@@ -292,12 +268,6 @@ impl DataDir {
     pub fn save_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
         create_private_directory(root)?;
         write_checksummed_toml(root, IMPORT, state)
-    }
-
-    /// The released name of [`Self::save_import`].
-    #[deprecated = "use `save_import`"]
-    pub fn keep_import(root: &Path, state: &impl Serialize) -> Result<(), DataDirError> {
-        Self::save_import(root, state)
     }
 
     /// Abandons `glimpse registry import`. The imported tables serve as the node's local copy of the database again.
@@ -356,12 +326,6 @@ impl DataDir {
         write_checksummed_toml(root, MEMBERS, members)
     }
 
-    /// The released name of [`Self::save_members`].
-    #[deprecated = "use `save_members`"]
-    pub fn keep_members(root: &Path, members: &impl Serialize) -> Result<(), DataDirError> {
-        Self::save_members(root, members)
-    }
-
     /// Returns the directories that each store uses or has used, oldest first.
     pub fn store_roots(&self) -> Result<StoreRoots, DataDirError> {
         read_store_roots(&self.root)
@@ -377,12 +341,6 @@ impl DataDir {
         })?;
         let text = checksum::prepend_checksum_line(&text);
         replace(&self.root, "STORES", &text)
-    }
-
-    /// The released name of [`Self::save_store_roots`].
-    #[deprecated = "use `save_store_roots`"]
-    pub fn keep_store_roots(&self, roots: &StoreRoots) -> Result<(), DataDirError> {
-        self.save_store_roots(roots)
     }
 }
 

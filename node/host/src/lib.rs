@@ -21,8 +21,3 @@ pub mod tls;
 pub mod values;
 #[doc(hidden)]
 pub mod whole_file;
-
-// Released paths of modules in other crates.
-pub use glimpse_concurrency::{log_throttle, min_rate, priority_semaphore, single_flight};
-pub use glimpse_format::qemu_img;
-pub use glimpse_text::{terminal, yaml};

@@ -52,32 +52,6 @@ pub struct AccessLogEntry {
     span: Span,
 }
 
-/// The fields of an [`AccessLogEntry`] that a prepared read takes over from the request that it repeats.
-#[doc(hidden)]
-pub struct AccessLogTemplate {
-    log: &'static AccessLog,
-    route: &'static str,
-    caller: Option<Arc<dyn Principal>>,
-    image: Option<ImageId>,
-}
-
-impl AccessLogTemplate {
-    /// Starts the entry of a repetition, like [`AccessLogEntry::begin_if_recorded`].
-    #[inline]
-    pub fn begin_entry(
-        &self,
-        started: Instant,
-        request: &Request<()>,
-        id: &HeaderValue,
-    ) -> Option<AccessLogEntry> {
-        let mut entry = AccessLogEntry::begin_if_recorded(started, self.log, request, id)?;
-        entry.route = self.route;
-        entry.caller = self.caller.clone();
-        entry.image = self.image;
-        Some(entry)
-    }
-}
-
 impl AccessLogEntry {
     /// Starts the log line for a request that has just arrived.
     pub fn new(log: &'static AccessLog, method: Method, id: HeaderValue) -> Self {
@@ -96,36 +70,6 @@ impl AccessLogEntry {
             bytes: 0,
             outcome: None,
             span: Span::default(),
-        }
-    }
-
-    /// Starts the log line and the span for a request that arrived at `started`, once it is certain that a prepared
-    /// read responds to it. Returns `None` if the log is off and the request is not sampled.
-    #[inline]
-    pub fn begin_if_recorded(
-        started: Instant,
-        log: &'static AccessLog,
-        request: &Request<()>,
-        id: &HeaderValue,
-    ) -> Option<Self> {
-        let mut span = Span::api_server(request);
-        if !log.is_on() && !span.is_sampled() {
-            return None;
-        }
-        span.backdate(started);
-        let mut entry = Self::new(log, request.method().clone(), id.clone());
-        (entry.started, entry.span) = (started, span);
-        Some(entry)
-    }
-
-    /// Returns the fields that repetitions of this request share.
-    #[doc(hidden)]
-    pub fn template(&self) -> AccessLogTemplate {
-        AccessLogTemplate {
-            log: self.log,
-            route: self.route,
-            caller: self.caller.clone(),
-            image: self.image,
         }
     }
 
@@ -148,16 +92,6 @@ impl AccessLogEntry {
             .collect();
         addresses.reverse();
         self.forwarded_for = (!addresses.is_empty()).then(|| addresses.join(","));
-    }
-
-    /// Records a response whose whole body is handed to the connection at once.
-    pub fn record_whole_response(&mut self, status: StatusCode, bytes: u64) {
-        (self.status, self.bytes) = (status.as_u16(), bytes);
-    }
-
-    /// Writes the entry for a response that the connection has written completely.
-    pub fn complete(mut self) {
-        self.outcome = Some("complete");
     }
 
     /// Starts the server span, if the request is sampled. Returns the context in which to handle the request.

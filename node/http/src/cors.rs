@@ -28,7 +28,7 @@ use http::{
 };
 use parking_lot::Mutex;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Limits the warnings about refused preflights, which anybody can send.
 static REFUSALS: LazyLock<Mutex<LogThrottle>> =
@@ -67,7 +67,7 @@ pub fn check_origin(
     config: &ApiConfig,
     method: &Method,
     request: &HeaderMap,
-) -> Result<(), ApiError> {
+) -> Result<(), HttpError> {
     let is_allowed = |origin: &HeaderValue| {
         let own = || reqwest::Url::parse(&config.public_endpoint).map(|url| url.origin());
         let mut allowed = config.cors.allowed_origin.iter();
@@ -77,7 +77,7 @@ pub fn check_origin(
     if method.is_safe() || request.get_all(ORIGIN).iter().all(is_allowed) {
         Ok(())
     } else {
-        Err(ApiError::forbidden(
+        Err(HttpError::forbidden(
             "Web pages from this origin are not allowed to make changes (api.cors.allowed_origin).",
         ))
     }

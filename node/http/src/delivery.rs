@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, reque
 
 use crate::{
     conditional::{self, Condition},
-    error::ApiError,
+    error::HttpError,
     range::{self, RequestedRange},
 };
 
@@ -26,13 +26,13 @@ pub struct Delivery<'a> {
 impl Delivery<'_> {
     /// Returns the bytes that the request asks for, or `None` if the client's copy is current and the response should
     /// be [`Delivery::not_modified`]. Fails with 412 if a precondition fails, and with 400 or 416 for a bad range.
-    pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, ApiError> {
+    pub fn requested_range(&self, request: &Parts) -> Result<Option<RequestedRange>, HttpError> {
         let (method, headers) = (&request.method, &request.headers);
         let tag = self.etag.as_ref().and_then(|etag| etag.to_str().ok());
         let tag = tag.unwrap_or_default();
         match conditional::evaluate(method, headers, Some(tag)) {
             Condition::NotModified => Ok(None),
-            Condition::Failed => Err(ApiError::new(
+            Condition::Failed => Err(HttpError::new(
                 StatusCode::PRECONDITION_FAILED,
                 "the image data's ETag does not match If-Match",
             )),
@@ -43,7 +43,7 @@ impl Delivery<'_> {
                 let wanted = range::requested_range(headers, self.length);
                 wanted
                     .map(Some)
-                    .map_err(|error| ApiError::from_range(error, self.length))
+                    .map_err(|error| HttpError::from_range(error, self.length))
             }
             Condition::Proceed => Ok(Some(RequestedRange::Whole)),
         }

@@ -5,10 +5,10 @@ use std::net::Ipv6Addr;
 
 use http::{HeaderValue, Request, Version, header};
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Fails with 400 and closes the connection if the request's host or framing is ambiguous.
-pub fn check<B>(request: &Request<B>) -> Result<(), ApiError> {
+pub fn check<B>(request: &Request<B>) -> Result<(), HttpError> {
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();
@@ -54,8 +54,8 @@ pub fn is_authority(host: &[u8]) -> bool {
         .all(|byte| byte.is_ascii_alphanumeric() || b"-._~".contains(byte))
 }
 
-fn bad_request_closing_connection(message: &str) -> ApiError {
-    ApiError::bad_request(message)
+fn bad_request_closing_connection(message: &str) -> HttpError {
+    HttpError::bad_request(message)
         .with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 

@@ -1,5 +1,5 @@
 //! The HTTP code that nodes and edges share. [`serve`] accepts connections, and [`outbound`] fetches from URLs that
-//! users supply. The other modules interpret request headers, limit concurrent transfers, map errors to responses and
+//! users supply. The other modules interpret request headers, limit concurrent transfers, render error responses and
 //! write the access log. The crate has no routes of the Image API.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change

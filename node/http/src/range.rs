@@ -60,39 +60,19 @@ pub fn is_small(headers: &HeaderMap) -> bool {
     let Ok(RequestedRange::Part(part)) = requested_range(headers, u64::MAX) else {
         return false;
     };
-    is_small_byte_range(part) && !headers.contains_key(header::IF_RANGE)
-}
-
-/// Like [`is_small`], for the value of `Range` in a request without `If-Range`.
-pub fn is_small_value(value: &str) -> bool {
-    parse_range(value, u64::MAX).is_some_and(is_small_byte_range)
-}
-
-fn is_small_byte_range(part: Range<u64>) -> bool {
-    part.end - part.start <= MAX_SMALL_RANGE_BYTES
+    part.end - part.start <= MAX_SMALL_RANGE_BYTES && !headers.contains_key(header::IF_RANGE)
 }
 
 /// Formats the `Content-Range` header of a 206 response, in which the end is inclusive.
 pub fn content_range(range: &Range<u64>, length: u64) -> HeaderValue {
     let mut text = Vec::with_capacity(64);
-    write_content_range(&mut text, range, length);
-    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes */*"))
-}
-
-/// Appends the value of [`content_range`].
-pub(crate) fn write_content_range(text: &mut Vec<u8>, range: &Range<u64>, length: u64) {
     let numbers = [range.start, range.end.saturating_sub(1), length];
     for (before, number) in ["bytes ", "-", "/"].into_iter().zip(numbers) {
         text.extend_from_slice(before.as_bytes());
-        append_decimal(text, number);
+        // `std::fmt` would cost as much as the image lookup of a small range request. Writing to a vector cannot fail.
+        let _ = serde_json::to_writer(&mut text, &number);
     }
-}
-
-/// Appends a decimal number. It uses serde_json, because `std::fmt` would cost as much as the image lookup of a small
-/// range request.
-pub(crate) fn append_decimal(text: &mut Vec<u8>, number: u64) {
-    // Writing to a vector cannot fail.
-    let _ = serde_json::to_writer(text, &number);
+    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static("bytes */*"))
 }
 
 /// Formats the `Content-Range` header of a 416 response.
@@ -122,7 +102,7 @@ fn single_range_header(
 
 /// Parses `bytes=a-b`, `bytes=a-` or `bytes=-n` (the last `n` bytes). An end beyond the image is cut back to its
 /// length. Returns `None` for anything else, including several ranges, and for a range that cannot be satisfied.
-pub fn parse_range(value: &str, length: u64) -> Option<Range<u64>> {
+fn parse_range(value: &str, length: u64) -> Option<Range<u64>> {
     let (unit, set) = value.split_once('=')?;
     if !unit.trim().eq_ignore_ascii_case("bytes") {
         return None;

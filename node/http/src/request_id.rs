@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, StatusCode};
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// The header that carries the request ID.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-id");
@@ -12,13 +12,13 @@ pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-openstack-request-
 pub fn adopt_or_generate(
     sent: Option<&HeaderValue>,
     limit: usize,
-) -> Result<HeaderValue, ApiError> {
+) -> Result<HeaderValue, HttpError> {
     let text = sent.and_then(|value| value.to_str().ok());
     let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
         return Ok(generate_id());
     };
     if text.len() > limit {
-        return Err(ApiError::new(
+        return Err(HttpError::new(
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             format!("The request ID is longer than {limit} characters."),
         ));

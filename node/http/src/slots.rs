@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::ApiError;
+use crate::error::HttpError;
 
 /// Maximum number of waiting uploads of one project.
 const MAX_WAITING_UPLOADS: usize = 1024;
@@ -88,7 +88,7 @@ pub enum WaitError {
     Stopping,
 }
 
-impl From<WaitError> for ApiError {
+impl From<WaitError> for HttpError {
     fn from(error: WaitError) -> Self {
         Self::unavailable(error.to_string())
     }
@@ -176,16 +176,6 @@ impl Slots {
     #[doc(hidden)]
     pub fn waiting(&self) -> usize {
         self.queue.lock().waiting
-    }
-
-    /// Returns true if [`Self::take`] would succeed now. It takes no lock unless enough transfers are running for a
-    /// project to be at its limit.
-    pub fn has_free(&self, project: Option<&str>) -> bool {
-        let running = self.running();
-        let may_be_at_limit = (1..=running).contains(&self.per_project);
-        running < self.limit
-            && !(may_be_at_limit
-                && self.is_at_project_limit(&self.queue.lock(), project.unwrap_or_default()))
     }
 
     /// Takes a slot for a caller from `project` without waiting. Callers without a project share one limit.
@@ -348,7 +338,7 @@ impl Drop for Slot {
         {
             return;
         }
-        // A slot that is handed on stays counted, so that `has_free` never sees it as free.
+        // A slot that is handed on stays counted.
         if self.slots.hand_on(&mut queue).is_none() {
             self.slots.running.fetch_sub(1, Ordering::Relaxed);
         }
@@ -389,7 +379,7 @@ mod tests {
             for next in [0, 3, 5, 1, 4, 2] {
                 drop(held);
                 // The slot belongs to the waiter even before that has run.
-                assert!(!slots.has_free(Some("s")) && slots.take(Some("s")).is_err());
+                assert!(slots.take(Some("s")).is_err());
                 held = outcome(&mut waiters[next]).unwrap().unwrap();
                 assert!(held.has_waited());
             }
@@ -460,14 +450,11 @@ mod tests {
         let slots = Slots::new(AuthMode::TrustedHeaders, 4, 2, 8);
         let mut held: Vec<_> = (0..2).map(|_| slots.take(Some("p")).unwrap()).collect();
         assert_eq!(slots.take(Some("p")).err(), Some(SlotsExhausted::Project));
-        assert!(!slots.has_free(Some("p")) && slots.has_free(Some("q")));
         // The rejected request holds no slot.
         assert_eq!(slots.running(), 2);
         held.extend([slots.take(Some("q")).unwrap(), slots.take(None).unwrap()]);
         assert_eq!(slots.take(Some("r")).err(), Some(SlotsExhausted::Node));
-        assert!(!slots.has_free(Some("r")));
         drop(held);
-        assert!(slots.has_free(Some("p")));
         assert_eq!(slots.running(), 0);
         assert!(slots.queue.lock().projects.is_empty());
         assert!(slots.take(Some("p")).is_ok());

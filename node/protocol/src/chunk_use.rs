@@ -153,12 +153,6 @@ impl ChunkUse {
         Some((miss_cause_name(self.worst.load(Ordering::Relaxed)), missed))
     }
 
-    /// The released name of [`Self::worst_outcome`].
-    #[deprecated = "use `worst_outcome`"]
-    pub fn seen(&self) -> Option<(&'static str, u32)> {
-        self.worst_outcome()
-    }
-
     /// Returns whether the download has this request ID.
     pub fn has_request_id(&self, request: &str) -> bool {
         let id = self.request.as_ref();
@@ -168,12 +162,6 @@ impl ChunkUse {
     /// Returns the number of cache hits.
     pub fn hit_count(&self) -> u32 {
         self.origins.lock().hit_count
-    }
-
-    /// The released name of [`Self::hit_count`].
-    #[deprecated = "use `hit_count`"]
-    pub fn held(&self) -> u32 {
-        self.hit_count()
     }
 
     /// Returns how the download's chunks were obtained, in chunk order, merging neighbours obtained in the same way.

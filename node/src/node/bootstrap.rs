@@ -10,7 +10,7 @@ use axum::{Router, body::Body, response::Response, routing::any};
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
 use glimpse_host::data_dir::DataDir;
-use glimpse_http::{error::ApiError, serve::Server};
+use glimpse_http::{error::HttpError, serve::Server};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};
 use serde_json::json;
@@ -91,7 +91,7 @@ fn serve_until_bootstrapped(
 }
 
 async fn respond_unavailable(request: Request<Body>) -> Response {
-    ApiError::unavailable("This node is waiting for its cluster to form.")
+    HttpError::unavailable("This node is waiting for its cluster to form.")
         .render(request.headers().get(header::ACCEPT))
 }
 

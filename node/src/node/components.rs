@@ -125,7 +125,7 @@ fn open_staging_directory(config: &Config, data_dir: &DataDir) -> Result<Staging
     } else {
         0
     };
-    Staging::open_beside_glance(
+    Staging::open(
         dir,
         config
             .glance

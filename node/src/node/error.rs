@@ -12,7 +12,7 @@ use rustix::io::Errno;
 
 /// Why a node failed to start.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub(crate) enum StartError {
     /// The data directory could not be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -158,7 +158,7 @@ fn registry_error_advice(cause: &glimpse_registry::OpenError) -> String {
 
 /// Why a running node did not shut down cleanly.
 #[derive(Debug, thiserror::Error)]
-pub enum RunError {
+pub(crate) enum RunError {
     /// The registry failed because of a disk error or a bug.
     #[error("the registry has failed: {0}")]
     Faulted(String),

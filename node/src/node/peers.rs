@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use futures_util::future::BoxFuture;
-use glimpse_api::ImageApi;
 use glimpse_cluster::{
     handler::PeerHandler,
     health::CopyCounts,
@@ -22,7 +21,6 @@ use crate::app::App;
 /// Handles the requests that other nodes send to this node's peer port.
 pub(super) struct NodePeerHandler {
     pub(super) app: Arc<App>,
-    pub(super) api: Arc<ImageApi>,
 }
 
 impl NodePeerHandler {
@@ -30,7 +28,7 @@ impl NodePeerHandler {
         Box::pin(async move {
             if request.uri().path().starts_with("/v2/") {
                 request.extensions_mut().insert(Relayed);
-                return self.api.answer_forwarded(request).await;
+                return self.app.state.answer_forwarded(request).await;
             }
             peer_server::handle_request(&self.app, from, request).await
         })

@@ -17,7 +17,7 @@ const FAULT_REPORT_TIME: Duration = Duration::from_secs(2);
 
 impl Node {
     /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order.
-    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+    pub(crate) async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let fault = tokio::select! {
             () = shutdown => None,
             cause = self.app.registry.faulted() => Some(cause),

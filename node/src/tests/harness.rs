@@ -14,11 +14,10 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::stream;
-use glimpse_api::{state::ApiState, transfer::image_data};
+use glimpse_api::{ApiError, state::ApiState, transfer::image_data};
 use glimpse_auth::Context;
 use glimpse_config::{Config, ReaperConfig};
 use glimpse_data::{stores::named::NamedStore, testing};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Registry,
     image::{Image, ImageId, Visibility},
@@ -360,5 +359,5 @@ pub(super) async fn read_body(response: Response) -> Bytes {
 
 pub(super) fn expect_error(result: Result<Response, ApiError>) -> (u16, String) {
     let error = result.expect_err("it was accepted");
-    (error.status.as_u16(), error.message)
+    (error.status.as_u16(), error.0.message)
 }

@@ -6,8 +6,6 @@ use async_trait::async_trait;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use glimpse_api::ImageApi;
-use glimpse_http::serve::Service as _;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
 use http::{Request, header};
 use serde_json::Value;
@@ -62,8 +60,7 @@ async fn upload_to_read_only_store_returns_410() {
             .header("x-roles", "service")
             .body(Body::empty())
             .unwrap();
-        let api = ImageApi::from_state(Arc::clone(&rig.app));
-        let answer = api.answer(request).await;
+        let answer = rig.app.state.answer_forwarded(request).await;
         assert_eq!(answer.status(), 200, "{path}");
         let shown: Value = serde_json::from_slice(&read_body(answer).await).unwrap();
         assert_eq!(shown["stores"][0]["read-only"], "true", "{path}");

@@ -4,9 +4,9 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
+use glimpse_api::ApiError;
 use glimpse_auth::Context;
 use glimpse_data::{testing::user_context, upload};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     image::{ImageId, Visibility},
     status::Status,

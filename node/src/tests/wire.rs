@@ -3,7 +3,6 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use glimpse_api::ImageApi;
 use glimpse_config::AuthMode;
 use glimpse_http::serve::{Counters, Server, Settings};
 use glimpse_registry::{image::ImageId, status::Status};
@@ -27,9 +26,8 @@ fn serve(rig: &TestNode) -> SocketAddr {
     let any = "127.0.0.1:0".parse().unwrap();
     let server = Server::bind(any, settings, Counters::default()).unwrap();
     let address = server.address();
-    let api = ImageApi::from_state(Arc::clone(&rig.app));
     let mappings = rig.app.cache.mappings().clone();
-    tokio::spawn(server.run(api, mappings, CancellationToken::new()));
+    Arc::clone(&rig.app.state).spawn(server, mappings, CancellationToken::new());
     address
 }
 

@@ -1,11 +1,6 @@
 //! One timed operation of a trace. All methods of an unsampled span return at once, without formatting their arguments.
 
-use std::{
-    borrow::Cow,
-    fmt::Display,
-    sync::Arc,
-    time::{Instant, SystemTime},
-};
+use std::{borrow::Cow, fmt::Display, sync::Arc, time::SystemTime};
 
 use opentelemetry::{
     InstrumentationScope, KeyValue, SpanId, TraceFlags, TraceId,
@@ -104,14 +99,6 @@ impl Span {
     #[inline]
     pub fn scope<F: Future>(&self, future: F) -> Scoped<F> {
         self.context().scope(future)
-    }
-
-    /// Moves the start of a new span back to `started`.
-    pub fn backdate(&mut self, started: Instant) {
-        if let Some(data) = &mut self.data {
-            let earlier = data.start_time.checked_sub(started.elapsed());
-            data.start_time = earlier.unwrap_or(data.start_time);
-        }
     }
 
     /// Adds a text attribute. It must not contain a secret.

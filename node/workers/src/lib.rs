@@ -13,7 +13,6 @@
 
 pub mod cache_auditor;
 pub mod cleaner;
-mod compat;
 pub mod copies;
 pub mod framework;
 pub mod importer;

@@ -368,11 +368,6 @@ impl Check {
         }
     }
 
-    /// Returns true if this check or one nested in it asks a remote server. Does not follow `rule:` references.
-    pub(super) fn is_remote(&self) -> bool {
-        matches!(self, Self::Remote(_)) || self.children().iter().any(Self::is_remote)
-    }
-
     /// Returns this check and all checks nested in it, parents first. Does not follow `rule:` references.
     pub(super) fn flatten(&self) -> Vec<&Check> {
         let nested = self.children().iter().flat_map(Self::flatten);

@@ -159,12 +159,6 @@ impl Policy {
         }
     }
 
-    /// The released name of [`Self::with_remote_checker`].
-    #[deprecated = "use `with_remote_checker`"]
-    pub fn asking(self, remote: RemoteChecker) -> Self {
-        self.with_remote_checker(remote)
-    }
-
     /// Builds a policy from the text of one file. `path` is used only in errors.
     #[cfg(test)]
     pub(crate) fn parse(text: &str, path: &std::path::Path) -> Result<Self, PolicyError> {
@@ -182,11 +176,6 @@ impl Policy {
     /// Returns a snapshot of the current rules, which later reloads do not affect.
     pub fn rules(&self) -> Arc<Rules> {
         self.rules.load_full()
-    }
-
-    /// Returns true if no reload has replaced this snapshot.
-    pub fn is_current(&self, rules: &Arc<Rules>) -> bool {
-        Arc::ptr_eq(&self.rules.load(), rules)
     }
 
     /// Evaluates a rule; see [`Rules::allows`]. A remote check may block the calling thread for up to

@@ -165,11 +165,6 @@ impl Rules {
         &self.warnings
     }
 
-    /// Returns true if any rule asks a remote server, whose answer may change at any time.
-    pub fn has_remote_checks(&self) -> bool {
-        self.rules.iter().any(|rule| rule.check.is_remote())
-    }
-
     /// Looks up a rule by name.
     pub fn named(&self, name: &str) -> Option<&Rule> {
         self.rule(*self.by_name.get(name)?)

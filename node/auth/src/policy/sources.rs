@@ -55,12 +55,6 @@ impl Sources {
         }
     }
 
-    /// The released name of [`Self::from_config`].
-    #[deprecated = "use `from_config`"]
-    pub fn of(config: &AuthConfig) -> Self {
-        Self::from_config(config)
-    }
-
     /// Returns sources with no files, which yield only the default rules.
     pub fn none() -> Self {
         Self::from_config(&AuthConfig::default())

@@ -114,12 +114,6 @@ impl Signature {
     pub fn matches_hash(&self, hash: &[u8]) -> bool {
         self.key.is_valid_signature(self.method, hash, &self.value)
     }
-
-    /// The released name of [`Self::matches_hash`].
-    #[deprecated = "use `matches_hash`"]
-    pub fn fits(&self, hash: &[u8]) -> bool {
-        self.matches_hash(hash)
-    }
 }
 
 /// Returns true if the image has all four signature properties, and so accepts only data that matches its signature.

@@ -5,7 +5,6 @@
 //! failure to validate in 503.
 
 pub(crate) mod cache;
-mod cached_token;
 mod rules;
 
 use std::{
@@ -25,8 +24,6 @@ use crate::{
     keystone::{AccessRule, Error, Keystone, Scope, Token},
     policy::{Policy, is_admin},
 };
-
-pub use cached_token::CachedToken;
 
 /// The cached details of a valid token.
 #[derive(Debug)]
@@ -85,12 +82,6 @@ impl TokenValidator {
     /// Returns the number of cached valid tokens.
     pub fn cached_token_count(&self) -> usize {
         self.0.valid.len()
-    }
-
-    /// The released name of [`Self::cached_token_count`].
-    #[deprecated = "use `cached_token_count`"]
-    pub fn remembered(&self) -> usize {
-        self.cached_token_count()
     }
 
     /// Authenticates a request from its user token and optional service token.

@@ -1,6 +1,5 @@
-//! The steps that every download through the cache takes, whether a [`super::ChunkBody`] streams it or
-//! [`super::cached_ranges`] returns it at once: finding a cached chunk, following the client's read-ahead, and updating
-//! the counters and statistics.
+//! The steps of a [`super::ChunkBody`] that find a cached chunk, follow the client's read-ahead, and update the counters
+//! and statistics.
 
 use std::{ops::Range, sync::Arc};
 

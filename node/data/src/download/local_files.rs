@@ -50,12 +50,6 @@ impl<D> ImageReader<D> {
         })
     }
 
-    /// Returns the image's file if it is already open for serving in place.
-    pub(super) fn find_local_file(&self, known: &LoadedManifest) -> Option<Arc<LocalFile>> {
-        let location = self.in_place_location(known)?;
-        self.plane.data.local_files.find(known.name, &location.url)
-    }
-
     /// Returns the image's file if it can be served in place, and opens it if necessary.
     pub(super) async fn open_local_file(&self, known: &LoadedManifest) -> Option<Arc<LocalFile>> {
         let location = self.in_place_location(known)?;

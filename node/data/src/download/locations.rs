@@ -200,12 +200,6 @@ impl Locations {
         self.near().is_some()
     }
 
-    /// The released name of [`Self::is_first_local`].
-    #[deprecated = "use `is_first_local`"]
-    pub fn are_near(&self) -> bool {
-        self.is_first_local()
-    }
-
     /// Returns the first location if its store is on a local disk or is trusted.
     pub fn near(&self) -> Option<&ReadLocation> {
         self.list.first().filter(|place| place.keep == Keep::Again)

@@ -1,6 +1,5 @@
-//! The entry point for downloads. [`Services::open_download`] takes a permit and finds the manifest. The caller then
-//! evaluates the request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's
-//! job.
+//! The entry point for downloads. [`Services::open_download`] finds the manifest. The caller then evaluates the
+//! request's conditions and range, and asks the [`Download`] for a body. Authorization is the caller's job.
 
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
@@ -9,9 +8,8 @@ use bytes::Bytes;
 use glimpse_auth::Context;
 use glimpse_cache::{CHUNK_SIZE, ManifestName};
 use glimpse_http::{
-    error::ApiError,
     range::RequestedRange,
-    slots::{Slot, SlotsExhausted},
+    slots::{Slot, WaitError},
 };
 use glimpse_protocol::{chunk_use::ChunkUse, etag::etag};
 use glimpse_registry::{events::IMAGE_SEND, image::Image, status::Status};
@@ -32,6 +30,15 @@ use crate::{
 /// Range requests up to this many bytes are treated as latency-sensitive reads. Larger ones are treated as bulk copies.
 pub const SMALL_PART: u64 = 8 << 20;
 
+/// Why a download cannot start.
+#[derive(Debug)]
+pub enum DownloadError {
+    /// The image's manifest is unavailable.
+    Manifest(ManifestError),
+    /// The first chunk cannot be read.
+    Unreadable(glimpse_cache::Error),
+}
+
 /// Who downloads an image, and how.
 #[derive(Clone, Copy)]
 pub struct DownloadOptions<'a> {
@@ -47,28 +54,14 @@ pub struct DownloadOptions<'a> {
 }
 
 impl Services {
-    /// Opens an image's data for download. The caller must first repair its locations (`location_repair`). Returns
-    /// `None` if the image has no data. Fails if no download permit is free or the manifest is unavailable.
+    /// Opens an image's data for download, with a permit from [`wait_for_download_slot`]. The caller must first repair
+    /// its locations (`location_repair`). Returns `None` if the image has no data. Fails if the manifest is unavailable.
     pub async fn open_download<'a>(
         &'a self,
         image: &'a Arc<Image>,
         options: DownloadOptions<'a>,
-    ) -> Result<Option<Download<'a>>, ApiError> {
-        if !has_data(image) {
-            return Ok(None);
-        }
-        let slot = download_slot(self, options.context)?;
-        self.open_download_with_slot(image, options, slot).await
-    }
-
-    /// Like [`Self::open_download`], for a caller that has a permit from [`wait_for_download_slot`].
-    #[doc(hidden)]
-    pub async fn open_download_with_slot<'a>(
-        &'a self,
-        image: &'a Arc<Image>,
-        options: DownloadOptions<'a>,
         slot: Slot,
-    ) -> Result<Option<Download<'a>>, ApiError> {
+    ) -> Result<Option<Download<'a>>, DownloadError> {
         if !has_data(image) {
             return Ok(None);
         }
@@ -119,7 +112,7 @@ impl Services {
 }
 
 /// Returns the error for a download whose manifest is unavailable, and logs and counts it.
-fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> ApiError {
+fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> DownloadError {
     let throttle = &services.data.said;
     if matches!(error, ManifestError::Away) {
         services.metrics.refuse_download("unreadable");
@@ -132,7 +125,7 @@ fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> ApiE
             tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
         }
     }
-    error.into()
+    DownloadError::Manifest(error)
 }
 
 /// An open download, whose length and `ETag` are known. It holds a download permit.
@@ -217,7 +210,7 @@ impl DownloadRange<'_> {
 
     /// Returns the response body, which records its cache hits and misses in `chunks`. Waits for the first bytes, so
     /// that an immediate failure can still be reported with an HTTP status.
-    pub async fn body(mut self, chunks: Arc<ChunkUse>) -> Result<Body, ApiError> {
+    pub async fn body(mut self, chunks: Arc<ChunkUse>) -> Result<Body, DownloadError> {
         let services = self.services;
         let event = services
             .registry
@@ -256,7 +249,7 @@ impl DownloadRange<'_> {
         let body = reader
             .start_download_body(self.bytes, self.is_part, file, chunks, self.slot)
             .await
-            .map_err(|error| unreadable(services, &error))?;
+            .map_err(|error| unreadable(services, error))?;
         Ok(box_download_body(body, event))
     }
 
@@ -265,7 +258,7 @@ impl DownloadRange<'_> {
     async fn start_early(
         &mut self,
         chunks: &Arc<ChunkUse>,
-    ) -> Result<Option<TrustedBody>, ApiError> {
+    ) -> Result<Option<TrustedBody>, DownloadError> {
         let (services, image) = (self.services, self.image);
         let manifests = &services.data.manifests;
         let length = self.names.length();
@@ -331,36 +324,23 @@ pub fn has_data(image: &Image) -> bool {
     !image.locations.is_empty() && image.status != Status::Queued
 }
 
-/// Waits for a download permit. Fails with 503 if the queue is full or the node is stopping.
+/// Waits for a download permit. Fails if the queue is full or the node is stopping.
 #[doc(hidden)]
 pub async fn wait_for_download_slot(
     services: &Services,
     context: &Context,
-) -> Result<Slot, ApiError> {
+) -> Result<Slot, WaitError> {
     let slot = services.download_slots.wait(context.project_id.as_deref());
-    slot.await.map_err(|error| {
+    slot.await.inspect_err(|_| {
         services.metrics.refuse_download("slots");
-        ApiError::from(error)
     })
 }
 
-/// Takes a download permit without waiting, or fails with 503 if the node or the project is at its limit.
-pub fn download_slot(services: &Services, context: &Context) -> Result<Slot, ApiError> {
-    let slot = services.download_slots.take(context.project_id.as_deref());
-    slot.map_err(|exhausted| {
-        services.metrics.refuse_download("slots");
-        ApiError::busy(match exhausted {
-            SlotsExhausted::Node => "downloads",
-            SlotsExhausted::Project => "downloads of the project",
-        })
-    })
-}
-
-/// Returns the 503 error for a download whose first chunk cannot be read, and counts it in the metrics.
-pub fn unreadable(services: &Services, error: &glimpse_cache::Error) -> ApiError {
-    let no_room = *error == glimpse_cache::Error::NoRoom;
+/// Returns the error for a download whose first chunk cannot be read, and counts it in the metrics.
+pub fn unreadable(services: &Services, error: glimpse_cache::Error) -> DownloadError {
+    let no_room = error == glimpse_cache::Error::NoRoom;
     services
         .metrics
         .refuse_download(if no_room { "cache" } else { "unreadable" });
-    ApiError::unavailable(format!("the image data cannot be read now: {error}"))
+    DownloadError::Unreadable(error)
 }

@@ -505,12 +505,6 @@ impl ChunkSource {
         Some(format!("store {}", location.name))
     }
 
-    /// The released name of [`Self::supplier_name`].
-    #[deprecated = "use `supplier_name`"]
-    pub fn gave(&self) -> Option<String> {
-        self.supplier_name()
-    }
-
     /// Returns the location that responded last.
     fn last_read_location(&self) -> Option<&ReadLocation> {
         self.locations.list.get(self.last_location_index())

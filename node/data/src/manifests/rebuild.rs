@@ -209,16 +209,6 @@ impl ManifestCache {
         }
     }
 
-    /// The released name of [`Self::get_or_build`].
-    #[deprecated = "use `get_or_build`"]
-    pub async fn of(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<Arc<LoadedManifest>, ManifestError> {
-        self.get_or_build(image, plane).await
-    }
-
     /// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has
     /// accepted the data, or if the image has neither a manifest nor a hash that the data could fail to match.
     pub async fn digests_for_full_download(
@@ -264,15 +254,5 @@ impl ManifestCache {
             Some(known) => ChunkDigests::Known(known?),
             None => ChunkDigests::Coming(reading),
         })
-    }
-
-    /// The released name of [`Self::digests_for_full_download`].
-    #[deprecated = "use `digests_for_full_download`"]
-    pub async fn along(
-        &self,
-        image: &Arc<Image>,
-        plane: &Arc<DataPlane>,
-    ) -> Result<ChunkDigests, ManifestError> {
-        self.digests_for_full_download(image, plane).await
     }
 }

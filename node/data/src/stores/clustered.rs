@@ -254,11 +254,6 @@ impl ClusteredFileStore {
         }
     }
 
-    /// Returns whether the object at `url` would still be available without `node`.
-    pub async fn is_available_without(&self, node: &str, url: &str) -> Result<bool> {
-        store_result_to_existence(self.excluding_node(node).stat(url).await)
-    }
-
     /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
     #[doc(hidden)]
     pub async fn node_has_object(&self, node: &str, url: &str, key: &str) -> Result<bool> {

@@ -65,33 +65,11 @@ pub fn has_store_names(plane: &DataPlane) -> bool {
 pub fn repair(plane: &DataPlane, image: &Image) -> Option<Arc<Image>> {
     // A caller may write the result back along with its own change, and Glance up to 32 logs in with the keys in the URL.
     let strips_credentials = !plane.config.registry.is_database();
-    repair_locations(
-        &plane.stores,
-        image,
-        strips_credentials,
-        has_store_names(plane),
-    )
-}
-
-/// Returns true if none of the image's locations will ever need repair under this configuration.
-pub fn never_needs_repair(stores: &Stores, image: &Image) -> bool {
+    let updates_metadata = has_store_names(plane);
+    let stores = &plane.stores;
     let is_valid =
         |at: &Location| stores.get(&at.store).is_some() && strip_credentials(&at.url).is_none();
-    image.locations.iter().all(is_valid)
-}
-
-/// Returns a copy of the image with its locations repaired, or `None` if nothing needs repair.
-pub fn with_repaired_locations(stores: &Stores, image: &Image) -> Option<Arc<Image>> {
-    repair_locations(stores, image, true, true)
-}
-
-fn repair_locations(
-    stores: &Stores,
-    image: &Image,
-    strips_credentials: bool,
-    updates_metadata: bool,
-) -> Option<Arc<Image>> {
-    if never_needs_repair(stores, image)
+    if image.locations.iter().all(is_valid)
         || !matches!(image.status, Status::Active | Status::Deactivated)
     {
         return None;

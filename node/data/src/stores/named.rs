@@ -126,12 +126,6 @@ impl NamedStore {
         Some(Arc::new(away))
     }
 
-    /// The released name of [`Self::peer_only_driver`].
-    #[deprecated = "use `peer_only_driver`"]
-    pub fn away(&self, location: &Location) -> Option<Arc<dyn Store>> {
-        self.peer_only_driver(location)
-    }
-
     /// Returns the cache tiers that receive the data at a location.
     pub fn keep_of(&self, location: &Location) -> Keep {
         let own = self
@@ -148,12 +142,6 @@ impl NamedStore {
             (Some(all), Some(node)) => Arc::new(all.held_by(node)),
             _ => Arc::clone(&self.store),
         }
-    }
-
-    /// The released name of [`Self::driver_for`].
-    #[deprecated = "use `driver_for`"]
-    pub fn of(&self, location: &Location) -> Arc<dyn Store> {
-        self.driver_for(location)
     }
 }
 

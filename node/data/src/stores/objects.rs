@@ -176,17 +176,6 @@ pub async fn refuse_cloned_locations(
     Ok(())
 }
 
-/// Fails with `InUse` if clones prevent the deletion of any of the locations. Without their image's ID, it can ask only
-/// the store that each location names, and misses a URL with an earlier address of that store's server.
-pub async fn refuse_cloned(plane: &DataPlane, locations: &[Location]) -> Result<(), StoreError> {
-    for location in locations {
-        if let Some(named) = plane.stores.get(&location.store) {
-            refuse_cloned_object(named, &location.url).await?;
-        }
-    }
-    Ok(())
-}
-
 async fn refuse_cloned_object(named: &NamedStore, url: &str) -> Result<(), StoreError> {
     if named.store.capabilities().clones
         && named.health.check().is_ok()
@@ -229,20 +218,21 @@ mod tests {
     use glimpse_cache::Error;
 
     use super::*;
-    use glimpse_http::error::ApiError;
 
     #[test]
-    fn manifest_write_errors_map_to_store_statuses() {
+    fn manifest_write_errors_become_store_errors_without_paths() {
         let text = || "manifest: /data".to_owned();
-        for (error, status) in [
-            (Error::Full(text()), 413),
-            (Error::Denied(text()), 503),
-            (Error::ReadOnly(text()), 503),
-            (Error::Disk(text()), 503),
+        let what = || "the manifest cannot be written".to_owned();
+        for (error, expected) in [
+            (Error::Full(text()), StoreError::Full),
+            (Error::Denied(text()), StoreError::Denied(what())),
+            (Error::ReadOnly(text()), StoreError::Denied(what())),
+            (Error::Disk(text()), StoreError::Unavailable(what())),
         ] {
-            let answer = ApiError::from(manifest_write_error(error));
-            assert_eq!(answer.status.as_u16(), status);
-            assert!(!answer.message.contains("/data"), "{}", answer.message);
+            let TransferError::Store(converted) = manifest_write_error(error) else {
+                panic!("not an error of a store");
+            };
+            assert_eq!(format!("{converted:?}"), format!("{expected:?}"));
         }
     }
 }

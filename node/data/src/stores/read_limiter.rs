@@ -151,12 +151,6 @@ impl ReadLimiter {
         Arc::clone(&self.prefetch_permits).try_acquire_owned().ok()
     }
 
-    /// The released name of [`Self::try_prefetch_permit`].
-    #[deprecated = "use `try_prefetch_permit`"]
-    pub fn room_ahead(&self) -> Option<OwnedSemaphorePermit> {
-        self.try_prefetch_permit()
-    }
-
     /// Waits for a permit.
     pub async fn take(self: &Arc<Self>, reader: &Reader) -> ReadPermit {
         // Create the guard before waiting, or a worker could be paused in the queue and then hold an unused permit.
@@ -174,12 +168,6 @@ impl ReadLimiter {
         });
     }
 
-    /// The released name of [`Self::record_read_result`].
-    #[deprecated = "use `record_read_result`"]
-    pub fn note(self: &Arc<Self>, took: Option<Duration>) {
-        self.record_read_result(took)
-    }
-
     /// Records a successful read whose time says nothing about the store, because it shared a request. Such reads must
     /// raise the limit too, or it would stay low after an outage.
     pub(crate) fn record_untimed_read(&self) {
@@ -192,24 +180,12 @@ impl ReadLimiter {
         self.permits.with_policy(|policy, _| policy.average_latency)
     }
 
-    /// The released name of [`Self::average_latency`].
-    #[deprecated = "use `average_latency`"]
-    pub fn usual(&self) -> Option<Duration> {
-        self.average_latency()
-    }
-
     /// Adds a sample to the average time to get a chunk.
     pub fn record_latency(&self, waited: Duration) {
         self.permits.with_policy(|policy, _| {
             let average = policy.average_latency.get_or_insert(waited);
             *average = *average - *average / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR;
         });
-    }
-
-    /// The released name of [`Self::record_latency`].
-    #[deprecated = "use `record_latency`"]
-    pub fn note_usual(&self, waited: Duration) {
-        self.record_latency(waited)
     }
 
     /// Returns the current limit and the number of permits in use.

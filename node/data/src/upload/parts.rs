@@ -433,16 +433,6 @@ impl ResumableUploads {
         self.forget(part.image, part.upload).await
     }
 
-    /// The released name of [`Self::close_unlisted_upload`].
-    #[deprecated = "use `close_unlisted_upload`"]
-    pub async fn settle(
-        &self,
-        part: &ResumableUpload,
-        image: Option<&Image>,
-    ) -> Result<(), StoreError> {
-        self.close_unlisted_upload(part, image).await
-    }
-
     /// Deletes files that belong to no upload, and ended uploads' state files older than `max_age`. Returns how many.
     pub(crate) async fn remove_unused_files(
         &self,

@@ -52,22 +52,12 @@ impl Staging {
     /// `size` is the size limit, `keep_free` the space to leave free on the file system, and `step` the reservation
     /// increment for data of unknown size, all in bytes.
     ///
+    /// Deleting a file also deletes its link in Glance's staging directory, `glance_dir`.
+    ///
     /// # Errors
     /// Returns a message for the operator if the directory belongs to another store or cluster, or cannot be created or
     /// read.
     pub fn open(
-        dir: &Path,
-        cluster: &str,
-        size: u64,
-        keep_free: u64,
-        step: u64,
-    ) -> Result<Self, String> {
-        Self::open_beside_glance(dir, None, cluster, size, keep_free, step)
-    }
-
-    /// Like [`Self::open`]. Deleting a file also deletes its link in Glance's staging directory, `glance_dir`.
-    #[doc(hidden)]
-    pub fn open_beside_glance(
         dir: &Path,
         glance_dir: Option<PathBuf>,
         cluster: &str,
@@ -382,7 +372,7 @@ mod tests {
     async fn staging_limit_holds_across_restart() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("staging");
-        let open = || Staging::open(&root, "c", 1000, 0, 100).unwrap();
+        let open = || Staging::open(&root, None, "c", 1000, 0, 100).unwrap();
         let staging = open();
         let store = staging.named.store.as_ref();
         let first = put(store, KEY, 600).await.unwrap();
@@ -408,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn holes_do_not_count_against_staging_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let open = || Staging::open(dir.path(), "c", 3 << 20, 0, 100).unwrap();
+        let open = || Staging::open(dir.path(), None, "c", 3 << 20, 0, 100).unwrap();
         let staging = open();
         let mut writer = staging.named.store.put(KEY, None).await.unwrap();
         for byte in [0_u8, 0, 7, 0, 0] {
@@ -425,11 +415,11 @@ mod tests {
     #[test]
     fn read_error_does_not_discard_a_resumable_upload() {
         let dir = tempfile::tempdir().unwrap();
-        Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
+        Staging::open(dir.path(), None, "one", 1000, 0, 100).unwrap();
         let state = format!(".parts/{}.json", ImageId([1; 16]));
         // Reading the start of this file fails with EIO.
         std::os::unix::fs::symlink("/proc/self/mem", dir.path().join(state)).unwrap();
-        let parts = Staging::open(dir.path(), "one", 1000, 0, 100)
+        let parts = Staging::open(dir.path(), None, "one", 1000, 0, 100)
             .unwrap()
             .parts;
         let upload = glimpse_registry::image::UploadId(1);
@@ -440,7 +430,7 @@ mod tests {
     #[test]
     fn staging_directory_of_other_cluster_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        Staging::open(dir.path(), "one", 1000, 0, 100).unwrap();
-        assert!(Staging::open(dir.path(), "two", 1000, 0, 100).is_err());
+        Staging::open(dir.path(), None, "one", 1000, 0, 100).unwrap();
+        assert!(Staging::open(dir.path(), None, "two", 1000, 0, 100).is_err());
     }
 }

@@ -102,22 +102,10 @@ impl Metrics {
         self.http_last_panic.set(current_unix_seconds());
     }
 
-    /// The released name of [`Self::record_panic`].
-    #[deprecated = "use `record_panic`"]
-    pub fn note_panic(&self) {
-        self.record_panic()
-    }
-
     /// Returns true if a handler panicked less than `within` ago.
     pub fn has_recent_panic(&self, within: Duration) -> bool {
         let within = i64::try_from(within.as_secs()).unwrap_or(i64::MAX);
         self.http_panics.get() > 0 && current_unix_seconds() - self.http_last_panic.get() < within
-    }
-
-    /// The released name of [`Self::has_recent_panic`].
-    #[deprecated = "use `has_recent_panic`"]
-    pub fn panicked_lately(&self, within: Duration) -> bool {
-        self.has_recent_panic(within)
     }
 
     /// Counts an upload that was refused because of one of this node's limits.

@@ -192,23 +192,11 @@ impl Fetch {
         true
     }
 
-    /// The released name of [`Self::reuse_for_range`].
-    #[deprecated = "use `reuse_for_range`"]
-    pub fn go_on(&mut self, range: &Range<u64>) -> bool {
-        self.reuse_for_range(range)
-    }
-
     /// Returns the offset from which the current response can be reused for another range, or `None` if it cannot be
     /// reused.
     pub fn reusable_offset(&self) -> Option<u64> {
         let next = self.offset..self.offset.saturating_add(1);
         self.can_skip_to_range(&next).then_some(self.offset)
-    }
-
-    /// The released name of [`Self::reusable_offset`].
-    #[deprecated = "use `reusable_offset`"]
-    pub fn rest(&self) -> Option<u64> {
-        self.reusable_offset()
     }
 
     /// Returns the next bytes, or `None` once all of them have been returned.

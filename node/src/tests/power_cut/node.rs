@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{TryStreamExt, future::join_all};
+use glimpse_api::ApiError;
 use glimpse_cache::ManifestName;
 use glimpse_config::Config;
 use glimpse_data::{stores::quarantine::Quarantined, testing::named_store};
-use glimpse_http::error::ApiError;
 use glimpse_registry::{
     Registry,
     image::{ImageId, Visibility},

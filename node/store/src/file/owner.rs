@@ -173,12 +173,6 @@ impl Owner {
         }
     }
 
-    /// The released name of [`Self::transfer_to`].
-    #[deprecated = "use `transfer_to`"]
-    pub fn pass_on(&self, dir: &Path, to: &Self) -> Result<(), NotOurs> {
-        self.transfer_to(dir, to)
-    }
-
     /// Returns true if a file was in the directory before the store claimed it, judging by its modification time. If a
     /// clock error or a copy makes one of the store's own files look that old, it is merely never removed as an orphan.
     pub(super) fn file_predates_claim(

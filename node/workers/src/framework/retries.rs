@@ -54,12 +54,6 @@ impl<K: Ord + Hash> RetryTable<K> {
         true
     }
 
-    /// The released name of [`Self::record_failure`].
-    #[deprecated = "use `record_failure`"]
-    pub fn failed(&mut self, item: K, cause: impl Display) -> bool {
-        self.record_failure(item, cause)
-    }
-
     /// Removes an item that has succeeded or is no longer needed.
     pub fn forget(&mut self, item: &K) {
         self.retries.failures.remove(item);
@@ -77,12 +71,6 @@ impl<K: Ord + Hash> RetryTable<K> {
         for failing in self.retries.failures.values_mut() {
             failing.due = now;
         }
-    }
-
-    /// The released name of [`Self::retry_all_now`].
-    #[deprecated = "use `retry_all_now`"]
-    pub fn hurry(&mut self) {
-        self.retry_all_now()
     }
 
     /// Returns the failed items that may be retried now.
@@ -116,12 +104,6 @@ impl<K: Ord + Hash> RetryTable<K> {
         };
         let told = self.quarantined().take(Report::MOST_FINDINGS).map(finding);
         report.findings.extend(told);
-    }
-
-    /// The released name of [`Self::report_quarantined`].
-    #[deprecated = "use `report_quarantined`"]
-    pub fn tell(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
-        self.report_quarantined(report, subject)
     }
 }
 

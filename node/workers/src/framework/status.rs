@@ -99,12 +99,6 @@ impl WorkerControl {
     pub fn request_run(&self) {
         self.run_requested.send_replace(true);
     }
-
-    /// The released name of [`Self::request_run`].
-    #[deprecated = "use `request_run`"]
-    pub fn hurry(&self) {
-        self.request_run()
-    }
 }
 
 /// Returns the worker's report, with the number of findings capped.

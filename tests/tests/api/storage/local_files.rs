@@ -73,14 +73,10 @@ async fn local_image_is_served_without_writing_to_cache() {
         }
         assert_cache_is_empty(&node).await;
         let range = format!("bytes={}-{}", MIB - 10, MIB + 9);
-        eventually("a range uses a prepared read", async || {
-            for _ in 0..10 {
-                let response = client.range(&id, &range).await.expect(206);
-                assert!(response.body == data.slice(MIB - 10..MIB + 10));
-            }
-            (node.metric("http_prepared_responses_total").await > 0.0).then_some(())
-        })
-        .await;
+        for _ in 0..10 {
+            let response = client.range(&id, &range).await.expect(206);
+            assert!(response.body == data.slice(MIB - 10..MIB + 10));
+        }
         assert_eq!(node.metric("cache_fill_bytes_total").await, SIZE as f64);
         let listed = client.get("/v2/cache").await.expect(200).json();
         assert_eq!(listed["cached_images"][0]["image_id"], json!(id));
@@ -97,15 +93,13 @@ async fn only_frequent_long_ranges_bring_a_chunk_into_the_cache() {
     }
     assert_cache_is_empty(&node).await;
 
-    let prepared = node.metric("http_prepared_responses_total").await;
     let range = format!("bytes={MIB}-{}", 2 * MIB - 1);
     let read = async || {
         assert!(client.range(&id, &range).await.expect(206).body == data.slice(MIB..2 * MIB));
     };
-    // A prepared read never copies a range of this length.
-    eventually("the range uses a prepared read", async || {
+    eventually("the chunk is cached", async || {
         read().await;
-        (node.metric("http_prepared_responses_total").await > prepared).then_some(())
+        (node.metric("cache_used_slots").await > 0.0).then_some(())
     })
     .await;
     assert_eq!(node.metric("cache_used_slots").await, 1.0);
@@ -148,7 +142,6 @@ async fn damaged_local_file_fails_only_affected_reads() {
         (flip_byte as fn(&File), "cache_corrupt_sources_total"),
         (truncate as fn(&File), "cache_failed_sources_total"),
     ] {
-        // After several ranges, the connection uses a prepared read.
         for earlier_reads in [0, 10] {
             let node = setup().set("cache.residency_interval", "0s").start().await;
             let client = node.client();
@@ -205,7 +198,6 @@ async fn changing_the_file_does_not_change_bytes_in_the_socket() {
     let cut: fn(&File) = |file| file.set_len(LENGTH as u64 - 100).unwrap();
     let overwrite: fn(&File) = |file| file.write_all_at(&[0; 100], LENGTH as u64 - 100).unwrap();
     let range = format!("range: bytes=0-{}\r\n", LENGTH - 1);
-    // After several ranges, the connection uses a prepared read.
     for (header, earlier_reads) in [("", 0), (range.as_str(), 0), (range.as_str(), 10)] {
         for damage in [cut, overwrite] {
             let (id, data) = upload(&node, LENGTH).await;
@@ -281,7 +273,7 @@ async fn replaced_and_deleted_files_are_closed() {
     let copy = node.folder().join("copy");
     fs::write(&copy, &data).unwrap();
     fs::rename(&copy, node.store_dir().join(&id)).unwrap();
-    // The connection stays open with a prepared read, which must not keep the file open.
+    // The connection stays open, and must not keep the file open.
     for _ in 0..10 {
         assert!(client.range(&id, "bytes=0-9").await.expect(206).body == data.slice(..10));
     }

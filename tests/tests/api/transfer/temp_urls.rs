@@ -201,18 +201,6 @@ async fn reload_rotates_temp_url_keys_on_open_connections() {
 }
 
 #[tokio::test]
-async fn temp_url_range_never_uses_prepared_response() {
-    let setup = with_keys(Setup::new(), &[KEY]).set("api.temp_urls.project_id", "default");
-    let node = setup.start().await;
-    let path = link(KEY, &upload(&node).await);
-    let client = node.client().with_header("range", "bytes=0-3");
-    for _ in 0..50 {
-        client.get(&path).await.expect(206);
-    }
-    assert_eq!(node.metric("http_prepared_responses_total").await, 0.0);
-}
-
-#[tokio::test]
 async fn unusable_temp_url_settings_are_reported() {
     let edge = || edge_setup("http://127.0.0.1:1");
     let login = |setup: Setup| {

@@ -29,7 +29,7 @@ pub struct Health {
     last_slow_at: Mutex<Option<Instant>>,
     /// This node's directories of a file store.
     pub(super) directories: Vec<Arc<DirectoryHealth>>,
-    /// Whether the large images in those directories are served in place. It is here because `NamedStore` cannot grow.
+    /// Whether the large images in those directories are served in place.
     pub(crate) is_served_in_place: bool,
     /// When a read of a file store last stalled, by the name of the peer. The name is empty for this node.
     stalls: Mutex<BTreeMap<String, Instant>>,

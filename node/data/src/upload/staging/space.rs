@@ -113,12 +113,6 @@ impl StagingSpace {
         self.reserved.lock().remove(key);
     }
 
-    /// The released name of [`Self::release`].
-    #[deprecated = "use `release`"]
-    pub fn give(&self, key: &str) {
-        self.release(key)
-    }
-
     /// Returns the number of unreserved bytes.
     pub fn left(&self) -> u64 {
         let taken = self.reserved.lock();

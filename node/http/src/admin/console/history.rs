@@ -70,7 +70,7 @@ impl History {
         let history = Arc::new(Self::default());
         history.add_sample(read(source));
 
-        // The released `Admin::router` may be called outside a runtime. The history then keeps its first sample.
+        // Outside a runtime, the history keeps only its first sample.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return history;
         };

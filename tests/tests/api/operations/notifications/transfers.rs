@@ -4,10 +4,7 @@ use glimpse_tests::Origin;
 use serde_json::{Value, json};
 
 use super::{ACCEPT, REFUSE, receiver::Receiver, setup, wait_for_backlog};
-use crate::{
-    storage::http_store::{create_with_location, with_http_store},
-    transfer::prepared_reads::prepared_response_count,
-};
+use crate::storage::http_store::{create_with_location, with_http_store};
 
 /// Waits for `count` events. Returns them as `PRIORITY type`, and their payloads.
 async fn wait_for_event_summaries(receiver: &Receiver, count: usize) -> (Vec<String>, Vec<Value>) {
@@ -158,8 +155,5 @@ async fn each_repeated_range_request_emits_download_event() {
     }
     let (kinds, _) = wait_for_event_summaries(&receiver, 6 + RANGES).await;
     let sends = kinds.iter().filter(|kind| kind.ends_with("image.send"));
-    assert_eq!(
-        (sends.count(), prepared_response_count(&node).await),
-        (RANGES, 0.0)
-    );
+    assert_eq!(sends.count(), RANGES);
 }
