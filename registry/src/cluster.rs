@@ -92,7 +92,7 @@ impl Cluster {
     }
 }
 
-/// A change to the cluster description. It is released, and gains no variant.
+/// A change to the cluster description.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
     /// Registers a node or updates its details.

@@ -1,7 +1,9 @@
 //! The commands that change the registry, and the envelope that carries a command in the log.
 //!
-//! These types are a stored format: the order of their fields and variants determines the encoding.
+//! These types are a stored format: the order of their fields and variants determines the encoding. Add a variant at
+//! the end, with a new feature level ([`crate::cluster::FEATURES`]), and never change one that has been released.
 
+use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
 use crate::image::{
@@ -9,8 +11,10 @@ use crate::image::{
 };
 use crate::{
     cluster::ClusterCommand,
+    encoding::{decode_versioned, encode_versioned},
     events::EventCommand,
     metadef::MetadefCommand,
+    rewind,
     status::Status,
     task::{TaskCommand, TaskId},
     upkeep::UpkeepCommand,
@@ -18,6 +22,9 @@ use crate::{
 
 /// The encoding version of [`Envelope`]. A node refuses to apply a version that it does not know.
 pub const COMMAND_FORMAT: u8 = 1;
+
+/// The version byte of a [`Command::Rewind`], which is stored as the command that writes its internal record.
+const REWIND_FORMAT: u8 = 0x81;
 
 /// A command's unique id. A command proposed again with the same id is not applied twice, and returns the outcome of
 /// the first attempt.
@@ -46,10 +53,38 @@ pub struct Envelope {
     pub only_at: Option<(ImageId, Version)>,
 }
 
+impl Envelope {
+    /// Encodes the envelope for the log.
+    pub fn encode(&self) -> Result<Vec<u8>, Fault> {
+        if let Command::Rewind { to } = self.command {
+            let stored = Self {
+                command: Command::Cluster(rewind::note_command(to)),
+                ..*self
+            };
+            return encode_versioned(REWIND_FORMAT, &stored, Vec::new());
+        }
+        encode_versioned(COMMAND_FORMAT, self, Vec::new())
+    }
+
+    /// Decodes an envelope from the log.
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Fault> {
+        let format = match bytes.first() {
+            Some(&REWIND_FORMAT) => REWIND_FORMAT,
+            _ => COMMAND_FORMAT,
+        };
+        let mut envelope: Self =
+            decode_versioned(format, "decoding a command from the log", bytes)?;
+        if let Some(to) = rewind::requested_time(&envelope.command) {
+            envelope.command = Command::Rewind { to };
+        }
+        Ok(envelope)
+    }
+}
+
 /// Limits on an owner's usage, checked after any command that increases it. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bounds {
-    // Add no fields here: this struct is released, and is encoded in the middle of an envelope.
+    // Add no fields here: this struct is encoded in the middle of an envelope.
     /// Maximum number of images.
     pub images: Option<u64>,
     /// Maximum number of images that are receiving data.
@@ -59,7 +94,6 @@ pub struct Bounds {
 }
 
 /// A change to the registry. The order of the variants determines the encoding.
-// This enum is released, and gains no variant. A new command is a variant of `entry::Operation`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Creates an image in status `queued`.
@@ -244,9 +278,14 @@ pub enum Command {
     Copies(CopyCommand),
     /// Configures, acknowledges or adds to the event queue.
     Events(EventCommand),
+    /// Takes one step towards setting the registry's time back.
+    Rewind {
+        /// The new time.
+        to: Timestamp,
+    },
 }
 
-/// A worker's change to the records of stored copies. It is released, and gains no variant.
+/// A worker's change to the records of stored copies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyCommand {
     /// Replaces an image's locations. The image must have data, still be at version `expected`, and not be locked by a
@@ -312,7 +351,8 @@ impl Command {
             | Self::CondemnUpload { .. }
             | Self::Upkeep(_)
             | Self::Copies(_)
-            | Self::Cluster(_) => false,
+            | Self::Cluster(_)
+            | Self::Rewind { .. } => false,
             Self::Task { command, .. } => matches!(command, TaskCommand::Begin { .. }),
             Self::Events(command) => matches!(command, EventCommand::Record { .. }),
         }
@@ -348,7 +388,8 @@ impl Command {
             | Self::Cluster(_)
             | Self::Upkeep(_)
             | Self::Copies(_)
-            | Self::Events(_) => None,
+            | Self::Events(_)
+            | Self::Rewind { .. } => None,
         }
     }
 }
@@ -392,12 +433,6 @@ impl ImageData {
             manifest: image.manifest,
         }
     }
-
-    /// The released name of [`Self::from_image`].
-    #[deprecated = "use `from_image`"]
-    pub fn of(image: &Image) -> Self {
-        Self::from_image(image)
-    }
 }
 
 /// A description of the data that an upload wrote to a store.
@@ -417,4 +452,32 @@ pub struct UploadedData {
     pub manifest: ManifestRef,
     /// Where the data is stored.
     pub location: Location,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rewind_keeps_its_stored_format() {
+        let rewind = Envelope {
+            id: CommandId {
+                client: 1,
+                sequence: 2,
+            },
+            proposer: 3,
+            time: Timestamp(4),
+            command: Command::Rewind { to: Timestamp(5) },
+            bounds: Bounds::default(),
+            only_at: None,
+        };
+        let bytes = b"\x81\x01\x02\x03\x04\x14\x04\x0ftime-rewound-to\x01\x015\0\0\0\0";
+        assert_eq!(Envelope::decode(bytes).unwrap(), rewind);
+        assert_eq!(rewind.encode().unwrap(), bytes);
+    }
+
+    #[test]
+    fn unknown_command_is_a_fault() {
+        assert!(Envelope::decode(b"\x01\x01\x02\x03\x04\x7f\x05\0\0\0\0").is_err());
+    }
 }

@@ -8,12 +8,7 @@
 use async_trait::async_trait;
 use glimpse_replication::{LogIndex, Status, Unavailable};
 
-use crate::{
-    Result,
-    command::Envelope,
-    entry::Entry,
-    outcome::{Outcome, Rejection},
-};
+use crate::{Result, command::Envelope, outcome::Outcome};
 
 /// The operations that a [`crate::Registry`] needs from its metadata backend.
 #[async_trait]
@@ -25,14 +20,6 @@ pub trait Home: Send + Sync {
     /// After [`Unavailable::Timeout`] or [`Unavailable::Stopped`], the command may still be applied. After any other
     /// error it is not.
     async fn apply(&self, envelope: Envelope) -> Result<Outcome>;
-
-    /// Like [`Self::apply`], but also for operations that no envelope can express. The registry calls only this method.
-    /// A backend that does not implement it refuses those operations, like a node that is too old for them.
-    #[doc(hidden)]
-    async fn apply_entry(&self, entry: Entry) -> Result<Outcome> {
-        self.apply(entry.to_envelope().ok_or(Rejection::NodeTooOld)?)
-            .await
-    }
 
     /// Returns a log index that this node has applied and that covers every write acknowledged before this call.
     async fn read_index(&self) -> Result<LogIndex, Unavailable>;

@@ -33,7 +33,6 @@ mod deferred_writes;
 mod deleted_markers;
 mod disk_budget;
 mod encoding;
-mod entry;
 pub mod events;
 mod expr;
 pub mod home;
@@ -86,12 +85,11 @@ mod writer;
 
 use glimpse_replication::{Fault, Unavailable};
 
-use crate::outcome::Rejection;
 #[doc(hidden)]
-pub use crate::{backend::sync_file_range, entry::Entry};
+pub use crate::backend::sync_file_range;
+use crate::outcome::Rejection;
 pub use crate::{
     encoding::RECORD_FORMAT,
-    entry::encode_command,
     registry::{Confirmed, Registry},
     tables::TABLE_FORMAT,
     view::View,

@@ -30,7 +30,6 @@ use crate::{
     cluster::{Cluster, ClusterCommand},
     command::{Bounds, Command, CommandId, Envelope},
     encoding::fault,
-    entry::{Entry, Operation},
     image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload, Version},
     outcome::{CountedThing, Outcome, Rejection, Remembered},
     rewind,
@@ -178,28 +177,21 @@ pub enum Change {
 }
 
 /// Computes the changes and the outcome of the command at log position `index`. Does not modify the state.
-pub fn decide(
+pub(crate) fn decide(
     view: &impl StateView,
     index: LogIndex,
     envelope: &Envelope,
 ) -> Result<(Vec<Change>, Outcome), Fault> {
-    decide_entry(view, index, &envelope.clone().into())
-}
-
-/// Does the work of [`decide`], also for operations that no envelope can express.
-pub(crate) fn decide_entry(
-    view: &impl StateView,
-    index: LogIndex,
-    entry: &Entry,
-) -> Result<(Vec<Change>, Outcome), Fault> {
-    if let Some(remembered) = view.remembered(entry.id)?
+    if let Some(remembered) = view.remembered(envelope.id)?
         && !is_planted("a command is applied as often as it comes")
     {
         return Ok((Vec::new(), duplicate_command_outcome(view, remembered)?));
     }
 
     let mut counters = view.counters();
-    counters.time = entry.time.max(Timestamp(counters.time.0.saturating_add(1)));
+    counters.time = envelope
+        .time
+        .max(Timestamp(counters.time.0.saturating_add(1)));
     let mut context = CommandContext {
         view,
         index,
@@ -209,7 +201,7 @@ pub(crate) fn decide_entry(
         usages: BTreeMap::new(),
     };
 
-    let outcome = match context.run_with_checks_and_events(entry) {
+    let outcome = match context.run_with_checks_and_events(envelope) {
         Ok(outcome) => outcome,
         Err(CommandError::Rejected(rejection)) => {
             context.changes.clear();
@@ -231,15 +223,14 @@ pub(crate) fn decide_entry(
     }
     changes.push(Change::PutCounters(context.counters));
     let remembered = Remembered::from_outcome(&outcome);
-    changes.push(Change::Remember(entry.id, remembered));
+    changes.push(Change::Remember(envelope.id, remembered));
     Ok((changes, outcome))
 }
 
-/// Returns true if `operation` may run while the registry is closed for `reason`. Only a command that reopens the
+/// Returns true if `command` may run while the registry is closed for `reason`. Only a command that reopens the
 /// registry, or closes it again for the same reason, may run.
-fn is_allowed_in_closed_registry(operation: &Operation, reason: &str) -> bool {
-    let Operation::Command(Command::Cluster(ClusterCommand::PutNote { key, note })) = operation
-    else {
+fn is_allowed_in_closed_registry(command: &Command, reason: &str) -> bool {
+    let Command::Cluster(ClusterCommand::PutNote { key, note }) = command else {
         return false;
     };
     key == CLOSED && note.as_deref().is_none_or(|note| note == reason)
@@ -312,31 +303,28 @@ struct CommandContext<'v, V> {
 }
 
 impl<V: StateView> CommandContext<'_, V> {
-    /// Checks the entry's preconditions, runs its operation, checks the resulting usage against its limits, and
+    /// Checks the envelope's preconditions, runs its command, checks the resulting usage against its limits, and
     /// records the command's events.
-    fn run_with_checks_and_events(&mut self, entry: &Entry) -> Decision {
+    fn run_with_checks_and_events(&mut self, envelope: &Envelope) -> Decision {
         let closed = self.view.closed();
-        if closed.is_some_and(|reason| !is_allowed_in_closed_registry(&entry.operation, reason)) {
+        if closed.is_some_and(|reason| !is_allowed_in_closed_registry(&envelope.command, reason)) {
             return Err(Rejection::Closed.into());
         }
-        if let Some((image, version)) = entry.only_at {
+        if let Some((image, version)) = envelope.only_at {
             self.require_image_at_version(image, version)?;
         }
-        let outcome = match &entry.operation {
-            Operation::Command(command) => self.run(entry.id, command)?,
-            Operation::Rewind { to } => self.apply_cluster_command(&rewind::note_command(*to))?,
-        };
-        self.check_owner_usage_limits(entry.bounds)?;
-        self.record_events(entry)?;
+        let outcome = self.run(envelope.id, &envelope.command)?;
+        self.check_owner_usage_limits(envelope.bounds)?;
+        self.record_events(envelope)?;
 
         // This comes last, because redating a record is not an event.
-        if let Operation::Rewind { to } = entry.operation
-            && rewind::is_needed(entry.time, self.now)
+        if let Command::Rewind { to } = envelope.command
+            && rewind::is_needed(envelope.time, self.now)
         {
             let (changes, is_complete) = self.view.rewind(to, self.index)?;
             self.changes.extend(changes);
             if is_complete {
-                self.counters.time = entry.time.max(to);
+                self.counters.time = envelope.time.max(to);
             }
         }
         Ok(outcome)
@@ -419,6 +407,7 @@ impl<V: StateView> CommandContext<'_, V> {
             Command::Upkeep(command) => self.apply_maintenance(command),
             Command::Copies(command) => self.apply_image_copy_command(command),
             Command::Events(command) => self.apply_event_command(command_id, command),
+            Command::Rewind { to } => self.apply_cluster_command(&rewind::note_command(*to)),
         }
     }
 

@@ -125,7 +125,7 @@ pub struct MetadefBounds {
     pub bytes: u64,
 }
 
-/// A change to metadata definitions. It is released, and gains no variant.
+/// A change to metadata definitions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetadefCommand {
     /// Creates a namespace together with its definitions.

@@ -67,12 +67,6 @@ impl Remembered {
             Outcome::Task(task) => Self::Task(task.id),
         }
     }
-
-    /// The released name of [`Self::from_outcome`].
-    #[deprecated = "use `from_outcome`"]
-    pub fn of(outcome: &Outcome) -> Self {
-        Self::from_outcome(outcome)
-    }
 }
 
 /// The reason why a command was rejected.

@@ -40,7 +40,7 @@ pub enum Key {
     Note(String),
 }
 
-/// The value stored under the [`Key`] variant of the same name. It is released, and gains no variant.
+/// The value stored under the [`Key`] variant of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
     /// An image, or the reserved id of a deleted image.

@@ -32,8 +32,7 @@ use tokio::time::Instant;
 use crate::{
     Result,
     clock::TrustedClock,
-    command::{Bounds, Command, CommandId},
-    entry::{Entry, Operation},
+    command::{Bounds, Command, CommandId, Envelope},
     home::Home,
     image::{ImageId, Timestamp, Version},
     outcome::{Outcome, Rejection},
@@ -135,41 +134,32 @@ impl Registry {
             // Box the future, since otherwise it would enlarge the future of every write.
             Box::pin(self.flush_pending_events_before_command(&command)).await?;
         }
-        self.submit(command.into(), self.limits, self.expected_version)
+        self.submit(command, self.limits, self.expected_version)
             .await
     }
 
-    /// Like [`Self::propose`], for an operation that is not a [`Command`]. Fails with `NodeTooOld` while any node does
-    /// not support it.
-    async fn propose_operation(&self, operation: Operation) -> Result<Outcome> {
-        self.require_feature_level(operation.feature_level())
-            .await?;
-        self.submit(operation, self.limits, self.expected_version)
-            .await
-    }
-
-    /// Passes an operation to the backend in a new entry with these preconditions.
+    /// Passes a command to the backend in a new envelope with these preconditions.
     async fn submit(
         &self,
-        operation: Operation,
+        command: Command,
         bounds: Bounds,
         only_at: Option<(ImageId, Version)>,
     ) -> Result<Outcome> {
-        let time = self.command_time(&operation).await?;
+        let time = self.command_time(&command).await?;
         let proposer = &self.proposer;
-        let entry = Entry {
+        let envelope = Envelope {
             id: CommandId {
                 client: proposer.incarnation,
                 sequence: proposer.sequence.fetch_add(1, Ordering::Relaxed),
             },
             proposer: proposer.raft_id,
             time,
-            operation,
+            command,
             bounds,
             only_at,
         };
-        let mut span = start_write_trace_span(&entry.operation);
-        let applied = self.backend.apply_entry(entry).await;
+        let mut span = start_write_trace_span(&envelope.command);
+        let applied = self.backend.apply(envelope).await;
         let outcome = span.record(applied)?;
         if let Outcome::Rejected(rejection) = outcome {
             return Err(if rejection == Rejection::Closed {
@@ -195,12 +185,6 @@ impl Registry {
             expected_version: Some((image, version)),
             ..self.clone()
         }
-    }
-
-    /// The released name of [`Self::with_expected_version`].
-    #[deprecated = "use `with_expected_version`"]
-    pub fn while_at(&self, image: ImageId, version: Version) -> Self {
-        self.with_expected_version(image, version)
     }
 
     /// Returns a handle that grants and renews leases for the given duration.
@@ -230,12 +214,6 @@ impl Registry {
         if let Some(group) = &self.group {
             group.report_peer_exit(node);
         }
-    }
-
-    /// The released name of [`Self::report_peer_exit`].
-    #[deprecated = "use `report_peer_exit`"]
-    pub fn gone(&self, node: u64) {
-        self.report_peer_exit(node)
     }
 
     /// Returns how long a leader may be silent before a new one is elected.
@@ -272,11 +250,10 @@ fn registry_closed_error(reason: Option<Arc<str>>) -> Unavailable {
 }
 
 /// Starts the span of a write. It has only the name of the command's variant, because the fields may contain secrets.
-fn start_write_trace_span(operation: &Operation) -> Span {
+fn start_write_trace_span(command: &Command) -> Span {
     let mut span = Span::child("registry write");
     if span.is_sampled() {
-        let text = format!("{operation:?}");
-        let text = text.strip_prefix("Command(").unwrap_or(&text);
+        let text = format!("{command:?}");
         let name = text.split([' ', '(']).next();
         span.set_text("registry.command", name.unwrap_or_default());
     }

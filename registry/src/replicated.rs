@@ -11,7 +11,6 @@ use tokio::{sync::Semaphore, time::Instant};
 use crate::{
     Result,
     command::{Command, Envelope},
-    entry::{Entry, Operation},
     home::Home,
     outcome::Outcome,
     shares,
@@ -40,14 +39,12 @@ pub(crate) struct RaftBackend {
 
 impl RaftBackend {
     /// Returns the size of the record that a client's command writes again in full, however little it changes.
-    fn rewritten_image_record_size(&self, operation: &Operation) -> usize {
-        let Operation::Command(
-            Command::AddTag { id, .. }
-            | Command::RemoveTag { id, .. }
-            | Command::SetStatus { id, .. }
-            | Command::RestoreImage { id, .. }
-            | Command::BeginUpload { id, .. },
-        ) = operation
+    fn rewritten_image_record_size(&self, command: &Command) -> usize {
+        let (Command::AddTag { id, .. }
+        | Command::RemoveTag { id, .. }
+        | Command::SetStatus { id, .. }
+        | Command::RestoreImage { id, .. }
+        | Command::BeginUpload { id, .. }) = command
         else {
             return 0;
         };
@@ -56,10 +53,7 @@ impl RaftBackend {
     }
 
     /// Returns true if the command only takes access to an image away, which a nearly full disk must not prevent.
-    fn only_revokes_access(&self, operation: &Operation) -> bool {
-        let Operation::Command(command) = operation else {
-            return false;
-        };
+    fn only_revokes_access(&self, command: &Command) -> bool {
         if let Command::UpdateImage { id, attributes, .. } = command {
             let image = self.reader.image(*id).ok().flatten();
             return image
@@ -124,16 +118,12 @@ impl RaftBackend {
 #[async_trait]
 impl Home for RaftBackend {
     async fn apply(&self, envelope: Envelope) -> Result<Outcome> {
-        self.apply_entry(envelope.into()).await
-    }
-
-    async fn apply_entry(&self, entry: Entry) -> Result<Outcome> {
-        let encoded = entry.encode()?;
-        let rewritten = self.rewritten_image_record_size(&entry.operation);
-        let grows = entry.operation.grows() || rewritten >= LARGE_WRITE_BYTES;
+        let encoded = envelope.encode()?;
+        let rewritten = self.rewritten_image_record_size(&envelope.command);
+        let grows = envelope.command.grows() || rewritten >= LARGE_WRITE_BYTES;
         let _permits = if grows && encoded.len() + rewritten >= LARGE_WRITE_BYTES {
             let acquire = async {
-                let share = if self.only_revokes_access(&entry.operation) {
+                let share = if self.only_revokes_access(&envelope.command) {
                     None
                 } else {
                     shares::acquire_project_large_write_permit().await
@@ -145,7 +135,7 @@ impl Home for RaftBackend {
         } else {
             None
         };
-        if grows && self.group.status().tight && !self.only_revokes_access(&entry.operation) {
+        if grows && self.group.status().tight && !self.only_revokes_access(&envelope.command) {
             return Err(Unavailable::Full.into());
         }
         Ok(self.propose_with_retries(encoded.into()).await?)

@@ -30,7 +30,7 @@ pub(crate) fn is_needed(proposed_at: Timestamp, now: Timestamp) -> bool {
     now.since(proposed_at) > MIN_AHEAD
 }
 
-/// Returns the command that writes the record of a rewind. In an envelope, it stands for the rewind itself.
+/// Returns the command that writes the record of a rewind. In the log, it stands for the rewind itself.
 pub(crate) fn note_command(to: Timestamp) -> ClusterCommand {
     ClusterCommand::PutNote {
         key: REWIND_NOTE.to_owned(),

@@ -28,18 +28,18 @@ use crate::{
     base::Base,
     changed_keys::ChangedKeys,
     checkpoint,
+    command::Envelope,
     dedup::DedupIndex,
     deferred_writes::DeferringBackend,
     disk_budget::DiskBudget,
     encoding::{encode_table_value, fault},
-    entry::Entry,
     events::{
         signals::EventSignals,
         stored::{Outbox, QUEUE_KEY, SPAN_KEYS},
     },
     image::{Image, ImageId, Timestamp},
     layers::Value,
-    machine::{Change, decide_entry},
+    machine::{Change, decide},
     member_counts::MemberCounts,
     outcome::Outcome,
     read_cache::ReadCache,
@@ -464,7 +464,7 @@ impl StateMachine for Store {
             }
             last = entry.index;
             let is_command = !entry.command.is_empty();
-            let decoded = is_command.then(|| Entry::decode(&entry.command));
+            let decoded = is_command.then(|| Envelope::decode(&entry.command));
             commands.push((last, decoded.transpose()?));
         }
 
@@ -472,16 +472,16 @@ impl StateMachine for Store {
         // Readers are blocked only while a command's changes are applied, not between commands or during a command's
         // disk reads.
         let mut current = self.shared.current.upgradable_read();
-        for (index, entry) in commands {
+        for (index, envelope) in commands {
             let mut changes = Vec::new();
             let mut outcome = Outcome::Done;
-            if let Some(entry) = entry {
+            if let Some(envelope) = envelope {
                 let state = MachineState {
                     state: &current,
                     dedup: Some(&self.dedup),
                     member_counts: &self.member_counts,
                 };
-                (changes, outcome) = decide_entry(&state, index, &entry)?;
+                (changes, outcome) = decide(&state, index, &envelope)?;
                 current.remember_deleted_pagination_markers(&changes);
             }
 

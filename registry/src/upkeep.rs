@@ -11,7 +11,7 @@ use crate::{
     image::{ImageId, Timestamp},
 };
 
-/// A maintenance operation, carried by [`crate::command::Command::Upkeep`]. It is released, and gains no variant.
+/// A maintenance operation, carried by [`crate::command::Command::Upkeep`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpkeepCommand {
     /// Recomputes an owner's usage counters.

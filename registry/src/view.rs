@@ -150,12 +150,6 @@ impl View {
         Ok(tables::read_owner_usage(&self.0, Some(owner))?)
     }
 
-    /// The released name of [`Self::usage_counters`].
-    #[deprecated = "use `usage_counters`"]
-    pub fn owned(&self, owner: &str) -> Result<Usage> {
-        self.usage_counters(owner)
-    }
-
     /// Returns up to `limit` entries of the reaper's queue with a sequence number above `after`. Sequence numbers start
     /// at 1.
     pub fn pending_deletes(&self, after: u64, limit: usize) -> Result<Vec<PendingDelete>> {
@@ -177,12 +171,6 @@ impl View {
             copies.extend(pending.map(|pending| pending.location));
         }
         Ok(copies)
-    }
-
-    /// The released name of [`Self::copies_pending_deletion`].
-    #[deprecated = "use `copies_pending_deletion`"]
-    pub fn leaving(&self, id: ImageId) -> Result<Vec<Location>> {
-        self.copies_pending_deletion(id)
     }
 
     /// Returns images of any status that changed after `time`, oldest change first. The result may slightly exceed

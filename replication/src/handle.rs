@@ -217,12 +217,6 @@ impl<O: Send + 'static> Handle<O> {
         self.0.shared.inbox.report_peer_exit(peer);
     }
 
-    /// The released name of [`Self::report_peer_exit`].
-    #[deprecated = "use `report_peer_exit`"]
-    pub fn gone(&self, peer: u64) {
-        self.report_peer_exit(peer)
-    }
-
     /// Returns a receiver that holds the current leader and is notified of every change.
     pub fn leader(&self) -> watch::Receiver<Leader> {
         self.0.shared.leader.subscribe()

@@ -15,7 +15,7 @@ use std::{
 
 use async_trait::async_trait;
 use glimpse_registry::{
-    Entry, Registry, command::Envelope, mirror::Mirror, outcome::Outcome, store::Reader,
+    Registry, command::Envelope, mirror::Mirror, outcome::Outcome, store::Reader,
 };
 use glimpse_replication::{Clock, Fault, LogIndex, Peer, Status, Unavailable};
 use parking_lot::Mutex;
@@ -334,18 +334,14 @@ impl Drop for SqlBackend {
 #[async_trait]
 impl glimpse_registry::home::Home for SqlBackend {
     async fn apply(&self, envelope: Envelope) -> glimpse_registry::Result<Outcome> {
-        self.apply_entry(envelope.into()).await
-    }
-
-    async fn apply_entry(&self, entry: Entry) -> glimpse_registry::Result<Outcome> {
-        let size = entry.encode()?.len();
+        let size = envelope.encode()?.len();
         let limit = self.shared.limits.max_command_bytes;
         if size > limit {
             return Err(Unavailable::TooLarge { size, limit }.into());
         }
         let write = |deadline, responder| {
             SessionRequest::Write(Box::new(PendingWrite {
-                entry,
+                envelope,
                 size,
                 deadline,
                 responder,

@@ -125,12 +125,6 @@ impl Export {
         readiness.map_err(unusable_export_target_error)
     }
 
-    /// The released name of [`Self::check_readiness`].
-    #[deprecated = "use `check_readiness`"]
-    pub async fn look(config: &Config, cluster_id: &str, source: &View) -> Result<Readiness> {
-        Self::check_readiness(config, cluster_id, source).await
-    }
-
     /// Prepares the database to receive `source`, and closes it.
     ///
     /// `scratch` is a path where a temporary mirror may be created, and `memory` is that mirror's memory budget. This
@@ -320,12 +314,6 @@ impl Export {
         deletions.reverse();
         self.write_records_skipping_rejected(&deletions).await?;
         self.write_records_skipping_rejected(&records).await
-    }
-
-    /// The released name of [`Self::store_batch`].
-    #[deprecated = "use `store_batch`"]
-    pub async fn carry(&mut self, batch: Records) -> Result<()> {
-        self.store_batch(batch).await
     }
 
     async fn write_records_skipping_rejected(&mut self, records: &[Put]) -> Result<()> {

@@ -194,8 +194,7 @@ impl Import {
             }),
             bounds: Bounds::default(),
             only_at: None,
-        }
-        .into()];
+        }];
         let mut batch = Batch::new(&command, false);
         let outcomes = retry_transaction(&mut self.session, None, async |session| {
             session.commit_batch(&mut batch, None).await

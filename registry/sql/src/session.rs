@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use glimpse_registry::{
-    Entry,
+    command::Envelope,
     image::Timestamp,
     mirror::{Draft, Halfway, Mark, Mirror},
     outcome::Outcome,
@@ -53,7 +53,7 @@ pub(crate) struct Session {
 
 /// A batch of commands, with the state that is kept across retries.
 pub(crate) struct Batch<'e> {
-    commands: &'e [Entry],
+    commands: &'e [Envelope],
     /// Whether to look for existing rows of new records too. See [`Subjects::from_changes`].
     checks_new_rows: bool,
     /// Earlier attempts to commit this batch whose result is unknown, each with the outcomes of the commands. At most
@@ -62,7 +62,7 @@ pub(crate) struct Batch<'e> {
 }
 
 impl<'e> Batch<'e> {
-    pub(crate) const fn new(commands: &'e [Entry], checks_new_rows: bool) -> Self {
+    pub(crate) const fn new(commands: &'e [Envelope], checks_new_rows: bool) -> Self {
         Self {
             commands,
             checks_new_rows,
@@ -269,7 +269,7 @@ impl Session {
             let mut outcomes = Vec::new();
             let mut keys = BTreeSet::new();
             for command in batch.commands {
-                let (outcome, touched) = trial.decide_entry(command)?;
+                let (outcome, touched) = trial.decide(command)?;
                 outcomes.push(outcome);
                 keys.extend(touched);
             }

@@ -4,7 +4,7 @@
 use std::{path::Path, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use glimpse_registry::{Entry, outcome::Outcome};
+use glimpse_registry::{command::Envelope, outcome::Outcome};
 use glimpse_replication::{Fault, Unavailable};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -20,7 +20,7 @@ use crate::{
 
 /// A queued command.
 pub(crate) struct PendingWrite {
-    pub(crate) entry: Entry,
+    pub(crate) envelope: Envelope,
     /// The encoded size of the command in bytes.
     pub(crate) size: usize,
     /// The deadline after which the command is not started.
@@ -109,7 +109,7 @@ async fn apply_writes_and_respond(
     let until = writes.iter().map(|write| write.deadline).max();
     let (commands, responders): (Vec<_>, Vec<_>) = writes
         .into_iter()
-        .map(|it| (it.entry, it.responder))
+        .map(|it| (it.envelope, it.responder))
         .unzip();
     let (mut done, mut is_uncertain) =
         commit_batch_with_retries(session, Batch::new(&commands, false), until).await;

@@ -56,10 +56,4 @@ impl Audit {
             self.add_finding(&flaw.subject, flaw.wrong, flaw.remedy);
         }
     }
-
-    /// The released name of [`Self::resume_from`].
-    #[deprecated = "use `resume_from`"]
-    pub fn go_on_at(&mut self, bookmark: Bookmark) {
-        self.resume_from(bookmark)
-    }
 }

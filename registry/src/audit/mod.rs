@@ -66,12 +66,6 @@ impl Flaw {
     pub fn is_same_problem(&self, other: &Self) -> bool {
         self.subject == other.subject && self.remedy == other.remedy
     }
-
-    /// The released name of [`Self::is_same_problem`].
-    #[deprecated = "use `is_same_problem`"]
-    pub fn is(&self, other: &Self) -> bool {
-        self.is_same_problem(other)
-    }
 }
 
 /// How to repair an inconsistency.

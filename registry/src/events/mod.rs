@@ -208,7 +208,7 @@ impl Report {
     }
 }
 
-/// An operation on the queue, carried by [`crate::command::Command::Events`]. It is released, and gains no variant.
+/// An operation on the queue, carried by [`crate::command::Command::Events`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventCommand {
     /// Replaces the settings. A new destination starts after the newest event.

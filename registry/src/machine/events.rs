@@ -7,8 +7,7 @@ use glimpse_replication::Fault;
 
 use super::{Change, CommandContext, StateView, metadef_events};
 use crate::{
-    command::Command,
-    entry::{Entry, Operation},
+    command::{Command, Envelope},
     events::{batch::EventBatch, payloads, stored::CHANGES},
     image::Image,
     status::Status,
@@ -17,7 +16,7 @@ use crate::{
 
 impl<V: StateView> CommandContext<'_, V> {
     /// Appends the events of the command's changes to the queue, if recording is on.
-    pub(super) fn record_events(&mut self, entry: &Entry) -> Result<(), Fault> {
+    pub(super) fn record_events(&mut self, envelope: &Envelope) -> Result<(), Fault> {
         let view = self.view;
         let Some(outbox) = view.outbox() else {
             return Ok(());
@@ -27,11 +26,11 @@ impl<V: StateView> CommandContext<'_, V> {
         };
         let mut events = EventBatch {
             settings: &queue.settings,
-            command: (entry.id.client, entry.id.sequence),
+            command: (envelope.id.client, envelope.id.sequence),
             now: self.now,
             encoded: Vec::new(),
         };
-        add_command_events(&mut events, view, &entry.operation, &self.changes)?;
+        add_command_events(&mut events, view, &envelope.command, &self.changes)?;
         if !events.encoded.is_empty() {
             let events = events.encoded.into_iter().map(|text| (CHANGES, text));
             self.append_events(queue, outbox, events)?;
@@ -44,14 +43,14 @@ impl<V: StateView> CommandContext<'_, V> {
 fn add_command_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
-    operation: &Operation,
+    command: &Command,
     changes: &[Change],
 ) -> Result<(), Fault> {
-    if let Operation::Command(Command::Metadef(command)) = operation {
+    if let Command::Metadef(command) = command {
         return metadef_events::add_metadef_events(events, view.metadefs(), command, changes);
     }
     // Glance announces the addition of a tag even if the image has it already.
-    if let Operation::Command(Command::AddTag { id, .. }) = operation
+    if let Command::AddTag { id, .. } = command
         && changes.is_empty()
         && let Some(image) = view.image(*id)?
     {
@@ -61,7 +60,7 @@ fn add_command_events(
     // A new task is announced before the image that it locks, and the end of a task after the image.
     for change in changes {
         if let Change::PutTask { before, after } = change
-            && let Operation::Command(Command::Task { command, .. }) = operation
+            && let Command::Task { command, .. } = command
             && !matches!(command, TaskCommand::End { .. })
         {
             add_task_status_events(events, before.as_deref(), after)?;
@@ -71,7 +70,7 @@ fn add_command_events(
     for change in changes {
         if let Change::PutImage { before, after } = change {
             match before {
-                Some(before) => add_image_change_events(events, view, operation, before, after)?,
+                Some(before) => add_image_change_events(events, view, command, before, after)?,
                 None => events.add_image_event("image.create", after)?,
             }
         } else if let Change::RemoveImage { image, at, .. } = change {
@@ -97,7 +96,7 @@ fn add_command_events(
         } else if let Change::RemoveTask(task) = change {
             add_task_event(events, "task.delete", task)?;
         } else if let Change::PutTask { before, after } = change
-            && let Operation::Command(Command::Task { command, .. }) = operation
+            && let Command::Task { command, .. } = command
             && matches!(command, TaskCommand::End { .. })
         {
             add_task_status_events(events, before.as_deref(), after)?;
@@ -109,7 +108,7 @@ fn add_command_events(
 fn add_image_change_events(
     events: &mut EventBatch<'_>,
     view: &impl StateView,
-    operation: &Operation,
+    command: &Command,
     before: &Image,
     after: &Image,
 ) -> Result<(), Fault> {
@@ -121,7 +120,7 @@ fn add_image_change_events(
             && before.attributes == after.attributes
             && before.locations == after.locations
     };
-    if matches!(operation, Operation::Command(Command::Copies(_))) || only_adds_manifest() {
+    if matches!(command, Command::Copies(_)) || only_adds_manifest() {
         return Ok(());
     }
 
@@ -132,19 +131,17 @@ fn add_image_change_events(
             events.add_image_event("image.delete", after)
         };
     }
-    if let Operation::Command(Command::Task { id, command }) = operation
+    if let Command::Task { id, command } = command
         && let Some(task) = view.task(*id)?
     {
         return add_import_progress_events(events, &task, command, before, after);
     }
 
-    if matches!(operation, Operation::Command(Command::FinishUpload { .. }))
-        && after.status == Status::Active
-    {
+    if matches!(command, Command::FinishUpload { .. }) && after.status == Status::Active {
         events.add_upload_finished_events(after, true)?;
     }
     events.add_image_event("image.update", after)?;
-    if let Operation::Command(Command::BeginUpload { store, .. }) = operation
+    if let Command::BeginUpload { store, .. } = command
         && store != STAGING
     {
         events.add_upload_prepare_event(after, store)?;

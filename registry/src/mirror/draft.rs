@@ -9,9 +9,8 @@ use crate::{
     View,
     command::{Command, Envelope},
     encoding::fault,
-    entry::{Entry, Operation},
     image::Timestamp,
-    machine::{Change, decide_entry},
+    machine::{Change, decide},
     member_counts::MemberCounts,
     outcome::Outcome,
     postings::whole_seconds,
@@ -63,12 +62,6 @@ impl Draft {
     /// Applies a command to the draft, under the next version number. Returns the outcome and the keys of the changed
     /// records.
     pub fn decide(&mut self, envelope: &Envelope) -> Result<(Outcome, Vec<Key>), Fault> {
-        self.decide_entry(&envelope.clone().into())
-    }
-
-    /// Does the work of [`Self::decide`], also for operations that no envelope can express.
-    #[doc(hidden)]
-    pub fn decide_entry(&mut self, entry: &Entry) -> Result<(Outcome, Vec<Key>), Fault> {
         let version = self.state.meta.applied + 1;
         let state = MachineState {
             state: &self.state,
@@ -76,7 +69,7 @@ impl Draft {
             // A draft may be discarded, so it keeps no counts between commands.
             member_counts: &MemberCounts::default(),
         };
-        let (changes, outcome) = decide_entry(&state, version, entry)?;
+        let (changes, outcome) = decide(&state, version, envelope)?;
         self.state.remember_deleted_pagination_markers(&changes);
         let keys: Vec<Key> = changes.iter().filter_map(Change::key).collect();
         for change in changes {
@@ -92,7 +85,7 @@ impl Draft {
         // Only a rewind lowers the time.
         self.newest = self.newest.min(self.state.meta.counters.time);
         if !keys.is_empty() {
-            let skipped = if matches!(entry.operation, Operation::Command(Command::Events(_))) {
+            let skipped = if matches!(envelope.command, Command::Events(_)) {
                 keys.len() as u64 / EVENT_RECORDS_PER_VERSION
             } else {
                 0
@@ -227,11 +220,5 @@ impl Draft {
             self.state.put_row(META, HALFWAY_KEY, None);
         }
         self.state.put_encoded_row(META, MARK_KEY, &mark)
-    }
-
-    /// The released name of [`Self::advance_to`].
-    #[deprecated = "use `advance_to`"]
-    pub fn reach(&mut self, mark: Mark) -> Result<(), Fault> {
-        self.advance_to(mark)
     }
 }

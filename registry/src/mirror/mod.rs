@@ -109,12 +109,6 @@ impl Mirror {
         Ok(())
     }
 
-    /// The released name of [`Self::convert_to_replicated`].
-    #[deprecated = "use `convert_to_replicated`"]
-    pub fn stand_alone(self, from: &Path, raft_id: u64, id: u64) -> Result<(), OpenError> {
-        self.convert_to_replicated(from, raft_id, id)
-    }
-
     /// Returns a view of the published state.
     pub fn view(&self) -> View {
         self.reader().view()

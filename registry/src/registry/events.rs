@@ -61,7 +61,7 @@ impl Registry {
         mut command: EventCommand,
     ) -> Result<()> {
         loop {
-            self.submit(Command::Events(command).into(), Bounds::default(), None)
+            self.submit(Command::Events(command), Bounds::default(), None)
                 .await?;
             if !self.reader.outbox().has_delivered_events() {
                 return Ok(());

@@ -103,7 +103,7 @@ impl Registry {
                 bounds: Bounds::default(),
                 only_at: None,
             };
-            self.backend.apply_entry(envelope.into()).await?;
+            self.backend.apply(envelope).await?;
         }
     }
 }

@@ -155,15 +155,4 @@ impl Registry {
             election_timeout: config.replication.election(),
         }
     }
-
-    /// The released name of [`Self::from_backend`].
-    #[deprecated = "use `from_backend`"]
-    pub fn at_home(
-        backend: Arc<dyn Home>,
-        reader: Reader,
-        config: &Config,
-        clock: Arc<dyn Clock>,
-    ) -> Self {
-        Self::from_backend(backend, reader, config, clock)
-    }
 }

@@ -151,7 +151,10 @@ impl Registry {
         &self,
         command: &Command,
     ) -> Result<()> {
-        if matches!(command, Command::Cluster(_) | Command::Upkeep(_)) {
+        if matches!(
+            command,
+            Command::Cluster(_) | Command::Upkeep(_) | Command::Rewind { .. }
+        ) {
             return Ok(());
         }
         self.store_pending_event_settings().await?;

@@ -10,7 +10,6 @@ use crate::{
     Result,
     clock::{MAX_SKEW, TrustedClock},
     command::Command,
-    entry::Operation,
     image::Timestamp,
 };
 
@@ -56,23 +55,23 @@ impl Registry {
         Some(self.time().since(self.clock())).filter(|ahead| *ahead > 2 * MAX_SKEW)
     }
 
-    /// Sets a registry that is in the future back to this node's time. Every node must support that. The caller must
-    /// limit the wait, and may call this again to continue.
+    /// Sets a registry that is in the future back to this node's time. The caller must limit the wait, and may call
+    /// this again to continue.
     #[doc(hidden)]
     pub async fn rewind_time(&self) -> Result<()> {
         self.confirm().await?;
         let to = self.clock();
         while self.time_ahead().is_some() {
-            self.propose_operation(Operation::Rewind { to }).await?;
+            self.propose(Command::Rewind { to }).await?;
         }
         Ok(())
     }
 
     /// Returns the time for a log entry. After a start, this waits until the node has a trusted time.
-    pub(super) async fn command_time(&self, operation: &Operation) -> Result<Timestamp> {
+    pub(super) async fn command_time(&self, command: &Command) -> Result<Timestamp> {
         if let Some(clock) = self.trusted_clock().filter(|clock| !clock.is_set()) {
             // A node must register before it can ask its peers. Such a command leaves the time as it is.
-            if matches!(operation, Operation::Command(Command::Cluster(_))) {
+            if matches!(command, Command::Cluster(_)) {
                 return Ok(Timestamp(0));
             }
             let began = Instant::now();

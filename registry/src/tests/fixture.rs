@@ -21,8 +21,6 @@ pub(super) use crate::testing::{
 use crate::{
     audit::{Audit, Flaw, Terms},
     command::{Bounds, Command, CommandId, Envelope},
-    encode_command,
-    entry::Entry,
     image::{Attributes, Image, Member, MemberStatus, Timestamp},
     outcome::{Outcome, Rejection},
     query::{Direction, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
@@ -166,12 +164,9 @@ impl Node {
         change: impl FnOnce(&mut Envelope),
     ) -> Outcome {
         let mut entry = self.entry(self.index + 1, command);
-        let mut envelope = Entry::decode(&entry.command)
-            .unwrap()
-            .to_envelope()
-            .unwrap();
+        let mut envelope = Envelope::decode(&entry.command).unwrap();
         change(&mut envelope);
-        entry.command = Bytes::from(encode_command(&envelope).unwrap());
+        entry.command = Bytes::from(envelope.encode().unwrap());
         self.store.apply(&[entry]).unwrap().remove(0)
     }
 
@@ -247,7 +242,7 @@ pub(super) fn encode_test_command(id: u64, time: u64, command: Command) -> Bytes
         bounds: Bounds::default(),
         only_at: None,
     };
-    Bytes::from(encode_command(&envelope).unwrap())
+    Bytes::from(envelope.encode().unwrap())
 }
 
 pub(super) fn image(outcome: Outcome) -> Image {

@@ -14,9 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
     command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
-    encode_command,
     encoding::{decode_table_value, encode_table_value},
-    entry::Entry,
     events::{EventCommand, EventSettings, Priority, Report},
     image::{
         Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
@@ -546,11 +544,8 @@ impl Golden {
             },
             only_at: Some((ID, 38)),
         };
-        let bytes = encode_command(&envelope).unwrap();
-        assert_eq!(
-            Entry::decode(&bytes).unwrap().to_envelope().unwrap(),
-            envelope
-        );
+        let bytes = envelope.encode().unwrap();
+        assert_eq!(Envelope::decode(&bytes).unwrap(), envelope);
         self.add_line(&name, &bytes);
     }
 }
@@ -810,12 +805,12 @@ fn values_without_appended_fields_still_decode() {
     let usage: Usage = decode_table_value("a sample", &bytes("012e2f3031b4312606")).unwrap();
     assert_eq!((usage.live, usage.transfers, usage.staged), (46, 49, 0));
     let tag = "012021222304a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a103746167010b012400";
-    let envelope = Entry::decode(&bytes(tag)).unwrap().to_envelope().unwrap();
+    let envelope = Envelope::decode(&bytes(tag)).unwrap();
     assert!(matches!(envelope.command, Command::AddTag { .. }));
     let bounds = (envelope.bounds.images, envelope.bounds.staged);
     assert_eq!((bounds, envelope.only_at), ((Some(36), None), None));
     // Only the appended fields may be missing: a value that is any shorter fails to decode.
-    assert!(Entry::decode(&bytes(&tag[..tag.len() - 4])).is_err());
+    assert!(Envelope::decode(&bytes(&tag[..tag.len() - 4])).is_err());
 }
 
 #[test]

@@ -472,6 +472,7 @@ impl Model {
             | Command::Copies(_)
             | Command::Cluster(_)
             | Command::Events(_)
+            | Command::Rewind { .. }
             | Command::Upkeep(_) => {
                 unreachable!("random commands are none of tasks and nodes")
             }

@@ -48,12 +48,6 @@ impl<M: StateMachine> Core<M> {
         self.timeouts.campaign_soon(&mut self.raw.raft, rank);
     }
 
-    /// The released name of [`Self::report_peer_exit`].
-    #[deprecated = "use `report_peer_exit`"]
-    pub fn gone(&mut self, peer: u64) {
-        self.report_peer_exit(peer)
-    }
-
     fn is_voter(&self, raft_id: u64) -> bool {
         self.raw.raft.prs().conf().voters().contains(raft_id)
     }

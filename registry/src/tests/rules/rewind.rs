@@ -3,13 +3,12 @@
 use crate::{
     command::Command,
     image::Timestamp,
-    rewind::note_command,
     testing::{attributes, begin},
     tests::fixture::{Node, SECOND},
 };
 
 fn rewind(to: u64) -> Command {
-    Command::Cluster(note_command(Timestamp(to)))
+    Command::Rewind { to: Timestamp(to) }
 }
 
 #[test]
