@@ -28,7 +28,6 @@ const JUMP_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// A node's clocks at one moment, as times since the Unix epoch.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Reading {
     /// The system clock.
     pub system: Duration,
@@ -51,7 +50,6 @@ impl Reading {
 
 /// What the registry and its database say about the time.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct BackendTime {
     /// The timestamp of the registry's latest write.
     latest_write: Duration,

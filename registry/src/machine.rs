@@ -59,9 +59,7 @@ pub trait StateView {
     /// Returns all members of the image in this row, ordered by member id.
     fn members(&self, row: u32) -> Result<Vec<Member>, Fault>;
     /// Returns the number of members of the image in this row.
-    fn member_count(&self, row: u32) -> Result<u64, Fault> {
-        Ok(self.members(row)?.len() as u64)
-    }
+    fn member_count(&self, row: u32) -> Result<u64, Fault>;
     /// Returns the image's upload in progress, even if the image has been deleted.
     fn upload(&self, id: ImageId) -> Result<Option<UploadState>, Fault>;
     /// Returns true if data of the image is still queued for deletion from `store`.
@@ -82,25 +80,15 @@ pub trait StateView {
     fn recounted_totals(&self) -> Result<Counters, Fault>;
     /// Returns true if the image was deleted earlier than `before` and only its tombstone remains.
     fn may_purge(&self, id: ImageId, before: Timestamp) -> Result<bool, Fault>;
-    /// Returns the state of the event queue. A view without one records no events.
-    fn outbox(&self) -> Option<&Outbox> {
-        None
-    }
-    /// Returns the value of an internal key-value record. Only a view with an event queue needs to implement this.
-    fn note(&self, _key: &str) -> Result<Option<String>, Fault> {
-        Ok(None)
-    }
+    /// Returns the state of the event queue.
+    fn outbox(&self) -> &Outbox;
+    /// Returns the value of an internal key-value record.
+    fn note(&self, key: &str) -> Result<Option<String>, Fault>;
     /// Returns the next changes that set the registry's time back to `to`, and whether they are the last.
-    #[doc(hidden)]
-    fn rewind(&self, _to: Timestamp, _index: LogIndex) -> Result<(Vec<Change>, bool), Fault> {
-        Ok((Vec::new(), false))
-    }
+    fn rewind(&self, to: Timestamp, index: LogIndex) -> Result<(Vec<Change>, bool), Fault>;
     /// Returns true if the registry is in a database. Only the proposer then applies a command, and the other nodes
     /// read the resulting records, so a rule may differ between releases.
-    #[doc(hidden)]
-    fn is_database(&self) -> bool {
-        false
-    }
+    fn is_database(&self) -> bool;
 }
 
 /// A single change to the state, produced by the state machine.

@@ -381,25 +381,13 @@ const OFFLINE_CACHE_BYTES: usize = 64 << 20;
 /// Restores a snapshot into `dir` as the registry of a new cluster whose only node is `raft_id`. Blocks.
 ///
 /// `id` is the log's id and may be any random number. `visit` is called for every image location. Returns the pending
-/// deletes, which are dropped from the queue.
+/// deletes, which are dropped from the queue. `mark` receives the record [`crate::restoring::UNCONFIRMED`] and returns
+/// its new value, which is written in the same transaction.
 ///
 /// # Errors
 /// Fails if `dir` already holds a registry, the snapshot is damaged, or the disk fails. The caller must then remove any
 /// files that were created.
 pub fn restore(
-    dir: &Path,
-    raft_id: u64,
-    id: u64,
-    from: &mut dyn io::Read,
-    visit: &mut dyn FnMut(&Location),
-) -> Result<Vec<PendingDelete>, OpenError> {
-    restore_and_mark(dir, raft_id, id, from, visit, &mut |unchanged| unchanged)
-}
-
-/// Restores a snapshot as [`restore`] does. `mark` receives the record [`crate::restoring::UNCONFIRMED`] and returns
-/// its new value, which is written in the same transaction.
-#[doc(hidden)]
-pub fn restore_and_mark(
     dir: &Path,
     raft_id: u64,
     id: u64,

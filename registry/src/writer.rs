@@ -247,8 +247,8 @@ impl StateView for MachineState<'_> {
         recount::may_purge_deleted_image(self.state, id, before)
     }
 
-    fn outbox(&self) -> Option<&Outbox> {
-        Some(&self.state.outbox)
+    fn outbox(&self) -> &Outbox {
+        &self.state.outbox
     }
 
     fn note(&self, key: &str) -> Result<Option<String>, Fault> {

@@ -22,7 +22,6 @@ const SLOW_FOR: Duration = Duration::from_secs(30);
 
 /// A condition that keeps a running member from doing its work. Each ends by itself when its cause does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Impairment {
     /// The Raft thread makes no progress.
     Stalled,

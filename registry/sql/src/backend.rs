@@ -121,17 +121,6 @@ pub fn open(
     cluster_id: &str,
     registry: &glimpse_registry::Config,
     clock: Arc<dyn Clock>,
-) -> Result<Registry> {
-    open_with_s3_keys(config, cluster_id, registry, clock, S3Keys::default())
-}
-
-/// Like [`open`], and gives S3 locations their keys if Glance needs them.
-#[doc(hidden)]
-pub fn open_with_s3_keys(
-    config: &Config,
-    cluster_id: &str,
-    registry: &glimpse_registry::Config,
-    clock: Arc<dyn Clock>,
     s3_keys: S3Keys,
 ) -> Result<Registry> {
     let limits = registry.replication.clone();

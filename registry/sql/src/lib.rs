@@ -58,12 +58,6 @@ mod writes;
 pub use crate::server_clock::read_server_clock;
 #[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
-#[doc(hidden)]
-pub use crate::{
-    backend::open_with_s3_keys,
-    removal::{Settlement, require_stopped_nodes, require_trigger_removal, settle_and_remove},
-    s3_keys::{S3Keys, S3Locations},
-};
 pub use crate::{
     backend::{MIRROR, open},
     check::{check, stats},
@@ -81,4 +75,9 @@ pub use crate::{
 #[doc(hidden)]
 pub use crate::{
     check::glance_revisions, purge::purge_soft_deleted_rows, recovery::repair_restored_schema,
+};
+#[doc(hidden)]
+pub use crate::{
+    removal::{Settlement, require_stopped_nodes, require_trigger_removal, settle_and_remove},
+    s3_keys::{S3Keys, S3Locations},
 };

@@ -167,7 +167,8 @@ impl TestStorage {
             return Registry::open(config, self.clock.clone()).unwrap();
         };
         let cluster_id = glimpse_sql::identify(database).await.unwrap();
-        glimpse_sql::open(database, &cluster_id, &config, self.clock.clone()).unwrap()
+        let keys = glimpse_sql::S3Keys::default();
+        glimpse_sql::open(database, &cluster_id, &config, self.clock.clone(), keys).unwrap()
     }
 }
 

@@ -18,9 +18,7 @@ impl<V: StateView> CommandContext<'_, V> {
     /// Appends the events of the command's changes to the queue, if recording is on.
     pub(super) fn record_events(&mut self, envelope: &Envelope) -> Result<(), Fault> {
         let view = self.view;
-        let Some(outbox) = view.outbox() else {
-            return Ok(());
-        };
+        let outbox = view.outbox();
         let Some(queue) = outbox.queue.as_deref() else {
             return Ok(());
         };

@@ -28,7 +28,7 @@ impl<V: StateView> CommandContext<'_, V> {
         id: CommandId,
         command: &EventCommand,
     ) -> Decision {
-        let outbox = self.view.outbox().cloned().unwrap_or_default();
+        let outbox = self.view.outbox().clone();
         let view = self.view;
         let before = outbox.queue.as_deref();
         let mut queue = before.cloned().unwrap_or_default();

@@ -31,9 +31,9 @@ const MAX_REMOVALS_PER_STEP: usize = 64;
 #[derive(Serialize, Deserialize)]
 pub struct Hold {
     image: ImageId,
-    /// The project that took the hold. Release a56125f0 recorded none.
+    /// The project that took the hold, and that its reads count against. Release a56125f0 recorded none.
     #[serde(default)]
-    project: Option<String>,
+    pub project: Option<String>,
     /// The secret that gives access to the data.
     pub token: String,
     /// When the hold expires.
@@ -43,19 +43,8 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Stores a new hold on `manifest`, the data of `image`, that belongs to no project.
-    pub async fn create(
-        registry: &Registry,
-        image: ImageId,
-        manifest: ManifestRef,
-        ttl: Duration,
-    ) -> Result<Self> {
-        Self::create_for_project(None, registry, image, manifest, ttl).await
-    }
-
     /// Stores a new hold of `project` on `manifest`, the data of `image`.
-    #[doc(hidden)]
-    pub async fn create_for_project(
+    pub async fn create(
         project: Option<String>,
         registry: &Registry,
         image: ImageId,
@@ -74,12 +63,6 @@ impl Hold {
         Ok(hold)
     }
 
-    /// Returns the project that took the hold, and that its reads count against.
-    #[doc(hidden)]
-    pub fn project(&self) -> Option<&str> {
-        self.project.as_deref()
-    }
-
     fn registry_key(&self) -> String {
         format!("{PREFIX}{}/{}", self.image, self.token)
     }
@@ -91,14 +74,7 @@ impl Hold {
 
     /// Returns a record from which the held data can be read. For a deleted image it is built from the locations
     /// that wait in the deletion queue. Returns `None` if the data is gone.
-    pub fn record(&self, view: &View) -> Result<Option<Arc<Image>>> {
-        self.record_in_stores(view, &Stores::default())
-    }
-
-    /// Returns a record as [`Self::record`] does, but also after a restore, which empties the deletion queue. The
-    /// record then lists every location that an object under the image's ID can have in `stores`.
-    #[doc(hidden)]
-    pub fn record_in_stores(&self, view: &View, stores: &Stores) -> Result<Option<Arc<Image>>> {
+    pub fn record(&self, view: &View, stores: &Stores) -> Result<Option<Arc<Image>>> {
         let image = match view.image(self.image)? {
             Some(image) => image,
             None => Arc::new(Image {
@@ -253,7 +229,9 @@ mod tests {
             length: 4,
             chunk_size: 1 << 20,
         };
-        Hold::create(&registry, id, manifest, ttl).await.unwrap();
+        Hold::create(None, &registry, id, manifest, ttl)
+            .await
+            .unwrap();
 
         registry.rewind_time().await.unwrap();
         redate(&registry, ttl).await.unwrap();
