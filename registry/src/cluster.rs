@@ -8,34 +8,16 @@ use crate::image::Timestamp;
 /// The registry feature level of this version. It increases by one whenever a command, or a value in a command, is
 /// added that earlier versions cannot read.
 ///
-/// Nodes are upgraded one at a time, so a new feature may be proposed only once [`Cluster::features`] shows that all
-/// nodes support it.
-pub const FEATURES: u32 = LEVEL_EVENTS;
+/// Nodes are upgraded one at a time, so a feature above [`MIN_FEATURES`] may be proposed only after
+/// [`crate::Registry::require_feature_level`] has succeeded.
+pub const FEATURES: u32 = MIN_FEATURES;
 
-/// The [`FEATURES`] level that adds [`ClusterCommand::PutNote`].
-pub(crate) const LEVEL_NOTES: u32 = 2;
+/// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the
+/// stored [`Cluster::features`] is still lower.
+pub const MIN_FEATURES: u32 = 8;
 
-/// The feature level that adds [`crate::command::Command::Upkeep`] and [`crate::command::Command::Copies`].
-pub(crate) const LEVEL_MAINTENANCE: u32 = 3;
-
-/// The feature level that adds [`crate::upkeep::UpkeepCommand::Mend`].
-pub(crate) const LEVEL_REPAIR: u32 = 4;
-
-/// The feature level from which the state machine rejects commands while the [`crate::moving::CLOSED`] record is set.
-pub(crate) const LEVEL_CLOSING: u32 = 5;
-
-/// The feature level from which [`crate::upkeep::UpkeepCommand::Purge`] also removes an image's saved soft-deleted rows
-/// ([`crate::moving::REMAINS`]). At level 5, some releases remove them and others do not.
-pub(crate) const LEVEL_PURGE_SOFT_DELETED: u32 = 6;
-
-/// The feature level that adds [`crate::command::CopyCommand::SetKept`].
-pub(crate) const LEVEL_KEPT_COPIES: u32 = 6;
-
-/// The feature level from which a node receives copies of other nodes' uploads, and new clusters keep two copies.
+/// The feature level from which new clusters keep two copies of each image.
 pub const LEVEL_STREAMED_COPIES: u32 = 7;
-
-/// The feature level that adds [`crate::command::Command::Events`], and from which commands can record events.
-pub(crate) const LEVEL_EVENTS: u32 = 8;
 
 /// Key of the internal record that marks a cluster which had several nodes below [`LEVEL_STREAMED_COPIES`]. Such a
 /// cluster keeps one copy of each image until an operator asks for more.

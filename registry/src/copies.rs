@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use crate::{
     Registry, Result,
-    cluster::{LEVEL_KEPT_COPIES, LEVEL_MAINTENANCE},
     command::{Command, CopyCommand},
     image::{Image, Location},
     status::Status,
@@ -197,16 +196,6 @@ impl Image {
 }
 
 impl Registry {
-    /// Returns true if all nodes support [`CopyCommand`], according to this node's local state.
-    pub fn has_upkeep(&self) -> Result<bool> {
-        Ok(self.all_nodes_support(LEVEL_MAINTENANCE, &self.read_local().cluster()?))
-    }
-
-    /// Returns true if all nodes support [`CopyCommand::SetKept`], according to this node's local state.
-    pub fn can_change_kept_copies(&self) -> Result<bool> {
-        Ok(self.all_nodes_support(LEVEL_KEPT_COPIES, &self.read_local().cluster()?))
-    }
-
     /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::Set`].
     pub async fn set_copies(
         &self,
@@ -218,7 +207,6 @@ impl Registry {
         let expected = image.version;
         let discarded = Vec::from_iter(discarded);
         if !image.is_deleted() {
-            self.require_feature_level(LEVEL_MAINTENANCE).await?;
             let set = CopyCommand::Set {
                 id,
                 expected,
@@ -227,7 +215,6 @@ impl Registry {
             };
             return self.propose(Command::Copies(set)).await.map(drop);
         }
-        self.require_feature_level(LEVEL_KEPT_COPIES).await?;
         let set = CopyCommand::SetKept {
             id,
             expected,
@@ -249,11 +236,6 @@ impl Registry {
     /// Removes completed deletes from the queue, as [`Registry::data_reaped`] does, but fails with `DutyHeld` if this
     /// process no longer holds the lease `duty`.
     pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
-        // The lease check protects copies that are being rebuilt. A cluster below this feature level rebuilds none,
-        // so it needs no check.
-        if self.read_local().cluster()?.features < LEVEL_MAINTENANCE {
-            return self.data_reaped(sequences).await;
-        }
         let reaped = CopyCommand::Reaped {
             duty: duty.to_owned(),
             incarnation: self.incarnation(),

@@ -15,13 +15,12 @@ use crate::{
     Registry, Result, View,
     changed_keys::ChangedKeys,
     changes::ALL,
-    cluster::{ClusterCommand, LEVEL_CLOSING},
+    cluster::ClusterCommand,
     command::Command,
     encoding::{decode_table_value, encode_table_value, fault},
     image::ImageId,
     metadef::NamespaceId,
     mirror::Mark,
-    outcome::Rejection,
     query::Direction,
     record::{Key, Record},
     store::Reader,
@@ -98,11 +97,10 @@ impl Drop for Follower {
 
 impl Registry {
     /// Closes the registry with the given reason, or reopens it if that is `None`. Fails if it is already closed for a
-    /// different reason. Fails with `NodeTooOld` while any node runs a release that would ignore the closure.
+    /// different reason.
     pub async fn set_closed(&self, reason: Option<String>) -> Result<()> {
-        if !self.all_nodes_support(LEVEL_CLOSING, &self.read_last().await?.cluster()?) {
-            return Err(Rejection::NodeTooOld.into());
-        }
+        // Without a quorum, fail before proposing: a command that timed out could close the registry later.
+        self.backend.read_index().await?;
         let note = ClusterCommand::PutNote {
             key: CLOSED.to_owned(),
             note: reason,

@@ -90,7 +90,7 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The quorum as the contacted node sees it. `None` with a database backend.
     pub quorum: Option<Quorum>,
-    /// The numbers of images that lack copies. `None` if the contacted node is too old to report them.
+    /// The numbers of images that lack copies. The contacted node adds them.
     pub images: Option<CopyCounts>,
 }
 
@@ -426,8 +426,7 @@ fn build_cluster_status(
     }
 }
 
-/// Adds what this node knows about the health of the cluster. The status may come from an older leader that reports
-/// none of it.
+/// Adds what this node knows about the health of the cluster.
 fn add_health_to_status(
     status: &mut ClusterStatus,
     cluster: &Cluster,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::{Cluster, Peer, RequestPurpose};
 
-/// Header with the sender's backlog. Releases up to 8cb8618e neither send nor read it.
+/// Header with the sender's backlog.
 const BACKLOG_HEADER: HeaderName = HeaderName::from_static("node-backlog");
 
 /// The peer with the smallest backlog gets up to this many times the concurrent reads of another. The preference is

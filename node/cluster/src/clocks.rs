@@ -3,14 +3,14 @@
 use std::{
     collections::BTreeMap,
     sync::Arc,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use axum::{body::Body, response::Response};
 use futures_util::future::join_all;
 use glimpse_http::fields;
 use glimpse_registry::{Registry, clock::Reading};
-use http::{HeaderMap, HeaderName, Request, header};
+use http::{HeaderMap, HeaderName, Request};
 use tokio::time::timeout;
 
 use crate::{Cluster, Peer, RequestPurpose};
@@ -39,14 +39,9 @@ pub(crate) fn with_clock_headers(mut response: Response, registry: &Registry) ->
     response
 }
 
-/// Releases up to 8cb8618e send only `Date`.
 fn parse_reading(headers: &HeaderMap) -> Option<Reading> {
     let time = |name: HeaderName| fields::integer(headers, &name).map(Duration::from_millis);
-    let system = time(SYSTEM_HEADER).or_else(|| {
-        let date = httpdate::parse_http_date(headers.get(header::DATE)?.to_str().ok()?);
-        date.ok()?.duration_since(UNIX_EPOCH).ok()
-    })?;
-    Some(Reading::new(system, time(TRUSTED_HEADER)))
+    Some(Reading::new(time(SYSTEM_HEADER)?, time(TRUSTED_HEADER)))
 }
 
 impl Cluster {

@@ -95,7 +95,7 @@ impl Cluster {
         &self.own_condition.faults
     }
 
-    /// Returns the faults of a member. A peer has none if it is unreachable or its version reports none.
+    /// Returns the faults of a member. A peer has none if it is unreachable.
     #[doc(hidden)]
     pub fn faults_of(&self, raft_id: u64) -> Vec<Fault> {
         if raft_id == self.members.own_id {
@@ -144,18 +144,14 @@ impl Cluster {
     /// Returns whether a peer is better than this node because of `fault`, one of `own`. Returns `None` if the peer
     /// does not serve, or cannot be compared.
     fn is_peer_better(&self, probe: &Probe, own: &[Fault], fault: &Fault) -> Option<bool> {
-        let Some(condition) = &probe.condition else {
-            // An older release reports no faults, and never leaves. A wrong password must still stop its upgrade.
-            let serves = probe.error.is_none() && probe.not_serving.is_none();
-            return (serves && fault.kind == FaultKind::Login).then_some(true);
-        };
+        let condition = probe.condition.as_ref()?;
         // Only an answer that is newer than a fault shows that the peer does not have it too.
         let is_newer = contains(&self.faults().older_than(probe.sent_at.elapsed()), fault);
         let is_better = is_newer && condition.is_better_than(own, fault);
         condition.can_serve.then_some(is_better)
     }
 
-    /// Returns true if any peer is reachable and of a version that reports its faults.
+    /// Returns true if any peer is reachable.
     #[doc(hidden)]
     pub fn can_compare_faults(&self) -> bool {
         self.others(None)
@@ -221,7 +217,7 @@ impl Cluster {
         link_quality::has_poor_link(own_id, &links, was_poor)
     }
 
-    /// Returns what a peer last said about itself, unless it is unreachable or its version says nothing.
+    /// Returns what a peer last said about itself, unless it is unreachable.
     pub(crate) fn condition_of(&self, raft_id: u64) -> Option<Arc<Condition>> {
         self.probes.last(raft_id)?.condition
     }

@@ -30,6 +30,7 @@ use crate::{
     members::{Member, PersistedMembers, generate_disk_id},
     removal,
     token::JoinToken,
+    versions,
     wire::{ConnectionPurpose, Reply, UNEXPECTED_REPLY},
 };
 
@@ -74,6 +75,7 @@ pub(crate) async fn handle_join(
     (version, features): (String, u32),
     replaces: bool,
 ) -> Result<Reply> {
+    versions::require_supported_version(&version, features)?;
     let has_token = ca.is_some();
     if has_token {
         // The token may have been used through another member a moment ago.

@@ -44,6 +44,7 @@ mod rollback;
 mod snapshots;
 mod spare_connections;
 mod token;
+mod versions;
 pub mod wire;
 
 use std::{
@@ -297,6 +298,13 @@ impl Cluster {
     /// Builds the handshake message with which this node identifies itself to the node with the Raft id `to`.
     fn build_handshake_message(&self, to: u64) -> Greeting {
         self.members.build_greeting(to, self.raft_status().applied)
+    }
+
+    /// Returns the registry's description of the cluster, which is empty if the registry is not open yet.
+    fn known(&self) -> Known {
+        let registry = self.registry.get();
+        let known = registry.and_then(|registry| registry.read_local().cluster().ok());
+        known.unwrap_or_default()
     }
 
     /// Returns the Raft status, or the default status if the registry is not open yet.

@@ -224,9 +224,10 @@ async fn serve_connection(
     let status = registry.status();
     let is_new = cluster.members.may_be_new_member(&greeting, status.applied)
         && cluster.is_known_to_peers(from).await;
+    let known = cluster.known();
     let checked = cluster
         .members
-        .verify_handshake(&greeting, &identity, &status, is_new);
+        .verify_handshake(&greeting, &identity, &status, &known, is_new);
     if let Err(error) = checked.await {
         let cause = error.to_string();
         // A node that waits to found a cluster belongs to none. It may be a member that has lost its own disk.

@@ -14,7 +14,10 @@ use std::{
 
 use anyhow::{Result, bail};
 use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
-use glimpse_host::data_dir::{DataDir, DataDirError, InitialIdentity};
+use glimpse_host::{
+    build,
+    data_dir::{DataDir, DataDirError, InitialIdentity},
+};
 use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
 use glimpse_replication::{Beginning, Peer, Status};
 use glimpse_tls::TlsError;
@@ -25,6 +28,7 @@ use tokio::sync::watch;
 use crate::{
     connection::PeerIdentity,
     rollback::{LogPositions, Rollback},
+    versions,
     wire::Greeting,
 };
 
@@ -87,7 +91,7 @@ pub(crate) struct Member {
     /// The member's address as recorded in the registry.
     #[serde(default)]
     pub(crate) registered: Option<String>,
-    /// The evidence that the member's data directory was rolled back. Earlier releases ignore it.
+    /// The evidence that the member's data directory was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rollback: Option<Rollback>,
 }
@@ -153,8 +157,6 @@ pub(crate) struct Members {
     leaving: Mutex<HashSet<u64>>,
     /// Raft ids of the nodes that this node knows to have been removed.
     removed: Mutex<HashSet<u64>>,
-    /// The registry feature level that every member must support.
-    features: Mutex<u32>,
     /// Signals each change to the persisted member list.
     changes: watch::Sender<()>,
 }
@@ -275,7 +277,6 @@ impl Members {
             applied: Mutex::default(),
             leaving: Mutex::default(),
             removed: Mutex::default(),
-            features: Mutex::default(),
             changes: watch::Sender::default(),
         };
         members.modify_and_persist::<MembersError>(|persisted| {
@@ -391,6 +392,7 @@ impl Members {
             to,
             applied,
             features: FEATURES,
+            version: Some(build::VERSION.to_owned()),
         }
     }
 
@@ -413,7 +415,6 @@ impl Members {
         let left = left.filter(|node| node.removed && !remains(node));
         let left: HashSet<u64> = left.map(|node| node.raft_id).collect();
         self.removed.lock().clone_from(&left);
-        *self.features.lock() = known.features;
 
         self.modify_and_persist(|members| {
             members
@@ -459,6 +460,7 @@ impl Members {
         greeting: &Greeting,
         identity: &PeerIdentity,
         status: &Status,
+        known: &Known,
         is_new: bool,
     ) -> Result<()> {
         if !self.is_handshake_for_this_node(greeting) {
@@ -467,14 +469,7 @@ impl Members {
         if !identity.may_act_as(&greeting.from.name) {
             bail!("the node's certificate does not match its node.name");
         }
-        let needed = *self.features.lock();
-        if greeting.features < needed {
-            bail!(
-                "the node's version is too old: it supports registry features up to {}, but the cluster needs \
-                 {needed}; upgrade it",
-                greeting.features
-            );
-        }
+        versions::require_supported_peer(greeting, known)?;
         let members = Arc::clone(self);
         let identity = identity.clone();
         let from = greeting.from.clone();

@@ -2,7 +2,7 @@
 //! hears from all members, and a database backend has no Raft at all.
 //!
 //! One task per peer sends `HEAD /` over a pooled connection. Reports read the last result, so they never wait for a
-//! peer. A peer of release 8c8fe7e answers the request without its position in the log.
+//! peer.
 
 use std::{
     collections::HashMap,
@@ -37,7 +37,7 @@ const STOPPED_HEADER: HeaderName = HeaderName::from_static("registry-stopped");
 /// Response header with the reason why the peer's registry is unavailable.
 const UNAVAILABLE_HEADER: HeaderName = HeaderName::from_static("registry-unavailable");
 
-/// Response header with the peer's [`Condition`] in JSON. Releases up to 8cb8618e neither send nor read it.
+/// Response header with the peer's [`Condition`] in JSON.
 const CONDITION_HEADER: HeaderName = HeaderName::from_static("node-condition");
 
 /// The maximum number of faults in that header.

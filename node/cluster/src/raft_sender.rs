@@ -174,11 +174,14 @@ pub(crate) async fn connect_to_member(
         return Err(io::Error::other(wire::UNEXPECTED_REPLY));
     };
     // The TLS handshake has already verified the peer's name, so the check below needs no certificate.
-    let status = cluster.raft_status();
-    let checked =
-        cluster
-            .members
-            .verify_handshake(&greeting, &PeerIdentity::Unauthenticated, &status, false);
+    let (status, known) = (cluster.raft_status(), cluster.known());
+    let checked = cluster.members.verify_handshake(
+        &greeting,
+        &PeerIdentity::Unauthenticated,
+        &status,
+        &known,
+        false,
+    );
     match checked.await {
         Ok(()) if greeting.from.raft_id == peer.raft_id => Ok(stream),
         Ok(()) => Err(io::Error::other(

@@ -91,13 +91,10 @@ pub(crate) struct Greeting {
     /// Index of the last log entry that the sender's registry has applied.
     pub(crate) applied: u64,
     /// The registry feature level that the sender's version supports.
-    #[serde(default = "default_features")]
+    #[serde(default)]
     pub(crate) features: u32,
-}
-
-/// Returns the registry feature level assumed for older nodes, whose handshake does not include one.
-fn default_features() -> u32 {
-    1
+    /// The sender's version. Version 0.2.0 sends none.
+    pub(crate) version: Option<String>,
 }
 
 fn invalid_data_error(what: &str) -> io::Error {

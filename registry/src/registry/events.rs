@@ -5,7 +5,6 @@ use glimpse_replication::Fault;
 use super::Registry;
 use crate::{
     Result, View,
-    cluster::LEVEL_EVENTS,
     command::{Bounds, Command},
     encoding::fault,
     events::{
@@ -16,14 +15,13 @@ use crate::{
 
 impl Registry {
     /// Stores the settings of the event queue, unless they are stored already. Settings without destinations end the
-    /// recording and remove all events. Fails with `NodeTooOld` while any node cannot record events.
+    /// recording and remove all events.
     pub async fn configure_events(&self, settings: EventSettings) -> Result<()> {
         self.confirm().await?;
         let wanted = Some(&settings).filter(|it| !it.destinations.is_empty());
         if self.event_settings().as_ref() == wanted {
             return Ok(());
         }
-        self.require_feature_level(LEVEL_EVENTS).await?;
         self.propose_event_queue_command(EventCommand::Configure(settings))
             .await
     }
@@ -36,7 +34,6 @@ impl Registry {
 
     /// Records, with one command, that each named destination has received all events up to a sequence number.
     pub async fn acknowledge_events(&self, positions: Vec<(String, u64)>) -> Result<()> {
-        // Only stored settings prove that all nodes can decode the command.
         if self.reader.outbox().queue.is_none() {
             return Ok(());
         }

@@ -20,7 +20,6 @@ use crate::{
     command::Command,
     events::{EventCommand, EventSettings, Report},
     image::ImageId,
-    outcome::Rejection,
 };
 
 /// Maximum number of reports in a node's memory. Further reports are dropped and counted.
@@ -120,24 +119,19 @@ impl Registry {
         let mut is_failing = false;
         loop {
             let written = async {
-                let has_settings = self.store_pending_event_settings().await?;
-                self.flush_event_reports(u64::MAX)
-                    .await
-                    .map(|()| has_settings)
+                self.store_pending_event_settings().await?;
+                self.flush_event_reports(u64::MAX).await
             };
-            let cause = match written.await {
-                Ok(true) => None,
-                Ok(false) => Some(Rejection::NodeTooOld.to_string()),
-                Err(error) => Some(error.to_string()),
-            };
-            let was_failing = std::mem::replace(&mut is_failing, cause.is_some());
-            if let Some(cause) = cause {
-                if !was_failing {
+            if let Err(error) = written.await {
+                if !is_failing {
+                    let cause = error.to_string();
                     tracing::warn!(cause, "cannot record events for notifications yet");
                 }
+                is_failing = true;
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
+            is_failing = false;
             let is_idle = self.unwritten.reports.lock().is_empty();
             if is_idle {
                 self.unwritten.wake.notified().await;
@@ -186,20 +180,14 @@ impl Registry {
         }
     }
 
-    /// Stores the required settings, if there are any. Returns false while a node is too old for them.
-    async fn store_pending_event_settings(&self) -> Result<bool> {
+    /// Stores the required settings, if there are any.
+    async fn store_pending_event_settings(&self) -> Result<()> {
         let required = self.unwritten.settings.lock().clone();
-        let Some(settings) = required else {
-            return Ok(true);
-        };
-        match self.configure_events(settings).await {
-            Ok(()) => {
-                *self.unwritten.settings.lock() = None;
-                Ok(true)
-            }
-            Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(false),
-            Err(error) => Err(error),
+        if let Some(settings) = required {
+            self.configure_events(settings).await?;
+            *self.unwritten.settings.lock() = None;
         }
+        Ok(())
     }
 
     /// Writes the reports that exist now, up to the one with the number `until`.
@@ -223,7 +211,7 @@ impl Registry {
             };
 
             let count = reports.len();
-            // Without stored settings the reports are discarded, and some node may be unable to decode the command.
+            // Without stored settings the reports are discarded.
             let written = if self.reader.outbox().queue.is_some() {
                 (self.propose_event_queue_command(EventCommand::Record { reports, lost })).await
             } else {

@@ -6,10 +6,7 @@ use std::{sync::Arc, time::Duration};
 use super::Registry;
 use crate::{
     Error, Result,
-    cluster::{
-        Cluster, ClusterCommand, Duty, LEVEL_MAINTENANCE, LEVEL_NOTES, LEVEL_PURGE_SOFT_DELETED,
-        LEVEL_REPAIR, Node,
-    },
+    cluster::{ClusterCommand, Duty, Node},
     command::{Command, ImageData, UploadedData},
     encoding::fault,
     image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
@@ -358,40 +355,28 @@ impl Registry {
         .await
     }
 
-    /// Stores an internal key-value record for a worker, or removes it if `note` is `None`. Fails with `NodeTooOld`
-    /// while any node cannot decode the command.
+    /// Stores an internal key-value record, or removes it if `note` is `None`.
     pub async fn put_note(&self, key: &str, note: Option<String>) -> Result<()> {
-        self.require_feature_level(LEVEL_NOTES).await?;
         let key = key.to_owned();
         self.propose_cluster(ClusterCommand::PutNote { key, note })
             .await
     }
 
-    /// Proposes a maintenance command. Fails with `NodeTooOld` while any node does not support it.
+    /// Proposes a maintenance command.
     pub async fn upkeep(&self, command: UpkeepCommand) -> Result<()> {
-        let level = if matches!(command, UpkeepCommand::Purge { .. }) {
-            LEVEL_PURGE_SOFT_DELETED
-        } else if matches!(command, UpkeepCommand::Mend { .. }) {
-            LEVEL_REPAIR
-        } else {
-            LEVEL_MAINTENANCE
-        };
-        self.require_feature_level(level).await?;
         self.propose(Command::Upkeep(command)).await.map(drop)
     }
 
-    /// Fails with `NodeTooOld` unless all nodes support this feature level.
-    pub(crate) async fn require_feature_level(&self, features: u32) -> Result<()> {
-        if self.all_nodes_support(features, &self.read().await?.cluster()?) {
+    /// Fails with `NodeTooOld` unless all nodes support this feature level. Call it before proposing a command that
+    /// needs more than [`crate::cluster::MIN_FEATURES`].
+    pub async fn require_feature_level(&self, level: u32) -> Result<()> {
+        let cluster = self.read().await?.cluster()?;
+        let is_standalone = cluster.live().next().is_none() && self.status().members.len() <= 1;
+        if cluster.features >= level || is_standalone {
             Ok(())
         } else {
             Err(Rejection::NodeTooOld.into())
         }
-    }
-
-    pub(crate) fn all_nodes_support(&self, features: u32, cluster: &Cluster) -> bool {
-        let is_standalone = cluster.live().next().is_none() && self.status().members.len() <= 1;
-        cluster.features >= features || is_standalone
     }
 
     async fn propose_cluster(&self, command: ClusterCommand) -> Result<()> {

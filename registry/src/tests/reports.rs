@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Error, Registry,
-    cluster::{LEVEL_EVENTS, Node},
+    cluster::{FEATURES, Node},
     events::{EventSettings, IMAGE_SEND, Report},
     outcome::Rejection,
     registry::reports::MAX_WAITING_REPORTS,
@@ -95,24 +95,28 @@ async fn shutdown_flushes_buffered_events() {
 }
 
 #[tokio::test]
-async fn events_start_after_last_node_upgrades() {
+async fn low_stored_feature_level_holds_back_only_future_commands() {
     let dir = tempfile::tempdir().unwrap();
     let registry = open(&dir);
+    registry.require_feature_level(FEATURES).await.unwrap();
     let old = Node {
-        features: LEVEL_EVENTS - 1,
+        features: 1,
         ..cluster_node(1)
     };
     registry.put_node(old, false).await.unwrap();
+
     registry.require_event_settings(settings());
-    let refused = registry.configure_events(settings()).await;
+    let id = image_id(1);
+    registry.create_image(id, attributes()).await.unwrap();
+    assert_eq!(event_types(&registry), "image.create");
+    registry.put_note("key", None).await.unwrap();
+
+    let refused = registry.require_feature_level(FEATURES).await;
     assert!(matches!(
         refused,
         Err(Error::Rejected(Rejection::NodeTooOld))
     ));
-    let id = image_id(1);
-    registry.create_image(id, attributes()).await.unwrap();
     registry.put_node(cluster_node(1), false).await.unwrap();
-    registry.delete_image(id, None).await.unwrap();
-    assert_eq!(event_types(&registry), "image.delete");
+    registry.require_feature_level(FEATURES).await.unwrap();
     registry.stop().await.unwrap();
 }

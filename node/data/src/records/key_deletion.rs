@@ -19,9 +19,7 @@ use glimpse_protocol::attribute::DELETION_POLICY;
 use glimpse_registry::{
     Error, View,
     image::{Image, ImageId, Timestamp},
-    lost_changes,
-    outcome::Rejection,
-    restoring,
+    lost_changes, restoring,
 };
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
@@ -132,11 +130,8 @@ pub async fn queue_key_deletion(
     if key_deletion_queue_has_room(services, image)? {
         let note = serde_json::to_string(&pending).ok();
         let key = key_deletion_note_key(image.id);
-        match registry.put_note(&key, note).await {
-            Ok(()) => drop(tokens.by_image.lock().insert(image.id, Arc::clone(token))),
-            Err(Error::Rejected(Rejection::NodeTooOld)) => {}
-            Err(error) => return Err(error),
-        }
+        registry.put_note(&key, note).await?;
+        tokens.by_image.lock().insert(image.id, Arc::clone(token));
     } else {
         remove_pending_deletion(services, image.id).await?;
     }
