@@ -48,6 +48,7 @@ pub mod metadef;
 mod metadef_tables;
 pub mod mirror;
 pub mod moving;
+pub mod note;
 pub mod outcome;
 mod plan;
 mod postings;

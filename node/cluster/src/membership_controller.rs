@@ -8,6 +8,7 @@ use glimpse_host::build;
 use glimpse_registry::{
     Error, Registry,
     cluster::{Cluster as Known, FEATURES, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
+    note::{Flag, Note},
 };
 use tokio::time::MissedTickBehavior;
 
@@ -156,10 +157,9 @@ pub async fn reconcile(
 /// Writes [`UPGRADED_NOTE`] if the cluster has several nodes and some of them keep one copy of each image by default.
 async fn mark_upgraded_if_legacy_cluster(registry: &Registry, known: &Known) -> Result<(), Error> {
     let is_old = known.features < LEVEL_STREAMED_COPIES && known.live().count() > 1;
-    if is_old && registry.read_local().note(UPGRADED_NOTE)?.is_none() {
-        registry
-            .put_note(UPGRADED_NOTE, Some("{}".to_owned()))
-            .await?;
+    let upgraded = Note::<Flag>::new(UPGRADED_NOTE);
+    if is_old && !upgraded.exists(&registry.read_local())? {
+        upgraded.set(registry, true).await?;
     }
     Ok(())
 }

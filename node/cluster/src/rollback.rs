@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use glimpse_registry::Registry;
+use glimpse_registry::{Registry, note::Note};
 use serde::{Deserialize, Serialize};
 
 use crate::members::{Member, Members, ProcessStart};
@@ -89,16 +89,17 @@ pub(crate) async fn share_findings(members: &Arc<Members>, registry: &Registry) 
         if raft_id == members.own_id {
             continue;
         }
-        let key = format!("rolled-back/{raft_id}");
-        let note = registry.read_local().note(&key)?;
-        let shared: Option<Rollback> = note.and_then(|note| serde_json::from_str(&note).ok());
+        let note = Note::<Rollback>::new(format!("rolled-back/{raft_id}"));
+        let shared = note.get(&registry.read_local())?;
         if shared > member.rollback {
             let members = Arc::clone(members);
             glimpse_concurrency::spawn_blocking(move || members.record_rollback(raft_id, shared))
                 .await??;
-        } else if shared < member.rollback && registry.status().leader != 0 {
-            let note = serde_json::to_string(&member.rollback)?;
-            registry.put_note(&key, Some(note)).await?;
+        } else if shared < member.rollback
+            && registry.status().leader != 0
+            && let Some(found) = &member.rollback
+        {
+            note.put(registry, found).await?;
         }
     }
     Ok(())

@@ -15,6 +15,7 @@ use glimpse_registry::{
     Registry, Result, View,
     image::{Image, ImageId, Location, ManifestRef, Timestamp},
     lost_changes,
+    note::Note,
     status::Status,
 };
 use serde::{Deserialize, Serialize};
@@ -58,13 +59,12 @@ impl Hold {
             until: registry.shared_clock().plus(ttl),
             manifest,
         };
-        let note = serde_json::to_string(&hold).ok();
-        registry.put_note(&hold.registry_key(), note).await?;
+        hold.note().put(registry, &hold).await?;
         Ok(hold)
     }
 
-    fn registry_key(&self) -> String {
-        format!("{PREFIX}{}/{}", self.image, self.token)
+    fn note(&self) -> Note<Self> {
+        Note::new(format!("{PREFIX}{}/{}", self.image, self.token))
     }
 
     /// Compares `token` with this hold's, in constant time.
@@ -115,10 +115,8 @@ impl Hold {
 }
 
 fn load_holds_with_prefix(view: &View, prefix: &str) -> Result<Vec<Hold>> {
-    let notes = view.notes_under(prefix, usize::MAX)?.into_iter();
-    Ok(notes
-        .filter_map(|(_, note)| serde_json::from_str(&note).ok())
-        .collect())
+    let notes = Note::<Hold>::all_under(view, prefix)?;
+    Ok(notes.into_iter().map(|(_, hold)| hold).collect())
 }
 
 /// Returns the holds on all images, including expired ones that have not been removed yet.
@@ -185,7 +183,7 @@ pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usiz
     // Include the holds that look expired, because a jump of the clock does not end them.
     let holds = valid_at(&registry.read().await?, image, Timestamp(0))?;
     for hold in &holds {
-        registry.put_note(&hold.registry_key(), None).await?;
+        hold.note().remove(registry).await?;
     }
     Ok(holds.len())
 }
@@ -198,8 +196,7 @@ pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
     let until = registry.shared_clock().plus(ttl);
     for mut hold in holds.into_iter().filter(|hold| hold.until > until) {
         hold.until = until;
-        let note = serde_json::to_string(&hold).ok();
-        registry.put_note(&hold.registry_key(), note).await?;
+        hold.note().put(registry, &hold).await?;
     }
     Ok(())
 }
@@ -209,7 +206,7 @@ pub async fn forget_expired(registry: &Registry, ttl: Duration) -> Result<()> {
     let mut expired = all(&registry.read_local())?;
     expired.retain(|hold| ttl.is_zero() || hold.until <= registry.expiry_clock(ttl));
     for hold in expired.iter().take(MAX_REMOVALS_PER_STEP) {
-        registry.put_note(&hold.registry_key(), None).await?;
+        hold.note().remove(registry).await?;
     }
     Ok(())
 }

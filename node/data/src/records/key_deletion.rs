@@ -19,7 +19,9 @@ use glimpse_protocol::attribute::DELETION_POLICY;
 use glimpse_registry::{
     Error, View,
     image::{Image, ImageId, Timestamp},
-    lost_changes, restoring,
+    lost_changes,
+    note::Note,
+    restoring,
 };
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
@@ -128,9 +130,7 @@ pub async fn queue_key_deletion(
 
     let _guard = tokens.record_lock.lock().await;
     if key_deletion_queue_has_room(services, image)? {
-        let note = serde_json::to_string(&pending).ok();
-        let key = key_deletion_note_key(image.id);
-        registry.put_note(&key, note).await?;
+        key_deletion_note(image.id).put(registry, &pending).await?;
         tokens.by_image.lock().insert(image.id, Arc::clone(token));
     } else {
         remove_pending_deletion(services, image.id).await?;
@@ -167,8 +167,8 @@ impl KeyToDelete {
         };
 
         let defer = || {
-            let key = key_deletion_note_key(image);
-            if !matches!(services.registry.has_note(&key), Ok(true)) {
+            let note = key_deletion_note(image);
+            if !matches!(services.registry.has_note(note.key()), Ok(true)) {
                 tracing::warn!(
                     image.id = %image,
                     %secret,
@@ -285,8 +285,8 @@ fn tolerate_missing_or_used_key(
     Ok(())
 }
 
-fn key_deletion_note_key(image: ImageId) -> String {
-    format!("{NOTE_PREFIX}{image}")
+fn key_deletion_note(image: ImageId) -> Note<PendingKeyDeletion> {
+    Note::new(format!("{NOTE_PREFIX}{image}"))
 }
 
 /// Returns the pending key deletion of an image, or `None` if it has none or the record cannot be parsed.
@@ -294,24 +294,21 @@ pub fn pending_key_deletion(
     view: &View,
     image: ImageId,
 ) -> Result<Option<PendingKeyDeletion>, Error> {
-    let note = view.note(&key_deletion_note_key(image))?;
-    Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
+    key_deletion_note(image).get(view)
 }
 
 /// Returns all pending key deletions. Their number is limited by `max_secrets`.
 pub fn pending_key_deletions(view: &View) -> Result<BTreeMap<ImageId, PendingKeyDeletion>, Error> {
-    let notes = view.notes_under(NOTE_PREFIX, usize::MAX)?.into_iter();
-    let read = |(image, note): (String, String)| {
-        Some((image.parse().ok()?, serde_json::from_str(&note).ok()?))
-    };
-    Ok(notes.filter_map(read).collect())
+    let notes = Note::<PendingKeyDeletion>::all_under(view, NOTE_PREFIX)?.into_iter();
+    let by_image = notes.filter_map(|(image, pending)| Some((image.parse().ok()?, pending)));
+    Ok(by_image.collect())
 }
 
 /// Removes the image's pending key deletion and its token, if there is one.
 pub async fn remove_pending_deletion(services: &Services, image: ImageId) -> Result<(), Error> {
-    let key = key_deletion_note_key(image);
-    if services.registry.has_note(&key)? {
-        services.registry.put_note(&key, None).await?;
+    let note = key_deletion_note(image);
+    if services.registry.has_note(note.key())? {
+        note.remove(&services.registry).await?;
         services.key_manager.tokens.by_image.lock().remove(&image);
     }
     Ok(())

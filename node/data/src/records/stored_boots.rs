@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use glimpse_protocol::boot_set::BootSet;
-use glimpse_registry::{Registry, Result, View, image::ImageId};
+use glimpse_registry::{Registry, Result, View, image::ImageId, note::Note};
 use serde::{Deserialize, Serialize};
 
 /// The chunks that machines read in recent boots from one image, oldest boot first. The number of boots has the same
@@ -19,16 +19,14 @@ struct Boot {
     chunks: Vec<u32>,
 }
 
-fn boot_traces_registry_key(image: ImageId) -> String {
-    format!("boots/{image}")
+fn boots_note(image: ImageId) -> Note<StoredBoots> {
+    Note::new(format!("boots/{image}"))
 }
 
 impl StoredBoots {
     /// Loads the boot traces that edges reported for an image. They are only hints, so a bad record counts as empty.
     pub fn load(view: &View, image: ImageId) -> Result<Self> {
-        let note = view.note(&boot_traces_registry_key(image))?;
-        let kept = note.and_then(|note| serde_json::from_str(&note).ok());
-        Ok(kept.unwrap_or_default())
+        Ok(boots_note(image).get(view)?.unwrap_or_default())
     }
 
     /// Returns the boot traces of an image with `count` chunks for API callers, without the reporting projects.
@@ -66,10 +64,7 @@ impl StoredBoots {
 
     /// Saves an image's boot traces in the registry, replacing the previous ones.
     pub async fn save(&self, registry: &Registry, image: ImageId) -> Result<()> {
-        let note = serde_json::to_string(self).ok();
-        registry
-            .put_note(&boot_traces_registry_key(image), note)
-            .await?;
+        boots_note(image).put(registry, self).await?;
         // If the image was deleted and reaped before this write, nothing else would remove the new record.
         delete_if_no_data(registry, image).await
     }
@@ -77,16 +72,12 @@ impl StoredBoots {
 
 /// Deletes an image's boot traces from the registry if the image no longer has data.
 pub async fn delete_if_no_data(registry: &Registry, image: ImageId) -> Result<()> {
-    if !registry.has_note(&boot_traces_registry_key(image))? {
+    if !registry.has_note(boots_note(image).key())? {
         return Ok(());
     }
     match registry.image_local(image)? {
         Some(image) if !image.locations.is_empty() => Ok(()),
-        Some(_) | None => {
-            registry
-                .put_note(&boot_traces_registry_key(image), None)
-                .await
-        }
+        Some(_) | None => boots_note(image).remove(registry).await,
     }
 }
 
