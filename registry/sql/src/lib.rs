@@ -68,7 +68,6 @@ pub use crate::{
     export::{Export, Readiness},
     import::{Import, reopen},
     migrate::{Migrated, closed, identify, migrate, require_glance, require_trigger_privilege},
-    removal::remove,
     soft_deleted::counts,
     target::{Dialect, Target},
 };

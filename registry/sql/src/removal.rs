@@ -34,14 +34,6 @@ pub struct Settlement {
     pub s3: S3Locations,
 }
 
-/// Drops Glimpse's triggers and tables, which loses all data that only nodes use. Glance's tables are not changed.
-/// Fails if a node is still running on the database.
-pub async fn remove(config: &Config) -> Result<()> {
-    require_trigger_removal(config).await?;
-    require_stopped_nodes(config).await?;
-    settle_and_remove(config, &Settlement::default()).await
-}
-
 async fn has_visible_triggers(db: &mut Connection) -> Result<bool> {
     let existing = db.schema_object_names("trigger").await?;
     let own = all_trigger_definitions(db.dialect());
