@@ -279,7 +279,7 @@ pub(crate) async fn restore_cluster(
         (!is_confirmed).then(|| replaced.join(" "))
     };
     let mut restore = |dir: &Path| {
-        snapshot::restore_and_mark(
+        snapshot::restore(
             dir,
             raft_id,
             rand::random(),

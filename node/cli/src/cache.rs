@@ -260,9 +260,6 @@ fn format_cache_explanation(report: &Explanation) -> String {
     let missed = report.missed;
     if let Some(cached_chunks) = report.held {
         lines += &format!(", {}", describe_cache_hits(cached_chunks, missed));
-    } else if let Some(missed) = missed {
-        // Older nodes report only the number of misses.
-        lines += &format!(", chunk misses: {missed}");
     }
     if let Some(error) = &report.error {
         lines += &format!(": {}", escape_inline(error));

@@ -68,9 +68,7 @@ fn format_usage_report(report: Usage) -> String {
 
     let missing = report.missing_nodes.join(", ");
     if !missing.is_empty() {
-        sections.push(format!(
-            "These nodes do not respond or run an earlier version: {missing}\n"
-        ));
+        sections.push(format!("These nodes do not respond: {missing}\n"));
     }
     sections.join("\n")
 }

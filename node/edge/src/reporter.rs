@@ -44,7 +44,7 @@ impl Reporter {
         })
     }
 
-    /// Reads the response to a health check. Glance and older nodes lack the header, and so get no reports.
+    /// Reads the response to a health check. Glance lacks the header, and so gets no reports.
     pub(crate) fn observe_health_check(&self, headers: &HeaderMap) {
         if headers.contains_key(EDGE_REPORTS) {
             self.is_wanted.store(true, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 use crate::hashes::Algorithm;
 
 /// The read-only property in which a node records the digest that it has verified, before any import plugin ran. Glance
-/// and older nodes ignore an expected checksum, so only this property shows that the check took place.
+/// ignores an expected checksum, so only this property shows that the check took place.
 pub const VERIFIED_CHECKSUM: &str = "os_glance_verified_checksum";
 
 /// The key of a task's input that lists all digests of its request, each as `ALGORITHM:HEX`.

@@ -2,17 +2,14 @@
 
 use http::{HeaderMap, HeaderName, Method};
 
-use crate::tickets;
-
 /// `?0` marks a request that no user has caused, such as a prefetch or replication. With `?1` on a `HEAD` request for
 /// the data, an edge reports that it has served the image from its cache.
 pub const HEADER: HeaderName = HeaderName::from_static("glimpse-use");
 
-/// Returns true if a request for an image's data or locations counts as a use. Edges of earlier versions report no
-/// uses, so their authorization checks count instead.
+/// Returns true if a request for an image's data or locations counts as a use.
 pub fn counts_as_image_use(method: &Method, headers: &HeaderMap) -> bool {
     match headers.get(HEADER) {
         Some(value) => value != "?0",
-        None => *method == Method::GET || headers.contains_key(tickets::HEADER),
+        None => *method == Method::GET,
     }
 }

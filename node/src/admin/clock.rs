@@ -32,9 +32,8 @@ pub(super) async fn reset_clock(State(admin): State<Arc<Admin>>, request: Reques
     let mut readings = Vec::new();
     for (name, reading) in &peers {
         let Some(reading) = reading.filter(|reading| reading.trusted.is_some()) else {
-            let message = format!(
-                "node {name} is unreachable or runs an older version: start, upgrade or remove it first"
-            );
+            let message =
+                format!("node {name} is unreachable or still starting: start or remove it first");
             return error_response(StatusCode::CONFLICT, message);
         };
         readings.push(reading);

@@ -21,7 +21,6 @@ use glimpse_http::{
     admin::{error_response, json},
     serve::Client,
 };
-use glimpse_registry::{Error, outcome::Rejection};
 use glimpse_workers::{
     Settings, Worker as _, WorkerControl, framework::notes, importer::Importer, reaper::Reaper,
     snapshotter,
@@ -111,9 +110,6 @@ pub(super) async fn handle_worker_command(
         Ok(()) => {
             tracing::info!(worker = name, order, "a worker received a command");
             worker_status_response(&admin, &workers)
-        }
-        Err(Error::Rejected(Rejection::NodeTooOld)) => {
-            conflict("this command is available only after all nodes of the cluster are upgraded")
         }
         Err(error) => service_unavailable_response(error),
     }

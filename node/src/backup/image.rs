@@ -5,7 +5,6 @@
 //! ID other content, also after a crash, and lets a repeated command continue.
 
 use std::{
-    collections::BTreeSet,
     fs::File,
     io::{self, Read},
     path::Path,
@@ -114,12 +113,6 @@ impl SavedImage {
         let view = registry.read().await?;
         let existing = view.image(id)?;
         let is_reserved = view.note(&reservation)?.is_some();
-        // An older node would ignore the reservation.
-        let versions = BTreeSet::from_iter(view.cluster()?.live().map(|node| node.version.clone()));
-        ensure!(
-            versions.len() <= 1,
-            "the nodes run different versions; finish the upgrade first"
-        );
         drop(view);
 
         match existing {

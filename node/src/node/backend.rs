@@ -137,8 +137,7 @@ impl MetadataBackend {
         let settings = build_registry_config(config, data_dir, beginning);
         if let Self::Database(database, cluster_id) = self {
             let keys = config.s3_keys();
-            let opened =
-                glimpse_sql::open_with_s3_keys(database, cluster_id, &settings, clock, keys);
+            let opened = glimpse_sql::open(database, cluster_id, &settings, clock, keys);
             return opened.map_err(map_database_start_error(database));
         }
         let registry = match cluster {

@@ -296,30 +296,3 @@ async fn deleted_image_ids_are_purged_only_if_configured() {
         }
     }
 }
-
-#[tokio::test]
-async fn purge_waits_for_all_nodes_to_upgrade() {
-    use glimpse_registry::{Error, cluster, outcome::Rejection, upkeep::UpkeepCommand};
-    let rig = TestNode::new();
-    let registry = &rig.app.registry;
-    for (features, is_refused) in [(5, true), (cluster::FEATURES, false)] {
-        let node = cluster::Node {
-            raft_id: 7,
-            name: "other".to_owned(),
-            address: "a:1".to_owned(),
-            disk: "disk".to_owned(),
-            version: String::new(),
-            removed: false,
-            features,
-        };
-        registry.put_node(node, false).await.unwrap();
-        let ids = Vec::new();
-        let before = registry.clock();
-        let purged = registry.upkeep(UpkeepCommand::Purge { ids, before }).await;
-        assert_eq!(
-            matches!(purged, Err(Error::Rejected(Rejection::NodeTooOld))),
-            is_refused
-        );
-        assert_eq!(registry.can_change_kept_copies().unwrap(), !is_refused);
-    }
-}

@@ -306,14 +306,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
     let all_stores = flag("all_stores", false)?;
     let stores = body.get("stores").map(parse_store_names).transpose()?;
 
-    let mut method = extract_import_method_fields(method)?;
-    if matches!(source, Source::Web { .. })
-        && method.get("checksum").is_none()
-        && let Some(digest) = import_checksums::digest_for_older_nodes(&checksums)
-    {
-        method["checksum"] = digest.into();
-    }
-
+    let method = extract_import_method_fields(method)?;
     let mut rendered = Map::new();
     rendered.insert("method".to_owned(), method);
     for key in ["stores", "all_stores", "all_stores_must_succeed"] {

@@ -51,8 +51,7 @@ fn parse_key(object: &Value, key: &str) -> Option<Checksum> {
     Checksum::parse_any(digest)
 }
 
-/// Adds the digests to the object `input` of a task. They are not part of its plan, so that older nodes can still read
-/// the task.
+/// Adds the digests to the object `input` of a task. Its plan has a stored format without them.
 pub(crate) fn add_to_task_input(input: &mut Value, checksums: &[Checksum]) {
     if checksums.is_empty() {
         return;
@@ -61,12 +60,4 @@ pub(crate) fn add_to_task_input(input: &mut Value, checksums: &[Checksum]) {
         .iter()
         .map(|checksum| format!("{}:{}", checksum.algorithm.as_str(), checksum.digest));
     input[TASK_CHECKSUMS] = Value::from_iter(texts);
-}
-
-/// Returns the digest that a node of release 0.1.2 can verify, if it gets it in `method.checksum` of a `web-download`.
-pub(super) fn digest_for_older_nodes(checksums: &[Checksum]) -> Option<&str> {
-    let usable = checksums
-        .iter()
-        .find(|&checksum| Checksum::parse(&checksum.digest).as_ref() == Some(checksum));
-    usable.map(|checksum| checksum.digest.as_str())
 }

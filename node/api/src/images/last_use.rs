@@ -75,7 +75,7 @@ impl UseListing {
         let coverage = last_use::merge_last_uses_from_peers(app).await;
         if query.unused_for.is_some() && coverage.tracked_since.is_none() {
             return Err(ApiError::conflict(format!(
-                "It is unknown which images are unused, because these nodes are unreachable or run an earlier version: {}.",
+                "It is unknown which images are unused, because these nodes are unreachable: {}.",
                 coverage.missing_nodes.join(", ")
             )));
         }

@@ -116,7 +116,7 @@ fn parse_checksum(digest: &str) -> Result<Checksum, &'static str> {
     Checksum::parse(digest).ok_or("expected a SHA-256 or SHA-512 digest in hexadecimal")
 }
 
-/// Fails unless the record proves that the imported file had the checksum. Glance and older nodes ignore it.
+/// Fails unless the record proves that the imported file had the checksum. Glance ignores it.
 fn confirm_checksum(image: &Value, checksum: &Checksum) -> Result<(), CommandError> {
     let expected = checksum.digest.as_str();
     if image[VERIFIED_CHECKSUM] == expected || image["os_hash_value"] == expected {

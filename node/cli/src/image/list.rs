@@ -152,7 +152,7 @@ impl ListFilter {
         // Other servers take Glimpse's parameters for property filters, and wrongly report that nothing matches.
         if needs_glimpse && pager.page.last_use.is_none() {
             let message = "this server does not track the use or the copies of images: --unused-for, \
-                --short-of-copies and --sort last_use do not work with Glance or older versions of Glimpse";
+                --short-of-copies and --sort last_use do not work with Glance";
             return Err(message.into());
         }
         Ok(pager)

@@ -14,6 +14,7 @@ use glimpse_registry::{
     Error, Registry, View,
     cluster::{LEVEL_STREAMED_COPIES, UPGRADED_NOTE},
     image::{ImageId, Location, Timestamp},
+    note::{Flag, Note},
 };
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
@@ -72,19 +73,17 @@ pub struct Roster {
     pub me: Option<String>,
     /// The cluster's current members, including this node.
     pub members: Vec<Member>,
-    /// Whether all members can receive a copy of an upload while it arrives.
-    pub can_stream_copies: bool,
     /// Whether the cluster had several nodes under a version that kept one copy by default.
     pub is_upgraded: bool,
 }
 
-/// Returns the key of the registry's record that holds a node's heartbeat.
-pub fn heartbeat_key(raft_id: u64) -> String {
-    format!("presence/{raft_id}")
+/// Returns the registry's record that holds a node's heartbeat.
+pub fn heartbeat_note(raft_id: u64) -> Note<Heartbeat> {
+    Note::new(format!("presence/{raft_id}"))
 }
 
-fn draining_node_registry_key(raft_id: u64) -> String {
-    format!("draining/{raft_id}")
+fn draining_note(raft_id: u64) -> Note<Flag> {
+    Note::new(format!("draining/{raft_id}"))
 }
 
 /// Starts or cancels the draining of a node, which moves its copies to the other nodes.
@@ -93,10 +92,7 @@ pub async fn set_draining(
     raft_id: u64,
     should_drain: bool,
 ) -> Result<(), Error> {
-    let note = should_drain.then(|| "{}".to_owned());
-    registry
-        .put_note(&draining_node_registry_key(raft_id), note)
-        .await
+    draining_note(raft_id).set(registry, should_drain).await
 }
 
 /// Returns the names of the members that are being drained.
@@ -104,10 +100,7 @@ pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
     let cluster = view.cluster()?;
     let mut names = Vec::new();
     for node in cluster.live() {
-        if view
-            .note(&draining_node_registry_key(node.raft_id))?
-            .is_some()
-        {
+        if draining_note(node.raft_id).exists(view)? {
             names.push(node.name.clone());
         }
     }
@@ -116,9 +109,7 @@ pub fn draining_nodes(view: &View) -> Result<Vec<String>, Error> {
 
 /// Returns a node's last heartbeat, which is empty if the node has written none.
 pub fn read_heartbeat(view: &View, raft_id: u64) -> Result<Heartbeat, Error> {
-    let note = view.note(&heartbeat_key(raft_id))?;
-    let beat = note.and_then(|note| serde_json::from_str(&note).ok());
-    Ok(beat.unwrap_or_default())
+    Ok(heartbeat_note(raft_id).get(view)?.unwrap_or_default())
 }
 
 /// Returns the share (hash bucket) of an image, which determines the node that is responsible for the image.
@@ -154,20 +145,17 @@ impl Roster {
                     missed_beats.last == heartbeat.time
                         && missed_beats.beats >= HEARTBEATS_PER_TIMEOUT
                 }),
-                is_draining: view
-                    .note(&draining_node_registry_key(node.raft_id))?
-                    .is_some(),
+                is_draining: draining_note(node.raft_id).exists(view)?,
                 disks: heartbeat.disks,
                 full_stores: heartbeat.full,
                 has_torn_write: heartbeat.has_torn_write,
             });
         }
-        let can_stream_copies = cluster.features >= LEVEL_STREAMED_COPIES;
         Ok(Self {
             me: me.map(str::to_owned),
             members,
-            can_stream_copies,
-            is_upgraded: !can_stream_copies || view.note(UPGRADED_NOTE)?.is_some(),
+            is_upgraded: cluster.features < LEVEL_STREAMED_COPIES
+                || view.note(UPGRADED_NOTE)?.is_some(),
         })
     }
 
@@ -290,7 +278,6 @@ pub fn roster(me: &str, nodes: &str) -> Roster {
     Roster {
         me: Some(me.to_owned()),
         members: nodes.split(' ').map(member).collect(),
-        can_stream_copies: true,
         is_upgraded: false,
     }
 }

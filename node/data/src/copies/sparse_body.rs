@@ -3,8 +3,7 @@
 //! The body is a sequence of records. Each has two little-endian `u64`: a number of zeros, and the number of bytes of
 //! data that follow them. The data comes next.
 //!
-//! The sender offers the encoding with [`HEADER`], and uses it only if the response has that header too. Older nodes
-//! neither send nor answer it.
+//! The sender offers the encoding with [`HEADER`], and uses it only if the response has that header too.
 
 use std::io;
 

@@ -43,7 +43,7 @@ pub(crate) async fn follow_earlier_fetch(
     None
 }
 
-/// Returns the Raft id of the node to follow. An owner that is down or of an older version names none.
+/// Returns the Raft id of the node to follow. An owner that is down names none.
 async fn ask_owner(
     plane: &DataPlane,
     cluster: &Arc<Cluster>,

@@ -27,7 +27,6 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_REPORT_BYTES: usize = 16 << 20;
 
 const NO_RESPONSE: &str = "the node does not respond";
-pub(crate) const EARLIER_VERSION: &str = "the node runs an earlier version";
 
 /// What one node has of an image.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -139,13 +138,8 @@ async fn fetch_peer_report<T: DeserializeOwned>(
 ) -> Result<T, &'static str> {
     let response = requests::get_from_peer(cluster, peer, RequestPurpose::Data, path).await;
     let response = response.map_err(|_| NO_RESPONSE)?;
-    match response.status() {
-        StatusCode::OK => {}
-        // An earlier version does not know the path.
-        StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => {
-            return Err(EARLIER_VERSION);
-        }
-        _ => return Err("the node is not serving"),
+    if response.status() != StatusCode::OK {
+        return Err("the node is not serving");
     }
     let body = to_bytes(response.into_body(), MAX_REPORT_BYTES).await;
     let body = body.map_err(|_| NO_RESPONSE)?;

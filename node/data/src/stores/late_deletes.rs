@@ -14,7 +14,6 @@ use async_trait::async_trait;
 use glimpse_registry::{
     Error, Registry,
     image::{ImageId, Timestamp},
-    outcome::Rejection,
 };
 use glimpse_store::{
     Result, StoreError, Write,
@@ -50,11 +49,7 @@ async fn save_pending_delete_deadline(
     until: Option<Timestamp>,
 ) -> Result<(), Error> {
     let note = until.map(|until| until.0.to_string());
-    match registry.put_note(key, note).await {
-        // A node is too old for this kind of record. Such nodes never replace objects, so the record is not needed.
-        Err(Error::Rejected(Rejection::NodeTooOld)) => Ok(()),
-        recorded => recorded,
-    }
+    registry.put_note(key, note).await
 }
 
 /// Removes the registry's records of unanswered deletes that are too old to still take effect.

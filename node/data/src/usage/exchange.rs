@@ -12,9 +12,9 @@ use glimpse_store::Capacity;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::timeout};
 
-use super::{last_use::UseList, unix_seconds};
+use super::last_use::UseList;
 use crate::{
-    peers::reports::{EARLIER_VERSION, fetch_report_with_timeout},
+    peers::reports::fetch_report_with_timeout,
     plane::DataPlane,
     stores::{bytes_to_keep_free, named::NamedStore, same_file_system},
 };
@@ -78,16 +78,9 @@ async fn fetch_and_merge_peer_usage(
     let (incarnation, version) = cursor.unwrap_or_default();
     let path = format!("/usage/{incarnation}-{version}");
     let (name, report) = fetch_report_with_timeout::<PeerUsage>(cluster, peer, &path).await;
-    match &report {
-        Ok(report) => {
-            tracker.merge(&report.uses);
-            tracker.cursors.lock().insert(raft_id, report.cursor);
-        }
-        // That node's uses stay unknown, even if it is removed instead of upgraded.
-        Err(cause) if *cause == EARLIER_VERSION => {
-            tracker.record_tracking_gap(unix_seconds(plane.registry.clock()));
-        }
-        Err(_) => {}
+    if let Ok(report) = &report {
+        tracker.merge(&report.uses);
+        tracker.cursors.lock().insert(raft_id, report.cursor);
     }
     (name, report.ok().map(|report| report.stores))
 }

@@ -202,7 +202,7 @@ impl UseTracker {
         }
     }
 
-    pub(super) fn record_tracking_gap(&self, time: u64) {
+    fn record_tracking_gap(&self, time: u64) {
         let mut table = self.table.write();
         if time > table.missed_until {
             table.missed_until = time;

@@ -5,9 +5,6 @@
 //! changed. From the list it takes the ids of peers that it has not reached yet. Where the list contradicts what the
 //! edge knows, the edge checks that peer itself in the next round. A change thus spreads from neighbour to neighbour,
 //! and no edge considers another down only because a third edge says so.
-//!
-//! An edge of release 8c8fe7e has no list and passes on no revocations, so it does not count as a neighbour. An edge
-//! that has found such a peer checks it in every round.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -48,8 +45,6 @@ pub(crate) struct Peer {
     merged_digest: Option<u64>,
     /// True if this edge has had reason to doubt its view of the peer since the peer's last check.
     is_disputed: bool,
-    /// True if the peer has responded without a digest, as an edge of release 8c8fe7e does.
-    lacks_member_list: bool,
 }
 
 impl Peer {
@@ -60,7 +55,6 @@ impl Peer {
             neighbour_rank: rand::random(),
             merged_digest: None,
             is_disputed: false,
-            lacks_member_list: false,
         }
     }
 
@@ -98,7 +92,7 @@ impl MemberList {
 pub(super) fn neighbour_peer_indexes(own_id: u64, peers: &[Peer]) -> Vec<usize> {
     let is_candidate = |at: &usize| {
         let peer = &peers[*at];
-        peer.is_up() && !peer.lacks_member_list && peer.id != Some(own_id)
+        peer.is_up() && peer.id != Some(own_id)
     };
     let mut chosen = Vec::from_iter((0..peers.len()).filter(is_candidate));
     let distance = |at: &usize| peers[*at].id.map(|id| id.wrapping_sub(own_id));
@@ -113,8 +107,7 @@ fn choose_peers_to_check(own_id: u64, peers: &[Peer]) -> BTreeSet<usize> {
     let mut retried = Vec::from_iter((0..peers.len()).filter(|&at| !peers[at].is_up()));
     retried.sort_by_cached_key(|_| rand::random::<u64>());
     retried.truncate(MAX_RETRIED_PEERS);
-    let is_due = |peer: &Peer| peer.is_disputed || (peer.lacks_member_list && peer.is_up());
-    let due = (0..peers.len()).filter(|&at| is_due(&peers[at]));
+    let due = (0..peers.len()).filter(|&at| peers[at].is_disputed);
     let regular = neighbour_peer_indexes(own_id, peers)
         .into_iter()
         .chain(retried);
@@ -137,14 +130,9 @@ pub(super) async fn check_peer_health(site: &Site, list_timeout: Duration) {
         let digest = probe.and_then(|probe| probe.headers().get(MEMBERS_DIGEST));
         let digest = digest.and_then(|digest| parse_number(digest.as_bytes()));
 
-        let lacks_member_list = id.map_or(peer.lacks_member_list, |_| digest.is_none());
-        if peer.is_disputed
-            || lacks_member_list != peer.lacks_member_list
-            || (id.is_some() && id != peer.id)
-        {
+        if peer.is_disputed || (id.is_some() && id != peer.id) {
             update_peers(site, |peers| {
                 peers[at].id = id.or(peer.id);
-                peers[at].lacks_member_list = lacks_member_list;
                 // Without a response, the peer's id is unconfirmed. Check it again in the next round if it is still up.
                 peers[at].is_disputed = peer.is_disputed && probe.is_none() && peer.is_up();
             });

@@ -110,7 +110,7 @@ pub(crate) async fn merge_peer_revocations(plane: &EdgePlane, site: &Site, body:
     site.tls.revocations().to_list()
 }
 
-/// Sends `peer` the revocations in `own`, and returns those that `peer` knows. An edge of an older version has none.
+/// Sends `peer` the revocations in `own`, and returns those that `peer` knows.
 async fn exchange_revocations(peer: Peer, own: String, limit: Duration) -> Option<String> {
     let request =
         caller::anonymous_request(Method::POST, REVOCATIONS_PATH).map(|_| Body::from(own));

@@ -44,7 +44,7 @@ const RECORDS_PER_POLL: usize = 1000;
 const CHANGES_PATH: &str = "/v2/glimpse/v1/changes?follow=images";
 /// The shortest time from one listing to the next that an event causes, and between two subscriptions.
 const EVENT_PAUSE: Duration = Duration::from_secs(1);
-/// The longest wait before the next subscription. Glance and older nodes refuse every one.
+/// The longest wait before the next subscription. Glance refuses every one.
 const MAX_SUBSCRIBE_DELAY: Duration = Duration::from_secs(300);
 
 /// The latest complete listing, and why the latest attempt failed if it did.

@@ -2,7 +2,6 @@
 //! out the quick decisions, and returns the work that needs the upstream. It blocks on disk I/O.
 
 use std::{
-    cmp::Reverse,
     collections::HashSet,
     io::{
         self,
@@ -75,31 +74,13 @@ pub(super) struct Outcome {
     pub(super) eviction_threshold: u64,
 }
 
-impl Outcome {
-    /// Keeps the most useful `room` of the offers from index `first` on. An old mount needs a file for each link.
-    fn limit_new_files(&mut self, first: usize, room: usize, catalog: &Catalog) {
-        let mut new = self.offers.split_off(first);
-        new.sort_by_key(|offer| {
-            Reverse(catalog.get(&offer.name.id).map(|selected| &selected.rank))
-        });
-        if new.len() > room {
-            let problem =
-                "is of an older version, for which the edge offers only edge.max_images images";
-            self.report
-                .problems
-                .push(Finding::new("the mount", problem, "restart glimpse-mount"));
-        }
-        self.offers.extend(new.into_iter().take(room));
-    }
-}
-
 /// The state of the host at the start of an update.
 struct HostFacts {
     disks: Disks,
     /// Why the edge can make no links, if it cannot.
     no_links: Option<&'static str>,
-    /// The mount asks the edge at a lookup, so a link needs no backing file.
-    has_lookups: bool,
+    /// The mount is running and asks the edge at a lookup, so a link needs no backing file.
+    is_mounted: bool,
     withdrawal_delay: Duration,
     /// The disk space in bytes that a seed may take.
     free_space: u64,
@@ -149,7 +130,7 @@ impl Updater {
         &mut self,
         shared_catalog: Option<&Arc<Catalog>>,
         no_links: Option<&'static str>,
-        has_lookups: bool,
+        is_mounted: bool,
         max_unused_age: Option<Duration>,
     ) -> io::Result<Outcome> {
         let nova = Arc::clone(&self.nova);
@@ -187,7 +168,7 @@ impl Updater {
         let host = HostFacts {
             disks,
             no_links,
-            has_lookups,
+            is_mounted,
             withdrawal_delay: if space.is_short() {
                 interval.min(URGENT_WITHDRAWAL_DELAY)
             } else {
@@ -207,7 +188,6 @@ impl Updater {
 
         let check = self.check_links(&files, shared_catalog, &host)?;
         outcome.report.links = Arc::clone(&check);
-        let rechecks = outcome.offers.len();
         self.wanted_space = 0;
         for (id, is_linked) in &check.others {
             let Some(selected) = catalog.and_then(|catalog| catalog.get(id)) else {
@@ -226,16 +206,8 @@ impl Updater {
             }
         }
 
-        if has_lookups {
+        if is_mounted {
             self.discard_empty_files(&files);
-        } else if let Some(catalog) = catalog {
-            let room = nova
-                .plane
-                .config
-                .edge
-                .max_images
-                .saturating_sub(files.len());
-            outcome.limit_new_files(rechecks, room, catalog);
         }
 
         // A round of offers ends when the upstream fails, so images that keep failing go last.
@@ -263,7 +235,7 @@ impl Updater {
         catalog: Option<&Arc<Catalog>>,
         host: &HostFacts,
     ) -> io::Result<Arc<LinkCheck>> {
-        let can_link = host.no_links.is_none() && host.has_lookups;
+        let can_link = host.no_links.is_none();
         let failed = Vec::from_iter(self.failed_offers.failures.keys().copied());
         let inputs = catalog
             .filter(|_| can_link)
@@ -313,7 +285,7 @@ impl Updater {
                 })
             });
             let is_usable = host.no_links.is_none() || host.disks.may_use_image(name.id);
-            if is_wanted && is_usable && host.has_lookups {
+            if is_wanted && is_usable && host.is_mounted {
                 kept.insert(name.id);
                 continue;
             }
@@ -449,7 +421,6 @@ impl Updater {
         } else if needed > host.free_after_eviction {
             skipped(plan::NO_SPACE)
         } else if offer.is_lazy
-            && host.has_lookups
             && !self.has_failed(offer)
             && self.lazy.status(offer.backing_file_name()).is_none()
         {

@@ -191,7 +191,7 @@ impl NovaCache {
             };
             lazy.lookups.catalog.send_replace(findable);
 
-            let has_lookups = mount.has_lookups;
+            let is_mounted = mount.is_mounted;
             // An image that ages out turns back into a link, which is of no use while nothing can be fetched.
             let lacks_upstream = cannot_fetch || listed.failure.is_some();
             let max_unused_age = listed.max_unused_age.filter(|_| !lacks_upstream);
@@ -200,7 +200,7 @@ impl NovaCache {
                 shared.lock().update_nova_cache(
                     catalog.as_ref(),
                     no_links,
-                    has_lookups,
+                    is_mounted,
                     max_unused_age,
                 )
             })
@@ -244,7 +244,7 @@ impl NovaCache {
                 offering.spawn(create_backing_files(
                     Arc::clone(lazy),
                     outcome.offers,
-                    has_lookups,
+                    is_mounted,
                 ));
             }
 
@@ -342,7 +342,6 @@ struct MountState {
     is_mounted: bool,
     has_standby: bool,
     has_other_boot_id: bool,
-    has_lookups: bool,
 }
 
 /// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
@@ -359,7 +358,6 @@ async fn check_mount(
                 is_mounted: layout.is_view_mounted(),
                 has_standby: layout.has_standby(),
                 has_other_boot_id: layout.has_other_boot_id(),
-                has_lookups: layout.has_lookups(),
             })
         }));
         receiver
@@ -369,7 +367,7 @@ async fn check_mount(
     ended.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-/// Gives lazy images their backing files, and returns the results. If the mount has lookups, only images that have
+/// Gives lazy images their backing files, and returns the results. If the view is mounted, only images that have
 /// failed come here.
 ///
 /// An image's first offer fetches its manifest, and a node that lacks the manifest reads the whole image to compute it.
@@ -377,11 +375,11 @@ async fn check_mount(
 async fn create_backing_files(
     lazy: Arc<LazyImages>,
     offers: Vec<Offer>,
-    has_lookups: bool,
+    is_mounted: bool,
 ) -> OfferResults {
     let mut results = Vec::new();
     for offer in offers {
-        let result = lazy.ensure_backing_file(&offer, has_lookups).await;
+        let result = lazy.ensure_backing_file(&offer, is_mounted).await;
         let is_unavailable = matches!(result, Err(OfferError::Unavailable(_)));
         results.push((offer.name, result));
         if is_unavailable {

@@ -46,7 +46,7 @@ export const edges = {
     const { compare } = new Intl.Collator("en", { numeric: true });
     all.sort((a, b) => urgency(b) - urgency(a) || compare(a.report.host, b.report.host));
     const connected = all.filter((edge) => !isSilent(edge)).length;
-    const whenEmpty = "No edge has reported. Edges of earlier versions send no reports.";
+    const whenEmpty = "No edge has reported.";
     return [
       heading("Edges", muted(`${count(connected)} of ${plural(all.length, "edge")} connected`)),
       missing.length > 0 && notice("warn", "Incomplete:", `there is no list from ${missing.join(", ")}.`),

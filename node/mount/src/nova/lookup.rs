@@ -64,7 +64,7 @@ impl RecentLookups {
 
 impl NovaView {
     /// Returns the wait for the edge's answer, or `None` if the image's files alone decide the lookup. That is so for a
-    /// used image, and with an edge up to release 8cb8618e, which makes all files in advance.
+    /// used image, and while no edge is running.
     pub(super) fn ask_edge(&self, name: &str, thread: u32) -> io::Result<Option<Admission>> {
         let found = self.find_file(name);
         if found.is_ok_and(|(_, metadata)| !is_backing_file_unused(&metadata)) {

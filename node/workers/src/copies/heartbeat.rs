@@ -7,7 +7,7 @@ use std::{
 };
 
 use glimpse_data::{
-    copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, Roster, heartbeat_key, read_heartbeat},
+    copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, Roster, heartbeat_note, read_heartbeat},
     worker_state::MissedHeartbeats,
 };
 use glimpse_host::faults::FaultKind;
@@ -15,9 +15,8 @@ use glimpse_registry::Error;
 use tokio::time::Instant;
 
 use crate::{
-    Progress, Report, StepError, Worker,
-    copies::storage_context::StorageContext,
-    framework::{member_faults::Needs, notes},
+    Progress, Report, StepError, Worker, copies::storage_context::StorageContext,
+    framework::member_faults::Needs,
 };
 
 /// How often to check whether a directory has returned.
@@ -102,7 +101,9 @@ impl HeartbeatWorker {
             has_torn_write,
             zone: self.storage.zone.clone(),
         };
-        notes::write_json_to_registry(registry, &heartbeat_key(registry.node()), &heartbeat).await
+        heartbeat_note(registry.node())
+            .put(registry, &heartbeat)
+            .await
     }
 
     /// Resolves once a missing directory has returned. Uploads to it fail until a heartbeat lists it again.
@@ -156,18 +157,15 @@ impl Worker for HeartbeatWorker {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         self.has_written = false;
-        // Write and track heartbeats only once all nodes support them. Older nodes write none and would appear down.
-        if self.storage.registry.has_upkeep()? {
-            match self.write_heartbeat().await {
-                // The registry has no leader. That is reported elsewhere, so do not count it as a failed step.
-                Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
-                written => written?,
-            }
-            if !std::mem::take(&mut self.is_early) {
-                self.track_missed_heartbeats()?;
-            }
-            self.has_written = true;
+        match self.write_heartbeat().await {
+            // The registry has no leader. That is reported elsewhere, so do not count it as a failed step.
+            Err(Error::Unavailable(_)) => return Ok(Progress::Idle),
+            written => written?,
         }
+        if !std::mem::take(&mut self.is_early) {
+            self.track_missed_heartbeats()?;
+        }
+        self.has_written = true;
         Ok(Progress::Idle)
     }
 

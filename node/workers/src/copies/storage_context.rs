@@ -150,7 +150,6 @@ impl StorageContext {
     /// `workers.reaper.keep_deleted`, such images belong to Glance's scrubber or are about to be removed.
     pub(crate) fn maintains_soft_deleted_images(&self) -> bool {
         !self.config.reaper.keep_deleted.is_zero()
-            && self.registry.can_change_kept_copies().unwrap_or(false)
     }
 
     /// Creates this node's handle on the lease for the task `name`, which only one node may run at a time. The node holds

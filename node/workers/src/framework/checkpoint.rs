@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_registry::{Error, Registry, Result, outcome::Rejection};
+use glimpse_registry::{Registry, Result, note::Note};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
@@ -67,24 +67,20 @@ impl<T: Serialize + DeserializeOwned + Default + Clone + PartialEq> Checkpoint<T
         self.saved_at.elapsed() >= self.interval
     }
 
-    /// Saves the position if it has changed. Nothing is saved until all nodes run a version that supports key-value
-    /// records.
+    /// Saves the position if it has changed.
     pub(crate) async fn save(&mut self, position: &T) -> Result<()> {
         self.saved_at = Instant::now();
         if self.saved == *position && !self.is_uncertain {
             return Ok(());
         }
         self.is_uncertain = true;
-        let written = if *position == T::default() {
-            self.registry.put_note(&self.key, None).await
+        let note = Note::<T>::new(&self.key);
+        if *position == T::default() {
+            note.remove(&self.registry).await?;
         } else {
-            notes::write_json_to_registry(&self.registry, &self.key, position).await
-        };
-        match written {
-            Ok(()) => self.saved.clone_from(position),
-            Err(Error::Rejected(Rejection::NodeTooOld)) => {}
-            Err(error) => return Err(error),
+            note.put(&self.registry, position).await?;
         }
+        self.saved.clone_from(position);
         self.is_uncertain = false;
         Ok(())
     }

@@ -1,10 +1,11 @@
 //! Worker state that is kept in the registry, so that it applies to all nodes and survives restarts: pause flags,
 //! operator settings, and how far each worker has got (`checkpoint`).
-//!
-//! Each key-value record (a "note") holds JSON, so that a field can be added without a new registry command.
 
 use glimpse_config::Window;
-use glimpse_registry::{Registry, Result};
+use glimpse_registry::{
+    Registry, Result,
+    note::{Flag, Note},
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Parses the registry's key-value record under `key`, from this node's local state. Returns the default if the record
@@ -13,46 +14,30 @@ pub(crate) fn read_json_from_registry<T: DeserializeOwned + Default>(
     registry: &Registry,
     key: &str,
 ) -> T {
-    let note = match registry.read_local().note(key) {
-        Ok(None) => Ok(T::default()),
-        Ok(Some(note)) => serde_json::from_str(&note).map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
-    };
-    note.unwrap_or_else(|error| {
-        tracing::warn!(
-            key,
-            error,
-            "cannot read a worker's saved state; starting from the beginning"
-        );
-        T::default()
-    })
+    match Note::<T>::new(key).get(&registry.read_local()) {
+        Ok(saved) => saved.unwrap_or_default(),
+        Err(error) => {
+            tracing::warn!(key, %error, "cannot read a worker's saved state; starting from the beginning");
+            T::default()
+        }
+    }
 }
 
-/// Writes `note` as JSON to the registry's key-value record `key`. Fails in the same cases as [`Registry::put_note`].
-pub(crate) async fn write_json_to_registry(
-    registry: &Registry,
-    key: &str,
-    note: &impl Serialize,
-) -> Result<()> {
-    let json = serde_json::to_string(note).ok();
-    registry.put_note(key, json).await
-}
-
-fn worker_pause_key(worker: &str) -> String {
-    format!("paused/{worker}")
+fn pause_note(worker: &str) -> Note<Flag> {
+    Note::new(format!("paused/{worker}"))
 }
 
 /// Returns true if an operator has paused the workers with this name, according to this node's local state. A read
 /// error counts as paused.
 pub fn is_paused(registry: &Registry, worker: &str) -> bool {
-    let note = registry.read_local().note(&worker_pause_key(worker));
-    !matches!(note, Ok(None))
+    pause_note(worker)
+        .exists(&registry.read_local())
+        .unwrap_or(true)
 }
 
 /// Pauses or resumes the workers with this name on all nodes.
 pub async fn set_paused(registry: &Registry, worker: &str, paused: bool) -> Result<()> {
-    let note = paused.then(|| "{}".to_owned());
-    registry.put_note(&worker_pause_key(worker), note).await
+    pause_note(worker).set(registry, paused).await
 }
 
 /// The overrides from `glimpse worker set`, which apply to the workers with one name on all nodes. `None` means that
@@ -86,5 +71,7 @@ pub(crate) fn is_paused_or_dry_run(registry: &Registry, worker: &str) -> bool {
 
 /// Replaces the overrides for the workers with this name on all nodes.
 pub async fn set_settings(registry: &Registry, worker: &str, settings: &Settings) -> Result<()> {
-    write_json_to_registry(registry, &worker_settings_key(worker), settings).await
+    Note::new(worker_settings_key(worker))
+        .put(registry, settings)
+        .await
 }

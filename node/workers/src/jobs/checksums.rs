@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Returns the digests that the task's request expects. That of `method.checksum` comes first, and is the only one in a
-/// task that an older node has created.
+/// stored task of release 0.1.2.
 pub(super) fn requested_checksums(task: &Task) -> Vec<Checksum> {
     let input: Value = serde_json::from_str(&task.made.input).unwrap_or_default();
     let mut values = vec![&input["import_req"]["method"]["checksum"]];

@@ -80,7 +80,7 @@ pub fn diagnose_notifications(services: &Services, workers: &[Arc<WorkerControl>
     let mut found = find_notification_delivery_problems(services);
     for (name, status) in read_destination_states(services) {
         if status.is_none() {
-            let remedy = "upgrade every node, give all of them the same [notifications], and restart this one";
+            let remedy = "give all nodes the same [notifications], and restart this one";
             let wrong = "gets no events, because the registry records none for it".to_owned();
             found.push(destination_finding(&name, wrong, remedy));
         }

@@ -13,7 +13,6 @@ use glimpse_data::{
 use glimpse_registry::{
     Error, View,
     image::{ImageId, Timestamp},
-    outcome::Rejection,
     upkeep::UpkeepCommand,
 };
 use tokio::time::sleep;
@@ -219,11 +218,10 @@ impl Purger {
         if self.is_dry_run() {
             self.would_free += count;
         } else if count > 0 {
-            match registry.upkeep(UpkeepCommand::Purge { ids, before }).await {
-                Ok(()) => self.healed += count,
-                Err(Error::Rejected(Rejection::NodeTooOld)) => {}
-                Err(error) => return Err(error),
-            }
+            registry
+                .upkeep(UpkeepCommand::Purge { ids, before })
+                .await?;
+            self.healed += count;
         }
         self.after = seen.last().map(|(id, _)| *id);
         if self.after.is_none() {

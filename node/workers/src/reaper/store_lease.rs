@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
-use glimpse_registry::{Error, Registry, cluster::Duty};
+use glimpse_registry::{Error, Registry, cluster::Duty, note::Note};
 use serde::{Deserialize, Serialize};
 
 use super::{Collector, Reaper};
@@ -53,8 +53,8 @@ fn find_lease(storage: &StorageContext, name: &str) -> Result<Option<Duty>, Erro
     Ok(leases.into_iter().find(|lease| lease.name == name))
 }
 
-/// Returns true if the holder of the reaper's lease is known to lack the store. A node of release 0.1.2 publishes
-/// nothing, and so counts as having every store.
+/// Returns true if the holder of the reaper's lease is known to lack the store. A holder that has not published
+/// its stores yet counts as having every store.
 fn holder_lacks(storage: &StorageContext, store: &str) -> Result<bool, Error> {
     let known: HolderStores = notes::read_json_from_registry(&storage.registry, HOLDER_STORES);
     let holder = find_lease(storage, Reaper::NAME)?;
@@ -72,7 +72,7 @@ async fn publish_stores(storage: &StorageContext) {
     };
     let known: HolderStores = notes::read_json_from_registry(registry, HOLDER_STORES);
     if known != own
-        && let Err(error) = notes::write_json_to_registry(registry, HOLDER_STORES, &own).await
+        && let Err(error) = Note::new(HOLDER_STORES).put(registry, &own).await
     {
         tracing::debug!(%error, "cannot publish the names of this node's stores");
     }

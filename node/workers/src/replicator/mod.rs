@@ -428,9 +428,6 @@ impl Worker for Replicator {
     const CAN_DRY_RUN: bool = true;
 
     async fn step(&mut self) -> Result<Progress, StepError> {
-        if !self.storage.registry.has_upkeep()? {
-            return Ok(Progress::Idle);
-        }
         self.request_rescan_on_cluster_change(&self.storage.registry.read_local())?;
         if let Some(running) = self.running.take() {
             let bytes = self.advance_job(running).await;

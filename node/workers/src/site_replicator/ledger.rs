@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_registry::{Registry, Result, View, image::ImageId};
+use glimpse_registry::{Registry, Result, View, image::ImageId, note::Note};
 use serde::{Deserialize, Serialize};
 
 /// The ledger entry for one image at the site.
@@ -63,20 +63,20 @@ impl SiteLedger<'_> {
         if before == entry {
             return Ok(());
         }
-        let json = serde_json::to_string(&page).ok();
-        let note = json.filter(|_| !page.is_empty());
-        registry.put_note(&self.page_key(number), note).await
+        if page.is_empty() {
+            self.page_note(number).remove(registry).await
+        } else {
+            self.page_note(number).put(registry, &page).await
+        }
     }
 
     /// Reads one page of the ledger. An unreadable page is treated as empty, which is safe because only images with a
     /// ledger entry are ever deleted at the site.
     fn read_page(self, view: &View, number: u8) -> Result<Page> {
-        let note = view.note(&self.page_key(number))?;
-        let page = note.and_then(|note| serde_json::from_str(&note).ok());
-        Ok(page.unwrap_or_default())
+        Ok(self.page_note(number).get(view)?.unwrap_or_default())
     }
 
-    fn page_key(self, number: u8) -> String {
-        format!("sites/{}/{number:02x}", self.0)
+    fn page_note(self, number: u8) -> Note<Page> {
+        Note::new(format!("sites/{}/{number:02x}", self.0))
     }
 }

@@ -218,7 +218,7 @@ impl<const READS: bool> Auditor<READS> {
                 && let Some(image) = view.image(finding.image)?
                 && let Some(copy) = finding.find_copy_in(&image)
                 && (finding.needs_recheck(image.version)
-                    || copy.defect().is_none() && self.can_mark_defects(&image)?)
+                    || copy.defect().is_none() && self.can_mark_defects(&image))
                 && let Some(verifier) = self.verifier_for(&self.storage.roster(view)?, &image, copy)
             {
                 return Ok(Some(verifier));
@@ -251,11 +251,11 @@ impl<const READS: bool> Auditor<READS> {
         Ok(None)
     }
 
-    fn can_mark_defects(&self, image: &Image) -> Result<bool, Error> {
+    fn can_mark_defects(&self, image: &Image) -> bool {
         let registry = &self.storage.registry;
         let is_dry = notes::settings(registry, Self::NAME).dry_run;
         let is_maintained = !image.is_deleted() || self.storage.maintains_soft_deleted_images();
-        Ok(!is_dry && is_maintained && registry.has_upkeep()?)
+        !is_dry && is_maintained
     }
 
     /// Returns true if `max_findings` defects are waiting for their recheck, so that another defect would be dropped.
@@ -357,7 +357,7 @@ impl<const READS: bool> Auditor<READS> {
         let is_replacement_scan =
             latest.is_some() && self.needs_scan_after_node_replacement(&registry.read_local())?;
         let is_marked = match &latest {
-            Some(image) if is_replacement_scan && self.can_mark_defects(image)? => {
+            Some(image) if is_replacement_scan && self.can_mark_defects(image) => {
                 replacement::mark_lost_copy(&self.storage, check).await?
             }
             Some(_) | None => false,
@@ -421,7 +421,7 @@ impl<const READS: bool> Auditor<READS> {
             VerifyOutcome::Defect(..) if found.is_some() && copy.defect().is_none() => found,
             VerifyOutcome::Healthy | VerifyOutcome::Defect(..) => return Ok(()),
         };
-        if !self.can_mark_defects(image)? {
+        if !self.can_mark_defects(image) {
             return Ok(());
         }
         let locations = image.locations_with(Some(copy), Some(copy.clone().with_defect(mark)));

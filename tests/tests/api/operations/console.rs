@@ -47,19 +47,6 @@ async fn search(node: &Node, query: &str) -> Vec<String> {
     }
 }
 
-/// Waits until the console of `node` says of `count` nodes that they are too old to report on the image.
-pub(crate) async fn wait_for_earlier_versions(node: &Node, id: &str, count: usize) {
-    eventually("the console names the earlier versions", async || {
-        let image = node
-            .admin()
-            .get(&format!("/console/api/image?id={id}"))
-            .await;
-        let found = image.text().matches("runs an earlier version").count();
-        (image.status == 200 && found == count).then_some(())
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn console_files_have_strict_security_policy() {
     let node = Node::start().await;

@@ -140,14 +140,13 @@ async fn import_ignores_values_that_are_not_digests() {
 }
 
 #[tokio::test]
-async fn task_keeps_a_digest_where_older_nodes_look_for_it() {
+async fn task_keeps_all_digests_and_records_the_longest() {
     let node = start_node().await;
     let web = WebServer::serve(WebPage::new("data")).await;
     let (md5, sha256) = (md5_hex(b"data"), sha256_hex(b"data"));
     let request =
         json!({"method": {"name": "web-download", "uri": web.url()}, "md5": md5, "sha256": sha256});
     let (task, image) = import(&node.client(), b"data", request).await;
-    assert_eq!(task["input"]["import_req"]["method"]["checksum"], sha256);
     assert_eq!(
         task["input"]["checksums"],
         json!([format!("sha256:{sha256}"), format!("md5:{md5}")])

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_registry::{Registry, View};
+use glimpse_registry::{Registry, View, note::Note};
 
 use super::{edges::EdgeApiState, tickets::unix_seconds};
 
@@ -37,8 +37,8 @@ pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeAp
         }
         // If two nodes write at once, the second overwrites the new keys of the first. That can invalidate a token only
         // if this period had no key yet, and the edge then requests another with the caller's auth token.
-        let note = serde_json::json!(rotate_keys_to_period(keys, period)).to_string();
-        registry.put_note(KEYS_NOTE, Some(note)).await
+        let keys = rotate_keys_to_period(keys, period);
+        Note::new(KEYS_NOTE).put(registry, &keys).await
     };
     let updated = tokio::time::timeout(edges.config.timeout, update).await;
     if !matches!(updated, Ok(Ok(()))) {
@@ -47,8 +47,7 @@ pub(crate) async fn rotate_continuation_keys(registry: &Registry, edges: &EdgeAp
 }
 
 fn load_continuation_keys(view: &View) -> Keys {
-    let note = view.note(KEYS_NOTE).ok().flatten();
-    let keys = note.and_then(|note| serde_json::from_slice(note.as_bytes()).ok());
+    let keys = Note::<Keys>::new(KEYS_NOTE).get(view).ok().flatten();
     keys.unwrap_or_default()
 }
 

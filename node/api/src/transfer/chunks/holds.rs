@@ -43,12 +43,10 @@ pub(crate) async fn grant_image_hold(
     let needed_until = registry.shared_clock().plus(ttl / 2);
     let existing = holds::valid_at(&registry.read_local(), image.id, needed_until)?;
     let project = &context.project_id;
-    let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project() == project.as_deref();
+    let is_usable = |hold: &Hold| hold.manifest == manifest && hold.project == *project;
     let hold = match existing.into_iter().find(is_usable) {
         Some(hold) => hold,
-        None => {
-            Hold::create_for_project(project.clone(), registry, image.id, manifest, ttl).await?
-        }
+        None => Hold::create(project.clone(), registry, image.id, manifest, ttl).await?,
     };
     drop(guard);
     // If the image was deleted before the hold was stored, the reaper may have removed its data.
@@ -70,7 +68,7 @@ pub(crate) async fn serve_chunks_by_hold_token(
 ) -> ApiResult {
     let (hold, mut image) = require_hold(app, id, request).await?;
     let context = Context {
-        project_id: hold.project().map(str::to_owned),
+        project_id: hold.project.clone(),
         ..Context::default()
     };
     let slot = wait_for_download_slot(app, &context).await?;
@@ -119,9 +117,7 @@ async fn find_image_by_hold_token(
         .into_iter()
         .find(|hold| hold.has_token(token.as_bytes()))
     {
-        Some(hold) => Ok(hold
-            .record_in_stores(&view, &app.stores)?
-            .map(|image| (hold, image))),
+        Some(hold) => Ok(hold.record(&view, &app.stores)?.map(|image| (hold, image))),
         None => Ok(None),
     }
 }

@@ -20,7 +20,8 @@ use futures_util::{StreamExt as _, stream};
 use glimpse_auth::Context;
 use glimpse_http::upload_retries::UnsizedUpload;
 use glimpse_registry::{
-    Registry, image::ImageId, outcome::Rejection, status::Status, upload_attempts::record_key,
+    Registry, image::ImageId, note::Note, outcome::Rejection, status::Status,
+    upload_attempts::record_key,
 };
 use http::{Request, header};
 use tokio::sync::{oneshot, watch};
@@ -160,7 +161,7 @@ impl GuardedUpload {
         };
 
         let registry = &app.registry;
-        let earlier = load(registry, self.image)?;
+        let earlier = attempt_note(self.image).get(&registry.read_local())?;
         if let Some(first) = earlier.filter(|first| first.request_id == request_id) {
             return Ok(match Verifier::new(first, length) {
                 Ok(verifier) => Plan::Verify(verifier),
@@ -175,7 +176,7 @@ impl GuardedUpload {
             return Err(Rejection::ForbiddenMove { from, to }.into());
         }
         let attempt = Attempt::new(request_id.to_owned(), length);
-        save(registry, self.image, &attempt).await?;
+        attempt_note(self.image).put(registry, &attempt).await?;
         Ok(Plan::Record(attempt))
     }
 
@@ -201,23 +202,13 @@ enum Plan {
     Pass,
 }
 
-fn load(registry: &Registry, image: ImageId) -> glimpse_registry::Result<Option<Attempt>> {
-    let note = registry.read_local().note(&record_key(image))?;
-    Ok(note.and_then(|note| serde_json::from_str(&note).ok()))
-}
-
-async fn save(
-    registry: &Registry,
-    image: ImageId,
-    attempt: &Attempt,
-) -> glimpse_registry::Result<()> {
-    let note = serde_json::to_string(attempt).ok();
-    registry.put_note(&record_key(image), note).await
+fn attempt_note(image: ImageId) -> Note<Attempt> {
+    Note::new(record_key(image))
 }
 
 async fn remove(registry: Registry, image: ImageId) {
     // The auditor removes the record if this fails.
-    drop(registry.put_note(&record_key(image), None).await);
+    drop(attempt_note(image).remove(&registry).await);
 }
 
 /// Saves what the body reveals about the first attempt, until the body has been dropped.
@@ -226,14 +217,14 @@ async fn save_updates(registry: Registry, image: ImageId, mut updates: watch::Re
         let attempt = updates.borrow_and_update().clone();
 
         // A body can be drained long after its response, when another request may have replaced the record.
-        let Ok(Some(stored)) = load(&registry, image) else {
+        let Ok(Some(stored)) = attempt_note(image).get(&registry.read_local()) else {
             return;
         };
         if stored.request_id != attempt.request_id {
             return;
         }
         // Without the update, the record only accepts fewer repetitions.
-        if let Err(error) = save(&registry, image, &attempt).await {
+        if let Err(error) = attempt_note(image).put(&registry, &attempt).await {
             tracing::debug!(image.id = %image, %error, "cannot update the record of an upload");
         }
     }

@@ -354,8 +354,7 @@ impl<'a, T: Transport> Failover<'a, T> {
             let is_stored = response == Some(Availability::Stored);
             self.is_stored_at_peer |= is_stored;
 
-            // An edge of an earlier release responds only when it has the whole chunk, which can be just before a check.
-            // It has then had no time to send anything.
+            // A peer that has responded just before a check has had no time to send anything.
             if is_stored && responded_at.is_some_and(|at| at.elapsed() < period / 2) {
                 is_slow = false;
             }

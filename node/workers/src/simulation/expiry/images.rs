@@ -89,7 +89,7 @@ impl Images {
                         length: DATA.len() as u64,
                         chunk_size: 1 << 20,
                     };
-                    Hold::create_for_project(None, registry, image.id, manifest, HOLD_TTL)
+                    Hold::create(None, registry, image.id, manifest, HOLD_TTL)
                         .await
                         .unwrap();
                     image.held_until = now + HOLD_TTL;

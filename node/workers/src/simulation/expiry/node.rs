@@ -35,7 +35,6 @@ use glimpse_registry::{
     Registry,
     clock::TrustedClock,
     command::Envelope,
-    encode_command,
     home::Home,
     image::Image,
     outcome::Outcome,
@@ -141,7 +140,7 @@ impl Home for Site {
         let mut tables = self.tables.lock();
         let entry = Committed {
             index: tables.applied_index() + 1,
-            command: encode_command(&envelope)?.into(),
+            command: envelope.encode()?.into(),
         };
         Ok(tables.apply(&[entry])?.remove(0))
     }

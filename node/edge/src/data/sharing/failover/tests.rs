@@ -98,7 +98,7 @@ async fn slow_peer_does_not_cause_download_of_whole_image() {
     assert_fetch(timing, Source::Search, steps).await;
 }
 
-/// A site's owner that responds only when it has the chunk, as those of earlier releases do.
+/// A site's owner that responds only when it has the chunk.
 struct LateOwner {
     response_time: Duration,
     transfer_time: Duration,
