@@ -11,7 +11,6 @@ mod journal;
 mod oslo;
 #[doc(hidden)]
 pub mod priority;
-mod targets;
 
 use std::{
     io::{self, IsTerminal as _, Write},
@@ -76,7 +75,6 @@ pub fn parse_level(text: &str) -> Result<Targets, String> {
         }
     }
     text.parse()
-        .map(targets::translate_old_log_targets)
         .map_err(|_| format!("{text:?} is not a valid log filter"))
 }
 

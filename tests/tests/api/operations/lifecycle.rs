@@ -548,7 +548,7 @@ async fn aborted_transfer_is_logged_with_cause() {
 #[tokio::test]
 async fn denial_cause_is_logged_at_debug_level() {
     let node = Setup::trusted()
-        .set("log.level", "info,glimpse_node::api=debug")
+        .set("log.level", "info,glimpse_api=debug")
         .start()
         .await;
     let owner = node.client_of(&Persona::member("alpha"));
