@@ -12,10 +12,12 @@
 use std::{sync::Arc, time::Duration};
 
 use glimpse_cache::{Cache, Reach};
+use glimpse_config::CacheConfig;
+use glimpse_host::metrics::{Metrics, set_gauge};
 use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
-use crate::metrics::Metrics;
+use crate::metrics::CacheMetrics;
 
 /// The minimum time between two batches of audited cache slots. All slots that become due in this time form one batch.
 pub const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,17 +28,6 @@ const MAX_SLOTS_PER_BATCH: u32 = 4096;
 
 /// The fraction of `cache.audit_interval` in which a walk through all cache slots is planned to finish.
 const PLANNED_FRACTION: f64 = 0.75;
-
-/// The keys of `[cache]` that control the audit.
-#[derive(Debug, Clone, Copy)]
-pub struct AuditSettings {
-    /// How often the chunks in memory are verified.
-    pub interval: Duration,
-    /// How often the chunks that are only on disk are verified, or zero if they never are.
-    pub cold_interval: Duration,
-    /// Rate limit in bytes per second.
-    pub rate: u64,
-}
 
 /// How far the audit of a cache has got.
 #[derive(Debug, Clone, Copy, Default)]
@@ -77,16 +68,16 @@ pub struct Audited {
 }
 
 impl CacheAudit {
-    /// Creates the audit of `cache`. `now` is the wall-clock time. Returns `None` if the settings disable auditing.
-    pub fn new(cache: Arc<Cache>, settings: AuditSettings, now: Timestamp) -> Option<Self> {
+    /// Creates the audit of `cache`. `now` is the wall-clock time. Returns `None` if `config` disables auditing.
+    pub fn new(cache: Arc<Cache>, config: &CacheConfig, now: Timestamp) -> Option<Self> {
         // With an interval of zero, every read verifies its chunk anyway.
-        let is_enabled = !settings.interval.is_zero() && settings.rate > 0;
-        let walks_in = |time: Duration| time.div_duration_f64(settings.interval);
+        let is_enabled = !config.audit_interval.is_zero() && config.audit_rate > 0;
+        let walks_in = |time: Duration| time.div_duration_f64(config.audit_interval);
         is_enabled.then(|| Self {
             cache,
-            walk: WalkSchedule::new(settings.interval, Instant::now()),
-            rate: settings.rate,
-            rounds: walks_in(settings.cold_interval).ceil() as u64,
+            walk: WalkSchedule::new(config.audit_interval, Instant::now()),
+            rate: config.audit_rate,
+            rounds: walks_in(config.cold_audit_interval).ceil() as u64,
             first_round: (walks_in(Duration::from_micros(now.0)) / PLANNED_FRACTION) as u64,
             passes: 0,
             last_pass: None,
@@ -134,8 +125,8 @@ impl CacheAudit {
     pub fn record(&mut self, audited: Audited, metrics: &Metrics) {
         self.walk.next += audited.slots;
         let walk_time = self.walk.duration(Instant::now());
-        let seconds = i64::try_from(walk_time.as_secs()).unwrap_or(i64::MAX);
-        metrics.cache_audit_walk.set(seconds);
+        let metrics = metrics.group::<CacheMetrics>();
+        set_gauge(&metrics.cache_audit_walk, walk_time.as_secs());
         let is_too_slow = walk_time > self.walk.interval;
         if is_too_slow && !self.is_too_slow {
             tracing::warn!(

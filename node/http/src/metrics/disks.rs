@@ -8,17 +8,31 @@ use std::{
     time::Duration,
 };
 
+use glimpse_host::{
+    disk_space::DiskSpace,
+    metrics::{Family, Gauge, label_value, set_gauge},
+};
 use prometheus_client::encoding::EncodeLabelSet;
 use tokio::sync::Semaphore;
-
-use super::Metrics;
-use crate::disk_space::DiskSpace;
 
 /// The longest that a scrape waits for the disks.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Allows one measurement at a time, so that a hung disk blocks one thread rather than one per scrape.
 static LIMITER: Semaphore = Semaphore::const_new(1);
+
+glimpse_host::metrics! {
+    /// The metrics of the file systems.
+    pub struct DiskMetrics {
+        disk_free: Family<DiskLabel, Gauge> = "disk_free_bytes",
+            "Free space of each file system that holds the data directory or a file store";
+        disk_size: Family<DiskLabel, Gauge> = "disk_size_bytes",
+            "Size of each file system that holds the data directory or a file store";
+        disk_reserved: Family<DiskLabel, Gauge> = "disk_reserved_bytes",
+            "Free space that uploads leave unused: node.keep_free on the file system of a node's data directory, \
+             otherwise 0";
+    }
+}
 
 /// The label of metrics about a file system.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -27,15 +41,14 @@ pub struct DiskLabel {
     pub path: String,
 }
 
-impl Metrics {
+impl DiskMetrics {
     /// Measures each file system once, so that one full disk raises one alert. The first directory must be the data
     /// directory, on whose file system `keep_free` bytes are reserved. A hung disk leaves the metrics as they are.
-    pub async fn observe_disks(self: &Arc<Self>, directories: Vec<PathBuf>, keep_free: u64) {
-        let metrics = Arc::clone(self);
+    pub async fn observe(self: Arc<Self>, directories: Vec<PathBuf>, keep_free: u64) {
         let observe = async move {
             let permit = LIMITER.acquire().await;
             glimpse_concurrency::spawn_blocking(move || {
-                metrics.measure_disks(&directories, keep_free);
+                self.measure_disks(&directories, keep_free);
                 drop(permit);
             })
             .await
@@ -49,8 +62,7 @@ impl Metrics {
             if directories[..index].contains(directory) {
                 continue;
             }
-            // The encoder does not escape label values.
-            let path = directory.to_string_lossy().replace(['"', '\\', '\n'], "_");
+            let path = label_value(&directory.to_string_lossy());
             let label = DiskLabel { path };
             let families = [&self.disk_free, &self.disk_size, &self.disk_reserved];
             match measure_file_system(directory) {
@@ -58,8 +70,7 @@ impl Metrics {
                     devices.push(device);
                     let reserved = if index == 0 { keep_free } else { 0 };
                     for (family, bytes) in families.into_iter().zip([free, size, reserved]) {
-                        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
-                        family.get_or_create(&label).set(bytes);
+                        set_gauge(&family.get_or_create(&label), bytes);
                     }
                 }
                 _ => {
@@ -80,20 +91,23 @@ fn measure_file_system(directory: &Path) -> io::Result<(u64, u64, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_host::metrics::Metrics;
+
     use super::*;
 
     #[tokio::test]
     async fn hung_disk_does_not_block_scrape() {
-        let metrics = Arc::new(Metrics::new());
+        let metrics = Metrics::default();
+        let disks = metrics.group::<DiskMetrics>();
         let temp = tempfile::tempdir().unwrap();
         let directories = vec![temp.path().to_owned(), temp.path().join("images")];
         std::fs::create_dir(&directories[1]).unwrap();
         let count_series = || metrics.encode().matches("\ndisk_free_bytes{").count();
         let hung = LIMITER.acquire().await.unwrap();
-        metrics.observe_disks(directories.clone(), 0).await;
+        Arc::clone(&disks).observe(directories.clone(), 0).await;
         assert_eq!(count_series(), 0);
         drop(hung);
-        metrics.measure_disks(&directories, 0);
+        disks.measure_disks(&directories, 0);
         assert_eq!(count_series(), 1);
     }
 }
