@@ -12,7 +12,7 @@ mod console;
 pub(crate) mod doctor;
 pub(crate) mod holds;
 mod marker_files;
-mod scrape;
+pub(crate) mod metrics;
 mod usage;
 mod workers;
 
@@ -25,17 +25,21 @@ use std::{
 
 use axum::{
     Router,
-    extract::{RawQuery, Request, State},
+    extract::{RawQuery, State},
     response::Response,
     routing::{get, post},
 };
+use glimpse_api::metrics::ApiMetrics;
 use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
 use glimpse_host::{
     build,
     data_dir::{Identity, read_store_roots},
 };
-use glimpse_http::admin::{blocking, console::has_token, error_response, json, metrics_response};
+use glimpse_http::{
+    admin::{blocking, error_response, json},
+    metrics::ConnectionMetrics,
+};
 use glimpse_workers::WorkerControl;
 use http::StatusCode;
 use serde::Serialize;
@@ -130,7 +134,8 @@ impl Admin {
             let refusal = tokens.keystone().login_refusal();
             reasons.extend(refusal.map(|problem| problem.message));
         }
-        if self.app.metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {
+        let metrics = self.app.metrics.group::<ApiMetrics>();
+        if metrics.has_recent_panic(NOT_READY_AFTER_PANIC) {
             reasons.push("a handler panicked less than a minute ago; see the log".to_owned());
         }
         reasons
@@ -157,6 +162,7 @@ impl Admin {
         let cache = self.app.cache.stats();
         let images = self.app.registry.read_local().image_count();
         let limits = &config.limits;
+        let metrics = self.app.metrics.group::<ConnectionMetrics>();
 
         let details = NodeDetails {
             uptime_seconds: self.started.elapsed().as_secs(),
@@ -183,7 +189,7 @@ impl Admin {
             images: Some(cluster::image_counts(&self.app)),
             cluster: cluster::membership(&self.app),
             load: LoadCounts {
-                connections: self.app.metrics.http_connections.get(),
+                connections: metrics.http_connections.get(),
                 max_connections: limits.connections,
                 uploads: self.app.upload_slots.running(),
                 max_uploads: limits.concurrent_uploads,
@@ -215,7 +221,7 @@ impl Admin {
         glimpse_http::admin::router(
             routes,
             get(handle_readiness_request),
-            get(metrics),
+            get(metrics::serve_metrics),
             get(handle_status_request),
         )
         .with_state(Arc::new(self))
@@ -237,31 +243,6 @@ pub(crate) fn node_status(
         not_ready,
         details,
     }
-}
-
-async fn metrics(State(admin): State<Arc<Admin>>, request: Request) -> Response {
-    let may_name_projects = has_token(&request);
-    let Found { reasons, warnings } = admin.disks.check_directories().await;
-    let ready = admin.not_ready_reasons(reasons).is_empty();
-    admin.app.metrics.node_ready.set(ready.into());
-    let pool_lost = !admin.disk_cache_problems(warnings).is_empty();
-    admin.app.metrics.cache_pool_lost.set(pool_lost.into());
-    let metrics = Arc::clone(&admin.app.metrics);
-    let keep_free = admin.app.config.node.keep_free;
-    admin
-        .disks
-        .update_disk_space_metrics(metrics, keep_free)
-        .await;
-    // Collecting metrics reads the tables and /proc, so it must not run on the threads that serve requests.
-    blocking(move || {
-        let app = &admin.app;
-        let _scraping = scrape::SCRAPING.lock();
-        app.metrics.observe(app);
-        scrape::update_worker_metrics(&app.metrics, &admin.workers, &app.registry);
-        glimpse_data::usage::space::export_usage_metrics(app, may_name_projects);
-        metrics_response(&app.metrics)
-    })
-    .await
 }
 
 async fn handle_readiness_request(

@@ -9,7 +9,7 @@ use glimpse_registry::{
     lost_changes,
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},
 };
-use glimpse_workers::{notifier, reaper, replicator};
+use glimpse_workers::{metrics::WorkerMetrics, notifier, reaper, replicator};
 use parking_lot::Mutex;
 
 /// The components of a running node, built once at startup and shared as `Arc<App>`. It dereferences to `ApiState` and
@@ -28,7 +28,8 @@ impl App {
     /// images' copies and notifications. Blocks briefly.
     pub(crate) fn warnings(&self) -> Vec<Problem> {
         let mut copies = Vec::from_iter(replicator::single_copy_warning(self));
-        if let count @ 1.. = self.metrics.images_unavailable.get() {
+        let metrics = self.metrics.group::<WorkerMetrics>();
+        if let count @ 1.. = metrics.images_unavailable.get() {
             let message = format!(
                 "images that cannot be downloaded now: {count}; see `glimpse doctor copies`"
             );
@@ -80,7 +81,8 @@ impl App {
         let problems = crate::admin::cluster::cluster_findings(self).into_iter();
         let mut messages =
             Vec::from_iter(problems.map(|it| format!("{} {}", it.subject, it.wrong)));
-        if let count @ 1.. = self.metrics.images_short_reachable.get() {
+        let metrics = self.metrics.group::<WorkerMetrics>();
+        if let count @ 1.. = metrics.images_short_reachable.get() {
             messages.push(format!(
                 "images with too few reachable copies: {count}; see `glimpse doctor copies`"
             ));

@@ -28,7 +28,6 @@ use glimpse_host::{
     build,
     clock::{self, SystemClock},
     data_dir::DataDir,
-    metrics::Metrics,
     overload,
     tls::Certificate,
 };
@@ -86,10 +85,7 @@ impl Node {
         let cluster = Cluster::open(&config, &data_dir)?.map(Arc::new);
         // Bind the addresses before opening a potentially large registry. Connections queue in the kernel until the
         // node serves.
-        let metrics = Arc::new(Metrics::new());
-        metrics
-            .node_start
-            .set(i64::try_from(clock.wall().as_secs()).unwrap_or(0));
+        let metrics = crate::admin::metrics::register_all();
         let certificate = match config.api.tls.files() {
             Some((cert, key)) => Some(Arc::new(Certificate::open(cert, key)?)),
             None => None,

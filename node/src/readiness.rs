@@ -9,7 +9,6 @@ use glimpse_data::stores::named::Stores;
 use glimpse_host::{
     disk_space::DiskSpace,
     faults::{Fault, FaultKind, Faults},
-    metrics::Metrics,
 };
 use glimpse_store::StoreError;
 use rustix::fs::Access;
@@ -122,11 +121,10 @@ impl Disks {
         }
     }
 
-    /// Copies the free space of the required directories into the metrics.
-    pub(crate) async fn update_disk_space_metrics(&self, metrics: Arc<Metrics>, keep_free: u64) {
+    /// Returns the directories that the node cannot serve without, starting with the data directory.
+    pub(crate) fn required_directories(&self) -> Vec<PathBuf> {
         let required = self.watched.iter().filter(|dir| dir.is_required);
-        let paths = required.map(|dir| dir.path.clone()).collect();
-        metrics.observe_disks(paths, keep_free).await;
+        required.map(|dir| dir.path.clone()).collect()
     }
 
     /// Checks all directories. A hung disk makes the node not ready even if the directory is optional, because it

@@ -3,7 +3,7 @@
 use glimpse_registry::image::ImageId;
 use tokio::{sync::Mutex, task::JoinError, time::timeout};
 
-use crate::{ApiError, ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, metrics::ApiMetrics, state::ApiState};
 
 /// Number of locks in `RetryLocks`. An image's ID selects its lock. Few images are contended at once, so two of them
 /// rarely share a lock, and a lock costs only a few bytes.
@@ -31,7 +31,7 @@ pub(crate) async fn acquire_with_timeout<T>(
 ) -> ApiResult<T> {
     let acquired = timeout(app.config.limits.queue_timeout, waiting).await;
     acquired.map_err(|_| {
-        app.metrics.http_refused_turns.inc();
+        app.metrics.group::<ApiMetrics>().http_refused_turns.inc();
         ApiError::busy("requests of this kind")
     })
 }

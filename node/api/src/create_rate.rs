@@ -14,7 +14,7 @@ use http::StatusCode;
 use moka::{policy::EvictionPolicy, sync::Cache};
 use parking_lot::Mutex;
 
-use crate::{ApiError, ApiResult, state::ApiState};
+use crate::{ApiError, ApiResult, metrics::ApiMetrics, state::ApiState};
 
 /// Maximum number of projects whose token bucket is tracked. Beyond this, the least recently used bucket is dropped,
 /// and its project starts again with a full one.
@@ -47,7 +47,7 @@ impl CreateRateLimiter {
             .creates
             .take_token(project, &app.config.limits, Instant::now());
         taken.map_err(|wait| {
-            app.metrics.http_refused_creates.inc();
+            app.metrics.group::<ApiMetrics>().http_refused_creates.inc();
             let seconds = wait.as_secs_f64().ceil() as u32;
             let mut error = ApiError::new(
                 StatusCode::TOO_MANY_REQUESTS,

@@ -31,7 +31,9 @@ use crate::{
         healthcheck,
         versions::{self, Negotiated, OfferedVersions},
     },
-    gzip, memory, openapi,
+    gzip, memory,
+    metrics::ApiMetrics,
+    openapi,
     request::caller,
     resource::{Flag, Resource},
     responses, router,
@@ -131,10 +133,10 @@ async fn handle_and_log_request(app: &Arc<ApiState>, mut request: Request<Body>)
         entry.image = created_image_id(&response);
     }
 
-    let route = app.metrics.route(entry.route, &method, response.status());
     let elapsed = entry.elapsed();
-    route.record(elapsed);
     app.overload.record_request(elapsed);
+    app.requests
+        .record(entry.route, &method, response.status(), elapsed);
 
     // Add the request ID only if there is none, so that a response relayed from another node keeps that node's ID.
     response.headers_mut().entry(REQUEST_ID).or_insert(id);
@@ -174,7 +176,7 @@ fn log_denial(entry: &AccessLogEntry, error: &ApiError) {
 /// not ready for a while.
 fn record_panic_as_500(metrics: &Metrics, panic: &(dyn std::any::Any + Send)) -> ApiError {
     tracing::error!(panic = panic_message(panic), "a handler panicked");
-    metrics.record_panic();
+    metrics.group::<ApiMetrics>().record_panic();
     responses::with_connection_close(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, ""))
 }
 
@@ -344,7 +346,7 @@ async fn authenticate_and_route_request(
             .wait(&app.overload, max_delay, project);
         Box::pin(turn)
             .await
-            .inspect_err(|_| app.metrics.refuse_download("overload"))?;
+            .inspect_err(|_| app.transfer_metrics.refuse_download("overload"))?;
     }
 
     let response = router::route_request(app, &context, resource, request).await?;
@@ -385,6 +387,7 @@ mod tests {
         assert_eq!(error.status, 500);
         assert_eq!(error.message, "");
         assert_eq!(error.headers[0].1, "close");
+        let metrics = metrics.group::<ApiMetrics>();
         assert_eq!(metrics.http_panics.get(), 1);
         assert!(metrics.http_last_panic.get() > 1_700_000_000);
     }

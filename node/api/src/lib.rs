@@ -16,6 +16,7 @@ mod images;
 pub(crate) mod layers;
 pub mod memory;
 mod metadefs;
+pub mod metrics;
 mod openapi;
 mod request;
 mod resource;

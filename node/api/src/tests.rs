@@ -13,7 +13,7 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::state::ApiState;
+use crate::{metrics::ApiMetrics, state::ApiState};
 
 const V21: &str = "application/openstack-images-v2.1-json-patch";
 
@@ -183,7 +183,8 @@ async fn queue_timeout_gives_503() {
     assert_eq!(error.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(error.retry_after.is_some());
     drop(first);
-    assert_eq!(node.api.metrics.http_refused_turns.get(), 2);
+    let metrics = node.api.metrics.group::<ApiMetrics>();
+    assert_eq!(metrics.http_refused_turns.get(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,6 +12,7 @@ mod context;
 mod encoding;
 pub mod key_manager;
 pub mod keystone;
+pub mod metrics;
 mod none;
 pub mod policy;
 pub mod quotas;
@@ -55,7 +56,7 @@ enum Mode {
 
 impl Auth {
     /// Creates the authenticator for a configuration. Makes no network calls.
-    pub fn new(config: &AuthConfig, metrics: &Arc<Metrics>) -> Result<Self, SetupError> {
+    pub fn new(config: &AuthConfig, metrics: &Metrics) -> Result<Self, SetupError> {
         let mode = match config.mode {
             AuthMode::None => Mode::None,
             AuthMode::Keystone => {

@@ -4,11 +4,14 @@
 //! configuration is invalid, nothing changes. The module is in this crate because a reload also replaces the policy.
 
 use glimpse_config::{Config, ConfigError, LiveConfig, Problem, changed_keys};
-use glimpse_host::{metrics::Metrics, telemetry, tls::Certificate};
+use glimpse_host::{telemetry, tls::Certificate};
 use glimpse_http::serve::open_files;
 use serde::{Deserialize, Serialize};
 
-use crate::policy::{Policy, PolicyError, Rules, Sources};
+use crate::{
+    metrics::AuthMetrics,
+    policy::{Policy, PolicyError, Rules, Sources},
+};
 
 /// The result of a successful reload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +50,7 @@ pub struct ReloadTargets<'a> {
     /// The configuration in effect.
     pub config: &'a LiveConfig,
     /// The metrics, which record the outcome of the reload.
-    pub metrics: &'a Metrics,
+    pub metrics: &'a AuthMetrics,
     /// The policy, or `None` on an edge that leaves all authorization to its upstream.
     pub policy: Option<&'a Policy>,
     /// The certificate of the API listener, if it uses TLS.

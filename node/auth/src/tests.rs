@@ -16,7 +16,7 @@ fn authenticate(
     headers: &HeaderMap,
     policy: &Policy,
 ) -> Result<Arc<Context>, Unauthorized> {
-    let auth = Auth::new(&config, &Arc::new(Metrics::default())).unwrap();
+    let auth = Auth::new(&config, &Metrics::default()).unwrap();
     let call = AuthRequest {
         method: &Method::GET,
         path: "/v2/images",

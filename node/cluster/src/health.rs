@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_host::{build, metrics::Metrics};
+use glimpse_host::build;
 use glimpse_registry::Registry;
 use serde::{Deserialize, Serialize};
 
@@ -68,19 +68,6 @@ pub struct CopyCounts {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<bool>,
-}
-
-impl CopyCounts {
-    /// Reads the counts from the metrics, where the replicator publishes them.
-    pub fn from_metrics(metrics: &Metrics) -> Self {
-        Self {
-            lost: metrics.images_lost.get(),
-            short_of_copies: metrics.images_short.get(),
-            short_of_reachable_copies: metrics.images_short_reachable.get(),
-            with_one_copy: metrics.images_with_one_copy.get(),
-            current: None,
-        }
-    }
 }
 
 /// A problem with a peer or with the quorum.

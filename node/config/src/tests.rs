@@ -626,7 +626,7 @@ fn likely_config_mistakes_cause_warnings() {
         "[image_format]\nvmdk_allowed_types = [\"STREAMOPTIMIZED\"]",
         "[image_format]\nvmdk_allowed_types = []",
         "[image_format]\ngpt_safety_checks_nonfatal = [\"mbr\"]",
-        "[log]\nlevel = \"warn,glimpse=info,glimpse_api::images=debug,glimpse::access=off\"",
+        "[log]\nlevel = \"warn,glimpse=info,glimpse_api=debug,glimpse::access=off\"",
         "[limits]\nuser_storage_quota = 0",
         "[limits]\nuser_storage_quota = \"10GB\"",
         "[limits]\nimage_tag_quota = -1",

@@ -448,7 +448,7 @@ impl ChunkBody {
         let offset = self.range.start;
         let throttle = &self.reader.plane.data.said;
         if self.response_started {
-            self.reader.plane.data.counters.downloads_broken.add(1);
+            self.reader.plane.data.metrics.download_broken.inc();
             if throttle.should_log(image, "broken off") {
                 tracing::error!(image.id = %image, offset, %error, "download aborted");
             }

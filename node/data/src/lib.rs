@@ -26,13 +26,13 @@
 pub mod base_indexes;
 pub mod cached;
 pub mod copies;
-mod counters;
 pub mod download;
 #[doc(hidden)]
 pub mod edges;
 pub mod imports;
 pub mod log_throttle;
 pub mod manifests;
+pub mod metrics;
 pub mod no_pause;
 pub mod peers;
 pub mod plane;
@@ -57,5 +57,4 @@ pub mod stored_boots;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-pub use counters::{Counter, Counters};
 pub use state::DataState;

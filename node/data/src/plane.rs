@@ -46,7 +46,7 @@ pub struct DataPlane {
     pub upload_slots: Arc<Slots>,
     /// Limits concurrent downloads (`limits.concurrent_downloads`).
     pub download_slots: Arc<Slots>,
-    /// State of image data transfers: decoded manifests, uploads in progress and counters.
+    /// State of image data transfers: decoded manifests, uploads in progress and metrics.
     pub data: DataState,
 }
 

@@ -4,6 +4,7 @@ use std::{ops::Deref, sync::Arc};
 
 use glimpse_auth::{Auth, key_manager::KeyManager, policy::Policy};
 use glimpse_host::{metrics::Metrics, overload::OverloadDetector};
+use glimpse_http::metrics::{RequestRecorder, TransferMetrics};
 
 use crate::plane::DataPlane;
 
@@ -19,6 +20,10 @@ pub struct Services {
     pub policy: Arc<Policy>,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
+    /// The metrics of transfers that nodes share with edges.
+    pub transfer_metrics: Arc<TransferMetrics>,
+    /// Counts and times the requests to the API.
+    pub requests: Arc<RequestRecorder>,
     /// Detects overload from scheduling delay (`limits.max_scheduling_delay`).
     pub overload: OverloadDetector,
 }

@@ -8,7 +8,7 @@ use std::{
 
 use glimpse_concurrency::keyed_locks::KeyedLocks;
 use glimpse_config::CacheConfig;
-use glimpse_host::faults::Faults;
+use glimpse_host::{faults::Faults, metrics::Metrics};
 use glimpse_http::overload_queue::OverloadQueue;
 use glimpse_http::serve::RunningUploads;
 use glimpse_registry::image::{ImageId, UploadId};
@@ -20,7 +20,6 @@ use crate::{
     base_indexes::table::BaseIndexes,
     cached::tracker::CachedImageTracker,
     copies::locks::CopyLocks,
-    counters::Counters,
     download::{
         local_files::table::LocalFiles, outages::Outages, recents::RecentDownloads,
         runs::MultiChunkReads, sequential::SequentialReadDetector,
@@ -29,6 +28,7 @@ use crate::{
     imports::ImportJobs,
     log_throttle::LogThrottle,
     manifests::ManifestCache,
+    metrics::DataMetrics,
     peers::{inventories::PeerInventories, tracker::FetchTracker},
     stores::read_limiter::ReadLimiter,
     usage::{last_use::UseTracker, listing::CopyTestBuilder},
@@ -75,8 +75,8 @@ pub struct DataState {
     pub(crate) edges: EdgeTable,
     /// The faults of a node without a cluster.
     pub(crate) faults: Faults,
-    /// Counters exported as metrics.
-    pub counters: Counters,
+    /// The metrics of the data plane.
+    pub metrics: Arc<DataMetrics>,
     /// Throttles log messages about corrupt data.
     pub said: LogThrottle,
     /// Wakes the reapers after a deletion.
@@ -104,7 +104,7 @@ pub struct DataState {
 
 impl DataState {
     /// Creates the state and loads the cache statistics from the data directory `dir`. Blocks.
-    pub fn new(config: &CacheConfig, dir: &std::path::Path) -> Self {
+    pub fn new(config: &CacheConfig, dir: &std::path::Path, metrics: &Metrics) -> Self {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         Self {
             manifests: ManifestCache::new(config),
@@ -123,7 +123,7 @@ impl DataState {
             fetch_tracker: FetchTracker::default(),
             edges: EdgeTable::default(),
             faults: Faults::default(),
-            counters: Counters::default(),
+            metrics: metrics.group(),
             said: LogThrottle::default(),
             reaper_wake: watch::Sender::default(),
             worker_state: Arc::default(),

@@ -9,6 +9,7 @@ use glimpse_cache::{Cache, Manifests};
 use glimpse_config::{AuthMode, Config, LiveConfig};
 use glimpse_host::{clock::SystemClock, metrics::Metrics, overload::OverloadDetector};
 use glimpse_http::{
+    metrics::RequestRecorder,
     outbound::{self, Outbound},
     slots::Slots,
 };
@@ -95,9 +96,11 @@ pub fn services(
         key_manager: Arc::new(KeyManager::new(&config.key_manager, None)),
         auth: Auth::new(&config.auth, &metrics).unwrap(),
         policy: Arc::new(Policy::defaults()),
-        metrics,
+        transfer_metrics: metrics.group(),
+        requests: Arc::new(RequestRecorder::new(&metrics)),
+        metrics: Arc::clone(&metrics),
         plane: Arc::new(DataPlane {
-            data: DataState::new(&config.cache, dir),
+            data: DataState::new(&config.cache, dir, &metrics),
             outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
             quotas: Quotas::new(&config, None),
             upload_slots: Slots::for_uploads(&config),

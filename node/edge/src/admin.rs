@@ -11,7 +11,10 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
-use glimpse_http::admin::{blocking, error_response, metrics_response};
+use glimpse_http::{
+    admin::{blocking, error_response, metrics_response},
+    metrics::{CacheMetrics, DiskMetrics, ProcessMetrics},
+};
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::json;
@@ -58,33 +61,19 @@ async fn serve_ready(State(admin): State<Arc<Admin>>) -> Response {
 
 async fn serve_metrics(State(admin): State<Arc<Admin>>) -> Response {
     let directories = vec![admin.edge.config.node.data_dir.clone()];
-    admin.edge.metrics.observe_disks(directories, 0).await;
+    let disks = admin.edge.all_metrics.group::<DiskMetrics>();
+    disks.observe(directories, 0).await;
     blocking(move || {
         let edge = &admin.edge;
-        let (metrics, upstream) = (&edge.metrics, &edge.upstream);
-        metrics.observe_cache(&edge.cache);
-        metrics.observe_process(&edge.overload);
+        let metrics = &edge.all_metrics;
+        let is_ready = admin.not_ready_reason().is_none();
         metrics
-            .node_ready
-            .set(admin.not_ready_reason().is_none().into());
-        metrics
-            .download_transfers
-            .set(edge.downloads.running() as i64);
-        metrics.set_waiting_transfers(0, edge.downloads.waiting(), edge.overload_queue.waiting());
-        let peers = edge.site.iter().flat_map(|site| site.other_peers());
-        metrics
-            .edge_peers
-            .set(peers.filter(|(_, is_up)| *is_up).count() as i64);
-        metrics.edge_offline.set(upstream.is_offline().into());
-        metrics.edge_rights.set(edge.authorizations.count() as i64);
-        let bound = if upstream.is_offline() {
-            edge.max_authorization_age()
-        } else {
-            edge.config.edge.authorization_ttl
-        };
-        metrics
-            .edge_right_bound
-            .set(bound.as_millis().div_ceil(1000) as i64);
+            .group::<ProcessMetrics>()
+            .observe(is_ready, &edge.overload);
+        edge.transfer_metrics
+            .observe(0, &edge.downloads, &edge.overload_queue);
+        metrics.group::<CacheMetrics>().observe(&edge.cache);
+        edge.metrics.observe(edge);
         metrics_response(metrics)
     })
     .await

@@ -1,13 +1,11 @@
-//! Runs an edge's background audit of the cache. [`glimpse_host::cache_audit`] decides what it verifies. A corrupt
+//! Runs an edge's background audit of the cache. [`glimpse_http::cache_audit`] decides what it verifies. A corrupt
 //! chunk is dropped, and the edge fetches it again when a client needs it.
 
 use std::{sync::Arc, time::Duration};
 
 use glimpse_concurrency::spawn_blocking;
-use glimpse_host::{
-    cache_audit::{Audited, MIN_BATCH_INTERVAL},
-    timestamp,
-};
+use glimpse_host::timestamp;
+use glimpse_http::cache_audit::{Audited, MIN_BATCH_INTERVAL};
 use tokio::time::{Instant, sleep};
 
 use crate::{Edge, clock, reports::AuditStatus};
@@ -26,7 +24,7 @@ pub(crate) async fn audit_cache_loop(edge: Arc<Edge>) {
             Some(batch) => spawn_blocking(batch).await.unwrap_or_default(),
             None => Audited::default(),
         };
-        audit.lock().record(audited, &edge.metrics);
+        audit.lock().record(audited, &edge.all_metrics);
         let took = started_at.elapsed();
         // The rate is above zero, because a rate of zero disables the audit.
         let min_duration = match audited.bytes {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use glimpse_auth::metrics::AuthMetrics;
 use glimpse_http::admin::doctor::{ADVICE, CheckReport, Finding};
 
 use crate::{
@@ -55,11 +56,12 @@ fn check_configuration(edge: &Edge) -> Vec<Finding> {
 
 fn check_reload(edge: &Edge) -> Vec<Finding> {
     let mut found = Vec::new();
-    if edge.metrics.config_stale.get() > 0 {
+    let metrics = edge.all_metrics.group::<AuthMetrics>();
+    if metrics.config_stale.get() > 0 {
         let problem = "rejected its last reload, and still uses the previous configuration";
         let remedy = "run `glimpse reload` to see why";
         found.push(Finding::new("this edge", problem, remedy));
-    } else if edge.metrics.config_pending_restart.get() > 0 {
+    } else if metrics.config_pending_restart.get() > 0 {
         let problem = "has changed keys that need a restart; `glimpse reload` lists them";
         found.push(Finding::new("this edge", problem, "restart the edge"));
     }

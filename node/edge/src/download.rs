@@ -169,7 +169,7 @@ impl Reader {
     ) -> Result<Slot, EdgeError> {
         let project = self.caller.project_for_limits();
         let Ok(slot) = self.plane.downloads.wait(Some(&project)).await else {
-            self.plane.metrics.refuse_download("slots");
+            self.plane.transfer_metrics.refuse_download("slots");
             return Err(EdgeError::Busy);
         };
         if slot.has_waited() {

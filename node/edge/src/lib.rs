@@ -42,6 +42,7 @@ mod grants;
 mod headers;
 #[doc(hidden)]
 pub mod logins;
+mod metrics;
 pub mod nbd;
 mod nbd_exports;
 mod nova;
@@ -64,14 +65,20 @@ mod upstream;
 
 use std::{ops::Deref, sync::Arc};
 
-use glimpse_host::{cache_audit::CacheAudit, overload::OverloadDetector, tls::Certificate};
-use glimpse_http::overload_queue::OverloadQueue;
+use glimpse_host::{overload::OverloadDetector, tls::Certificate};
+use glimpse_http::{
+    cache_audit::CacheAudit, metrics::RequestRecorder, overload_queue::OverloadQueue,
+};
 use parking_lot::Mutex;
 
 #[doc(hidden)]
 pub use self::nova::leave;
-pub use self::run::{RunningEdge, StartError};
 use self::{authorization::Authorizer, data::EdgePlane};
+pub use self::{
+    metrics::EdgeMetrics,
+    nova::NovaMetrics,
+    run::{RunningEdge, StartError},
+};
 
 /// The state of an edge's listeners. It dereferences to the [`EdgePlane`].
 pub(crate) struct Edge {
@@ -83,6 +90,7 @@ pub(crate) struct Edge {
     pseudonym: String,
     overload: OverloadDetector,
     overload_queue: OverloadQueue,
+    requests: RequestRecorder,
     /// Held while the configuration is reloaded.
     reloading: Mutex<()>,
     /// The certificate of the API listener, if it uses TLS.

@@ -2,6 +2,7 @@
 //! which are in [`glimpse_auth::reload`].
 
 use glimpse_auth::{
+    metrics::AuthMetrics,
     policy::Policy,
     reload::{ReloadError, ReloadTargets, Reloaded},
 };
@@ -12,9 +13,10 @@ use crate::Edge;
 /// Reloads the configuration, the policy and the TLS certificate, and logs the result. Blocks on disk I/O.
 pub(crate) fn reload_config_and_tls(edge: &Edge) -> Result<Reloaded, ReloadError> {
     let _reloading = edge.reloading.lock();
+    let metrics = edge.all_metrics.group::<AuthMetrics>();
     let targets = ReloadTargets {
         config: &edge.config,
-        metrics: &edge.metrics,
+        metrics: &metrics,
         policy: offline_policy(edge),
         certificate: edge.certificate.as_deref(),
     };

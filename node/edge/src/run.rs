@@ -12,7 +12,6 @@ use glimpse_cache::Cache;
 use glimpse_config::{AuthMode, Config, LiveConfig, peer_tls::site::SiteTls};
 use glimpse_host::{
     build,
-    cache_audit::CacheAudit,
     clock::SystemClock,
     data_dir::{DataDir, DataDirError},
     metrics::Metrics,
@@ -20,6 +19,8 @@ use glimpse_host::{
     tls::Certificate,
 };
 use glimpse_http::{
+    cache_audit::CacheAudit,
+    metrics::RequestRecorder,
     overload_queue::OverloadQueue,
     serve::{
         Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind, bind_api,
@@ -47,7 +48,9 @@ use crate::{
     },
     documents::Documents,
     grants::AuthorizationCache,
-    headers, nbd_exports,
+    headers,
+    metrics::EdgeMetrics,
+    nbd_exports,
     nova::NovaCache,
     peer_service::PeerService,
     persistence::{self, StateSaver},
@@ -78,7 +81,7 @@ pub struct RunningEdge {
 
 impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
+    pub async fn start(config: Config, metrics: Arc<Metrics>) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_database_backed() {
             let dir = data_dir.root().display();
@@ -88,8 +91,6 @@ impl RunningEdge {
             )));
         }
 
-        let metrics = Arc::new(Metrics::new());
-        metrics.node_start.set(clock::unix_seconds().cast_signed());
         let uploads = RunningUploads::default();
         let mut api = bind_api(&config, &metrics)?.with_uploads(uploads.clone());
         let site = &config.edge.site;
@@ -350,7 +351,7 @@ fn build_edge(
     };
 
     let plane = Arc::new(EdgePlane {
-        upstream: Upstream::new(&config.edge, &pseudonym, &metrics)
+        upstream: Upstream::new(&config.edge, &pseudonym, &metrics.group::<EdgeMetrics>())
             .map_err(|cause| StartError::Settings(cause.to_string()))?,
         cache: Cache::open(glimpse_config::cache_config(&config, data_dir))?,
         authorizations: AuthorizationCache::new(
@@ -366,17 +367,19 @@ fn build_edge(
         group: Group::new(&config)
             .map_err(|cause| StartError::Settings(format!("edge.sharing: {cause}")))?,
         sharing: Sharing::default(),
-        metrics,
+        metrics: metrics.group(),
+        transfer_metrics: metrics.group(),
+        all_metrics: metrics,
         config: LiveConfig::new(config),
     });
 
-    let audit_settings = plane.config.cache.audit_settings();
-    let audit = CacheAudit::new(Arc::clone(&plane.cache), audit_settings, clock::now());
+    let audit = CacheAudit::new(Arc::clone(&plane.cache), &plane.config.cache, clock::now());
     let authorizer = Authorizer::new(Arc::clone(&plane), offline);
     let login = plane.config.api.temp_urls.clone();
     let edge = Edge {
         temp_url_account: Account::new(&plane, "api.temp_urls", move || login.load_cloud()),
         nova: NovaCache::new(&plane, &authorizer),
+        requests: RequestRecorder::new(&plane.all_metrics),
         authorizer,
         plane,
         pseudonym,

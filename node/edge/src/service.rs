@@ -125,8 +125,8 @@ impl Service for Api {
             response.headers_mut().remove(header::RETRY_AFTER);
         }
 
-        edge.metrics
-            .request(line.route, &method, response.status(), line.elapsed());
+        edge.requests
+            .record(line.route, &method, response.status(), line.elapsed());
         // Prefer the upstream's request id, because that is the one in the upstream's log.
         let headers = response.headers_mut();
         line.id = headers.entry(REQUEST_ID).or_insert(id).clone();
@@ -220,7 +220,7 @@ async fn wait_if_overloaded(
             .wait(&edge.overload, max_delay, name.as_deref());
         Box::pin(turn)
             .await
-            .inspect_err(|_| edge.metrics.refuse_download("overload"))?;
+            .inspect_err(|_| edge.transfer_metrics.refuse_download("overload"))?;
     }
     Ok(())
 }

@@ -204,8 +204,7 @@ async fn run_qemu_img(
     match exit_status {
         Ok(status) if status.success() => Ok(output),
         Ok(status) => {
-            // Operators may name this released target in `log.level`.
-            tracing::warn!(target: "glimpse_host::qemu_img", %status, command = args.first(), "qemu-img failed");
+            tracing::warn!(%status, command = args.first(), "qemu-img failed");
             bail!("The image cannot be converted.")
         }
         Err(error) => bail!("cannot wait for qemu-img: {}", error.kind()),

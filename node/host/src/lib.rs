@@ -1,13 +1,11 @@
 //! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
-//! detection. The crate also parses sizes, durations and timestamps, and [`cache_audit`] schedules the background
-//! verification of the cache.
+//! detection. The crate also parses sizes, durations and timestamps.
 //!
 //! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
 //! in any release.
 
 #[doc(hidden)]
 pub mod build;
-pub mod cache_audit;
 pub mod clock;
 pub mod data_dir;
 pub mod disk_space;

@@ -7,6 +7,7 @@
 
 pub mod access;
 pub mod admin;
+pub mod cache_audit;
 pub mod conditional;
 pub mod cors;
 pub mod delivery;
@@ -14,6 +15,7 @@ pub mod drain;
 pub mod error;
 pub mod fields;
 pub mod framing;
+pub mod metrics;
 pub mod outbound;
 #[doc(hidden)]
 pub mod overload_queue;

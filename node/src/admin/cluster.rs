@@ -1,8 +1,7 @@
 //! Shows the health of the cluster and of the images' copies in `/status`, `/metrics` and `/doctor`.
 
 use glimpse_data::{copies::roster, services::Services};
-use glimpse_host::metrics::PeerLabel;
-use glimpse_workers::{Finding, replicator::count_images_lacking_copies};
+use glimpse_workers::{Finding, metrics::WorkerMetrics, replicator::count_images_lacking_copies};
 
 use crate::reports::status::{ImageCounts, Membership, PeerStatus, QuorumStatus};
 
@@ -34,46 +33,14 @@ pub(super) fn membership(services: &Services) -> Option<Membership> {
 
 pub(super) fn image_counts(services: &Services) -> ImageCounts {
     let counts = count_images_lacking_copies(services);
+    let metrics = services.metrics.group::<WorkerMetrics>();
     ImageCounts {
         lost: counts.lost,
         short_of_copies: counts.short_of_copies,
         short_of_reachable_copies: counts.short_of_reachable_copies,
         with_one_copy: counts.with_one_copy,
         current: counts.current,
-        unavailable: Some(services.metrics.images_unavailable.get()),
-    }
-}
-
-/// Copies the state of the peers and of the quorum into the metrics. The series of former peers disappear.
-pub(super) fn update_cluster_metrics(services: &Services) {
-    let Some(health) = membership(services) else {
-        return;
-    };
-    let metrics = &services.metrics;
-    metrics.cluster_peer_reachable.clear();
-    metrics.cluster_peer_lag.clear();
-    metrics.cluster_peer_far_behind.clear();
-    metrics.cluster_peer_draining.clear();
-    metrics.cluster_peer_feature_level.clear();
-    for (name, peer) in health.peers {
-        let is_draining = health.draining.contains(&name);
-        let label = PeerLabel { peer: name };
-        for (family, value) in [
-            (&metrics.cluster_peer_reachable, u32::from(peer.reachable)),
-            (&metrics.cluster_peer_far_behind, u32::from(peer.far_behind)),
-            (&metrics.cluster_peer_draining, u32::from(is_draining)),
-            (&metrics.cluster_peer_feature_level, peer.feature_level),
-        ] {
-            family.get_or_create(&label).set(i64::from(value));
-        }
-        if let Some(entries) = peer.behind {
-            let entries = i64::try_from(entries).unwrap_or(i64::MAX);
-            metrics.cluster_peer_lag.get_or_create(&label).set(entries);
-        }
-    }
-    if let Some(quorum) = health.quorum {
-        metrics.cluster_voters.set(i64::from(quorum.voters));
-        metrics.cluster_quorum_margin.set(quorum.margin);
+        unavailable: Some(metrics.images_unavailable.get()),
     }
 }
 

@@ -37,8 +37,8 @@ pub(super) fn console_router(app: &Arc<App>) -> Router<Arc<Admin>> {
         .route("/console/api/images", get(images::list_images))
         .route("/console/api/image", get(images::show_image))
         .route("/console/api/tasks", get(tasks::list_tasks));
-    let metrics = Some(Arc::clone(&app.metrics));
-    let history = History::start_with_requests(app, cache_and_download_totals, metrics);
+    let requests = Some(Arc::clone(&app.requests));
+    let history = History::start_with_requests(app, cache_and_download_totals, requests);
     console::router(public, tenant_data, history)
 }
 
@@ -53,7 +53,7 @@ fn cache_and_download_totals(app: &App) -> Totals {
     Totals {
         hits: cache.hits,
         misses: cache.misses,
-        sent: app.data.counters.download_bytes.get(),
+        sent: app.data.metrics.download_bytes.get(),
         fetched: cache.fill_bytes,
     }
 }

@@ -14,6 +14,7 @@ use axum::{
     response::Response,
 };
 use futures_util::future::BoxFuture;
+use glimpse_auth::metrics::AuthMetrics;
 use glimpse_config::Problem;
 use glimpse_http::admin::{
     doctor::{ADVICE, CheckReport},
@@ -233,7 +234,7 @@ async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let remedy = "the load balancer sends no requests to this node until you change that";
     add_problems_as_findings(&mut found, markers, remedy);
 
-    let metrics = &admin.app.metrics;
+    let metrics = admin.app.metrics.group::<AuthMetrics>();
     if metrics.config_stale.get() > 0 || metrics.config_pending_restart.get() > 0 {
         let problem = "has not applied all of its last reload";
         let remedy = "run `glimpse reload` to see why";

@@ -21,6 +21,7 @@ use glimpse_host::{
     tls::Certificate,
 };
 use glimpse_http::{
+    metrics::RequestRecorder,
     outbound::{self, Outbound},
     slots::Slots,
 };
@@ -87,7 +88,7 @@ pub(super) fn build_app(
     }
     registry_slot.get_or_init(|| registry.clone());
 
-    let data = glimpse_data::DataState::new(&config.cache, data_dir.root());
+    let data = glimpse_data::DataState::new(&config.cache, data_dir.root(), &metrics);
     let key_manager = KeyManager::new(&config.key_manager, auth_client);
     let plane = DataPlane {
         outbound: Arc::new(Outbound::new(&config, outbound::TlsVerification::default())),
@@ -107,6 +108,8 @@ pub(super) fn build_app(
         plane: Arc::new(plane),
         key_manager: Arc::new(key_manager),
         overload: OverloadDetector::default(),
+        transfer_metrics: metrics.group(),
+        requests: Arc::new(RequestRecorder::new(&metrics)),
         auth,
         policy,
         metrics,

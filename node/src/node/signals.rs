@@ -46,7 +46,8 @@ pub async fn serve(
 
     let drain_timeout = config.limits.drain_timeout;
     if config.edge.is_on() {
-        let edge = glimpse_edge::RunningEdge::start(config)
+        let metrics = crate::admin::metrics::register_all();
+        let edge = glimpse_edge::RunningEdge::start(config, metrics)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;

@@ -9,8 +9,8 @@ use glimpse_store::{
     testing::{Fault, Faults},
 };
 use glimpse_workers::{
-    Progress, Worker as _, copies::storage_context::StorageContext, spawn_all,
-    store_auditor::StoreAuditor,
+    Progress, Worker as _, copies::storage_context::StorageContext, metrics::WorkerMetrics,
+    spawn_all, store_auditor::StoreAuditor,
 };
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -37,7 +37,8 @@ async fn deletion_during_audit_is_no_defect() {
     rig.put(id, random_bytes(1, 3 * MIB)).await.unwrap();
     let mut auditor = triggered_auditor(&rig);
     auditor.step().await.unwrap();
-    assert_eq!(rig.app.metrics.audit_bytes.get(), MIB as u64);
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
+    assert_eq!(metrics.audit_bytes.get(), MIB as u64);
     rig.app.registry.delete_image(id, None).await.unwrap();
     rig.reaper().step().await.unwrap();
     assert_eq!(finish_pass(auditor).await, json!([0, 0]));
@@ -93,7 +94,7 @@ async fn node_with_read_fault(fault: Fault) -> (TestNode, Arc<Faults>) {
 async fn audit_suspicion_from_transient_error_clears_on_recheck() {
     let (rig, _) = node_with_read_fault(Fault::Fails(StoreError::NotFound)).await;
     assert_eq!(finish_pass(triggered_auditor(&rig)).await, json!([1, 1]));
-    let metrics = &rig.app.metrics;
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
     let found = || (metrics.audit_suspected.get(), metrics.audit_defective.get());
     assert_eq!(found(), (1, 0));
     recheck_finding(&rig).await;
@@ -136,10 +137,12 @@ async fn audit_marks_image_lost_until_recheck_succeeds() {
     faults.plan(Operation::Get, errors.map(Fault::Fails));
     finish_pass(triggered_auditor(&rig)).await;
     recheck_finding(&rig).await;
-    assert_eq!(rig.app.metrics.audit_defective.get(), 1);
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
+    assert_eq!(metrics.audit_defective.get(), 1);
     assert!(rig.record(lost).is_lost() && !rig.record(unread).is_lost());
     recheck_finding(&rig).await;
-    assert_eq!(rig.app.metrics.audit_defective.get(), 0);
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
+    assert_eq!(metrics.audit_defective.get(), 0);
     assert!(!rig.record(lost).is_lost());
 }
 
@@ -151,7 +154,8 @@ async fn unreadable_copy_is_reported_and_marked_only_once_it_is_removed() {
     faults.plan(Operation::Get, [fault]);
     recheck_finding(&rig).await;
     let id = rig.app.registry.read_local().images_from(0, 1).unwrap()[0].id;
-    assert_eq!(rig.app.metrics.audit_defective.get(), 1);
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
+    assert_eq!(metrics.audit_defective.get(), 1);
     assert!(!rig.record(id).is_lost());
 
     std::fs::remove_file(rig.dir.path().join("images").join(id.to_string())).unwrap();

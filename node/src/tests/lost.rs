@@ -120,7 +120,7 @@ async fn missing_or_truncated_object_returns_503() {
         assert_eq!(status, 503, "{text}");
         let stats = rig.app.cache.stats();
         assert_eq!((stats.failed_sources, stats.corrupt_sources), (1, 0));
-        assert_eq!(rig.app.data.counters.downloads_broken.get(), 0);
+        assert_eq!(rig.app.data.metrics.download_broken.get(), 0);
         let text = rig.app.metrics.encode();
         assert!(
             text.contains("download_refused_total{reason=\"unreadable\"} 1"),

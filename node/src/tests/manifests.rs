@@ -8,7 +8,7 @@ use futures_util::stream::BoxStream;
 use glimpse_config::ReaperConfig;
 use glimpse_registry::image::ImageId;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, Write};
-use glimpse_workers::{Worker, reaper::Reaper};
+use glimpse_workers::{Worker, metrics::WorkerMetrics, reaper::Reaper};
 use parking_lot::Mutex;
 
 use super::harness::{MIB, TestNode, expect_error, random_bytes, read_body};
@@ -240,7 +240,8 @@ async fn old_unreferenced_manifest_is_removed() {
     assert_eq!(left_by(&mut eager).await, 3);
     delete(images[1]).await;
     assert_eq!(left_by(&mut eager).await, 2);
-    assert_eq!(rig.app.data.counters.manifests_reaped.get(), 2);
+    let metrics = rig.app.metrics.group::<WorkerMetrics>();
+    assert_eq!(metrics.reaper_manifests.get(), 2);
     for (id, data) in [(images[3], "third"), (images[4], "fourth")] {
         assert_eq!(read_body(rig.get(id, &[]).await.unwrap()).await, data);
     }

@@ -142,7 +142,7 @@ async fn downloads_return_uploaded_data() {
         }
     }
     assert_eq!(rig.app.download_slots.running(), 0);
-    assert_eq!(rig.app.data.counters.downloads_broken.get(), 0);
+    assert_eq!(rig.app.data.metrics.download_broken.get(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -557,7 +557,7 @@ async fn corrupt_store_data_is_never_served() {
         }
     };
     assert!(got == data[..5 * MIB], "{error}: other bytes");
-    assert_eq!(rig.app.data.counters.downloads_broken.get(), 1);
+    assert_eq!(rig.app.data.metrics.download_broken.get(), 1);
     drop(body);
     assert_eq!(rig.app.download_slots.running(), 0);
     // If the corrupt chunk is the first one, the failure can still be reported with an HTTP status.

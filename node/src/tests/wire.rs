@@ -187,7 +187,7 @@ async fn failed_download_aborts_connection() {
     let got = &answer[end..];
     assert!(got.len() < data.len(), "{} bytes", got.len());
     assert!(*got == data[..got.len()], "other bytes");
-    assert_eq!(rig.app.data.counters.downloads_broken.get(), 1);
+    assert_eq!(rig.app.data.metrics.download_broken.get(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

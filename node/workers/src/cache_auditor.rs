@@ -1,9 +1,9 @@
-//! The worker that runs a node's background audit of the cache. [`glimpse_host::cache_audit`] decides what it verifies.
+//! The worker that runs a node's background audit of the cache. [`glimpse_http::cache_audit`] decides what it verifies.
 
 use std::sync::Arc;
 
 use glimpse_data::services::Services;
-use glimpse_host::cache_audit::{Audited, CacheAudit, MIN_BATCH_INTERVAL};
+use glimpse_http::cache_audit::{Audited, CacheAudit, MIN_BATCH_INTERVAL};
 
 use crate::{Progress, RateLimit, Report, StepError, Work, Worker, framework::cpu_throttle};
 
@@ -17,8 +17,7 @@ impl CacheAuditor {
     /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
     pub fn from_services(services: Arc<Services>) -> Option<Self> {
         let cache = Arc::clone(&services.cache);
-        let settings = services.config.cache.audit_settings();
-        let audit = CacheAudit::new(cache, settings, services.registry.clock())?;
+        let audit = CacheAudit::new(cache, &services.config.cache, services.registry.clock())?;
         Some(Self { services, audit })
     }
 }

@@ -17,6 +17,7 @@ pub mod copies;
 pub mod framework;
 pub mod importer;
 pub mod jobs;
+pub mod metrics;
 pub mod notifier;
 pub mod policy;
 pub mod prefetcher;

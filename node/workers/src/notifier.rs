@@ -11,7 +11,6 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::Config;
 use glimpse_data::services::Services;
-use glimpse_host::metrics::DestinationLabel;
 use glimpse_notify::{Delivery, Destination};
 use glimpse_registry::{
     events::{DestinationStatus, Event},
@@ -27,6 +26,7 @@ pub(crate) use self::settings::{start_recording_events, stop_recording_events};
 use crate::{
     Progress, Report, StepError, Work, Worker,
     framework::{member_faults::Needs, singleton_lease::SingletonLease},
+    metrics::{DestinationLabel, WorkerMetrics},
 };
 
 /// The name of the workers, and the prefix of their leases.
@@ -128,7 +128,7 @@ impl Notifier {
             .run_with_renewal(&self.services.registry, sending)
             .await;
         self.position = self.position.max(delivery.position);
-        let metrics = &self.services.metrics;
+        let metrics = self.services.metrics.group::<WorkerMetrics>();
         let has_failed = matches!(result, Some(Err(_)));
         if result.is_some() {
             self.lease

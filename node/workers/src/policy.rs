@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use glimpse_auth::policy::ReloadOutcome;
+use glimpse_auth::{metrics::AuthMetrics, policy::ReloadOutcome};
 use glimpse_data::services::Services;
 
 use crate::{Progress, StepError, Worker};
@@ -29,7 +29,7 @@ impl Worker for PolicyReader {
     async fn step(&mut self) -> Result<Progress, StepError> {
         let policy = Arc::clone(&self.services.policy);
         let reread = glimpse_concurrency::spawn_blocking(move || policy.reread()).await;
-        let metrics = &self.services.metrics;
+        let metrics = self.services.metrics.group::<AuthMetrics>();
         match reread {
             Ok(ReloadOutcome::Unchanged) => {}
             Ok(ReloadOutcome::Replaced) => {

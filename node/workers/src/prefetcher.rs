@@ -30,6 +30,7 @@ use crate::{
     Finding, Progress, RateLimit, Report, StepError, Work, Worker,
     cleaner::run_blocking,
     framework::{notes, pass_schedule::PassSchedule},
+    metrics::WorkerMetrics,
 };
 
 /// Maximum number of chunks fetched in one step.
@@ -120,7 +121,8 @@ impl Prefetcher {
                     cached.note_fetched(id, job.reader.digests.name, job.local_url, now);
                 }
                 self.fetched += 1;
-                self.services.metrics.cache_prefetched_images.inc();
+                let metrics = self.services.metrics.group::<WorkerMetrics>();
+                metrics.cache_prefetched_images.inc();
                 tracing::info!(image.id = %id, "fetched into the cache");
                 self.save_cache_state().await?;
             }
@@ -242,7 +244,8 @@ impl Prefetcher {
             PrefetchError::Transient(cause) | PrefetchError::Permanent(cause) => {
                 tracing::warn!(image.id = %id, cause, "gave up fetching an image into the cache");
                 cached.note_failed(id, cause, self.services.registry.clock());
-                self.services.metrics.cache_prefetch_failures.inc();
+                let metrics = self.services.metrics.group::<WorkerMetrics>();
+                metrics.cache_prefetch_failures.inc();
                 self.save_cache_state().await?;
                 Ok(Progress::Busy)
             }

@@ -62,7 +62,7 @@ use self::{
 };
 use crate::{
     Progress, RateLimit, Report, StepError, Worker, copies::storage_context::StorageContext,
-    framework::pass_schedule::PassSchedule,
+    framework::pass_schedule::PassSchedule, metrics::WorkerMetrics,
 };
 
 #[doc(hidden)]
@@ -175,7 +175,8 @@ impl Reaper {
             match clean_up_upload(&self.services, &dead, self.collector.lease.deadline()).await {
                 Ok(true) => {
                     self.collector.step_removals += 1;
-                    self.services.data.counters.uploads_reaped.add(1);
+                    let metrics = self.services.metrics.group::<WorkerMetrics>();
+                    metrics.reaper_uploads.inc();
                     tracing::info!(image.id = %dead.image, dead.store, "cleaned up an abandoned upload");
                 }
                 Ok(false) => {}

@@ -30,6 +30,7 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
     ApiError, ApiResult, authorize,
+ metrics::ApiMetrics,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staged_upload_api_error,
@@ -237,7 +238,7 @@ async fn check_upload(
 pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
     let slot = app.upload_slots.wait(context.project_id.as_deref());
     slot.await.map_err(|error| {
-        app.metrics.refuse_upload("slots");
+        app.metrics.group::<ApiMetrics>().refuse_upload("slots");
         ApiError::from(error)
     })
 }

@@ -30,7 +30,7 @@ use glimpse_registry::image::{Image, ImageId};
 use parking_lot::Mutex;
 
 use self::protection::Action;
-use crate::Context;
+use crate::{Context, metrics::AuthMetrics};
 
 pub use error::PolicyError;
 pub use language::SyntaxError;
@@ -108,7 +108,10 @@ pub enum PolicySetupError {
 impl Policy {
     /// Loads the policy files that `config` names, and sets up remote checks.
     pub fn from_config(config: &AuthConfig, metrics: &Metrics) -> Result<Self, PolicySetupError> {
-        let failures = metrics.policy_remote_failures.clone();
+        let failures = metrics
+            .group::<AuthMetrics>()
+            .policy_remote_failures
+            .clone();
         let remote =
             RemoteChecker::new(&config.remote, failures).map_err(PolicySetupError::Remote)?;
         let policy = Self::load(Sources::from_config(config)).map_err(PolicySetupError::File)?;

@@ -22,6 +22,7 @@ use rules::access_rules_allow;
 use crate::{
     AuthError, AuthRequest, Context, Unauthorized,
     keystone::{AccessRule, Error, Keystone, Scope, Token},
+    metrics::AuthMetrics,
     policy::{Policy, is_admin},
 };
 
@@ -48,7 +49,7 @@ pub struct TokenValidator(Arc<ValidatorState>);
 struct ValidatorState {
     keystone: Arc<Keystone>,
     config: KeystoneConfig,
-    metrics: Arc<Metrics>,
+    metrics: Arc<AuthMetrics>,
     /// A random key for hashing tokens. The caches store only these keyed hashes, so they do not reveal any token.
     secret: [u8; 32],
     valid: TtlCache<Arc<ValidatedToken>>,
@@ -58,15 +59,11 @@ struct ValidatorState {
 }
 
 impl TokenValidator {
-    pub(crate) fn new(
-        keystone: Arc<Keystone>,
-        config: &KeystoneConfig,
-        metrics: &Arc<Metrics>,
-    ) -> Self {
+    pub(crate) fn new(keystone: Arc<Keystone>, config: &KeystoneConfig, metrics: &Metrics) -> Self {
         Self(Arc::new(ValidatorState {
             keystone,
             config: config.clone(),
-            metrics: Arc::clone(metrics),
+            metrics: metrics.group(),
             secret: rand::random(),
             valid: TtlCache::new(config.cached_tokens),
             invalid: TtlCache::new(config.cached_tokens),

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::{cache_audit::AuditSettings, values};
+use glimpse_host::values;
 
 glimpse_text::section! {
     /// The `[cache]` section of the configuration.
@@ -105,13 +105,6 @@ impl CacheConfig {
         self.pinned_size.min(self.size / 4 * 3)
     }
 
-    /// Returns the settings of the cache's background audit.
-    pub fn audit_settings(&self) -> AuditSettings {
-        AuditSettings {
-            interval: self.audit_interval,
-            cold_interval: self.cold_audit_interval,
-            rate: self.audit_rate,
-        }
     }
 
     /// Returns the settings of a chunk cache in `dir`, for a listener without TLS.

@@ -72,7 +72,7 @@ pub(super) fn record_range_request(chunks: &ChunkUse, stream: Option<&Arc<Sequen
 
 /// Records that a response has started.
 pub(super) fn record_download_start(plane: &DataPlane) {
-    plane.data.counters.downloads.add(1);
+    plane.data.metrics.download_begun.inc();
 }
 
 /// Records that `bytes` were handed to the client.
@@ -81,7 +81,7 @@ pub(super) fn record_bytes_sent(
     stream: Option<&Arc<SequentialStream>>,
     bytes: usize,
 ) {
-    plane.data.counters.download_bytes.add(bytes as u64);
+    plane.data.metrics.download_bytes.inc_by(bytes as u64);
     if let Some(stream) = stream {
         stream.record_sent(bytes);
     }
@@ -97,7 +97,7 @@ pub(super) fn record_bytes_left(plane: &DataPlane, before: &Range<u64>, after: &
 
 /// Records that the connection closed before the response was complete.
 pub(super) fn record_client_disconnect(plane: &DataPlane) {
-    plane.data.counters.downloads_left.add(1);
+    plane.data.metrics.download_left.inc();
 }
 
 /// Records that a download has ended. It counts as a read of the image only if its response has started.

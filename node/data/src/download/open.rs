@@ -115,12 +115,12 @@ impl Services {
 fn no_manifest(services: &Services, image: &Image, error: ManifestError) -> DownloadError {
     let throttle = &services.data.said;
     if matches!(error, ManifestError::Away) {
-        services.metrics.refuse_download("unreadable");
+        services.transfer_metrics.refuse_download("unreadable");
         if throttle.should_log(image.id, "unreachable") {
             tracing::warn!(image.id = %image.id, "cannot reach the data of an image");
         }
     } else {
-        services.metrics.refuse_download("manifest");
+        services.transfer_metrics.refuse_download("manifest");
         if throttle.should_log(image.id, "no manifest") {
             tracing::error!(image.id = %image.id, %error, "cannot get the manifest of an image");
         }
@@ -332,7 +332,7 @@ pub async fn wait_for_download_slot(
 ) -> Result<Slot, WaitError> {
     let slot = services.download_slots.wait(context.project_id.as_deref());
     slot.await.inspect_err(|_| {
-        services.metrics.refuse_download("slots");
+        services.transfer_metrics.refuse_download("slots");
     })
 }
 
@@ -340,7 +340,7 @@ pub async fn wait_for_download_slot(
 pub fn unreadable(services: &Services, error: glimpse_cache::Error) -> DownloadError {
     let no_room = error == glimpse_cache::Error::NoRoom;
     services
-        .metrics
+        .transfer_metrics
         .refuse_download(if no_room { "cache" } else { "unreadable" });
     DownloadError::Unreadable(error)
 }

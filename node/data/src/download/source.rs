@@ -233,7 +233,11 @@ impl ChunkSource {
     /// Records that a peer has supplied the chunk, and returns its data.
     fn accept_from_peer(&self, chunk: chunks::PeerChunk) -> Vec<Bytes> {
         let length: usize = chunk.pieces.iter().map(Bytes::len).sum();
-        self.plane.data.counters.bytes_from_nodes.add(length as u64);
+        self.plane
+            .data
+            .metrics
+            .cache_from_nodes
+            .inc_by(length as u64);
         *self.supplied_by.lock() = Some(chunk.peer_name);
         chunk.pieces
     }

@@ -73,7 +73,7 @@ impl TrustedBody {
 
     /// Makes the body hold the download permit `slot` until it is dropped, and counts the download as started.
     pub fn holding(mut self, slot: Slot) -> Self {
-        self.plane.data.counters.downloads.add(1);
+        self.plane.data.metrics.download_begun.inc();
         self._permit = Some(slot);
         self
     }
@@ -113,16 +113,16 @@ impl Body for TrustedBody {
             })?;
             Ok(part)
         });
-        let counters = &this.plane.data.counters;
+        let metrics = &this.plane.data.metrics;
         let part = part.inspect_err(|error| {
             this.left = 0;
             this.chunks.record_failure(error);
-            counters.downloads_broken.add(1);
+            metrics.download_broken.inc();
             if this.plane.data.said.should_log(this.image, "broken off") {
                 tracing::error!(image.id = %this.image, %error, "download aborted");
             }
         })?;
-        counters.download_bytes.add(part.len() as u64);
+        metrics.download_bytes.inc_by(part.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(part))))
     }
 

@@ -53,7 +53,7 @@ fn chunk_response_body(plane: &Arc<DataPlane>, wanted: ChunkRequest) -> Body {
             tracing::debug!(chunk = ?wanted.name, error, "cannot serve a chunk to a peer");
         });
         let bytes = found.ok()?;
-        plane.data.counters.bytes_to_nodes.add(bytes.len() as u64);
+        plane.data.metrics.cache_to_nodes.inc_by(bytes.len() as u64);
         Some(bytes)
     };
     messages::body(stream::once(chunk).filter_map(ready))

@@ -162,7 +162,7 @@ impl KeyToDelete {
                 %secret,
                 "the image's encryption key was not deleted: the image was deleted by a user of another project"
             );
-            services.metrics.purger_left_keys.inc();
+            services.data.metrics.purger_left_keys.inc();
             return;
         };
 
@@ -174,7 +174,7 @@ impl KeyToDelete {
                     %secret,
                     "the image's encryption key will not be deleted: its deletion could not be queued"
                 );
-                services.metrics.purger_unremembered_keys.inc();
+                services.data.metrics.purger_unremembered_keys.inc();
             }
         };
 
@@ -190,7 +190,7 @@ impl KeyToDelete {
             if matches!(error, key_manager::Error::Unavailable(_)) {
                 return defer();
             }
-            services.metrics.purger_left_keys.inc();
+            services.data.metrics.purger_left_keys.inc();
         }
 
         if let Err(error) = remove_pending_deletion(services, image).await {

@@ -95,8 +95,8 @@ async fn remove_upload_data(plane: &DataPlane, dead: &DeadUpload) -> Result<(), 
                     "cannot remove the data of an abandoned upload; the upload stays open"
                 );
             })?;
-            let counters = &plane.data.counters;
-            counters.objects_reaped.add(u64::from(removed));
+            let metrics = &plane.data.metrics;
+            metrics.reaper_objects.inc_by(u64::from(removed));
         }
     }
     Ok(())

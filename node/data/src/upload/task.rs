@@ -107,11 +107,13 @@ impl UploadTask {
             }
             Err(error) => Err(error),
         };
-        let counters = &self.plane.data.counters;
+        let metrics = &self.plane.data.metrics;
         match &result {
-            Ok(()) => counters.uploads_finished.add(1),
+            Ok(()) => {
+                metrics.upload_finished.inc();
+            }
             Err(error) => {
-                counters.uploads_failed.add(1);
+                metrics.upload_failed.inc();
                 let id = self.lease.id;
                 let store = &self.job.store.name;
                 if let UploadError::Broken(TransferError::Store(
@@ -294,7 +296,7 @@ impl UploadTask {
         };
 
         inspection::warn_if_mislabeled(&self.job.image, &received.verdict);
-        self.plane.data.counters.upload_bytes.add(received.size);
+        self.plane.data.metrics.upload_bytes.inc_by(received.size);
 
         let finished = writer::finish(&self.plane, &self.job.store, writer, copies, received).await;
         if let Err(CommitFailure { left, .. }) = &finished {

@@ -7,7 +7,7 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_host::metrics::Metrics;
+use glimpse_host::metrics::{label_value, set_gauge};
 use glimpse_registry::{Result, View, totals::CopyTotals};
 use glimpse_replication::Fault;
 use glimpse_store::Capacity;
@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     copies::{policy::CopyPolicy, roster::Roster},
+    metrics::DataMetrics,
     services::Services,
 };
 
@@ -43,7 +44,7 @@ pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
     report
         .usage
-        .update_metrics(&services.metrics, may_name_projects);
+        .update_metrics(&services.data.metrics, may_name_projects);
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.
@@ -177,10 +178,7 @@ impl Usage {
     }
 
     /// Replaces all series. An unknown value has no series.
-    fn update_metrics(&self, metrics: &Metrics, may_name_projects: bool) {
-        // The encoder does not escape label values.
-        let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
-        let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    fn update_metrics(&self, metrics: &DataMetrics, may_name_projects: bool) {
         let families = [
             &metrics.usage_used,
             &metrics.usage_free,
@@ -191,13 +189,16 @@ impl Usage {
         }
         for row in self.stores.iter().chain(&self.nodes) {
             let labels = match &row.store {
-                Some(store) => vec![("store", label(store)), ("node", label(&row.name))],
-                None => vec![("store", label(&row.name)), ("node", String::new())],
+                Some(store) => vec![
+                    ("store", label_value(store)),
+                    ("node", label_value(&row.name)),
+                ],
+                None => vec![("store", label_value(&row.name)), ("node", String::new())],
             };
             let values = [Some(row.used_bytes), row.free_bytes, row.full_at];
             for (family, value) in families.into_iter().zip(values) {
                 if let Some(value) = value {
-                    family.get_or_create(&labels).set(signed(value));
+                    set_gauge(&family.get_or_create(&labels), value);
                 }
             }
         }
@@ -206,11 +207,14 @@ impl Usage {
             return;
         }
         for project in self.projects.iter().take(MAX_PROJECT_SERIES) {
-            let labels = vec![("project", label(project.id.as_deref().unwrap_or_default()))];
-            metrics
-                .usage_project
-                .get_or_create(&labels)
-                .set(signed(project.used_bytes));
+            let labels = vec![(
+                "project",
+                label_value(project.id.as_deref().unwrap_or_default()),
+            )];
+            set_gauge(
+                &metrics.usage_project.get_or_create(&labels),
+                project.used_bytes,
+            );
         }
     }
 }

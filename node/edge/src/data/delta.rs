@@ -159,7 +159,7 @@ impl Reader {
             }
         }
         tracing::debug!(image.id = %self.image.id, chunk = index, "cannot rebuild a chunk from its delta");
-        self.plane.metrics.delta_fallbacks.inc();
+        self.plane.transfer_metrics.delta_fallbacks.inc();
         if self.image.delta.clear_offer(&offer)
             && let Some(base) = to_offer_again
         {
@@ -197,7 +197,7 @@ impl Reader {
             DeltaError::Base(cause) => cause,
             DeltaError::Malformed | DeltaError::Mismatch => RebuildError::Invalid,
         })?;
-        self.plane.metrics.delta_reused.inc_by(reused);
+        self.plane.transfer_metrics.delta_reused.inc_by(reused);
         Ok(chunk)
     }
 }

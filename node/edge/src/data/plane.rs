@@ -5,7 +5,7 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 use glimpse_cache::Cache;
 use glimpse_config::LiveConfig;
 use glimpse_host::metrics::Metrics;
-use glimpse_http::slots::Slots;
+use glimpse_http::{metrics::TransferMetrics, slots::Slots};
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;
 
@@ -15,13 +15,19 @@ use super::{
     sharing::{Group, Sharing},
     site::Site,
 };
-use crate::{caller::Caller, documents::Documents, grants::AuthorizationCache, upstream::Upstream};
+use crate::{
+    caller::Caller, documents::Documents, grants::AuthorizationCache, metrics::EdgeMetrics,
+    upstream::Upstream,
+};
 
 /// The part of an edge's state that all its modules share.
 pub(crate) struct EdgePlane {
     /// A reference into the configuration keeps the old values after a reload, so loops must read it in each round.
     pub(crate) config: LiveConfig,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<EdgeMetrics>,
+    pub(crate) transfer_metrics: Arc<TransferMetrics>,
+    /// Everything that `/metrics` exports, including the groups that an edge shares with nodes.
+    pub(crate) all_metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
     pub(crate) upstream: Upstream,
     /// An edge has a hand-made site or a sharing group, or neither.

@@ -12,7 +12,7 @@
 //! | `update`, `scan`, `plan`, `apply` | One update: its facts, its pure decisions and their execution. |
 //! | `links`, `link_check` | The links of images without a file, and when they must be checked again. |
 //! | `eviction` | The files that give their space back. |
-//! | `report`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
+//! | `report`, `metrics`, `notes` | Status, metrics and the checks of `glimpse doctor`. |
 //! | `settings` | The modes that are safe with Nova's settings. |
 //! | `leave` | The work of `glimpse edge leave`. |
 //! | `renewal` | Fresh authorizations, with which cached images boot during an outage. |
@@ -37,6 +37,7 @@ pub mod leave;
 mod link_check;
 mod links;
 mod listing;
+mod metrics;
 mod notes;
 mod plan;
 mod qcow2;
@@ -65,6 +66,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::base::BaseDirectory;
+pub use self::metrics::NovaMetrics;
 pub(crate) use self::update_loop::NovaCache;
 use crate::{
     account::{Account, AccountError, LOCALHOST},
@@ -81,6 +83,7 @@ const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// What seeded and lazy images share: the login, the settings and Nova's directories.
 struct Nova {
     plane: Arc<EdgePlane>,
+    metrics: Arc<NovaMetrics>,
     authorizer: Arc<Authorizer>,
     account: Arc<Account>,
     config: NovaConfig,
@@ -103,6 +106,7 @@ impl Nova {
         let instances = config.instances_path.as_deref()?;
         Some(Arc::new(Self {
             plane: Arc::clone(plane),
+            metrics: plane.all_metrics.group(),
             authorizer: Arc::clone(authorizer),
             account: Arc::new(Account::for_host(plane)),
             layout: Layout::new(instances),

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use glimpse_host::metrics::{Metrics, StateLabel};
+use glimpse_host::metrics::StateLabel;
 use glimpse_http::admin::doctor::Finding;
 use glimpse_registry::image::ImageId;
 use rustix::fs::{Access, access};
 
-use super::{Nova, link_check::LinkCheck, notes::kernel_allows_standby, settings};
+use super::{Nova, NovaMetrics, link_check::LinkCheck, notes::kernel_allows_standby, settings};
 use crate::reports::{BootReport, NovaImage, NovaStatus};
 
 /// The state of one image. `docs/nova.md` explains each.
@@ -129,7 +129,7 @@ impl Report {
         }
     }
 
-    pub(super) fn set_metrics(&self, metrics: &Metrics) {
+    pub(super) fn set_metrics(&self, metrics: &NovaMetrics) {
         for (state, name) in STATES {
             let mut count = self
                 .images

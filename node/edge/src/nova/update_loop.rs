@@ -60,7 +60,7 @@ impl NovaCache {
     pub(crate) fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
         let nova = Nova::new(plane, authorizer)?;
         let report = Report::default();
-        report.set_metrics(&plane.metrics);
+        report.set_metrics(&nova.metrics);
         Some(Arc::new(Self {
             nova,
             lazy: OnceLock::new(),
@@ -230,7 +230,7 @@ impl NovaCache {
             }
 
             self.publish_report(outcome.report);
-            nova.plane.metrics.nova_updates.inc();
+            nova.metrics.nova_updates.inc();
 
             if let Some((offer, free_space)) = outcome.seed {
                 updater.lock().seeding = Some(offer.clone());
@@ -312,7 +312,7 @@ impl NovaCache {
 
     /// Makes a report the current one, and logs the problems that are new in it.
     fn publish_report(&self, report: Report) {
-        report.set_metrics(&self.nova.plane.metrics);
+        report.set_metrics(&self.nova.metrics);
         let mut current = self.report.lock();
         for found in report
             .problems

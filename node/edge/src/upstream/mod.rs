@@ -10,11 +10,10 @@ use std::sync::Arc;
 use axum::body::Body;
 use bytes::Bytes;
 use glimpse_config::{EdgeConfig, upstream_tls_config};
-use glimpse_host::metrics::Metrics;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use tokio::{sync::watch, time::Instant};
 
-use crate::error::EdgeError;
+use crate::{error::EdgeError, metrics::EdgeMetrics};
 
 pub(crate) use self::{
     endpoint::{Endpoint, PoolKind, UploadProgress},
@@ -45,7 +44,7 @@ impl Upstream {
     pub(crate) fn new(
         config: &EdgeConfig,
         pseudonym: &str,
-        metrics: &Metrics,
+        metrics: &EdgeMetrics,
     ) -> anyhow::Result<Self> {
         let link = Link::new(&config.link, metrics.edge_link.clone());
         let tls = upstream_tls_config(config).map_err(anyhow::Error::msg)?;

@@ -46,6 +46,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::metrics::ConnectionMetrics;
 use connection::ListenerState;
 use tasks::ConnectionTasks;
 
@@ -145,6 +146,7 @@ pub struct Counters {
 impl Counters {
     /// Returns the metrics of the API listener.
     pub fn api(metrics: &Metrics) -> Self {
+        let metrics = metrics.group::<ConnectionMetrics>();
         Self {
             open: metrics.http_connections.clone(),
             accepted: metrics.http_accepted_connections.clone(),

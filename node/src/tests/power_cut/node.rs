@@ -17,7 +17,7 @@ use glimpse_registry::{
 };
 use glimpse_replication::{Seams, testing::HostClock, transport::NoPeers};
 use glimpse_store::file::FileStore;
-use glimpse_workers::Worker;
+use glimpse_workers::{Worker, metrics::WorkerMetrics};
 use http_body_util::BodyExt;
 use tempfile::TempDir;
 
@@ -80,11 +80,11 @@ impl SimProcess {
 
     /// Hands the node's directory and the model of its images back to `machine`, for the next process.
     pub(super) fn end_process(self, machine: &mut Machine) {
-        let counters = &self.rig.app.data.counters;
-        machine.reaped.uploads += counters.uploads_reaped.get();
-        machine.reaped.objects += counters.objects_reaped.get();
+        let metrics = self.rig.app.metrics.group::<WorkerMetrics>();
+        machine.reaped.uploads += metrics.reaper_uploads.get();
+        machine.reaped.objects += self.rig.app.data.metrics.reaper_objects.get();
         // There must be no orphans: an upload's leftovers have an upload row, and a deletion's leftovers are queued.
-        assert_eq!(counters.orphans_reaped.get(), 0, "an orphan");
+        assert_eq!(metrics.reaper_orphans.get(), 0, "an orphan");
         machine.known = self.known;
         machine.dir = Some(self.rig.dir);
     }

@@ -40,7 +40,6 @@ impl StorageContext {
             upload_lease: config.limits.upload_lease,
             hold_ttl: config.api.hold_ttl,
             keeps_complete_orphans: config.glance.is_some(),
-            counters: services.data.counters.clone(),
             metrics: Arc::clone(&services.metrics),
             worker_state: Arc::clone(&services.data.worker_state),
             machine: Box::new(Arc::clone(services)),

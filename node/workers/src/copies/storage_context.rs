@@ -15,7 +15,6 @@ use futures_util::future::BoxFuture;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_config::WorkersConfig;
 use glimpse_data::{
-    Counters,
     copies::{
         policy::CopyPolicy,
         requirements::PlacementRequirement,
@@ -65,8 +64,6 @@ pub struct StorageContext {
     /// Whether the node starts from Glance's files. Glance never deletes an object that no location refers to, so such
     /// a node only reports complete orphans.
     pub(crate) keeps_complete_orphans: bool,
-    /// The data plane's counters.
-    pub counters: Counters,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
     /// The state that the workers of this node share.

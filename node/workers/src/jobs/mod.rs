@@ -57,6 +57,8 @@ use glimpse_registry::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::metrics::WorkerMetrics;
+
 /// The minimum time between two progress reports.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -198,7 +200,10 @@ impl ImportJob {
             Err(error) => Err(error.into()),
         };
         let failure = match result {
-            Ok(()) => return self.services.metrics.count_task("success"),
+            Ok(()) => {
+                let metrics = self.services.metrics.group::<WorkerMetrics>();
+                return metrics.count_task("success");
+            }
             Err(JobFailure::Failed(_)) if may_leave && self.has_better_peer() => {
                 JobFailure::OwnershipLost
             }
@@ -215,7 +220,8 @@ impl ImportJob {
                 let task = self.services.registry.read_local().task(self.id);
                 let cancelled = task.is_ok_and(|task| task.is_some_and(|t| t.run.cancelled));
                 let outcome = if cancelled { "cancelled" } else { "failure" };
-                self.services.metrics.count_task(outcome);
+                let metrics = self.services.metrics.group::<WorkerMetrics>();
+                metrics.count_task(outcome);
             }
             JobFailure::OwnershipLost | JobFailure::Interrupted => {
                 tracing::info!(task.id = %self.id, image.id = %self.image, "stopped working on a task");
@@ -256,7 +262,8 @@ impl ImportJob {
 
     fn add_transferred_bytes(&self, bytes: usize) {
         self.job_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.services.metrics.task_bytes.inc_by(bytes as u64);
+        let metrics = self.services.metrics.group::<WorkerMetrics>();
+        metrics.task_bytes.inc_by(bytes as u64);
     }
 
     fn progress_message(&self) -> String {

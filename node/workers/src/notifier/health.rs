@@ -1,16 +1,19 @@
 //! Reports the state of notifications in the metrics, `glimpse status` and `glimpse doctor`. The backlog is read from
 //! the registry, so every node reports it, not only the one that publishes.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::Arc;
 
 use glimpse_config::{NotificationsConfig, Problem};
 use glimpse_data::services::Services;
-use glimpse_host::metrics::DestinationLabel;
+use glimpse_host::metrics::{set_counter, set_gauge};
 use glimpse_http::outbound::{UrlFilter, UrlRejected};
 use glimpse_registry::events::DestinationStatus;
 
 use super::NAME;
-use crate::{Finding, WorkerControl};
+use crate::{
+    Finding, WorkerControl,
+    metrics::{DestinationLabel, WorkerMetrics},
+};
 
 /// Returns each configured destination's name and its state in the registry. Reads nothing if notifications are off.
 fn read_destination_states(services: &Services) -> Vec<(String, Option<DestinationStatus>)> {
@@ -29,7 +32,8 @@ fn read_destination_states(services: &Services) -> Vec<(String, Option<Destinati
 
 /// Copies each destination's backlog into the metrics.
 pub fn observe_backlog(services: &Services) {
-    let (metrics, now) = (&services.metrics, services.registry.clock());
+    let metrics = services.metrics.group::<WorkerMetrics>();
+    let now = services.registry.clock();
     for (destination, status) in read_destination_states(services) {
         let label = DestinationLabel { destination };
         let (backlog, oldest, dropped) =
@@ -39,12 +43,12 @@ pub fn observe_backlog(services: &Services) {
             (&metrics.notifications_backlog, backlog),
             (&metrics.notifications_backlog_age, age),
         ] {
-            family
-                .get_or_create(&label)
-                .set(i64::try_from(value).unwrap_or(i64::MAX));
+            set_gauge(&family.get_or_create(&label), value);
         }
-        let counter = metrics.notifications_dropped.get_or_create(&label);
-        counter.inner().store(dropped, Ordering::Relaxed);
+        set_counter(
+            &metrics.notifications_dropped.get_or_create(&label),
+            dropped,
+        );
         // Create the worker's counters too, so that a rate over them includes the first event.
         drop(metrics.notifications_sent.get_or_create(&label));
         drop(metrics.notifications_oversized.get_or_create(&label));

@@ -182,7 +182,7 @@ impl Purger {
                     secret = deletion.secret,
                     "gave up deleting the encryption key of a deleted image"
                 );
-                services.metrics.purger_left_keys.inc();
+                services.data.metrics.purger_left_keys.inc();
                 Ok(())
             }
         };

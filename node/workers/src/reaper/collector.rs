@@ -26,6 +26,7 @@ use crate::{
     Progress, Report, RetryTable, StepError, Work, Worker as _,
     copies::storage_context::StorageContext,
     framework::{notes, pass_schedule::PassSchedule, singleton_lease::SingletonLease},
+    metrics::WorkerMetrics,
 };
 
 /// The state with which one reaper removes queued deletions and orphans from its stores.
@@ -220,7 +221,8 @@ impl Collector {
             Err(error) => return Err(StepError::store(name, error)),
         };
         if removed {
-            self.storage.counters.orphans_reaped.add(1);
+            let metrics = self.storage.metrics.group::<WorkerMetrics>();
+            metrics.reaper_orphans.inc();
             tracing::warn!(image.id = %id, store = name, "removed an object that blocked an upload");
         }
 

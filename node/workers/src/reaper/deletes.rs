@@ -7,7 +7,9 @@ use std::{
 };
 
 use glimpse_data::{
-    holds, stored_boots,
+    holds,
+    metrics::DataMetrics,
+    stored_boots,
     stores::{
         location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
     },
@@ -269,7 +271,8 @@ impl Collector {
                 Err(StoreError::BadLocation)
             }
             Ok(removed) => {
-                storage.counters.objects_reaped.add(u64::from(removed));
+                let metrics = storage.metrics.group::<DataMetrics>();
+                metrics.reaper_objects.inc_by(u64::from(removed));
                 Ok(())
             }
             // The URL is not valid in the holder's store. Treat the removal as done, as it would be if another node had

@@ -12,7 +12,7 @@ use glimpse_cache::{ManifestName, Manifests};
 use glimpse_data::holds;
 
 use super::Reaper;
-use crate::StepError;
+use crate::{StepError, metrics::WorkerMetrics};
 
 /// The number of records to read before yielding. It is small because clients may be waiting for the thread.
 const PAGE: usize = 64;
@@ -62,7 +62,8 @@ impl Reaper {
         for name in unreferenced {
             let remove = self.with_manifest_store(move |store| store.remove_older(name, grace));
             if remove.await? {
-                self.services.data.counters.manifests_reaped.add(1);
+                let metrics = self.services.metrics.group::<WorkerMetrics>();
+                metrics.reaper_manifests.inc();
                 tracing::info!(manifest = ?name, "removed a manifest that no image refers to");
             }
         }

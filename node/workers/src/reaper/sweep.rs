@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Finding, StepError, copies::storage_context::StorageContext,
-    framework::pass_schedule::PassSchedule,
+    framework::pass_schedule::PassSchedule, metrics::WorkerMetrics,
 };
 
 /// Selects which stores a sweep for orphans covers.
@@ -230,7 +230,8 @@ impl Collector {
         // gone.
         match objects::remove_uploaded(named, url).await {
             Ok(true) => {
-                self.storage.counters.orphans_reaped.add(1);
+                let metrics = self.storage.metrics.group::<WorkerMetrics>();
+                metrics.reaper_orphans.inc();
                 tracing::warn!(image.id = key, store = name, "removed an orphan");
                 Ok(true)
             }

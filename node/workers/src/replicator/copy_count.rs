@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::{Replicator, decide::ReplicationFacts, survey};
 use crate::{
-    Worker as _, copies::storage_context::StorageContext, framework::notes,
+    Worker as _, copies::storage_context::StorageContext, framework::notes, metrics::WorkerMetrics,
     store_auditor::replacement::unscanned_replacements,
 };
 
@@ -180,8 +180,12 @@ fn are_replica_counts_current(services: &Services) -> bool {
 /// Returns the replicator's numbers of images that lack copies.
 #[doc(hidden)]
 pub fn count_images_lacking_copies(services: &Services) -> CopyCounts {
+    let metrics = services.metrics.group::<WorkerMetrics>();
     CopyCounts {
+        lost: metrics.images_lost.get(),
+        short_of_copies: metrics.images_short.get(),
+        short_of_reachable_copies: metrics.images_short_reachable.get(),
+        with_one_copy: metrics.images_with_one_copy.get(),
         current: Some(are_replica_counts_current(services)),
-        ..CopyCounts::from_metrics(&services.metrics)
     }
 }

@@ -10,7 +10,7 @@ use super::{
     decide::ReplicationFacts,
     single_copies,
 };
-use crate::copies::storage_context::StorageContext;
+use crate::{copies::storage_context::StorageContext, metrics::WorkerMetrics};
 
 /// The images that have no healthy copy, no readable one, too few copies or only one. Each maps to the number of the
 /// replicator's latest pass over all images at the time when the image was last examined.
@@ -97,7 +97,7 @@ impl ReplicaDeficits {
     }
 
     pub(super) fn update_metrics(&self, storage: &StorageContext) {
-        let metrics = &storage.metrics;
+        let metrics = storage.metrics.group::<WorkerMetrics>();
         for (gauge, images) in [
             (&metrics.images_lost, &self.lost),
             (&metrics.images_short, &self.under_replicated),

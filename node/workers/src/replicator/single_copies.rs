@@ -7,7 +7,7 @@ use glimpse_data::{
 };
 use glimpse_registry::image::Image;
 
-use crate::Finding;
+use crate::{Finding, metrics::WorkerMetrics};
 
 const KEY: &str = "cluster.copies";
 const REMEDY: &str =
@@ -49,7 +49,8 @@ pub(super) fn warn_about_single_copies(policy: &CopyPolicy, roster: &Roster, cou
 
 /// Returns the warning of `glimpse status`, with the number of images that the replicator has counted.
 pub fn single_copy_warning(services: &Services) -> Option<Problem> {
-    let count = usize::try_from(services.metrics.images_with_one_copy.get()).ok()?;
+    let metrics = services.metrics.group::<WorkerMetrics>();
+    let count = usize::try_from(metrics.images_with_one_copy.get()).ok()?;
     let roster = Roster::read(&services.registry.read_local(), None, &[].into()).ok()?;
     let policy = CopyPolicy::from_config(&services.config);
     let Finding { wrong, .. } = describe_single_copy_risk(&policy, &roster, count)?;

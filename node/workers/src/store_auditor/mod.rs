@@ -38,6 +38,7 @@ use crate::{
         storage_context::StorageContext,
     },
     framework::{checkpoint::Checkpoint, member_faults, notes, pass_schedule::PassSchedule},
+    metrics::WorkerMetrics,
 };
 
 /// Maximum number of images that one step skips when none has a copy for this node to audit.
@@ -327,7 +328,8 @@ impl<const READS: bool> Auditor<READS> {
             Some(verifier.check_size(&self.storage).await)
         };
         let bytes = verifier.offset - before;
-        self.storage.metrics.audit_bytes.inc_by(bytes);
+        let metrics = self.storage.metrics.group::<WorkerMetrics>();
+        metrics.audit_bytes.inc_by(bytes);
         match outcome {
             // If the result cannot be recorded, drop the image's other checks. A later step selects it again.
             Some(outcome) => self
@@ -448,7 +450,7 @@ impl<const READS: bool> Auditor<READS> {
         if !READS {
             return;
         }
-        let metrics = &self.storage.metrics;
+        let metrics = self.storage.metrics.group::<WorkerMetrics>();
         let ledger = &self.ledger;
         let last = ledger.last_pass.clone().unwrap_or_default();
         let count = |certainty| ledger.count_defects(certainty) as u64;

@@ -37,6 +37,7 @@ use tokio::{
 use super::{edges::EdgeApiState, subscribers, tickets::TicketIssuer};
 use crate::{
     ApiError, ApiResult, concurrency,
+    metrics::ApiMetrics,
     responses::{self, with_connection_close},
     state::ApiState,
 };
@@ -112,7 +113,7 @@ pub(crate) async fn events(
         }
     }
 
-    app.metrics.http_event_streams.inc();
+    app.metrics.group::<ApiMetrics>().http_event_streams.inc();
     let mut watch = EventStream {
         app: Arc::clone(app),
         edges: Arc::clone(edges),
@@ -269,6 +270,7 @@ impl EventStream {
 
 impl Drop for EventStream {
     fn drop(&mut self) {
-        self.app.metrics.http_event_streams.dec();
+        let metrics = self.app.metrics.group::<ApiMetrics>();
+        metrics.http_event_streams.dec();
     }
 }

@@ -136,7 +136,7 @@ impl Expansion {
                     .decode_and_verify_frame(frame, name, base, index, left as u32)
                     .await;
                 chunk.inspect_err(|_| {
-                    self.app.metrics.delta_fallbacks.inc();
+                    self.app.transfer_metrics.delta_fallbacks.inc();
                 })?
             }
             DeltaEntry::Inline(name) => {
@@ -219,7 +219,7 @@ impl Expansion {
                 "chunk {index} cannot be rebuilt from the blocks of image {base}"
             )),
         })?;
-        self.app.metrics.delta_reused.inc_by(reused);
+        self.app.transfer_metrics.delta_reused.inc_by(reused);
         Ok(chunk)
     }
 

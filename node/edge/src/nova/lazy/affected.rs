@@ -50,7 +50,7 @@ impl LazyImages {
             sleep(CHECK_INTERVAL).await;
             let waits = self.shared.waits.longest_by_image();
             let longest = waits.values().max().map_or(0, Duration::as_secs);
-            let gauge = &nova.plane.metrics.nova_longest_read_wait;
+            let gauge = &nova.metrics.nova_longest_read_wait;
             gauge.set(longest.cast_signed());
 
             let problems = self.find_problems(&waits);
@@ -122,7 +122,7 @@ fn publish(nova: &Nova, previous: &[Affected], affected: &[Affected]) {
         tracing::warn!(remedy = found.remedy, "{}: {}", found.subject, found.wrong);
     }
 
-    let family = &nova.plane.metrics.nova_affected_instances;
+    let family = &nova.metrics.nova_affected_instances;
     for labels in previous.iter().flat_map(series) {
         family.remove(&labels);
     }

@@ -5,12 +5,11 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use glimpse_host::metrics::Metrics;
 use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{clock, reports::BootReport};
+use crate::{clock, nova::NovaMetrics, reports::BootReport};
 
 /// Maximum number of boots that are remembered.
 const MAX_BOOTS: usize = 64;
@@ -22,7 +21,7 @@ const SAME_BOOT_WITHIN: Duration = Duration::from_secs(120);
 pub(super) struct Boot {
     began: Instant,
     report: Mutex<BootReport>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<NovaMetrics>,
 }
 
 impl Boot {
@@ -41,7 +40,7 @@ pub(super) struct BootHistory(Mutex<VecDeque<Arc<Boot>>>);
 
 impl BootHistory {
     /// Returns the boot to which an open of the image belongs, which may be a new one.
-    pub(super) fn find_or_start_boot(&self, id: ImageId, metrics: &Arc<Metrics>) -> Arc<Boot> {
+    pub(super) fn find_or_start_boot(&self, id: ImageId, metrics: &Arc<NovaMetrics>) -> Arc<Boot> {
         let image = id.to_string();
         let mut boots = self.0.lock();
         let mut recent = boots

@@ -83,7 +83,7 @@ pub(super) async fn serve_mount_connection(
         // The mount has the image's files, so the next offer may add the image. A refusal would fail guests' reads.
         return Ok(());
     };
-    let boot = boots.find_or_start_boot(image.name.id, &image.shared.nova.plane.metrics);
+    let boot = boots.find_or_start_boot(image.name.id, &image.shared.nova.metrics);
     let began = Instant::now();
     // An image's first open waits for the first chunk, on which the format is checked.
     let bytes = if image.has_reserved_disk_space() {

@@ -6,10 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::{clock::SystemClock, metrics::Metrics};
+use glimpse_host::clock::SystemClock;
 use glimpse_replication::Clock as _;
 use parking_lot::Mutex;
 use serde::Serialize;
+
+use crate::metrics::RequestRecorder;
 
 const INTERVAL_SECONDS: usize = 2;
 
@@ -56,15 +58,15 @@ impl History {
         Self::start_with_requests(source, read, None)
     }
 
-    /// Like [`Self::start`], but also samples the requests and errors that `metrics` counts.
+    /// Like [`Self::start`], but also samples the requests and errors that `recorder` counts.
     #[doc(hidden)]
     pub fn start_with_requests<S: Send + Sync + 'static>(
         source: &Arc<S>,
         read: fn(&S) -> Totals,
-        metrics: Option<Arc<Metrics>>,
+        recorder: Option<Arc<RequestRecorder>>,
     ) -> Arc<Self> {
         let read = move |source: &S| {
-            let requests = metrics.as_ref().map(|it| it.requests_and_errors());
+            let requests = recorder.as_ref().map(|it| it.requests_and_errors());
             (read(source), requests.unwrap_or_default())
         };
         let history = Arc::new(Self::default());

@@ -148,7 +148,6 @@ impl CopyNode {
             upload_lease: LEASE,
             hold_ttl: Duration::ZERO,
             keeps_complete_orphans: false,
-            counters: Default::default(),
             metrics: Arc::default(),
             worker_state: Arc::default(),
             machine: Box::new(self.clone()),

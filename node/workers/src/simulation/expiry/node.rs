@@ -218,7 +218,6 @@ impl Node {
             upload_lease: DAY,
             hold_ttl: HOLD_TTL,
             keeps_complete_orphans: false,
-            counters: Default::default(),
             metrics: Arc::clone(&site.metrics),
             worker_state: Arc::default(),
             machine: Box::new(links),

@@ -138,7 +138,6 @@ fn storage_context(node: SimNode, worker_state: &Arc<SharedWorkerState>) -> Arc<
         upload_lease: LEASE,
         hold_ttl: Duration::ZERO,
         keeps_complete_orphans: false,
-        counters: Default::default(),
         metrics: Arc::default(),
         worker_state: Arc::clone(worker_state),
         machine: Box::new(node),
