@@ -10,12 +10,14 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use glimpse_host::{clock::SystemClock, data_dir::DataDir};
-use glimpse_registry::{
-    Registry, TABLE_FORMAT,
-    image::{Attributes, ImageId, Visibility},
+use glimpse_base::{
+    ImageId,
+    clock::{Clock as _, SystemClock},
+    data_dir::DataDir,
+    formats::TABLE_FORMAT,
 };
-use glimpse_replication::Clock as _;
+use glimpse_model::image::{Attributes, Visibility};
+use glimpse_registry::Registry;
 use tokio::task::JoinSet;
 
 use crate::{

@@ -215,7 +215,6 @@ impl Cache {
 
     /// Reads a chunk like [`Cache::chunk`], but keeps the typed error of `source`. The error of another reader's source
     /// arrives only as text, because it may not apply to this reader.
-    #[doc(hidden)]
     pub async fn read_chunk_with_typed_error<S: Source>(
         self: &Arc<Self>,
         name: ChunkName,
@@ -401,19 +400,16 @@ impl Cache {
 
     /// Gives up disk space, and evicts chunks for that, until the disk tier's file system has `bytes` free. Does nothing
     /// if the cache is too small for that. Blocks.
-    #[doc(hidden)]
     pub fn make_room(&self, bytes: u64) {
         self.pool.free_disk_space(bytes, false);
     }
 
     /// Gives up disk space as [`Cache::make_room`] does, also if less than `bytes` will then be free. Blocks.
-    #[doc(hidden)]
     pub fn free_disk_space_best_effort(&self, bytes: u64) {
         self.pool.free_disk_space(bytes, true);
     }
 
     /// Returns the most disk space that [`Cache::make_room`] can free.
-    #[doc(hidden)]
     pub fn releasable_bytes(&self) -> u64 {
         self.pool.releasable_bytes()
     }

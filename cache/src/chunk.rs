@@ -96,7 +96,6 @@ impl ChunkRef {
     }
 
     /// Computes the manifest entry for the chunk made of `pieces`.
-    #[doc(hidden)]
     pub fn from_pieces(pieces: &[Bytes]) -> Self {
         if pieces.iter().all(|piece| is_zero(piece)) {
             Self::Zero
@@ -115,14 +114,6 @@ impl fmt::Debug for ChunkName {
 /// Returns a fast hash of `bytes` (XXH3). Anyone can construct a collision, so it must never replace a digest.
 pub fn fingerprint(bytes: &[u8]) -> u64 {
     twox_hash::XxHash3_64::oneshot(bytes)
-}
-
-/// Returns true if all bytes are zero.
-pub fn is_zero(data: &[u8]) -> bool {
-    // Slices are compared by memcmp, which is fast in every build.
-    // Compare with one page of zeros, which stays in the CPU's cache.
-    data.chunks(4096)
-        .all(|part| ZEROS.get(..part.len()) == Some(part))
 }
 
 #[cfg(test)]

@@ -64,7 +64,6 @@ impl Error {
 }
 
 /// An error of a fill that keeps the type of the source's own error.
-#[doc(hidden)]
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FillError {
     /// The source failed with this error, which the caller can downcast.

@@ -16,9 +16,6 @@
 //! | `eviction`, `replay` | the eviction policy, free of I/O, and trace replay |
 //! | `read`, `fill`, `cache` | a read's urgency and result; one fill per missing chunk; the read path |
 //! | `sync` | the shared lock types, which concurrency tests replace |
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod cache;
 mod chunk;
@@ -48,11 +45,9 @@ pub use chunk_buffer::ChunkBuffer;
 pub use chunk_hasher::ChunkHasher;
 pub use digest::ManifestBuilder;
 pub use errors::Error;
-#[doc(hidden)]
 pub use errors::FillError;
 pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};
 pub use manifests::Manifests;
-#[doc(hidden)]
 pub use pool::LocalFile;
 pub use pool::{Mappings, POOL_FORMAT, Reach, SEGMENT_SIZE, check_pool};
 pub use read::{Cause, Found, Turn};

@@ -19,6 +19,7 @@ use crate::{
     chunk::{CHUNK_SIZE, ChunkName, ChunkRef, chunk_len},
     errors::Error,
 };
+use glimpse_base::formats::MANIFEST_FORMAT;
 
 /// The digest that identifies a manifest: the BLAKE3 hash of its body, in a dedicated context.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -27,9 +28,6 @@ pub struct ManifestName(pub [u8; 32]);
 /// BLAKE3 context for manifest digests, so that a chunk can never be mistaken for a manifest.
 const DIGEST_CONTEXT: &str = "glimpse 2026 manifest v1";
 const MAGIC: [u8; 4] = *b"GLMF";
-/// The manifest format version that this build writes, and the only one it reads.
-pub const MANIFEST_FORMAT: u8 = 1;
-
 const ZERO_RUN: u8 = 0;
 const EACH_RUN: u8 = 1;
 const REPEAT_RUN: u8 = 2;

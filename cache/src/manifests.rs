@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_text::durable;
+use glimpse_base::durable;
 use parking_lot::Mutex;
 
 use crate::{

@@ -30,15 +30,18 @@ use axum::{
     routing::{get, post},
 };
 use glimpse_api::metrics::ApiMetrics;
-use glimpse_cluster::membership_controller;
-use glimpse_config::Problem;
-use glimpse_host::{
+use glimpse_base::{
     build,
     data_dir::{Identity, read_store_roots},
 };
+use glimpse_cluster::membership_controller;
+use glimpse_config::Problem;
 use glimpse_http::{
     admin::{blocking, error_response, json},
     metrics::ConnectionMetrics,
+};
+use glimpse_protocol::reports::status::{
+    CacheCounts, LoadCounts, NodeDetails, NodeStatus, RegistryState,
 };
 use glimpse_workers::WorkerControl;
 use http::StatusCode;
@@ -49,10 +52,7 @@ use crate::{
     app::App,
     backup::{self, BackupError},
     readiness::{Disks, Found},
-    reports::{
-        SnapshotWritten,
-        status::{CacheCounts, LoadCounts, NodeDetails, NodeStatus, RegistryState},
-    },
+    reports::SnapshotWritten,
 };
 
 /// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short
@@ -238,7 +238,7 @@ pub(crate) fn node_status(
         name: name.to_owned(),
         version: build::VERSION.to_owned(),
         commit: build::commit().map(str::to_owned),
-        feature_level: Some(glimpse_registry::cluster::FEATURES),
+        feature_level: Some(glimpse_base::formats::FEATURES),
         pid: std::process::id(),
         not_ready,
         details,

@@ -3,8 +3,9 @@
 use std::{ops::Deref, path::PathBuf, sync::Arc};
 
 use glimpse_api::state::ApiState;
+use glimpse_base::tls::Certificate;
 use glimpse_config::Problem;
-use glimpse_host::{faults::FaultKind, tls::Certificate};
+use glimpse_http::faults::FaultKind;
 use glimpse_registry::{
     lost_changes,
     restoring::{UNCONFIRMED, UNCONFIRMED_REASON},

@@ -17,17 +17,16 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use glimpse_config::Config;
-pub(crate) use glimpse_data::snapshots::header::Head;
-use glimpse_data::stores::{fence, server};
-use glimpse_host::{
+use glimpse_base::{
     data_dir::{DataDir, DataDirError, InitialIdentity, StoreRoots},
     whole_file::{self, IfExists},
 };
+use glimpse_config::Config;
+pub(crate) use glimpse_data::records::snapshots::header::Head;
+use glimpse_data::stores::{fence, server};
+use glimpse_model::image::{Location, PendingDelete};
 use glimpse_registry::{
-    Registry,
-    image::{Location, PendingDelete},
-    lost_changes,
+    Registry, lost_changes,
     mirror::Mirror,
     restoring::UNCONFIRMED,
     snapshot::{self, Summary},

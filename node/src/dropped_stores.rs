@@ -5,13 +5,13 @@
 
 use std::{collections::BTreeMap, path::absolute};
 
-use glimpse_config::{Config, Problem, StoreConfig};
-use glimpse_host::data_dir::{StoreRoots, read_store_roots};
-use glimpse_registry::{
-    View,
-    image::{Location, Timestamp},
-    snapshot,
+use glimpse_base::{
+    Timestamp,
+    data_dir::{StoreRoots, read_store_roots},
 };
+use glimpse_config::{Config, Problem, StoreConfig};
+use glimpse_model::image::Location;
+use glimpse_registry::{View, snapshot};
 
 use crate::migration::{self, ScratchDir, socket::Client};
 
@@ -142,7 +142,7 @@ pub(crate) fn check_removed_stores_are_unused(
             &copy.view(),
         )?);
     }
-    if let Ok(Some(database)) = config.registry.database() {
+    if let Ok(Some(database)) = glimpse_glance::database::configured(&config.registry) {
         let mut copy = scratch.create_empty_registry_copy()?;
         let read = glimpse_sql::read(&database, &mut copy, Timestamp::default());
         glimpse_cli::client::runtime()?.block_on(read)?;

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_auth::{keystone::Keystone, tokens::TokenValidator};
 use glimpse_data::stores::health::probe_servers;
-use glimpse_host::faults::FaultKind;
+use glimpse_http::faults::FaultKind;
 use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +26,7 @@ pub(crate) async fn start_watching(app: &Arc<App>, stopping: &CancellationToken)
     };
 
     // The probes have their own task, so that the time limit does not cancel a login.
-    let probing = glimpse_concurrency::spawn(probe_servers(Arc::clone(&app.plane)));
+    let probing = glimpse_base::concurrency::spawn(probe_servers(Arc::clone(&app.plane)));
     let (is_checked, _) = tokio::join!(
         start_watching_keystone(app, stopping),
         timeout(START_WAIT, probing)
@@ -52,7 +52,7 @@ async fn start_watching_keystone(app: &Arc<App>, stopping: &CancellationToken) -
     }
     let checked = Arc::new(Notify::new());
     let watching = watch(Arc::clone(app), Arc::clone(&checked));
-    glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(watching));
+    glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(watching));
     timeout(START_WAIT, checked.notified()).await.is_ok()
 }
 

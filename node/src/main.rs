@@ -22,8 +22,8 @@ static MALLOC_CONF: &[u8; 29] = b"tcache_gc_incr_bytes:1048576\0";
 
 fn main() -> ExitCode {
     if let Some(commit) = option_env!("BUILD_COMMIT") {
-        glimpse_host::build::set_build_commit(commit);
+        glimpse_base::build::set_build_commit(commit);
     }
-    glimpse_tls::use_ring();
+    glimpse_base::tls::use_ring();
     glimpse_node::cli::run(&glimpse_node::cli::Cli::parse())
 }

@@ -5,6 +5,8 @@
 pub(crate) mod backend;
 mod bootstrap;
 mod cache_space;
+mod clock_file;
+pub(crate) mod clock_lag;
 pub(crate) mod clocks;
 mod components;
 mod cpu_limit;
@@ -22,18 +24,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
-use glimpse_config::{Config, Override};
-use glimpse_host::{
+use glimpse_base::{
     build,
-    clock::{self, SystemClock},
+    clock::{self, Clock as _, SystemClock},
     data_dir::DataDir,
-    overload,
     tls::Certificate,
 };
-use glimpse_http::serve::{RunningListener, bind_api};
+use glimpse_cluster::{Cluster, Listener, handler::HandlerSlot};
+use glimpse_config::{Config, Override};
+use glimpse_http::{
+    overload,
+    serve::{RunningListener, bind_api},
+};
 use glimpse_registry::Registry;
-use glimpse_replication::Clock as _;
 use glimpse_workers::WorkersHandle;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -111,7 +114,9 @@ impl Node {
         let mut serve_peers = |registry: &Registry| {
             let (listener, cluster) = listener.take().zip(cluster.clone())?;
             let runs = cluster.run(listener, registry.clone(), Arc::clone(&handler_slot));
-            Some(AbortOnDropHandle::new(glimpse_concurrency::spawn(runs)))
+            Some(AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
+                runs,
+            )))
         };
         let mut opened = None;
         let mut peers = None;
@@ -131,7 +136,7 @@ impl Node {
             opened = Some(registry);
         }
         let members = cluster.clone();
-        let (app, data_dir) = glimpse_concurrency::spawn_blocking(move || {
+        let (app, data_dir) = glimpse_base::concurrency::spawn_blocking(move || {
             let storage = (&backend, &data_dir);
             let members = members.as_ref();
             let app = build_app(
@@ -183,22 +188,22 @@ impl Node {
             glimpse_http::admin::spawn(server, routes.router())
         });
         let comparing = clocks::run(Arc::clone(&app));
-        glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(comparing));
-        glimpse_concurrency::spawn(clock::watch(app.registry.clone(), stopping.clone()));
-        glimpse_concurrency::spawn(cache_space::shrink_cache_when_disk_fills(
+        glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(comparing));
+        glimpse_base::concurrency::spawn(clock_lag::watch(app.registry.clone(), stopping.clone()));
+        glimpse_base::concurrency::spawn(cache_space::shrink_cache_when_disk_fills(
             Arc::clone(&app),
             stopping.clone(),
         ));
-        glimpse_concurrency::spawn(monitor::watch_node(
+        glimpse_base::concurrency::spawn(monitor::watch_node(
             Arc::clone(&app.plane),
             stopping.clone(),
         ));
-        glimpse_concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
-        glimpse_concurrency::spawn(close_queues_at_stop(Arc::clone(&app), stopping.clone()));
+        glimpse_base::concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
+        glimpse_base::concurrency::spawn(close_queues_at_stop(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
-        glimpse_concurrency::spawn(stopping.clone().run_until_cancelled_owned(usage));
+        glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
-            glimpse_concurrency::spawn(
+            glimpse_base::concurrency::spawn(
                 certificate.watch(app.config.api.tls.reload_interval, stopping.clone()),
             );
         }
@@ -206,7 +211,7 @@ impl Node {
         let api = Arc::clone(&app.state).spawn(api, app.cache.mappings().clone(), stopping.clone());
 
         let node = Self {
-            socket: AbortOnDropHandle::new(glimpse_concurrency::spawn(socket)),
+            socket: AbortOnDropHandle::new(glimpse_base::concurrency::spawn(socket)),
             app,
             api,
             admin,

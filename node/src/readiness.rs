@@ -3,13 +3,11 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use glimpse_base::disk_space::DiskSpace;
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
 use glimpse_data::stores::named::Stores;
-use glimpse_host::{
-    disk_space::DiskSpace,
-    faults::{Fault, FaultKind, Faults},
-};
+use glimpse_http::faults::{Fault, FaultKind, Faults};
 use glimpse_store::StoreError;
 use rustix::fs::Access;
 use tokio::{
@@ -230,7 +228,7 @@ async fn run_check<T: Send + 'static>(
     let checking = async move {
         // The semaphore is never closed.
         let permit = Arc::clone(limiter).acquire_owned().await.ok()?;
-        let task = glimpse_concurrency::spawn_blocking(move || {
+        let task = glimpse_base::concurrency::spawn_blocking(move || {
             let _permit = permit;
             check()
         });

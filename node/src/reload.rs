@@ -15,6 +15,7 @@ pub(crate) fn reload(app: &App) -> Result<Reloaded, ReloadError> {
     let metrics = app.metrics.group::<AuthMetrics>();
     let targets = ReloadTargets {
         config: &app.config,
+        load: glimpse_glance::load_config,
         metrics: &metrics,
         policy: Some(&*app.policy),
         certificate: app.certificate.as_deref(),

@@ -1,14 +1,5 @@
 //! The types of the admin reports, which the commands share.
 
-#[path = "../reports/error.rs"]
-pub(crate) mod error;
-#[path = "../reports/operations.rs"]
-pub(crate) mod operations;
-#[path = "../reports/status.rs"]
-pub(crate) mod status;
-#[path = "../reports/usage.rs"]
-pub(crate) mod usage;
-
 use std::path::PathBuf;
 
 use glimpse_workers::Finding;

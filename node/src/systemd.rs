@@ -88,7 +88,7 @@ async fn send_to_systemd(states: Vec<NotifyState<'static>>) {
     if !has_systemd_socket() {
         return;
     }
-    let sending = glimpse_concurrency::spawn_blocking(move || {
+    let sending = glimpse_base::concurrency::spawn_blocking(move || {
         if let Err(cause) = sd_notify::notify(&states) {
             tracing::warn!(%cause, "cannot report to systemd through NOTIFY_SOCKET");
         }

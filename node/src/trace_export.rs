@@ -15,12 +15,12 @@ use std::{
 use anyhow::anyhow;
 use async_trait::async_trait;
 use bytes::Bytes;
-use glimpse_config::{Config, TracingConfig};
-use glimpse_tls::{
-    Trust,
+use glimpse_base::{
     http_client::{self, Proxies, format_causes},
+    tls::Trust,
+    trace::{COUNTERS, Settings, SpanQueue},
 };
-use glimpse_trace::{COUNTERS, Settings, SpanQueue};
+use glimpse_config::{Config, TracingConfig};
 use http::{Request, Response};
 use opentelemetry::KeyValue;
 use opentelemetry_http::{HttpClient, HttpError};
@@ -73,7 +73,7 @@ impl TraceExport {
             .enable_all()
             .build();
         let runtime = runtime.map_err(no_thread)?;
-        let queue = glimpse_trace::start(Settings {
+        let queue = glimpse_base::trace::start(Settings {
             sample_ratio: settings.sample_ratio,
             trust_sampled_flag: settings.trust_sampled_flag,
             max_trusted_per_second: settings.max_trusted_per_second,
@@ -146,7 +146,7 @@ struct CollectorClient {
 
 impl CollectorClient {
     fn new(settings: &TracingConfig) -> anyhow::Result<Self> {
-        let tls = glimpse_tls::client_config_or_plain(
+        let tls = glimpse_base::tls::client_config_or_plain(
             Trust::new(settings.ca_file.as_deref(), false),
             None,
         );

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
+use glimpse_model::{image::Image, query::Direction};
 use glimpse_replication::{Fault, LogIndex};
 use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTableMetadata as _};
 
 use crate::{
     changes::KeyRange,
     encoding::{decode_table_value, fault},
-    image::{Image, ImageId},
     layers::{Layer, Value},
-    query::Direction,
     read_cache::ReadCache,
     tables::{self, IDS, META, META_KEY, Meta, RECORDS, TableSpec},
 };

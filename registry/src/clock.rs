@@ -10,12 +10,12 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_replication::{Clock, planted::is_planted};
+use glimpse_base::{Timestamp, clock::Clock};
+use glimpse_replication::planted::is_planted;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use self::gaps::Gaps;
-use crate::image::Timestamp;
 
 /// Clocks agree if they differ by no more than this.
 pub const MAX_SKEW: Duration = Duration::from_secs(10);

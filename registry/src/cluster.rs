@@ -1,16 +1,9 @@
 //! The replicated description of a cluster: its nodes, its feature level, and the leases on singleton tasks (work that
 //! only one node may do at a time).
 
+use glimpse_base::Timestamp;
+use glimpse_base::formats::FEATURES;
 use serde::{Deserialize, Serialize};
-
-use crate::image::Timestamp;
-
-/// The registry feature level of this version. It increases by one whenever a command, or a value in a command, is
-/// added that earlier versions cannot read.
-///
-/// Nodes are upgraded one at a time, so a feature above [`MIN_FEATURES`] may be proposed only after
-/// [`crate::Registry::require_feature_level`] has succeeded.
-pub const FEATURES: u32 = MIN_FEATURES;
 
 /// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the
 /// stored [`Cluster::features`] is still lower.

@@ -1,6 +1,4 @@
-//! Finds names that are equal under `utf8mb3_general_ci`, MySQL's default collation for Glance's
-//! tables. It compares character by character, and ignores letter case, most accents and trailing
-//! spaces.
+//! Finds the names in the index that are equal under MySQL's default collation ([`glimpse_model::collation`]).
 //!
 //! The index of names is in byte order, so equal names are scattered over it. A skip scan finds
 //! them: it seeks to the lowest spelling that could match, reads the name that is there, and
@@ -12,50 +10,15 @@ use std::{
     sync::LazyLock,
 };
 
+use glimpse_model::collation::{equivalent_chars, fold_case_and_accents, names_equal};
+use glimpse_model::query::{Direction, TextColumn};
+
 use crate::{
     Result,
     encoding::fault,
     postings::{Kind, Posting},
-    query::{Direction, TextColumn},
     view::View,
 };
-
-/// Maps each character that has equivalents under the collation to its whole group, in ascending order.
-///
-/// Each word of `collation.txt` is a group of characters for which MariaDB's `WEIGHT_STRING()` returns the same weight.
-/// Unicode normalization of that file would change its meaning.
-static GROUPS: LazyLock<HashMap<char, &'static str>> = LazyLock::new(|| {
-    let groups = include_str!("collation.txt").split_ascii_whitespace();
-    groups
-        .flat_map(|group| group.chars().map(move |character| (character, group)))
-        .collect()
-});
-
-/// The characters that equal `character`, including itself, in ascending order.
-fn equivalent_chars(character: char) -> impl Iterator<Item = char> {
-    let group = GROUPS.get(&character).copied();
-    let alone = group.is_none().then_some(character);
-    group.unwrap_or_default().chars().chain(alone)
-}
-
-fn lowest_equivalent_char(character: char) -> char {
-    equivalent_chars(character).next().unwrap_or(character)
-}
-
-/// Whether two names are equal under the collation.
-pub fn names_equal(a: &str, b: &str) -> bool {
-    let a = a.trim_end_matches(' ').chars().map(lowest_equivalent_char);
-    a.eq(b.trim_end_matches(' ').chars().map(lowest_equivalent_char))
-}
-
-/// Returns the lowest spelling of `text`. Texts that differ only in case and accents have the same one.
-#[doc(hidden)]
-pub fn fold_case_and_accents(text: &str) -> String {
-    if text.is_ascii() {
-        return text.to_ascii_uppercase();
-    }
-    text.chars().map(lowest_equivalent_char).collect()
-}
 
 /// Returns one spelling for each group of equal names.
 pub(crate) fn dedupe_names_by_collation(names: &[String]) -> BTreeSet<String> {
@@ -107,7 +70,6 @@ fn scan_all_names(view: &View, wanted: &BTreeSet<String>) -> Result<Vec<Posting>
 impl View {
     /// Passes the names in the index to `visit` for as long as it returns true, and returns whether that reached the
     /// end. It reads no records. A name may repeat, or belong to no image any more.
-    #[doc(hidden)]
     pub fn visit_image_names(&self, mut visit: impl FnMut(String) -> bool) -> Result<bool> {
         let start = [Kind::Name as u8];
         let end = [Kind::Name as u8 + 1];

@@ -1,27 +1,28 @@
 //! The commands that change the registry, and the envelope that carries a command in the log.
 //!
 //! These types are a stored format: the order of their fields and variants determines the encoding. Add a variant at
-//! the end, with a new feature level ([`crate::cluster::FEATURES`]), and never change one that has been released.
+//! the end, with a new feature level ([`glimpse_base::formats::FEATURES`]), and never change one that has been released.
 
+use glimpse_base::formats::COMMAND_FORMAT;
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Bounds;
+use glimpse_model::{
+    image::{Attributes, Image, Location, ManifestRef, MemberStatus, UploadId, Version},
+    import::TaskId,
+    metadef::MetadefCommand,
+    status::Status,
+};
 use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
-use crate::image::{
-    Attributes, Image, ImageId, Location, ManifestRef, MemberStatus, Timestamp, UploadId, Version,
-};
 use crate::{
     cluster::ClusterCommand,
     encoding::{decode_versioned, encode_versioned},
     events::EventCommand,
-    metadef::MetadefCommand,
     rewind,
-    status::Status,
-    task::{TaskCommand, TaskId},
+    task::TaskCommand,
     upkeep::UpkeepCommand,
 };
-
-/// The encoding version of [`Envelope`]. A node refuses to apply a version that it does not know.
-pub const COMMAND_FORMAT: u8 = 1;
 
 /// The version byte of a [`Command::Rewind`], which is stored as the command that writes its internal record.
 const REWIND_FORMAT: u8 = 0x81;
@@ -79,18 +80,6 @@ impl Envelope {
         }
         Ok(envelope)
     }
-}
-
-/// Limits on an owner's usage, checked after any command that increases it. `None` means unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bounds {
-    // Add no fields here: this struct is encoded in the middle of an envelope.
-    /// Maximum number of images.
-    pub images: Option<u64>,
-    /// Maximum number of images that are receiving data.
-    pub transfers: Option<u64>,
-    /// Maximum number of staged bytes ([`crate::tables::Usage::staged`]).
-    pub staged: Option<u64>,
 }
 
 /// A change to the registry. The order of the variants determines the encoding.
@@ -221,7 +210,7 @@ pub enum Command {
     },
     /// Removes pending deletes from the queue after the reaper has deleted their data.
     DataReaped {
-        /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
+        /// The [`glimpse_model::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
     /// Revokes an upload's lease, after which the upload can only be aborted. Rejected if the lease has been renewed in
@@ -308,7 +297,7 @@ pub enum CopyCommand {
         duty: String,
         /// The process that deleted the data.
         incarnation: u128,
-        /// The [`crate::image::PendingDelete::sequence`] of each completed delete.
+        /// The [`glimpse_model::image::PendingDelete::sequence`] of each completed delete.
         sequences: Vec<u64>,
     },
     /// Replaces the locations of an image in `pending_delete`, which [`CopyCommand::Set`] rejects. The image's time of

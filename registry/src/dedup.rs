@@ -7,6 +7,7 @@
 
 use std::{collections::HashMap, ops::Bound, sync::Arc};
 
+use glimpse_model::query::Direction;
 use glimpse_replication::{Fault, LogIndex};
 
 use crate::{
@@ -15,7 +16,6 @@ use crate::{
     encoding::{decode_table_value, encode_table_value, fault},
     layers::Value,
     outcome::Remembered,
-    query::Direction,
     state::State,
     tables::DEDUP_HISTORY,
 };
@@ -28,7 +28,7 @@ const FAULT_CONTEXT: &str = "accessing the command deduplication history";
 /// Limits on the deduplication history. The oldest commands are evicted first.
 ///
 /// The history determines what a repeated command does, so these limits are part of the state machine, like
-/// [`crate::command::COMMAND_FORMAT`]. Nodes with different limits would diverge.
+/// [`glimpse_base::formats::COMMAND_FORMAT`]. Nodes with different limits would diverge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Remember {
     /// Maximum number of commands, excluding those in the newest group.

@@ -9,15 +9,14 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Attributes, Image, Member, Visibility},
+    query::Scope,
+};
 use parking_lot::Mutex;
 
-use crate::{
-    image::{Attributes, Image, ImageId, Member, Visibility},
-    machine::Change,
-    query::Scope,
-    state::State,
-    tables,
-};
+use crate::{machine::Change, state::State, tables};
 
 /// The memory limit, which holds about 10,000 images. The oldest deletions are forgotten first.
 const MAX_BYTES: usize = 8 << 20;

@@ -8,11 +8,9 @@
 
 use std::fmt::Display;
 
+use glimpse_base::formats::RECORD_FORMAT;
 use glimpse_replication::Fault;
 use serde::{Serialize, de::DeserializeOwned};
-
-/// The encoding version of the values in the tables. It is the only version that this build writes or reads.
-pub const RECORD_FORMAT: u8 = 1;
 
 /// Zero bytes that are appended to a value written before its type gained new fields at the end. The missing fields
 /// then decode as zero, `None` or empty.

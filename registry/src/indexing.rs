@@ -1,11 +1,10 @@
 //! Updates the bitmap indexes (see `postings`) when an image is created, changed or deleted.
 
+use glimpse_model::{image::Image, query::TextColumn, status::Status};
+
 use crate::{
     changes::Changes,
-    image::Image,
     postings::{Kind, PRESENT_BIT, Posting, image_sort_index_key, whole_seconds},
-    query::TextColumn,
-    status::Status,
 };
 
 impl Changes {

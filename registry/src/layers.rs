@@ -3,6 +3,7 @@
 
 use std::{iter::Peekable, ops::Deref, sync::Arc};
 
+use glimpse_model::query::Direction;
 use glimpse_replication::Fault;
 use redb::AccessGuard;
 use roaring::RoaringBitmap;
@@ -10,7 +11,6 @@ use roaring::RoaringBitmap;
 use crate::{
     changes::{BitmapDelta, Key},
     postings::decode_row_bitmap,
-    query::Direction,
 };
 
 /// The bytes of a table key or value, either from the checkpoint on disk or from the changes in memory.

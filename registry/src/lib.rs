@@ -12,9 +12,6 @@
 //! A simulation calls [`Registry::start`] with its own clock, log disk and transport ([`glimpse_replication::Seams`]),
 //! and with tables in a file on the same disk ([`store::Store::open_on`]). It can also drive a [`store::Store`]
 //! directly.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 pub mod audit;
 mod backend;
@@ -22,7 +19,6 @@ mod base;
 mod changed_keys;
 mod changes;
 mod checkpoint;
-#[doc(hidden)]
 pub mod clock;
 pub mod cluster;
 pub mod collation;
@@ -36,15 +32,12 @@ mod encoding;
 pub mod events;
 mod expr;
 pub mod home;
-pub mod image;
 mod indexing;
 mod layers;
 mod list;
-#[doc(hidden)]
 pub mod lost_changes;
 pub mod machine;
 mod member_counts;
-pub mod metadef;
 mod metadef_tables;
 pub mod mirror;
 pub mod moving;
@@ -52,7 +45,6 @@ pub mod note;
 pub mod outcome;
 mod plan;
 mod postings;
-pub mod query;
 mod read_cache;
 pub mod record;
 mod recount;
@@ -60,14 +52,11 @@ mod registry;
 mod repair;
 mod replicated;
 mod rescue;
-#[doc(hidden)]
 pub mod restoring;
 mod rewind;
-#[doc(hidden)]
 pub mod shares;
 pub mod snapshot;
 mod state;
-pub mod status;
 pub mod store;
 mod tables;
 pub mod task;
@@ -75,10 +64,8 @@ pub mod task;
 pub mod testing;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod totals;
 pub mod upkeep;
-#[doc(hidden)]
 pub mod upload_attempts;
 mod verified;
 mod view;
@@ -86,13 +73,12 @@ mod writer;
 
 use glimpse_replication::{Fault, Unavailable};
 
-#[doc(hidden)]
 pub use crate::backend::sync_file_range;
+pub use glimpse_base::formats::{RECORD_FORMAT, TABLE_FORMAT};
+
 use crate::outcome::Rejection;
 pub use crate::{
-    encoding::RECORD_FORMAT,
     registry::{Confirmed, Registry},
-    tables::TABLE_FORMAT,
     view::View,
 };
 

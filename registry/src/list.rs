@@ -8,16 +8,19 @@
 
 use std::{cmp::Ordering, ops::Bound, sync::Arc};
 
+use glimpse_model::{
+    image::Image,
+    query::{Direction, ListQuery, SortKey},
+};
+
 use crate::{
     Result,
     changes::Key,
     encoding::fault,
     expr::Candidates,
-    image::Image,
     outcome::Rejection,
     plan::plan_query,
     postings::{Kind, Posting, bitmap_chunk_of_row, image_sort_index_key, sort_index_kind},
-    query::{Direction, ListQuery, SortKey},
     tables::{IDS, decode_id_index_row_number},
     view::View,
 };
@@ -41,7 +44,6 @@ impl View {
 
     /// Returns one page like [`View::list`], but the marker may also be an image that the caller could see until it was
     /// deleted, for as long as this node remembers it.
-    #[doc(hidden)]
     pub fn list_allowing_deleted_marker(&self, query: &ListQuery) -> Result<Vec<Arc<Image>>> {
         if let Some(id) = query.marker
             && let Some(marker) = self.state().deleted_markers.get(id, &query.scope)

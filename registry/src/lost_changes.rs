@@ -3,9 +3,11 @@
 //! Such a database is no evidence that an image's data is unused. The data therefore stays in place until an operator
 //! confirms the restore, which removes these records.
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::{Image, Member, MemberStatus};
+
 use crate::{
     Registry, Result, View,
-    image::{Image, ImageId, Member, MemberStatus, Timestamp},
     record::{ImageRecord, Key, Record},
 };
 

@@ -22,20 +22,24 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Bounds, Image, Location, Member, PendingDelete, Upload, Version},
+    import::{Import, TaskId},
+    status::Status,
+};
 use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 
 pub(crate) use self::cluster::add_or_update_cluster_node;
 pub use self::metadefs::{MetadefChange, MetadefView};
 use crate::{
     cluster::{Cluster, ClusterCommand},
-    command::{Bounds, Command, CommandId, Envelope},
+    command::{Command, CommandId, Envelope},
     encoding::fault,
-    image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, Upload, Version},
     outcome::{CountedThing, Outcome, Rejection, Remembered},
     rewind,
-    status::Status,
     tables::CLOSED,
-    task::{Import, Task, TaskId},
+    task::Task,
 };
 pub use crate::{
     events::stored::Outbox,

@@ -5,10 +5,11 @@
 
 use std::{collections::HashMap, ops::Bound};
 
+use glimpse_model::query::Direction;
 use glimpse_replication::Fault;
 use parking_lot::Mutex;
 
-use crate::{machine::Change, query::Direction, state::State, tables};
+use crate::{machine::Change, state::State, tables};
 
 /// Minimum count that is remembered. Images with few members would otherwise displace those that are slow to count.
 const MIN_MEMBERS: u64 = 16;

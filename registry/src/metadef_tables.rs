@@ -1,11 +1,11 @@
 //! Reads and updates the tables that store metadata definitions.
 
+use glimpse_model::metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType};
 use glimpse_replication::Fault;
 
 use crate::{
     encoding::{append_checksum, fault, verify_checksum},
     machine::{MetadefChange, MetadefView},
-    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     state::State,
     tables::{DEFINITIONS, NAMES, NAMESPACES, RESOURCE_TYPES},
 };

@@ -7,6 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use glimpse_base::ImageId;
+use glimpse_model::{import::TaskId, metadef::NamespaceId, query::Direction};
 use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
@@ -18,19 +20,14 @@ use crate::{
     cluster::ClusterCommand,
     command::Command,
     encoding::{decode_table_value, encode_table_value, fault},
-    image::ImageId,
-    metadef::NamespaceId,
     mirror::Mark,
-    query::Direction,
     record::{Key, Record},
     store::Reader,
     tables::{self, DEFINITIONS, NAMESPACES, RESOURCE_TYPES, TableSpec},
-    task::TaskId,
 };
 
 /// Key of the internal key-value record that names the import that closed a database. The imported registry keeps the
 /// record, and uses it to recognize its original database.
-#[doc(hidden)]
 pub const IMPORTED_BY: &str = "imported-by";
 
 /// Key prefix of the internal records that keep the soft-deleted rows of a Glance database, so that a migration back to

@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    image::{Image, ImageId, Member, Version},
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Image, Member, Version},
+    import::TaskId,
     metadef::{Definition, Kind, Namespace, NamespaceId},
     status::Status,
-    task::{Task, TaskId},
 };
+use serde::{Deserialize, Serialize};
+
+use crate::task::Task;
 
 /// The result of applying one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,15 +2,18 @@
 
 use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Image, MemberStatus, Visibility},
+    query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
+};
 use roaring::RoaringBitmap;
 
 use crate::{
     Result, collation,
     encoding::fault,
     expr::Expr,
-    image::{Image, ImageId, MemberStatus, Visibility},
     postings::{Kind, Posting, number_index_kind, whole_seconds},
-    query::{Comparison, Filter, ListQuery, MemberFilter, Scope, TimeColumn, VisibilityFilter},
     tables,
     view::View,
 };

@@ -11,15 +11,17 @@
 
 use std::ops::RangeInclusive;
 
+use glimpse_model::{
+    image::{Image, MemberStatus, Visibility},
+    query::{NumberColumn, SortKey, TextColumn},
+    status::Status,
+};
 use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
 use crate::{
     changes::Key,
     encoding::{append_checksum, fault, verify_checksum},
-    image::{Image, MemberStatus, Visibility},
-    query::{NumberColumn, SortKey, TextColumn},
-    status::Status,
 };
 
 /// The attribute that a posting indexes. The discriminants are stored on disk.
@@ -254,7 +256,7 @@ pub(crate) fn image_sort_index_key(kind: Kind, image: &Image) -> Posting {
 }
 
 /// Truncates a timestamp to whole seconds, the precision at which times are shown and compared.
-pub(crate) const fn whole_seconds(time: crate::image::Timestamp) -> u64 {
+pub(crate) const fn whole_seconds(time: glimpse_base::Timestamp) -> u64 {
     time.0 / 1_000_000
 }
 

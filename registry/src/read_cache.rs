@@ -12,10 +12,10 @@ use std::sync::{
     atomic::{AtomicU64, AtomicUsize, Ordering},
 };
 
+use glimpse_base::ImageId;
+use glimpse_model::image::Image;
 use glimpse_replication::{Fault, LogIndex};
 use parking_lot::Mutex;
-
-use crate::image::{Image, ImageId};
 
 /// The record cache and the row number cache each get one slot per this many bytes of the tables' memory budget.
 /// Together they use at most a quarter of that budget, and usually far less.

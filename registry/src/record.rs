@@ -4,6 +4,13 @@
 
 use std::{fmt, ops::Bound, str::FromStr};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Member, PendingDelete},
+    import::TaskId,
+    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
+    query::Direction,
+};
 use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 use serde::{Deserialize, Serialize};
@@ -11,14 +18,11 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cluster::Cluster,
     encoding::{decode_table_value, encode_table_value, fault},
-    image::{Image, ImageId, Member, PendingDelete, Timestamp},
     machine::{Change, MetadefChange, MetadefView as _},
-    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
-    query::Direction,
     recount,
     state::State,
     tables::{self, UploadState},
-    task::{Task, TaskId},
+    task::Task,
 };
 
 /// Identifies a record. Its text form is `image/<id>`, `cluster`, and so on.

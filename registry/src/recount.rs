@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{image::Image, query::Direction};
 use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
 use crate::{
     changes::ALL,
     encoding::fault,
-    image::{Image, ImageId, Timestamp},
     indexing,
     postings::{Posting, bitmap_chunk_of_row},
-    query::Direction,
     state::State,
     tables::{self, Counters, TableSpec, UploadState, Usage},
     task::Task,

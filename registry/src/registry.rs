@@ -22,19 +22,19 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{ImageId, Timestamp, clock::Clock, trace::Span};
+use glimpse_model::image::{Bounds, Version};
 use glimpse_replication::{
-    Clock, Handle, Impairment, LogIndex, MemberChange, Syncs, Unavailable, transport::Message,
+    Handle, Impairment, LogIndex, MemberChange, Syncs, Unavailable, transport::Message,
 };
-use glimpse_trace::Span;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
     Result,
     clock::TrustedClock,
-    command::{Bounds, Command, CommandId, Envelope},
+    command::{Command, CommandId, Envelope},
     home::Home,
-    image::{ImageId, Timestamp, Version},
     outcome::{Outcome, Rejection},
     store::Reader,
 };
@@ -105,7 +105,6 @@ impl Registry {
     }
 
     /// Returns what keeps this member of a Raft group from doing its work. Always `None` with a database.
-    #[doc(hidden)]
     pub fn impairment(&self) -> Option<Impairment> {
         let impairment = self.group.as_ref()?.impairment()?;
         // Busy CPUs or a busy disk are a reason to hand over the leadership, but no fault of the registry.

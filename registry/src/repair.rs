@@ -4,11 +4,11 @@
 //! The audit and the repair use the same checks, so a repair does nothing if the problem has disappeared since the
 //! audit.
 
+use glimpse_model::image::{Image, Member, PendingDelete};
 use glimpse_replication::Fault;
 
 use crate::{
     encoding::{append_checksum, decode_table_value, encode_table_value},
-    image::{Image, Member, PendingDelete},
     postings::{Posting, bitmap_chunk_of_row},
     recount,
     state::State,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use glimpse_model::status::Status as ImageStatus;
 use glimpse_replication::{Handle, LogIndex, Status, Unavailable};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -14,7 +15,6 @@ use crate::{
     home::Home,
     outcome::Outcome,
     shares,
-    status::Status as ImageStatus,
     store::Reader,
 };
 

@@ -9,6 +9,11 @@ use std::{
     path::Path,
 };
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Image, Member, PendingDelete},
+    query::Direction,
+};
 use glimpse_replication::Fault;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, ReadableTableMetadata as _};
 
@@ -16,9 +21,7 @@ use crate::{
     changes::ALL,
     checkpoint,
     encoding::{append_checksum, decode_table_value, encode_table_value, fault, verify_checksum},
-    image::{Image, ImageId, Member, PendingDelete},
     postings::Posting,
-    query::Direction,
     recount, repair,
     state::State,
     store::Store,

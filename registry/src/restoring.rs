@@ -3,13 +3,13 @@
 //! A restored cluster has the credentials and the pending work of the original, which may still be running. It
 //! therefore changes nothing outside itself until an operator confirms that it replaces the original.
 
+use glimpse_base::ImageId;
 use glimpse_replication::Fault;
 use redb::{ReadableTable as _, WriteTransaction};
 
 use crate::{
     Registry, checkpoint,
     encoding::{decode_table_value, encode_table_value, fault},
-    image::ImageId,
     tables::{META, note_key},
 };
 

@@ -5,13 +5,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::Timestamp;
+use glimpse_model::image::Image;
 use glimpse_replication::LogIndex;
 
 use crate::{
     Result, View,
     cluster::ClusterCommand,
     command::Command,
-    image::{Image, Timestamp},
     machine::{Change, UploadState},
     tables,
 };

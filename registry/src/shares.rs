@@ -2,12 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use glimpse_base::Timestamp;
+use glimpse_model::image::Attributes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{
-    image::{Attributes, Timestamp},
-    replicated::MAX_LARGE_WRITES,
-};
+use crate::replicated::MAX_LARGE_WRITES;
 
 /// How many large writes a node has under way at a time for one project.
 pub const LARGE_WRITES_PER_PROJECT: usize = MAX_LARGE_WRITES - 1;
@@ -35,7 +34,6 @@ pub(crate) async fn acquire_project_large_write_permit() -> Option<OwnedSemaphor
 
 /// Returns true if an update does nothing but narrow an image's visibility or allow its deletion. No share refuses such
 /// an update. An image can have only a few in a row, so they cannot fill a disk or a backlog.
-#[doc(hidden)]
 pub fn only_revokes_access(before: &Attributes, after: &Attributes) -> bool {
     // Visibilities are ordered from public to private.
     let narrows = after.visibility > before.visibility || before.protected && !after.protected;

@@ -11,6 +11,11 @@
 
 use std::{io, ops::Bound, os::unix::fs::OpenOptionsExt as _, path::Path, sync::Arc};
 
+use glimpse_base::{Timestamp, formats::TABLE_FORMAT};
+use glimpse_model::{
+    image::{Location, PendingDelete},
+    query::Direction,
+};
 use glimpse_replication::{
     Fault, LogIndex, StartError, StateMachine as _, disk::RealDisk, transport::Snapshot,
 };
@@ -21,14 +26,12 @@ use crate::{
     OpenError, checkpoint,
     cluster::Cluster,
     encoding::{decode_table_value, encode_table_value, fault},
-    image::{Location, PendingDelete, Timestamp},
-    query::Direction,
     rescue,
     state::State,
     store::{Remember, Store},
     tables::{
         ALL, CLOSED, CLUSTER_KEY, DELETES_BY_IMAGE, FLAW, MARK_KEY, META, META_KEY, Meta,
-        PENDING_DELETES, TABLE_FORMAT, TableSpec, note_key,
+        PENDING_DELETES, TableSpec, note_key,
     },
     view::View,
 };
@@ -484,7 +487,6 @@ impl Salvaged {
     }
 
     /// Returns the recovered records.
-    #[doc(hidden)]
     pub fn view(&self) -> &View {
         &self.view
     }

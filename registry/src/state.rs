@@ -4,8 +4,12 @@
 //! transaction (see `store`). Until it finishes, the frozen changes form a middle layer between the checkpoint and the
 //! newest changes.
 
-use std::{ops::Bound, ops::RangeInclusive, sync::Arc};
+use std::{
+    ops::{Bound, RangeInclusive},
+    sync::Arc,
+};
 
+use glimpse_model::query::Direction;
 use glimpse_replication::Fault;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -18,7 +22,6 @@ use crate::{
     events::stored::Outbox,
     layers::{Layer, LayeredBitmap, Layers, Value},
     postings::{Kind, Posting, encode_row_bitmap},
-    query::Direction,
     tables::{DEDUP_HISTORY, META, META_KEY, Meta, POSTINGS, TableSpec},
     totals::RunningTotals,
 };

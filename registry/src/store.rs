@@ -14,6 +14,8 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{ImageId, Timestamp, formats::TABLE_FORMAT};
+use glimpse_model::image::Image;
 use glimpse_replication::{
     Committed, Fault, LogIndex, StateMachine, disk::Disk, planted::is_planted, transport::Snapshot,
 };
@@ -22,6 +24,7 @@ use redb::{
     Database, ReadableDatabase as _, StorageBackend, WriteTransaction, backends::FileBackend,
 };
 
+pub use crate::dedup::Remember;
 use crate::{
     OpenError,
     backend::{PacedBackend, Pacing, SimulatedBackend},
@@ -37,7 +40,6 @@ use crate::{
         signals::EventSignals,
         stored::{Outbox, QUEUE_KEY, SPAN_KEYS},
     },
-    image::{Image, ImageId, Timestamp},
     layers::Value,
     machine::{Change, decide},
     member_counts::MemberCounts,
@@ -45,13 +47,11 @@ use crate::{
     read_cache::ReadCache,
     snapshot,
     state::State,
-    tables::{self, CLOSED, FORMAT_KEY, IDS, META, META_KEY, Meta, RECORDS, TABLE_FORMAT},
+    tables::{self, CLOSED, FORMAT_KEY, IDS, META, META_KEY, Meta, RECORDS},
     verified::{Damage, VerifyingBackend},
     view::View,
     writer::{self, MachineState},
 };
-
-pub use crate::dedup::Remember;
 
 /// The tables and the state machine that changes them. The Raft thread owns the store, and readers use a [`Reader`].
 pub struct Store {

@@ -5,6 +5,13 @@
 
 use std::{ops::Bound, sync::Arc};
 
+use glimpse_base::formats::TABLE_FORMAT;
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Member, PendingDelete, Upload},
+    import::TaskId,
+    query::Direction,
+};
 use glimpse_replication::{Fault, LogIndex};
 use redb::TableDefinition;
 use serde::{Deserialize, Serialize};
@@ -12,10 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cluster::Cluster,
     encoding::{decode_table_value, fault, verify_checksum},
-    image::{Image, ImageId, Member, PendingDelete, Timestamp, Upload},
-    query::Direction,
     state::State,
-    task::{Task, TaskId},
+    task::Task,
 };
 
 /// Identifies a table that maps byte keys to byte values.
@@ -44,9 +49,6 @@ impl TableSpec {
         TableDefinition::new(self.name)
     }
 }
-
-/// The version of the table layout. Tables with any other version are refused when opened.
-pub const TABLE_FORMAT: u32 = 2;
 
 /// Holds miscellaneous state:
 /// - [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes
@@ -90,12 +92,12 @@ const READING_METADEFS: &str = "reading metadata definitions";
 
 /// Namespace name → namespace id (16 bytes) and a checksum.
 pub(crate) const NAMES: TableSpec = TableSpec::new(10, "metadef_names", READING_METADEFS);
-/// The metadata definition namespaces: namespace id → [`crate::metadef::Namespace`].
+/// The metadata definition namespaces: namespace id → [`glimpse_model::metadef::Namespace`].
 pub(crate) const NAMESPACES: TableSpec = TableSpec::new(11, "metadef_namespaces", READING_METADEFS);
-/// Namespace id, kind, name → [`crate::metadef::Definition`].
+/// Namespace id, kind, name → [`glimpse_model::metadef::Definition`].
 pub(crate) const DEFINITIONS: TableSpec =
     TableSpec::new(12, "metadef_definitions", READING_METADEFS);
-/// Resource type name → [`crate::metadef::ResourceType`].
+/// Resource type name → [`glimpse_model::metadef::ResourceType`].
 pub(crate) const RESOURCE_TYPES: TableSpec =
     TableSpec::new(13, "metadef_resource_types", READING_METADEFS);
 
@@ -194,7 +196,7 @@ pub struct Usage {
     pub reserved: u64,
     /// Number of images.
     pub images: u64,
-    /// Number of images that are receiving data ([`crate::status::Status::transfers`]) or being copied.
+    /// Number of images that are receiving data ([`glimpse_model::status::Status::transfers`]) or being copied.
     pub transfers: u64,
     /// Bytes of images that are uploading, importing or being copied, plus the bytes reserved by uploads to staging.
     pub staged: u64,

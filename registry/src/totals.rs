@@ -6,14 +6,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use glimpse_model::{image::Image, query::Direction};
 use parking_lot::Mutex;
 
 use crate::{
     Result, View,
     changes::ALL,
     encoding::decode_table_value,
-    image::Image,
-    query::Direction,
     tables::{RECORDS, USAGE, Usage},
 };
 
@@ -77,7 +76,6 @@ fn merge_copy_totals(totals: &mut CopyTotals, other: &CopyTotals, sign: i128) {
 impl View {
     /// Returns the totals of all recorded copies, including those of deleted images that can still be restored. The
     /// first call after the tables were opened reads every record.
-    #[doc(hidden)]
     pub fn copy_totals(&self) -> Result<CopyTotals> {
         let running = &self.state().totals;
         let mut at_opening = running.at_opening.lock();
@@ -97,7 +95,6 @@ impl View {
     }
 
     /// Returns the usage counters of every owner. `None` stands for the images without an owner.
-    #[doc(hidden)]
     pub fn usage_by_owner(&self) -> Result<Vec<(Option<String>, Usage)>> {
         let mut owners = Vec::new();
         for entry in self.state().rows(USAGE, ALL, Direction::Ascending)? {

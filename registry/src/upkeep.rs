@@ -4,12 +4,10 @@
 //! it applies the command. Writes made since the inconsistency was found are therefore harmless, and nodes that were
 //! already consistent change nothing. No repair changes a record, and every node returns the same outcome.
 
+use glimpse_base::{ImageId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cluster::Duty,
-    image::{ImageId, Timestamp},
-};
+use crate::cluster::Duty;
 
 /// A maintenance operation, carried by [`crate::command::Command::Upkeep`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

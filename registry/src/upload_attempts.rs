@@ -1,7 +1,7 @@
 //! Names the internal records in which the API describes the first attempt of an upload, so that it can recognize a
 //! repetition that lacks the start of the file. Such a record is obsolete once its image has data or is deleted.
 
-use crate::image::ImageId;
+use glimpse_base::ImageId;
 
 const PREFIX: &str = "upload-attempt/";
 

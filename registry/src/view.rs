@@ -2,6 +2,14 @@
 
 use std::{ops::Bound, sync::Arc};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Location, Member, PendingDelete, UploadRow, Visibility},
+    import::TaskId,
+    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
+    query::{Direction, Scope},
+    status::Status,
+};
 use glimpse_replication::{Fault, LogIndex};
 
 use crate::{
@@ -9,16 +17,12 @@ use crate::{
     changes::{ALL, KeyRange},
     cluster::Cluster,
     encoding::{decode_table_value, fault},
-    image::{Image, ImageId, Location, Member, PendingDelete, Timestamp, UploadRow, Visibility},
     machine::MetadefView as _,
-    metadef::{Definition, Kind, Namespace, NamespaceId, ResourceType},
     postings::{self, Posting},
-    query::{Direction, Scope},
     recount,
     state::State,
-    status::Status,
     tables::{self, NAMESPACES, RESOURCE_TYPES, UploadState, Usage},
-    task::{Task, TaskId},
+    task::Task,
 };
 
 /// A consistent, read-only snapshot of the registry. Cheap to create and to clone.
@@ -51,7 +55,6 @@ impl View {
     }
 
     /// Returns those of `ids` that name no active or deactivated image. It reads only indexes, and decodes no record.
-    #[doc(hidden)]
     pub fn images_without_data(
         &self,
         ids: impl IntoIterator<Item = ImageId>,

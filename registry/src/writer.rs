@@ -3,6 +3,11 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Member},
+    import::TaskId,
+};
 use glimpse_replication::{Fault, LogIndex, planted::is_planted};
 
 use crate::{
@@ -11,7 +16,6 @@ use crate::{
     command::CommandId,
     dedup::DedupIndex,
     encoding::{append_checksum, encode_table_value, fault},
-    image::{Image, ImageId, Member, Timestamp},
     machine::{Change, MetadefView, Outbox, StateView},
     member_counts::MemberCounts,
     outcome::Remembered,
@@ -21,7 +25,7 @@ use crate::{
     repair, rewind,
     state::State,
     tables::{self, CLOSED, Counters, UploadState, Usage},
-    task::{Task, TaskId},
+    task::Task,
     totals::RunningTotals,
 };
 

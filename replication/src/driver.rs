@@ -4,8 +4,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::clock::Clock;
+
 use crate::{
-    Clock, Fault, StateMachine, Unavailable,
+    Fault, StateMachine, Unavailable,
     core::Core,
     handle::Shared,
     impairment::{DelaySampler, Speed},

@@ -1,9 +1,10 @@
 //! Election timeouts drawn from a seed. raft-rs draws them from the thread-local random generator, which would make
 //! runs impossible to reproduce.
 
+use glimpse_base::random::Random;
 use raft::{Raft, StateRole};
 
-use crate::{log::Log, random::Random};
+use crate::log::Log;
 
 /// Draws a new election timeout whenever the term, the role or the leader changes.
 pub(crate) struct ElectionTimeouts {

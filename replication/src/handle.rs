@@ -11,13 +11,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::clock::Clock;
 use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::{
-    Clock, Config, Fault, Impairment, Leader, LogIndex, MemberChange, Seams, StartError,
-    StateMachine, Status, Unavailable,
+    Config, Fault, Impairment, Leader, LogIndex, MemberChange, Seams, StartError, StateMachine,
+    Status, Unavailable,
     core::{Core, Parts},
     driver::{self, Driver, STOPPED},
     impairment::STALL_TIMEOUT,
@@ -289,7 +290,6 @@ impl<O: Send + 'static> Handle<O> {
     }
 
     /// Returns what keeps this member from doing its work, if anything does. Never waits for the Raft thread.
-    #[doc(hidden)]
     pub fn impairment(&self) -> Option<Impairment> {
         let shared = &self.0.shared;
         let now = shared.clock.monotonic();

@@ -11,13 +11,11 @@
 //!
 //! Time, disk and network are reached only through traits ([`Clock`], [`disk::Disk`], [`transport::Transport`]), so
 //! that a whole cluster can be simulated on one thread from one seed.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_base::clock::Clock;
 
 pub mod core;
 pub mod disk;
@@ -32,7 +30,6 @@ mod members;
 mod offline;
 pub mod planted;
 mod proposals;
-pub mod random;
 mod read;
 mod ready;
 mod syncs;
@@ -46,22 +43,12 @@ pub use crate::{
     offline::salvage,
     syncs::Syncs,
 };
-#[doc(hidden)]
 pub use impairment::Impairment;
-#[doc(hidden)]
 pub use log::{is_disk_full, release_spare_segment};
 use transport::Snapshot;
 
 /// A position in the replicated log. The first entry is 1; 0 means "nothing yet".
 pub type LogIndex = u64;
-
-/// The source of time for this crate and the crates that depend on it.
-pub trait Clock: Send + Sync + 'static {
-    /// Time since an arbitrary fixed point; never goes backwards.
-    fn monotonic(&self) -> Duration;
-    /// Time since the Unix epoch; may jump.
-    fn wall(&self) -> Duration;
-}
 
 /// One committed command, as handed to [`StateMachine::apply`].
 #[derive(Debug, Clone)]
@@ -86,7 +73,6 @@ pub struct Fault {
 
 impl Fault {
     /// Creates the fault for the failed operation `what`.
-    #[doc(hidden)]
     pub fn new(what: &'static str, cause: impl ToString) -> Self {
         let cause = cause.to_string();
         Self { what, cause }
@@ -122,7 +108,6 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the free bytes that the log's disk must have beyond [`StateMachine::room`], for commands that are
     /// already on their way when the disk is found to be almost full.
-    #[doc(hidden)]
     fn margin(&self) -> u64 {
         0
     }

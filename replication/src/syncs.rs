@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::disk_wait::Device;
+use glimpse_base::concurrency::disk_wait::Device;
 use parking_lot::Mutex;
 
 /// The length of a measurement window. The slowest fsync is reported during its own window and the next one.
@@ -89,7 +89,6 @@ impl Syncs {
     }
 
     /// Returns true if recent fsyncs were slow because of the disk itself.
-    #[doc(hidden)]
     pub fn is_disk_slow(&self) -> bool {
         let mut slowest = self.slowest.lock();
         slowest.rotate_window(Instant::now());

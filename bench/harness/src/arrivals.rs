@@ -6,7 +6,7 @@
 use std::{path::PathBuf, str::FromStr, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 /// Maximum number of requests in one run. The whole schedule is held in memory.
 const MAX_REQUESTS: f64 = 10e6;
@@ -99,7 +99,7 @@ impl Arrivals {
                 }
             }
             Self::Trace(file) => {
-                let text = glimpse_text::read_at_most(file, 1 << 30)
+                let text = glimpse_base::text::read_at_most(file, 1 << 30)
                     .with_context(|| format!("reading {}", file.display()))?;
                 all = parse_trace(&text).with_context(|| file.display().to_string())?;
                 all.retain(|at| *at < seconds);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::arrivals::random_fraction;
 
@@ -39,7 +39,7 @@ pub(crate) fn synthetic_reads(size: u64) -> Vec<Read> {
 
 /// Loads recorded reads from a file with an offset and a length in bytes on each line. `#` starts a comment.
 pub(crate) fn load_reads(file: &Path, size: u64) -> Result<Vec<Read>> {
-    let text = glimpse_text::read_at_most(file, 1 << 30);
+    let text = glimpse_base::text::read_at_most(file, 1 << 30);
     let text = text.with_context(|| format!("reading {}", file.display()))?;
     let reads = parse(&text).with_context(|| file.display().to_string())?;
     let reads = clip_reads(reads, size);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::PathBuf, str::FromStr};
 
 use anyhow::{Context, Result, ensure};
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::text::terminal::escape_inline;
 
 use super::{
     EXIT_BOTTLENECK, EXIT_THRESHOLD, compare_page,

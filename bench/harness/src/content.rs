@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 use http_body::{Body, Frame, SizeHint};
 
 /// The amount that [`Random`] adds to its state for each number. Knowing it allows seeking to any position in the

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::outcome::Latency;
 

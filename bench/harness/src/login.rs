@@ -8,9 +8,9 @@ use std::{
 };
 
 use anyhow::{Error, Result, ensure};
+use glimpse_base::http_client::{self, Proxies};
 use glimpse_client::{Client, Login, StallPolicy};
-use glimpse_config::cloud::{self, Cloud, credentials};
-use glimpse_tls::http_client::{self, Proxies};
+use glimpse_keystone::cloud::{self, Cloud, credentials};
 use reqwest::{ClientBuilder, header::HeaderValue};
 use tokio::sync::Mutex;
 

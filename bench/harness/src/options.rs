@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, sync::Arc, time
 
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
-use glimpse_host::values::{format_size, parse_duration, parse_size};
-use glimpse_replication::random::Random;
+use glimpse_base::{
+    random::Random,
+    values::{format_size, parse_duration, parse_size},
+};
 use jiff::Timestamp;
 
 use super::{

@@ -205,7 +205,7 @@ impl Outcome {
     pub(crate) const FORMAT: u32 = FORMAT;
 
     pub(crate) fn read(file: &Path) -> Result<Self> {
-        let text = glimpse_text::read_at_most(file, 1 << 30);
+        let text = glimpse_base::text::read_at_most(file, 1 << 30);
         let text = text.with_context(|| format!("reading {}", file.display()))?;
         let outcome: Self = serde_json::from_str(&text)
             .with_context(|| format!("{} is not a results file of `run --json`", file.display()))?;

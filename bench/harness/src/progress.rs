@@ -2,7 +2,7 @@
 
 use std::{io::Write as _, time::Duration};
 
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::text::terminal::escape_inline;
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Prints a line. Unlike `eprintln!` it ignores errors, so a run still cleans up after its SSH connection has dropped.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::arrivals::{Arrival, random_fraction};
 

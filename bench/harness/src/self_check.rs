@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 use tokio::{
     runtime::Handle,
     sync::Semaphore,

@@ -1,7 +1,6 @@
 //! Prints the result of a run, and the list of scenarios, to the terminal.
 
-use glimpse_host::values::format_size;
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::{text::terminal::escape_inline, values::format_size};
 
 use super::{
     outcome::{Outcome, RampStep},

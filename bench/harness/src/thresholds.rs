@@ -3,7 +3,7 @@
 use std::{str::FromStr, time::Duration};
 
 use anyhow::Result;
-use glimpse_host::values::{parse_duration, parse_size};
+use glimpse_base::values::{parse_duration, parse_size};
 
 use super::{
     outcome::{Outcome, ThresholdResult},

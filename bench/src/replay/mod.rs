@@ -7,7 +7,7 @@ mod policies;
 mod traces;
 
 pub(crate) use admission::{RULES, simulate_cache_traffic};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 pub(crate) use plot::draw;
 pub(crate) use policies::{POLICIES, belady_optimal, fetched_images};
 pub(crate) use traces::{SLOTS, Trace, WORKLOADS};

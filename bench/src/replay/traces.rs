@@ -2,7 +2,7 @@
 //! cloud, and is determined by its parameters and a seed. The parameters were fixed before any policy was tuned against
 //! them.
 
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::ChunkRead;
 

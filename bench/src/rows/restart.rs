@@ -15,9 +15,11 @@ use std::{
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
+use glimpse_base::{
+    clock::{Clock as _, SystemClock},
+    data_dir::DataDir,
+};
 use glimpse_cache::{Cache, ChunkName, Source};
-use glimpse_host::{clock::SystemClock, data_dir::DataDir};
-use glimpse_replication::Clock as _;
 use redb::{Database, Durability, TableDefinition};
 
 use crate::{

@@ -8,7 +8,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use glimpse_registry::{command::ImageData, image::Location, status::Status};
+use glimpse_model::{image::Location, status::Status};
+use glimpse_registry::command::ImageData;
 use serde_json::Value;
 
 use crate::{

@@ -19,13 +19,11 @@ use crate::{
 
 impl Cache {
     /// Opens an image file of `length` bytes on the disk tier's file system. Blocks.
-    #[doc(hidden)]
     pub fn open_local_image_file(&self, path: &Path, length: u64) -> io::Result<LocalFile> {
         LocalFile::open(path, length, &self.pool)
     }
 
     /// Returns the chunk at `index` without waiting, if it is resident in memory and recently verified.
-    #[doc(hidden)]
     pub fn get_local_file_chunk(&self, file: &Arc<LocalFile>, index: u32) -> Option<Bytes> {
         let bytes = file.get(index)?;
         add_to_counter(&self.counters.hits, 1);
@@ -34,7 +32,6 @@ impl Cache {
 
     /// Returns the content of `part`, a slice of one of the file's chunks, in memory that no change of the file affects.
     /// Its pages were recently verified, so the read does not wait for the disk.
-    #[doc(hidden)]
     pub fn copy_from_local_file(
         self: &Arc<Self>,
         file: &Arc<LocalFile>,
@@ -109,7 +106,6 @@ impl Cache {
 
     /// Verifies the chunk at `index` under a permit from `source`. Returns `None` if the chunk is unreadable or does not
     /// match `name`. Other readers of the chunk wait for this future, so the caller must keep polling it.
-    #[doc(hidden)]
     pub async fn verify_local_file_chunk(
         &self,
         file: &Arc<LocalFile>,

@@ -30,7 +30,6 @@ pub trait Source: Send + Sync + 'static {
     fn read(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, String>> + Send;
 
     /// Reads the chunk for the cache. A source overrides this to pass a typed error to `Cache::read_chunk_with_typed_error`.
-    #[doc(hidden)]
     fn read_typed(&self, len: u32) -> impl Future<Output = Result<Vec<Bytes>, FillError>> + Send {
         async move {
             self.read(len)

@@ -9,7 +9,8 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_text::durable;
+use glimpse_base::durable;
+use glimpse_base::formats::POOL_FORMAT;
 
 use super::{
     file_system,
@@ -21,8 +22,6 @@ use crate::{
     errors::{Error, none_if_not_found},
 };
 
-/// The disk tier format version that this build writes, and the only one it reads.
-pub const POOL_FORMAT: u32 = 1;
 const FORMAT_LINE: &str = "glimpse cache pool ";
 /// File name prefix for segments that could not be opened. They are kept for diagnosis until the next start. An entry
 /// that is not a regular file is never removed, since it uses none of the pool's space.

@@ -46,7 +46,6 @@ const OFTEN_COPIED: u64 = 24;
 const MIN_COUNTED_BYTES: usize = 32 << 10;
 
 /// An open image file, and when each of its chunks was verified.
-#[doc(hidden)]
 pub struct LocalFile {
     file: Arc<File>,
     map: FileMap,

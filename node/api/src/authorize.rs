@@ -10,14 +10,14 @@ use glimpse_auth::{
         image::{self, Denied},
     },
 };
+use glimpse_base::ImageId;
 use glimpse_data::stores::location_repair;
-use glimpse_registry::{
-    View,
-    image::{Image, ImageId, Visibility},
+use glimpse_model::{
+    image::{Image, Visibility},
     query::Scope,
-    restoring,
     status::Status,
 };
+use glimpse_registry::{View, restoring};
 
 use crate::{ApiError, ApiResult, state::ApiState};
 
@@ -176,10 +176,11 @@ pub(crate) fn is_shared_image_member(context: &Context, image: &Image) -> bool {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use glimpse_registry::{image::Timestamp, status::Status};
+    use glimpse_base::Timestamp;
+    use glimpse_model::status::Status;
+    use glimpse_protocol::attribute;
 
     use super::*;
-    use glimpse_protocol::attribute;
 
     fn shared_image_owned_by(owner: &str) -> Image {
         Image {
@@ -187,7 +188,7 @@ mod tests {
             row: 0,
             version: 1,
             status: Status::Active,
-            attributes: glimpse_registry::image::Attributes {
+            attributes: glimpse_model::image::Attributes {
                 owner: Some(owner.to_owned()),
                 tags: BTreeSet::new(),
                 properties: BTreeMap::new(),

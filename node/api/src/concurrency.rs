@@ -1,6 +1,6 @@
 //! Lets a handler wait for a lock or permit within a time limit, and run blocking work off the async threads.
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use tokio::{sync::Mutex, task::JoinError, time::timeout};
 
 use crate::{ApiError, ApiResult, metrics::ApiMetrics, state::ApiState};
@@ -40,7 +40,7 @@ pub(crate) async fn acquire_with_timeout<T>(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> ApiResult<T> {
-    join_propagating_panic(glimpse_concurrency::spawn_blocking(work)).await
+    join_propagating_panic(glimpse_base::concurrency::spawn_blocking(work)).await
 }
 
 /// Waits for a task. A panic in it is propagated to the request handler.

@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn refused_transition_uses_given_http_status() {
-        use glimpse_registry::status::Status;
+        use glimpse_model::status::Status;
         let refusal = || {
             RegistryError::Rejected(Rejection::ForbiddenMove {
                 from: Status::Queued,

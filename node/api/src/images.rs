@@ -24,21 +24,18 @@ use glimpse_auth::{
     Context,
     policy::{self, image::check_project},
 };
+use glimpse_base::ImageId;
 use glimpse_data::{
-    key_deletion,
+    records::key_deletion,
     usage::{self, listing::UsePage},
 };
+use glimpse_model::image::{Attributes, Image, Visibility};
 use glimpse_protocol::{
     attribute, hold,
     list_query::{self, BadQuery, Listing},
 };
 use glimpse_registry::{
-    Error::Rejected,
-    View,
-    command::ImageData,
-    image::{Attributes, Image, ImageId, Visibility},
-    outcome::Rejection,
-    shares::only_revokes_access,
+    Error::Rejected, View, command::ImageData, outcome::Rejection, shares::only_revokes_access,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use serde_json::{Map, Value};
@@ -462,7 +459,8 @@ pub(crate) async fn delete_image(
                     // Delete the image's encryption key in a separate task, which a client disconnect cannot cancel.
                     let app = Arc::clone(app);
                     drop(
-                        glimpse_concurrency::spawn(async move { key.delete_key(&app).await }).await,
+                        glimpse_base::concurrency::spawn(async move { key.delete_key(&app).await })
+                            .await,
                     );
                 }
                 return Ok(no_content());

@@ -9,9 +9,9 @@ use axum::{
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use glimpse_auth::{AuthRequest, Context, temp_urls};
+use glimpse_base::{ImageId, metrics::Metrics};
 use glimpse_cache::Mappings;
 use glimpse_config::AuthMode;
-use glimpse_host::metrics::Metrics;
 use glimpse_http::{
     access::AccessLogEntry,
     admin::panic_message,
@@ -20,7 +20,6 @@ use glimpse_http::{
     serve::{Client, RunningListener, Server, Service},
 };
 use glimpse_protocol::chunk_use::ChunkUse;
-use glimpse_registry::image::ImageId;
 use http::{Method, Request, StatusCode, header};
 use percent_encoding::percent_decode_str;
 use tokio_util::sync::CancellationToken;

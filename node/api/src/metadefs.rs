@@ -18,11 +18,10 @@ use glimpse_auth::{
     },
 };
 use glimpse_config::Limits;
+use glimpse_model::metadef::{MetadefBounds, MetadefCommand, Namespace, NamespaceId};
 use glimpse_registry::{
-    Error as RegistryError,
-    Error::Rejected,
+    Error::{self as RegistryError, Rejected},
     View,
-    metadef::{MetadefBounds, MetadefCommand, Namespace, NamespaceId},
     outcome::Rejection,
 };
 use http::HeaderMap;
@@ -44,7 +43,6 @@ pub(crate) async fn list_resource_types(app: &ApiState, context: &Context) -> Ap
 }
 
 /// Validates the contents of a namespace file as the API would, and returns the command that creates the namespace.
-#[doc(hidden)]
 pub fn create_namespace_command(file: &Value, limits: &Limits) -> Result<MetadefCommand, String> {
     let (attributes, definitions) =
         bodies::parse_namespace_file(file).map_err(|error| error.0.message)?;

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use glimpse_host::metrics::{Counter, Family, Gauge, ReasonLabel, set_counter, set_gauge};
+use glimpse_base::metrics::{Counter, Family, Gauge, ReasonLabel, set_counter, set_gauge};
 
 use crate::memory::MemoryBudget;
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics that only the API of a node counts.
     pub struct ApiMetrics {
         http_panics: Counter = "http_panics_total",
@@ -64,7 +64,7 @@ fn current_unix_seconds() -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use glimpse_host::metrics::Metrics;
+    use glimpse_base::metrics::Metrics;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 //! Glance. Glance decodes a path before routing it, returns its own method lists with a `405`, and accepts neither a
 //! trailing slash nor an implicit HEAD.
 
+use glimpse_base::ImageId;
 use glimpse_config::Config;
-use glimpse_registry::image::ImageId;
 use http::Method;
 
 use crate::routes::find_route;

@@ -13,7 +13,7 @@ use std::{future::ready, sync::Arc};
 
 use axum::body::Body;
 use glimpse_auth::Context;
-use glimpse_registry::metadef::Kind;
+use glimpse_model::metadef::Kind;
 use http::{Method, Request, request::Parts};
 
 use crate::{

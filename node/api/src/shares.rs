@@ -3,14 +3,10 @@
 
 use axum::body::Body;
 use glimpse_auth::Context;
-use glimpse_concurrency::fair_share::ProjectSemaphores;
+use glimpse_base::{ImageId, concurrency::fair_share::ProjectSemaphores, disk_space::DiskSpace};
 use glimpse_config::Config;
 use glimpse_data::upload::{UploadError, pipeline::TransferError};
-use glimpse_host::disk_space::DiskSpace;
-use glimpse_registry::{
-    image::ImageId,
-    shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits},
-};
+use glimpse_registry::shares::{DailyCounters, LARGE_WRITES_PER_PROJECT, with_large_write_permits};
 use glimpse_store::StoreError;
 use http::{Method, Request};
 use http_body::Body as _;
@@ -244,7 +240,7 @@ pub(crate) async fn run_url_check_with_permit<T: Send + 'static>(
     check: impl Future<Output = T> + Send + 'static,
 ) -> ApiResult<T> {
     let permit = acquire_project_permit(app, &app.shares.lookups, context).await?;
-    let task = glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+    let task = glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
         let _permit = permit;
         check.await
     }));

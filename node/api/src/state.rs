@@ -3,8 +3,8 @@
 use std::{ops::Deref, sync::Arc};
 
 use bytes::Bytes;
+use glimpse_base::telemetry::{self, AccessLog};
 use glimpse_data::services::Services;
-use glimpse_host::telemetry::{self, AccessLog};
 use http::HeaderMap;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;

@@ -4,10 +4,11 @@ pub(crate) mod task_view;
 
 use axum::body::Body;
 use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_model::import::TaskId;
 use glimpse_protocol::list_query::{self, BadQuery};
 use glimpse_registry::{
     View,
-    task::{Source, Task, TaskId, TaskKind, TaskStatus},
+    task::{Source, Task, TaskKind, TaskStatus},
 };
 use http::{HeaderValue, Request, StatusCode, header};
 use serde_json::{Value, json};

@@ -4,10 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::policy::Sources;
-use glimpse_concurrency::fair_share::ProjectSemaphores;
+use glimpse_base::{ImageId, concurrency::fair_share::ProjectSemaphores};
 use glimpse_config::Config;
 use glimpse_data::testing::{Fixture, attributes};
-use glimpse_registry::image::{ImageId, Visibility};
+use glimpse_model::image::Visibility;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};

@@ -46,7 +46,6 @@ pub enum Error {
     #[error("the key manager is unavailable: {0}")]
     Unavailable(String),
     /// The secret was not deleted, because it has registered consumers.
-    #[doc(hidden)]
     #[error("the secret has consumers")]
     InUse,
 }

@@ -4,9 +4,6 @@
 //! decides what that caller may do. [`keystone`] and [`key_manager`] are the clients of Keystone and Barbican.
 //! [`quotas`] looks up a project's limits in Keystone, and [`signatures`] fetches signing certificates from Barbican.
 //! [`reload`] replaces the policy together with the configuration.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod context;
 mod encoding;
@@ -19,26 +16,24 @@ pub mod quotas;
 pub mod reload;
 mod request;
 pub mod signatures;
-#[doc(hidden)]
 pub mod temp_urls;
 pub mod tokens;
 mod trusted_headers;
 
 use std::sync::{Arc, LazyLock};
 
+pub use context::Context;
+use glimpse_base::metrics::Metrics;
 use glimpse_config::{AuthConfig, AuthMode};
-use glimpse_host::metrics::Metrics;
 use http::{HeaderMap, HeaderValue};
+pub use request::{AuthError, AuthRequest, Unauthorized};
 use tokens::TokenValidator;
+pub use trusted_headers::NAMES as IDENTITY_HEADERS;
 
 use crate::{
     keystone::{Keystone, SetupError},
     policy::Policy,
 };
-
-pub use context::Context;
-pub use request::{AuthError, AuthRequest, Unauthorized};
-pub use trusted_headers::NAMES as IDENTITY_HEADERS;
 
 /// Authenticates requests in the configured auth mode.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! The metrics of token validation, of the policy and of configuration reloads.
 
-use glimpse_host::metrics::{Counter, Family, Gauge, Histogram, OutcomeLabel, set_gauge};
+use glimpse_base::metrics::{Counter, Family, Gauge, Histogram, OutcomeLabel, set_gauge};
 
 use crate::{Auth, tokens::TokenValidator};
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of authentication, authorization and reloads.
     pub struct AuthMetrics {
         auth_cache_hits: Counter = "auth_cache_hits_total",

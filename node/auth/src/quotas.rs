@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::single_flight::SingleFlight;
+use glimpse_base::concurrency::single_flight::SingleFlight;
 use glimpse_config::Config;
-use glimpse_registry::command::Bounds;
+use glimpse_model::image::Bounds;
 
 use crate::{
     keystone::{Error, Keystone, Limits},
@@ -69,7 +69,6 @@ impl Quotas {
     }
 
     /// Returns the client that reads unified limits, if they are on.
-    #[doc(hidden)]
     pub fn keystone(&self) -> Option<&Arc<Keystone>> {
         Some(&self.unified.as_ref()?.keystone)
     }

@@ -3,8 +3,10 @@
 //! Reloadable keys take effect, and other changed keys are reported as needing a restart. If anything in the new
 //! configuration is invalid, nothing changes. The module is in this crate because a reload also replaces the policy.
 
+use std::{env::VarsOs, path::Path};
+
+use glimpse_base::{telemetry, tls::Certificate};
 use glimpse_config::{Config, ConfigError, LiveConfig, Problem, changed_keys};
-use glimpse_host::{telemetry, tls::Certificate};
 use glimpse_http::serve::open_files;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +51,8 @@ pub enum ReloadError {
 pub struct ReloadTargets<'a> {
     /// The configuration in effect.
     pub config: &'a LiveConfig,
+    /// Loads the configuration again, in the way in which it was loaded at the start.
+    pub load: fn(Option<&Path>, VarsOs) -> Result<Config, ConfigError>,
     /// The metrics, which record the outcome of the reload.
     pub metrics: &'a AuthMetrics,
     /// The policy, or `None` on an edge that leaves all authorization to its upstream.
@@ -91,7 +95,7 @@ impl ReloadTargets<'_> {
 
     fn try_reload(&self, warnings: impl FnOnce() -> Vec<Problem>) -> Result<Reloaded, ReloadError> {
         let config = self.config;
-        let mut new = Config::load(config.file.as_deref(), std::env::vars_os())?;
+        let mut new = (self.load)(config.file.as_deref(), std::env::vars_os())?;
         if let Some(report) = &new.glance {
             report.check()?;
         }

@@ -6,10 +6,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use glimpse_base::{ImageId, Secret, values::format_duration};
 use glimpse_config::TempUrlsConfig;
-use glimpse_host::values::{Secret, format_duration};
 use glimpse_http::error::HttpError;
-use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts};
 use percent_encoding::percent_decode_str;
 use ring::hmac;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use glimpse_base::metrics::Metrics;
 use glimpse_config::{AuthConfig, AuthMode};
-use glimpse_host::metrics::Metrics;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::{Auth, AuthError, AuthRequest, Context, Unauthorized};

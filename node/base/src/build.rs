@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use glimpse_registry::cluster::FEATURES;
+use crate::formats::FEATURES;
 
 /// The version of this build.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

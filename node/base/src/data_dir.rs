@@ -27,8 +27,6 @@
 
 pub mod admin_token;
 mod checksum;
-#[doc(hidden)]
-pub mod clock_file;
 mod error;
 mod files;
 mod identity;
@@ -42,7 +40,6 @@ use std::{
     time::Duration,
 };
 
-use glimpse_text::durable;
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
@@ -59,6 +56,7 @@ pub use self::{
     files::replace,
     identity::{FORMAT_VERSION, Formats, Identity, InitialIdentity, new_raft_id},
 };
+use crate::durable;
 
 /// The marker file that exists once a registry has been created.
 const REGISTRY_MARK: &str = "REGISTRY";

@@ -47,7 +47,6 @@ const NETWORK_FILE_SYSTEMS: [u32; 15] = [
 ];
 
 /// Returns true if `path` is on a network or cluster file system. Blocks on disk I/O.
-#[doc(hidden)]
 pub fn is_on_network_file_system(path: &Path) -> io::Result<bool> {
     Ok(NETWORK_FILE_SYSTEMS.contains(&(rustix::fs::statfs(path)?.f_type as u32)))
 }

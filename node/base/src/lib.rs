@@ -1,21 +1,33 @@
-//! What the process needs from its host: the clock, the data directory, TLS certificates, logs, metrics and overload
-//! detection. The crate also parses sizes, durations and timestamps.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
+//! What every other crate builds on: IDs and times, text and durable files, the data directory, TLS and HTTP clients,
+//! logs, traces and metrics, and small tools for concurrency. It depends on no other crate of Glimpse.
 
-#[doc(hidden)]
 pub mod build;
 pub mod clock;
+pub mod concurrency;
 pub mod data_dir;
 pub mod disk_space;
-#[doc(hidden)]
-pub mod faults;
+pub mod durable;
+pub mod formats;
+pub mod http_client;
+mod image_id;
+pub mod log_header;
 pub mod metrics;
-pub mod overload;
+mod problem;
+pub mod random;
+mod secret;
+pub mod section;
+pub mod sparse;
 pub mod telemetry;
+pub mod text;
 pub mod timestamp;
 pub mod tls;
+pub mod trace;
 pub mod values;
-#[doc(hidden)]
 pub mod whole_file;
+
+pub use self::{
+    image_id::{ImageId, InvalidImageId},
+    problem::Problem,
+    secret::Secret,
+    timestamp::Timestamp,
+};

@@ -1,6 +1,4 @@
 //! Finds runs of zeros in data, and reads and writes them as holes in files.
-//!
-//! The cache has its own `zeros` and `is_zero`, because neither crate may depend on the other.
 
 use std::{
     fs::Metadata,
@@ -18,7 +16,8 @@ use tokio::{
     io::{AsyncSeekExt as _, AsyncWriteExt as _, BufWriter},
 };
 
-use crate::buffer::BLOCK;
+/// The most zeros that [`zeros`] returns, which is the size of a chunk and of a write to a store.
+pub const BLOCK: usize = 1 << 20;
 
 /// Zero blocks of this many bytes become holes. Shorter holes would fragment a file.
 const HOLE_BYTES: usize = 64 << 10;

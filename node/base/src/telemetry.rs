@@ -9,7 +9,6 @@ pub mod config;
 mod file;
 mod journal;
 mod oslo;
-#[doc(hidden)]
 pub mod priority;
 
 use std::{
@@ -22,7 +21,8 @@ use std::{
     time::Duration,
 };
 
-use glimpse_text::terminal::escape_inline;
+pub use access::{Access, AccessLog, access_log};
+pub use file::reopen_file;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Level, Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{
@@ -36,10 +36,10 @@ use tracing_subscriber::{
     reload,
 };
 
-use crate::telemetry::config::{LogConfig, LogFormat};
-
-pub use access::{Access, AccessLog, access_log};
-pub use file::reopen_file;
+use crate::{
+    telemetry::config::{LogConfig, LogFormat},
+    text::terminal::escape_inline,
+};
 
 /// The log target of access log lines.
 pub const ACCESS: &str = "glimpse::access";
@@ -86,7 +86,6 @@ pub fn start(config: &LogConfig) -> Result<FlushGuard, String> {
 
 /// Like [`start`], for a node that writes to Glance's log file. Unless `log.format` is set, the file's lines begin like
 /// Glance's.
-#[doc(hidden)]
 pub fn start_like_glance(config: &LogConfig) -> Result<FlushGuard, String> {
     start_logging(
         config,

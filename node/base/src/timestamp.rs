@@ -1,9 +1,63 @@
-//! Formats timestamps as `YYYY-MM-DDTHH:MM:SSZ` for responses, and parses ISO 8601 timestamps in requests.
+//! The time in records. It is formatted as `YYYY-MM-DDTHH:MM:SSZ` in responses, and parsed from ISO 8601 in requests.
 
-use glimpse_registry::image::Timestamp;
-use jiff::civil::DateTime;
+use std::time::Duration;
+
+use jiff::{civil::DateTime, tz::Offset};
+use serde::{Deserialize, Serialize};
 
 const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+
+/// Microseconds since the Unix epoch. Times in records come from the log and go backwards only in a rewind.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
+)]
+pub struct Timestamp(pub u64);
+
+impl Timestamp {
+    /// Represents a time that is null in a database.
+    pub const NEVER: Self = Self(0);
+
+    /// Adds a duration, saturating at the largest timestamp.
+    pub fn plus(self, time: Duration) -> Self {
+        let micros = time.as_micros().try_into().unwrap_or(u64::MAX);
+        Self(self.0.saturating_add(micros))
+    }
+
+    /// Subtracts a duration, saturating at the epoch.
+    pub fn minus(self, time: Duration) -> Self {
+        Self(self.0.saturating_sub(Self(0).plus(time).0))
+    }
+
+    /// Returns the time elapsed from `then` to `self`, or zero if `then` is later.
+    pub fn since(self, then: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(then.0))
+    }
+
+    /// Formats the time as ASCII in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
+    pub fn iso_8601(self) -> [u8; 20] {
+        let seconds = self.0 / 1_000_000;
+        let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
+            Ok(instant) => Offset::UTC.to_datetime(instant),
+            // `jiff::Timestamp` cannot represent the last day of the year 9999, so fall back to slower date arithmetic.
+            Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
+        };
+        // Avoid the slow `std::fmt`, because an image list formats two timestamps for each image.
+        let mut text = *b"0000-00-00T00:00:00Z";
+        for (offset, value) in [
+            (0, (time.year() / 100) as u8),
+            (2, (time.year() % 100) as u8),
+            (5, time.month().cast_unsigned()),
+            (8, time.day().cast_unsigned()),
+            (11, time.hour().cast_unsigned()),
+            (14, time.minute().cast_unsigned()),
+            (17, time.second().cast_unsigned()),
+        ] {
+            text[offset] += value / 10;
+            text[offset + 1] += value % 10;
+        }
+        text
+    }
+}
 
 /// Formats a timestamp as a string, in the same format as [`write()`].
 pub fn text(time: Timestamp) -> String {

@@ -6,8 +6,6 @@ use std::{path::PathBuf, time::Duration};
 use jiff::{SpanRelativeTo, fmt::friendly::SpanParser};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-pub use glimpse_store::Secret;
-
 /// Copies string slices into a vector of owned strings.
 pub fn strings(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()

@@ -10,9 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_text::durable::{directory_of, sync_directory};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tempfile::NamedTempFile;
+
+use crate::durable::{directory_of, sync_directory};
 
 /// The mode of a file that only its owner may read.
 pub const PRIVATE: u32 = 0o600;

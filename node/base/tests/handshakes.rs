@@ -5,7 +5,7 @@
 
 use std::{fs, sync::Arc};
 
-use glimpse_tls::{Error, Trust, client_config};
+use glimpse_base::tls::{Error, Trust, client_config};
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, NameConstraints, SigningKey as _, date_time_ymd,

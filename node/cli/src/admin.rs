@@ -11,8 +11,8 @@ use std::{
 };
 
 use clap::Args;
+use glimpse_base::data_dir::admin_token::CHALLENGE_HEADER;
 use glimpse_config::{Config, ConfigError};
-use glimpse_host::data_dir::admin_token::CHALLENGE_HEADER;
 use reqwest::Url;
 use serde_json::Value;
 

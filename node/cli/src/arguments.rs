@@ -21,7 +21,6 @@ pub struct ConfigFile {
 
 impl ConfigFile {
     /// Returns the file that `--config` or else `GLIMPSE_CONFIG` names.
-    #[doc(hidden)]
     pub fn path(&self) -> Option<PathBuf> {
         let variable = std::env::var_os("GLIMPSE_CONFIG").filter(|path| !path.is_empty());
         self.config.clone().or(variable.map(PathBuf::from))
@@ -29,7 +28,7 @@ impl ConfigFile {
 
     /// Loads the configuration from the file, if one is given, and from the environment.
     pub fn load(&self) -> Result<Config, ConfigError> {
-        Config::load(self.path().as_deref(), std::env::vars_os())
+        glimpse_glance::load_config(self.path().as_deref(), std::env::vars_os())
     }
 
     /// Loads the configuration for a command that needs a registry, stores or a cluster. Fails for an edge.
@@ -47,7 +46,7 @@ impl ConfigFile {
     /// the current directory, if it exists.
     pub fn load_edge(&self) -> Result<Config, ConfigError> {
         let written = Some(Path::new(CONFIG_FILE)).filter(|file| file.exists());
-        Config::load(self.path().as_deref().or(written), std::env::vars_os())
+        glimpse_glance::load_config(self.path().as_deref().or(written), std::env::vars_os())
     }
 }
 

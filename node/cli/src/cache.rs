@@ -3,9 +3,9 @@
 use std::{cell::Cell, process::ExitCode};
 
 use clap::{Args, Subcommand};
+use glimpse_base::{ImageId, text::terminal::escape_inline};
 use glimpse_client::Client;
-use glimpse_registry::image::ImageId;
-use glimpse_text::terminal::escape_inline;
+use glimpse_protocol::reports::cache::{CacheContents, Entry, ExplainResponse, Explanation};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -16,11 +16,7 @@ use crate::{
         CommandError, CommandResult, Output, columns_with_header, print_message,
         run_and_report_each,
     },
-    progress,
-    reports::{
-        self,
-        cache::{CacheContents, Entry, ExplainResponse, Explanation},
-    },
+    progress, reports,
 };
 
 /// The arguments of `glimpse cache`.

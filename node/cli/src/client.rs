@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, process::ExitCode};
 use clap::Args;
 use futures_util::FutureExt as _;
 use glimpse_client::{Client, Login, StallPolicy};
-use glimpse_config::cloud;
+use glimpse_keystone::cloud;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::{

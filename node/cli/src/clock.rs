@@ -3,13 +3,9 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use glimpse_protocol::reports::operations::ClockReset;
 
-use crate::{
-    admin::AdminOptions,
-    output::CommandResult,
-    progress::WaitNotice,
-    reports::{self, operations::ClockReset},
-};
+use crate::{admin::AdminOptions, output::CommandResult, progress::WaitNotice, reports};
 
 /// Longer than the node works on one request.
 const TIMEOUT: Duration = Duration::from_secs(300);

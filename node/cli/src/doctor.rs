@@ -3,16 +3,15 @@
 use std::{collections::BTreeMap, path::PathBuf, sync::mpsc, time::Duration};
 
 use clap::Args;
-use glimpse_host::values::parse_duration;
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::{text::terminal::escape_inline, values::parse_duration};
+use glimpse_protocol::reports::{listener::CheckResult, operations::NamedFinding};
 use serde_json::{Value, json};
 
 use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     hints,
     output::{CommandError, CommandResult},
-    progress,
-    reports::{self, listener::CheckResult, operations::NamedFinding},
+    progress, reports,
     worker::format_findings,
 };
 

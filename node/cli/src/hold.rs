@@ -1,6 +1,7 @@
 //! `glimpse hold`: lists and ends holds through the admin listener of a running node.
 
 use clap::{Args, Subcommand};
+use glimpse_protocol::reports::operations::HoldStatus;
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -8,7 +9,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
     output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
-    reports::{self, operations::HoldStatus},
+    reports,
 };
 
 /// The arguments of `glimpse hold`.

@@ -11,8 +11,8 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::escape;
-use glimpse_text::terminal::escape_inline;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -114,7 +114,6 @@ pub fn run(command: &MetadefsCommand) -> CommandResult {
 }
 
 /// Passes the name and the contents of each namespace in `paths` to `load`, and prints the results.
-#[doc(hidden)]
 pub async fn load_files(
     paths: &[PathBuf],
     output: Output,

@@ -7,12 +7,13 @@ use std::{
     process::ExitCode,
 };
 
-use glimpse_client::{ClientSetupError, transfer::TransferError};
-use glimpse_config::{ConfigError, cloud::Cloud};
-use glimpse_text::{
+use glimpse_base::{
     section::join_dotted_key,
-    terminal::{escape_inline, escape_output},
+    text::terminal::{escape_inline, escape_output},
 };
+use glimpse_client::{ClientSetupError, transfer::TransferError};
+use glimpse_config::ConfigError;
+use glimpse_keystone::cloud::Cloud;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -78,14 +79,12 @@ impl From<String> for CommandError {
     }
 }
 
-#[doc(hidden)]
 impl From<&str> for CommandError {
     fn from(cause: &str) -> Self {
         Self::Failed(cause.to_owned())
     }
 }
 
-#[doc(hidden)]
 impl From<TransferError> for CommandError {
     fn from(error: TransferError) -> Self {
         Self::Failed(error.cause())
@@ -251,7 +250,7 @@ fn write_escaped(out: &mut impl Write, text: &str) -> io::Result<()> {
 
 /// Prints an error to standard error and returns `code` as the exit code.
 pub fn fail(code: u8, error: &dyn Display) -> ExitCode {
-    let prefix = glimpse_host::telemetry::priority::error_prefix();
+    let prefix = glimpse_base::telemetry::priority::error_prefix();
     print_lines(prefix, &hints::with_config(&error.to_string()));
     ExitCode::from(code)
 }

@@ -33,7 +33,7 @@ pub fn find_usable_config(
     if !is_default_config(&config) {
         return config;
     }
-    let load = |file: &&str| Config::load(Some(Path::new(file)), []).ok();
+    let load = |file: &&str| glimpse_glance::load_config(Some(Path::new(file)), []).ok();
     let packaged: Vec<Config> = files.iter().filter_map(load).collect();
     if packaged.is_empty() || is_usable(&config) {
         return config;
@@ -98,13 +98,12 @@ fn should_use_packaged_config(file: &Path, default_data_dir: &Path) -> bool {
     let Ok(existing) = default_data_dir.canonicalize() else {
         return file.exists();
     };
-    Config::load_without_cluster_ca(Some(file), [])
+    glimpse_glance::load_without_cluster_ca(Some(file), [])
         .is_ok_and(|config| config.node.data_dir.canonicalize().ok() == Some(existing))
 }
 
 impl ConfigFile {
     /// Selects the packaged node, unless the user chose a configuration or the current directory has another node.
-    #[doc(hidden)]
     pub fn or_packaged_config(&self) -> Self {
         let packaged = || self.defaults_to_packaged_config().then(|| NODE_FILE.into());
         Self {
@@ -113,7 +112,6 @@ impl ConfigFile {
     }
 
     /// Points out the packaged file to the user of a command that works with the built-in settings.
-    #[doc(hidden)]
     pub fn print_packaged_config_hint(&self) {
         if self.defaults_to_packaged_config() {
             print_message(&format!(
@@ -124,7 +122,7 @@ impl ConfigFile {
 
     fn defaults_to_packaged_config(&self) -> bool {
         self.path().is_none()
-            && Config::load(None, env::vars_os()).is_ok_and(|config| {
+            && glimpse_glance::load_config(None, env::vars_os()).is_ok_and(|config| {
                 is_default_config(&config)
                     && should_use_packaged_config(Path::new(NODE_FILE), &config.node.data_dir)
             })
@@ -144,7 +142,7 @@ mod tests {
         fs::write(&paths[1], "node.name = 'first'").unwrap();
         fs::write(&paths[2], "node.name = 'second'").unwrap();
         let files = paths.each_ref().map(|path| path.to_str().unwrap());
-        let defaults = || Config::load(None, []).unwrap();
+        let defaults = || glimpse_glance::load_config(None, []).unwrap();
         let is_second = |config: &Config| config.node.name == "second";
 
         assert_eq!(find_usable_config(defaults(), &files, |_| true).file, None);
@@ -160,13 +158,13 @@ mod tests {
             find_usable_config(defaults(), &files, |_| false).node.name,
             "first"
         );
-        let named = Config::load(Some(paths[1].as_path()), []).unwrap();
+        let named = glimpse_glance::load_config(Some(paths[1].as_path()), []).unwrap();
         assert_eq!(
             find_usable_config(named, &files, is_second).node.name,
             "first"
         );
         let variables = [("GLIMPSE_NODE__NAME".into(), "mine".into())];
-        let overridden = Config::load(None, variables).unwrap();
+        let overridden = glimpse_glance::load_config(None, variables).unwrap();
         assert_eq!(
             find_usable_config(overridden, &files, is_second).node.name,
             "mine"

@@ -8,7 +8,7 @@ use glimpse_auth::{
     Context,
     policy::{Rules, Sources, Target, explain::Explanation},
 };
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::text::terminal::escape_inline;
 use serde::Serialize;
 
 use crate::{

@@ -1,23 +1,6 @@
 //! The reports of nodes and edges, as the commands read them.
-//!
-//! The server's crate and this one both compile the files in `node/reports`. The structs are therefore private and can
-//! grow, and a server that does not fill a new field fails to compile.
 
-#[path = "../../reports/cache.rs"]
-pub(crate) mod cache;
-#[path = "../../reports/edge.rs"]
-pub(crate) mod edge;
-#[path = "../../reports/error.rs"]
-pub(crate) mod error;
-#[path = "../../reports/listener.rs"]
-pub(crate) mod listener;
-#[path = "../../reports/operations.rs"]
-pub(crate) mod operations;
-#[path = "../../reports/status.rs"]
-pub(crate) mod status;
-#[path = "../../reports/usage.rs"]
-pub(crate) mod usage;
-
+use glimpse_protocol::reports::error;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -2,6 +2,7 @@
 
 mod node;
 
+use glimpse_protocol::reports::edge::EdgeStatus;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ use crate::{
     hints,
     output::{CommandError, CommandResult, Output, print, print_json},
     progress::WaitNotice,
-    reports::{self, edge::EdgeStatus},
+    reports,
 };
 
 /// The fields by which a command recognizes the status of a node or an edge of any version.

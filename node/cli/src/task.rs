@@ -1,8 +1,8 @@
 //! `glimpse task`: lists, shows and cancels the server's image tasks.
 
 use clap::{Args, Subcommand};
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{Client, escape};
-use glimpse_text::terminal::escape_inline;
 use reqwest::Method;
 use serde_json::Value;
 

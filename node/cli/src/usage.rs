@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use glimpse_protocol::reports::usage::{ProjectRow, SpaceRow, Usage};
 use indicatif::HumanBytes;
 
 use crate::{
     admin::AdminOptions,
     output::{CommandResult, columns_with_header},
     progress::WaitNotice,
-    reports::{
-        self,
-        usage::{ProjectRow, SpaceRow, Usage},
-    },
+    reports,
 };
 
 /// How long the node may take. After a start, it reads every image record once.

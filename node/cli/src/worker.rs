@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use glimpse_host::values::format_duration;
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::{text::terminal::escape_inline, values::format_duration};
+use glimpse_protocol::reports::operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus};
 use indicatif::HumanBytes;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
@@ -13,10 +13,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminOptions},
     output::{CommandError, CommandResult, columns_with_header, format_columns, table},
     progress::WaitNotice,
-    reports::{
-        self,
-        operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus},
-    },
+    reports,
 };
 
 /// The arguments of `glimpse worker`.

@@ -2,9 +2,8 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use glimpse_config::cloud::Cloud;
-use glimpse_keystone::session::IssuedToken;
-use glimpse_text::terminal::escape_inline;
+use glimpse_base::text::terminal::escape_inline;
+use glimpse_keystone::{cloud::Cloud, session::IssuedToken};
 use http::{HeaderValue, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, RequestBuilder, Response};

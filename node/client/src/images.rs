@@ -4,8 +4,8 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
+use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, ManifestName};
-use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 

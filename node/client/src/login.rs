@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
-use glimpse_config::cloud::{Cloud, credentials::Credentials};
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
+    cloud::{Cloud, credentials::Credentials},
     refusals::{self, LoginId},
     session::{IssuedToken, Session},
     token::TokenFields,

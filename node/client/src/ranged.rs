@@ -2,8 +2,8 @@
 
 use std::{ops::Range, sync::Arc};
 
+use glimpse_base::ImageId;
 use glimpse_cache::{ChunkRef, Manifest};
-use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 
 use crate::{

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_base::ImageId;
 use glimpse_protocol::{
     attribute::{self, AttributeError, DELETION_POLICY},
     expected::ExpectedHashes,
 };
-use glimpse_registry::image::ImageId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 

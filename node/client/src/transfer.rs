@@ -129,7 +129,6 @@ impl Attempts {
 }
 
 /// Requests image data, and returns the response with its body unread. `range` is the value of a `Range` header.
-#[doc(hidden)]
 pub async fn open_download(
     client: &Client,
     path: &str,
@@ -144,7 +143,6 @@ pub async fn open_download(
 }
 
 /// Streams a response body without its first `skip` bytes. The stream fails if the body stalls.
-#[doc(hidden)]
 pub fn stream_response_body(
     response: Response,
     skip: u64,
@@ -206,7 +204,6 @@ impl Hashes {
     }
 
     /// Starts hashing with the rest of `file`. `path` names the file in errors.
-    #[doc(hidden)]
     pub async fn from_file(
         image: &Value,
         file: &mut File,
@@ -234,7 +231,6 @@ impl Hashes {
     }
 
     /// Ends the data, and returns its hashes for a server to verify. It can be called again.
-    #[doc(hidden)]
     pub async fn finish(&mut self) -> Result<ExpectedHashes, String> {
         if let Some(pair) = self.pair.take() {
             let (md5, hash) = pair.finish().await.map_err(|cause| cause.to_string())?;

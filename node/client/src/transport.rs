@@ -3,8 +3,8 @@
 
 use std::{io, time::Duration};
 
-use glimpse_config::cloud::{Cloud, credentials};
-use glimpse_tls::http_client::{self, Proxies};
+use glimpse_base::http_client::{self, Proxies};
+use glimpse_keystone::cloud::{Cloud, credentials};
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
 

@@ -10,8 +10,8 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::join_all;
+use glimpse_base::build;
 use glimpse_config::{Config, peer_tls::TlsConfigs};
-use glimpse_host::build;
 use glimpse_registry::{
     Registry,
     cluster::{Cluster as Known, Node},
@@ -106,7 +106,6 @@ pub struct NodeStatus {
     /// The Glimpse version that the node runs. Empty if the node has never been seen.
     pub version: String,
     /// The commit that the node was built from, if it is known.
-    #[doc(hidden)]
     pub commit: Option<String>,
     /// The node's role in the cluster.
     pub role: Role,
@@ -488,7 +487,6 @@ pub async fn request_drain_backlog(config: &Config, node: &str) -> Result<DrainB
 }
 
 /// Asks the local node (at `cluster.listen`) which images only `node` has.
-#[doc(hidden)]
 pub async fn query_images_only_on_node(config: &Config, node: &str) -> Result<Option<SoleData>> {
     let question = AdminRequest::SoleData(node.to_owned());
     let Reply::SoleData(images) = send_local_admin_request(config, question).await? else {

@@ -49,7 +49,6 @@ impl Backlogs {
 
 impl Cluster {
     /// Records that a download, which had `before` bytes left to send, now has `after`.
-    #[doc(hidden)]
     pub fn update_backlog(&self, before: u64, after: u64) {
         // The addition wraps around too.
         let change = after.wrapping_sub(before);
@@ -57,7 +56,6 @@ impl Cluster {
     }
 
     /// Returns the bytes that a member's downloads have yet to send, or 0 if that is unknown.
-    #[doc(hidden)]
     pub fn backlog_of(&self, raft_id: u64) -> u64 {
         if raft_id == self.members.own_id {
             return self.backlogs.own.load(Ordering::Relaxed);
@@ -67,7 +65,6 @@ impl Cluster {
     }
 
     /// Returns the reachable peer, among those with these names, that should get the next read of an object.
-    #[doc(hidden)]
     pub fn choose_holder(&self, names: &[&str]) -> Option<Peer> {
         let mut peers = self.others(names.first().copied());
         peers.retain(|peer| names.contains(&peer.name.as_str()) && !self.has_failed_probe(peer));

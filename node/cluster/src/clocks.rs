@@ -46,7 +46,6 @@ fn parse_reading(headers: &HeaderMap) -> Option<Reading> {
 
 impl Cluster {
     /// Returns what each peer's clocks show now, by its name, or `None` for a peer that does not answer in time.
-    #[doc(hidden)]
     pub async fn read_peer_clocks(self: &Arc<Self>) -> BTreeMap<String, Option<Reading>> {
         let peers = self.others(None);
         let answers = join_all(peers.iter().map(|peer| self.read_peer_clock(peer))).await;

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use glimpse_host::faults::{Fault, FaultKind, Faults};
+use glimpse_http::faults::{Fault, FaultKind, Faults};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -90,13 +90,11 @@ pub(crate) struct OwnCondition {
 
 impl Cluster {
     /// Returns this node's faults.
-    #[doc(hidden)]
     pub fn faults(&self) -> &Faults {
         &self.own_condition.faults
     }
 
     /// Returns the faults of a member. A peer has none if it is unreachable.
-    #[doc(hidden)]
     pub fn faults_of(&self, raft_id: u64) -> Vec<Fault> {
         if raft_id == self.members.own_id {
             return self.faults().list();
@@ -106,7 +104,6 @@ impl Cluster {
     }
 
     /// Returns the faults of the peers that have any, by name.
-    #[doc(hidden)]
     pub fn peer_faults(&self) -> BTreeMap<String, Vec<Fault>> {
         let peers = self.others(None).into_iter();
         let all = peers.map(|peer| (peer.name, self.faults_of(peer.raft_id)));
@@ -114,7 +111,6 @@ impl Cluster {
     }
 
     /// Tells the peers whether this node passes its health check if its faults are ignored.
-    #[doc(hidden)]
     pub fn set_can_serve(&self, can_serve: bool) {
         self.own_condition
             .can_serve
@@ -122,7 +118,6 @@ impl Cluster {
     }
 
     /// Returns the faults for which this node should leave its clients to a peer.
-    #[doc(hidden)]
     pub fn disabling_faults(&self) -> Vec<Fault> {
         let own = self.faults().list();
         if own.is_empty() {
@@ -152,7 +147,6 @@ impl Cluster {
     }
 
     /// Returns true if any peer is reachable.
-    #[doc(hidden)]
     pub fn can_compare_faults(&self) -> bool {
         self.others(None)
             .iter()
@@ -160,7 +154,6 @@ impl Cluster {
     }
 
     /// Returns true if a peer has the same fault.
-    #[doc(hidden)]
     pub fn is_shared_fault(&self, fault: &Fault) -> bool {
         self.peer_faults()
             .values()
@@ -168,7 +161,6 @@ impl Cluster {
     }
 
     /// Returns true if a peer has left the load balancer because of its faults.
-    #[doc(hidden)]
     pub fn has_left_service(&self, peer: &Peer) -> bool {
         self.condition_of(peer.raft_id)
             .is_some_and(|it| it.has_left)
@@ -176,7 +168,6 @@ impl Cluster {
 
     /// Returns whether a peer says that its log and its directory of `store` make progress, or `None` if it says
     /// nothing.
-    #[doc(hidden)]
     pub fn makes_progress(&self, peer: &Peer, store: &str) -> Option<bool> {
         let condition = self.condition_of(peer.raft_id)?;
         let is_hung = condition
@@ -187,20 +178,17 @@ impl Cluster {
     }
 
     /// Returns true if a member lacks CPU time or has a poor link.
-    #[doc(hidden)]
     pub fn is_member_slow(&self, raft_id: u64) -> bool {
         slows_member(&self.faults_of(raft_id))
     }
 
     /// Returns true if a peer can serve and has no fault that affects clients.
-    #[doc(hidden)]
     pub fn is_peer_faultless(&self, raft_id: u64) -> bool {
         self.condition_of(raft_id)
             .is_some_and(|it| it.is_faultless())
     }
 
     /// Returns true if the links to all peers are poor, while half of the peers have much better links.
-    #[doc(hidden)]
     pub fn has_poor_link(&self) -> bool {
         let own_id = self.members.own_id;
         let mut links = BTreeMap::from([(own_id, self.own_condition.link_delays.lock().clone())]);

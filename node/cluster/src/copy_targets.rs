@@ -86,7 +86,6 @@ fn add(transfers: &mut Transfers, member: u64, count: usize) {
 
 impl Cluster {
     /// Returns the Raft id of the candidate that should get a copy from this node. The first wins a tie.
-    #[doc(hidden)]
     pub async fn choose_copy_target(self: &Arc<Self>, candidates: &[Peer]) -> Option<u64> {
         let ids = Vec::from_iter(candidates.iter().map(|peer| peer.raft_id));
         let mut choosers = self.owners(PATH.as_bytes());

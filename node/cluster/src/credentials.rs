@@ -8,6 +8,10 @@
 use std::{fmt, io, path::Path, sync::Arc};
 
 use anyhow::{Error, Result};
+use glimpse_base::{
+    data_dir::{CLUSTER_CA, DataDir},
+    tls::{client_verifier, root_store, server_verifier},
+};
 use glimpse_config::{
     Config,
     peer_tls::{
@@ -16,8 +20,6 @@ use glimpse_config::{
         renewal::{RenewingCertificate, tls_configs},
     },
 };
-use glimpse_host::data_dir::{CLUSTER_CA, DataDir};
-use glimpse_tls::{client_verifier, root_store, server_verifier};
 use serde::{Deserialize, Serialize};
 
 use crate::{MembersError, node_keys::NodeKeys};

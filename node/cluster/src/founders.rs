@@ -5,9 +5,10 @@
 //! Each founding node proposes a cluster id by putting it in the random marker that identifies its data directory. The
 //! registry lists nodes in the order in which they registered, and all members adopt the first node's proposal.
 
+use glimpse_base::formats::FEATURES;
 use glimpse_registry::{
     Error, Registry,
-    cluster::{Cluster as Known, FEATURES, Node},
+    cluster::{Cluster as Known, Node},
     outcome::Rejection,
 };
 
@@ -73,10 +74,10 @@ pub(crate) async fn register_absent_founder(registry: &Registry, node: &Node) ->
 mod tests {
     use std::{sync::Arc, time::Duration};
 
+    use glimpse_base::clock::SystemClock;
     use glimpse_registry::testing;
 
     use super::*;
-    use glimpse_host::clock::SystemClock;
 
     #[test]
     fn first_registered_founder_determines_cluster_id() {

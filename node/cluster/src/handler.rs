@@ -15,8 +15,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
+use glimpse_base::trace::Span;
 use glimpse_registry::Registry;
-use glimpse_trace::Span;
 use http::{Request, StatusCode};
 use http_body::{Frame, SizeHint};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_host::build;
+use glimpse_base::build;
 use glimpse_registry::Registry;
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +65,6 @@ pub struct CopyCounts {
     /// Images that exist only on the disk of one node.
     pub with_one_copy: i64,
     /// Whether the counts are up to date. `None` if the node does not report that.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub current: Option<bool>,
 }

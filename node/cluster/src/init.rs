@@ -2,8 +2,8 @@
 //! they work whether or not the node is running.
 
 use anyhow::{Context as _, Result, bail};
+use glimpse_base::data_dir::{self, DataDir};
 use glimpse_config::Config;
-use glimpse_host::data_dir::{self, DataDir};
 use rustls::pki_types::{ServerName, UnixTime};
 
 use crate::{credentials::ClusterCa, members::PersistedMembers, token::JoinToken};

@@ -6,18 +6,15 @@
 use std::io;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use glimpse_config::{Config, sections::cluster::parse};
-use glimpse_host::{
+use glimpse_base::{
     build,
-    clock::SystemClock,
+    clock::{Clock as _, SystemClock},
     data_dir::{DataDir, InitialIdentity, new_raft_id},
+    formats::FEATURES,
 };
-use glimpse_registry::{
-    Registry,
-    cluster::{FEATURES, Node},
-    outcome::Rejection,
-};
-use glimpse_replication::{Clock as _, Peer};
+use glimpse_config::{Config, sections::cluster::parse};
+use glimpse_registry::{Registry, cluster::Node, outcome::Rejection};
+use glimpse_replication::Peer;
 use rustls::CertificateError;
 use tokio::time::timeout;
 

@@ -7,9 +7,6 @@
 //! The registry defines the intended membership ([`glimpse_registry::cluster`]). `members` saves a copy of the member
 //! list, with which this node finds its peers at startup. The leader's membership controller (`membership_controller`)
 //! changes the Raft group to match the registry.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod activity;
 mod admin;
@@ -53,9 +50,9 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, join_all};
+use glimpse_base::data_dir::DataDir;
 use glimpse_cache::Mappings;
 use glimpse_config::{ClusterConfig, Config, peer_tls::TlsConfigs};
-use glimpse_host::data_dir::DataDir;
 use glimpse_registry::{Registry, cluster::Cluster as Known};
 use glimpse_replication::{Status, transport::Transport};
 use parking_lot::Mutex;
@@ -73,10 +70,8 @@ use self::{
     wire::Greeting,
 };
 
-#[doc(hidden)]
 pub use admin::query_images_only_on_node;
 pub use admin::{AdminRequest, ClusterStatus, request_drain_backlog, request_local_status};
-#[doc(hidden)]
 pub use former_member::detect_incoming_member_connections;
 pub use init::{JoinTokens, create_ca, create_tokens};
 pub use joining::{join, join_with_token};
@@ -84,7 +79,6 @@ pub use listener::Listener;
 pub use members::{MembersError, founder};
 pub use messages::MessageReader;
 pub use peer_client::{Peer, RequestPurpose};
-#[doc(hidden)]
 pub use token::TOKEN_PREFIX;
 
 /// How long a connection attempt from another cluster counts as recent. Nodes reconnect continually, so one that has

@@ -13,14 +13,15 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
-use glimpse_host::{
+use glimpse_base::{
     build,
     data_dir::{DataDir, DataDirError, InitialIdentity},
+    formats::FEATURES,
+    tls::TlsError,
 };
-use glimpse_registry::cluster::{Cluster as Known, FEATURES, Node};
+use glimpse_config::{ClusterConfig, NodeConfig, sections::cluster::parse};
+use glimpse_registry::cluster::{Cluster as Known, Node};
 use glimpse_replication::{Beginning, Peer, Status};
-use glimpse_tls::TlsError;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -485,7 +486,7 @@ impl Members {
             applied: greeting.applied,
         };
         let check = move || members.verify_and_record_member(&from, &identity, is_new, log);
-        glimpse_concurrency::spawn_blocking(check).await?
+        glimpse_base::concurrency::spawn_blocking(check).await?
     }
 
     /// Verifies that `from` is a member whose data directory was neither replaced nor rolled back. Blocks on disk I/O

@@ -4,10 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use glimpse_host::build;
+use glimpse_base::{build, formats::FEATURES};
 use glimpse_registry::{
     Error, Registry,
-    cluster::{Cluster as Known, FEATURES, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
+    cluster::{Cluster as Known, LEVEL_STREAMED_COPIES, Node, UPGRADED_NOTE},
     note::{Flag, Note},
 };
 use tokio::time::MissedTickBehavior;
@@ -75,7 +75,7 @@ pub(crate) async fn sync_members_from_registry(
     let members = Arc::clone(&cluster.members);
     let update = known.clone();
     let group = registry.status().members;
-    glimpse_concurrency::spawn_blocking(move || members.sync_from_registry(&update, &group))
+    glimpse_base::concurrency::spawn_blocking(move || members.sync_from_registry(&update, &group))
         .await??;
     Ok(known)
 }

@@ -8,11 +8,11 @@
 use std::{collections::BTreeMap, io, path::Path};
 
 use anyhow::{Result, bail};
+use glimpse_base::data_dir::{self, DataDirError};
 use glimpse_config::{
     Config,
     peer_tls::{TlsConfigs, authority, keys::KeyTls},
 };
-use glimpse_host::data_dir::{self, DataDirError};
 use glimpse_registry::{Error, Registry, View};
 
 use crate::{Cluster, connection::PeerIdentity, membership_controller};

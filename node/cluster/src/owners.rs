@@ -115,7 +115,7 @@ impl Cluster {
             let cluster = Arc::clone(self);
             let peer = peer.clone();
             // Probe in the background so that no download waits for it.
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 let request = Request::head("/").body(Body::empty());
                 if let Ok(request) = request {
                     let response = cluster

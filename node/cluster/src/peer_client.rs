@@ -14,7 +14,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use glimpse_trace::Span;
+use glimpse_base::trace::Span;
 use http::{Request, header};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::{
@@ -264,7 +264,7 @@ impl Cluster {
                 .await
                 .map_err(io::Error::other)?;
             // Drive the connection in a task, which ends when `sender` is dropped.
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 if let Err(error) = connection.await {
                     tracing::debug!(peer.name, %error, "a request connection to a peer failed");
                 }

@@ -243,7 +243,6 @@ impl Cluster {
     }
 
     /// Probes a peer now, and returns true if it answers or moves data within `cluster.timeout`.
-    #[doc(hidden)]
     pub async fn answers_probe(self: &Arc<Self>, peer: &Peer) -> bool {
         probe_peer(self, peer.raft_id).await;
         !self.has_failed_probe(peer)

@@ -36,7 +36,7 @@ pub(crate) fn spawn<T: Send + 'static>(
 ) -> AbortOnDropHandle<T> {
     AbortOnDropHandle::new(match &*RUNTIME {
         Ok(runtime) => runtime.spawn(task),
-        Err(_) => glimpse_concurrency::spawn(task),
+        Err(_) => glimpse_base::concurrency::spawn(task),
     })
 }
 

@@ -57,7 +57,7 @@ impl PeerQueues {
                 let (queue, waiting) = mpsc::channel(cluster.config.queue);
                 let (snapshots, snapshot_receiver) = mpsc::channel(1);
                 let (cluster, ended) = (Arc::clone(cluster), cluster.shutdown.clone());
-                glimpse_concurrency::spawn(ended.run_until_cancelled_owned(async move {
+                glimpse_base::concurrency::spawn(ended.run_until_cancelled_owned(async move {
                     let [first, waiting] = [first, waiting].map(|queue| {
                         let cluster = Arc::clone(&cluster);
                         raft_io::spawn(async move {

@@ -102,7 +102,6 @@ pub(crate) async fn replace_former_member(
 impl Cluster {
     /// Returns why this node on a database cannot get the images that other members have, so that it must not receive
     /// requests. Reads only local state.
-    #[doc(hidden)]
     pub fn joining_problem(&self, known: &Known) -> Option<String> {
         let own_id = self.members.own_id;
         let has_peers = known.live().any(|node| node.raft_id != own_id);

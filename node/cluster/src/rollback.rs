@@ -93,8 +93,10 @@ pub(crate) async fn share_findings(members: &Arc<Members>, registry: &Registry) 
         let shared = note.get(&registry.read_local())?;
         if shared > member.rollback {
             let members = Arc::clone(members);
-            glimpse_concurrency::spawn_blocking(move || members.record_rollback(raft_id, shared))
-                .await??;
+            glimpse_base::concurrency::spawn_blocking(move || {
+                members.record_rollback(raft_id, shared)
+            })
+            .await??;
         } else if shared < member.rollback
             && registry.status().leader != 0
             && let Some(found) = &member.rollback

@@ -22,7 +22,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_http::fields;
 use glimpse_registry::Registry;
 use glimpse_replication::transport::{Attached, Message, Snapshot};
@@ -193,7 +193,7 @@ fn stream_snapshot_payload(
 fn check_snapshot_disk_space(file: &Path) -> io::Result<()> {
     // The new tables are written beside the old ones, and their pages are not full.
     let needed = 3 * file.metadata()?.len() + (1 << 20);
-    let disk = glimpse_host::disk_space::DiskSpace::of(file)?;
+    let disk = glimpse_base::disk_space::DiskSpace::of(file)?;
     if disk.total > 0 && disk.free < needed {
         let message =
             format!("the disk is full: installing the snapshot needs {needed} free bytes");

@@ -7,9 +7,11 @@
 use std::{fmt, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use glimpse_base::{
+    data_dir::new_raft_id,
+    tls::{ServerCheck, Verifier, client_builder, root_store, signature_algorithms},
+};
 use glimpse_config::{peer_tls::authority::Authority, sections::cluster::parse};
-use glimpse_host::data_dir::new_raft_id;
-use glimpse_tls::{ServerCheck, Verifier, client_builder, root_store, signature_algorithms};
 use rustls::{
     CertificateError, ClientConfig, Error,
     client::verify_server_cert_signed_by_trust_anchor,
@@ -19,7 +21,6 @@ use rustls::{
 use serde::{Deserialize, Serialize};
 
 /// The start of every token. The digit is the version of the format.
-#[doc(hidden)]
 pub const TOKEN_PREFIX: &str = "glimpse1-";
 
 /// The length of the checksum that reveals a token which was copied incompletely.

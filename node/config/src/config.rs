@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use glimpse_host::{data_dir::DataDir, telemetry::config::LogConfig};
+use glimpse_base::{data_dir::DataDir, telemetry::config::LogConfig};
 use glimpse_protocol::image_format::ImageFormatConfig;
 use serde::Serialize;
 
@@ -13,7 +13,7 @@ use crate::{
     WorkersConfig, glance::Report,
 };
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The configuration of a node or an edge.
     pub struct Config {
         /// The node's identity and data directory. See docs/install.md.

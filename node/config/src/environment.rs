@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_text::{ini, section::join_dotted_key};
+use glimpse_base::{section::join_dotted_key, text::ini};
 use toml::{Table, Value};
 
 use crate::{Override, Problem, schema};
@@ -53,7 +53,7 @@ pub(crate) fn apply_environment_overrides(
 
 /// Sets a dotted key from Glance's file as its variable would, but also takes oslo.config's forms of values.
 /// `stores.NAME.KEY` sets a key of one store.
-pub(crate) fn apply_dotted_key(
+pub fn apply_dotted_key(
     known: &Table,
     table: &mut Table,
     key: &str,

@@ -1,14 +1,12 @@
 //! The configuration: one TOML file in which every key has a default and can be overridden by an environment variable.
 //!
-//! Each key is declared once, in a `glimpse_text::section!`. The declarations determine which keys exist (any other is
+//! Each key is declared once, in a `glimpse_base::section!`. The declarations determine which keys exist (any other is
 //! rejected by name), how environment variables are parsed, and what the example file and the reference say.
 //!
-//! The crate also reads the files that the configuration names, such as `clouds.yaml` ([`cloud`]) and the cluster's
+//! The crate also reads the files that the configuration names, such as `clouds.yaml` and the cluster's
 //! certificates ([`peer_tls`]). [`LiveConfig`] holds the configuration of a running node across reloads.
 
-pub mod cloud;
 mod config;
-pub mod database;
 mod environment;
 pub mod glance;
 mod live;
@@ -27,15 +25,17 @@ mod transport_url;
 mod validate;
 mod warnings;
 
+pub use glimpse_base::Problem;
+
 use self::problems::Problems;
 pub use self::{
     config::{Config, Override, cache_config},
+    environment::apply_dotted_key,
     live::LiveConfig,
-    load::ConfigError,
+    load::{ConfigError, Review, read_optional_secret_file, read_toml_file},
     network::Network,
-    problems::Problem,
     schedule::{Schedule, Window},
-    schema::{changed_keys, nearest_name},
+    schema::{changed_keys, default_config_table, nearest_name},
     sections::{
         api::{ApiConfig, EventsConfig, NameMatch, apply_name_match},
         auth::{AuthConfig, AuthMode, RuleFormat},
@@ -71,4 +71,5 @@ pub use self::{
         },
     },
     transport_url::Broker,
+    validate::cluster::is_missing_cluster_ca,
 };

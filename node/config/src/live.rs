@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use glimpse_text::section::{Key, Section as _};
+use glimpse_base::section::{Key, Section as _};
 
 use crate::{AuthMode, Config, schema::KEYS};
 

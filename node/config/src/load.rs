@@ -5,13 +5,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_host::values::Secret;
+use glimpse_base::{Secret, text::messages::simplify_library_error_message};
 use glimpse_protocol::properties::Properties;
-use glimpse_text::messages::simplify_library_error_message;
 
 use crate::{
-    Config, Override, Problem, Problems, database::read_optional_secret_file,
-    environment::apply_environment_overrides, schema,
+    Config, Override, Problem, Problems, environment::apply_environment_overrides, schema,
 };
 
 /// Why the configuration could not be loaded.
@@ -38,6 +36,9 @@ pub enum ConfigError {
     Invalid(Vec<Problem>),
 }
 
+/// The last step of validation, in which the caller adds problems that only it can find, or removes those it accepts.
+pub type Review = fn(&Config, &mut Vec<Problem>);
+
 fn format_problems(problems: &[Problem]) -> String {
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     lines.join("\n")
@@ -46,58 +47,31 @@ fn format_problems(problems: &[Problem]) -> String {
 impl Config {
     /// Loads the configuration from `file`, or from the defaults if it is `None`. Applies the `GLIMPSE_…` variables of
     /// `environment`, reads the secret files and validates the result, reporting as many problems as possible at once.
+    ///
+    /// This is all that an edge needs. For a node, `glimpse-glance` also reads Glance's files and checks the database.
     pub fn load<E>(file: Option<&Path>, environment: E) -> Result<Self, ConfigError>
     where
         E: IntoIterator<Item = (OsString, OsString)>,
     {
-        Self::load_with_problem_filter(file, Vec::from_iter(environment), |_| false)
-    }
-
-    /// Loads the configuration as [`Config::load`] does, but accepts cluster addresses that need certificates although
-    /// the node has none. This is for the commands that give the node its cluster's CA.
-    pub fn load_without_cluster_ca<E>(
-        file: Option<&Path>,
-        environment: E,
-    ) -> Result<Self, ConfigError>
-    where
-        E: IntoIterator<Item = (OsString, OsString)>,
-    {
-        let environment = Vec::from_iter(environment);
-        Self::load_with_problem_filter(file, environment, Problem::is_missing_cluster_ca)
+        let table = file.map(read_toml_file).transpose()?.unwrap_or_default();
+        Self::load_table(file, table, Vec::from_iter(environment), |_, _| {})
     }
 
     /// Builds a configuration from a TOML table, with the same validation as for a file.
-    pub fn from_table(table: toml::Table) -> Result<Self, Vec<Problem>> {
+    pub fn from_table(table: toml::Table, review: Review) -> Result<Self, Vec<Problem>> {
         let unknown = schema::find_unknown_config_keys(&schema::default_config_table(), &table);
         if !unknown.is_empty() {
             return Err(unknown);
         }
-        Self::from_known_keys(table, |_| false)
-    }
-
-    fn load_with_problem_filter(
-        file: Option<&Path>,
-        environment: Vec<(OsString, OsString)>,
-        is_ignored: fn(&Problem) -> bool,
-    ) -> Result<Self, ConfigError> {
-        if let Some(path) = file
-            && let Some(converted) = crate::glance::convert(path, &environment)?
-        {
-            return Self::from_converted(path, converted, environment, is_ignored);
-        }
-        let table = match file {
-            Some(path) => read_toml_file(path)?,
-            None => toml::Table::new(),
-        };
-        Self::load_table(file, table, environment, is_ignored)
+        Self::from_known_keys(table, review)
     }
 
     /// Applies the environment to the keys that were read from `file`, and validates the result.
-    pub(crate) fn load_table(
+    pub fn load_table(
         file: Option<&Path>,
         mut table: toml::Table,
         environment: Vec<(OsString, OsString)>,
-        is_ignored: fn(&Problem) -> bool,
+        review: Review,
     ) -> Result<Self, ConfigError> {
         let known = schema::default_config_table();
         let mut problems = schema::find_unknown_config_keys(&known, &table);
@@ -105,7 +79,7 @@ impl Config {
         if !problems.is_empty() {
             return Err(ConfigError::Invalid(problems));
         }
-        let mut config = Self::from_known_keys(table, is_ignored).map_err(|mut problems| {
+        let mut config = Self::from_known_keys(table, review).map_err(|mut problems| {
             for problem in &mut problems {
                 append_variable_to_problem(problem, &overrides);
             }
@@ -117,10 +91,7 @@ impl Config {
     }
 
     /// Deserializes a table that has no unknown keys, reads the files that it names, and validates the result.
-    fn from_known_keys(
-        table: toml::Table,
-        is_ignored: fn(&Problem) -> bool,
-    ) -> Result<Self, Vec<Problem>> {
+    fn from_known_keys(table: toml::Table, review: Review) -> Result<Self, Vec<Problem>> {
         let nova_keys = table.get("edge").and_then(|edge| edge.get("nova")).cloned();
         let mut config: Self = match serde_path_to_error::deserialize(toml::Value::Table(table)) {
             Ok(config) => config,
@@ -144,7 +115,7 @@ impl Config {
         }
 
         problems.extend(config.problems());
-        problems.retain(|problem| !is_ignored(problem));
+        review(&config, &mut problems);
         if problems.is_empty() {
             Ok(config)
         } else {
@@ -230,8 +201,9 @@ fn append_variable_to_problem(problem: &mut Problem, overrides: &[Override]) {
     }
 }
 
-pub(crate) fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
-    let text = glimpse_text::read(path).map_err(|cause| ConfigError::Unreadable {
+/// Reads a configuration file, without checking its keys.
+pub fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
+    let text = glimpse_base::text::read(path).map_err(|cause| ConfigError::Unreadable {
         path: path.to_owned(),
         cause,
     })?;
@@ -246,4 +218,16 @@ pub(crate) fn read_toml_file(path: &Path) -> Result<toml::Table, ConfigError> {
             cause: format!("line {line}, column {column}: {}", cause.message()),
         }
     })
+}
+
+/// Reads a secret from `file`, which the configuration key or flag `key` names, and strips trailing line ends.
+pub fn read_optional_secret_file(
+    key: &str,
+    file: Option<&PathBuf>,
+) -> Result<Option<String>, Problem> {
+    let read = |path: &PathBuf| match glimpse_base::text::read(path) {
+        Ok(text) => Ok(text.trim_end_matches(['\r', '\n']).to_owned()),
+        Err(cause) => Err(Problem::new(key, format!("{}: {cause}", path.display()))),
+    };
+    file.map(read).transpose()
 }

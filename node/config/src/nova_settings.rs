@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_text::ini::{self, DEFAULT};
+use glimpse_base::text::ini::{self, DEFAULT};
 
 /// Nova's own default is the directory of its code, which the distributions replace with this one.
 const STATE_PATH: &str = "/var/lib/nova";
@@ -112,7 +112,7 @@ impl Options {
     }
 
     fn read_ini_file(&mut self, path: &Path) -> io::Result<()> {
-        let text = glimpse_text::read(path)?;
+        let text = glimpse_base::text::read(path)?;
         let assignments = ini::parse(&text).map_err(io::Error::other)?;
         // An option's deprecated name overrides earlier files, but not its current name in the same file.
         for old in assignments.iter().filter(|found| found.group == DEFAULT) {

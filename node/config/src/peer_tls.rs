@@ -12,7 +12,7 @@ pub mod site;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use glimpse_tls::{
+use glimpse_base::tls::{
     TlsError, client_builder, client_verifier, read_certificates, read_pair, root_store,
     server_builder,
 };

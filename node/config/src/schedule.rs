@@ -7,7 +7,7 @@ use croner::{
     Cron,
     parser::{CronParser, Seconds, Year},
 };
-use glimpse_registry::image::Timestamp;
+use glimpse_base::Timestamp;
 use jiff::{civil::DateTime, tz::Offset};
 use serde::{Deserialize, Serialize};
 

@@ -2,8 +2,10 @@
 
 use std::sync::LazyLock;
 
-use glimpse_host::values::Secret;
-use glimpse_text::section::{Key, Section as _, join_dotted_key};
+use glimpse_base::{
+    Secret,
+    section::{Key, Section as _, join_dotted_key},
+};
 use toml::{Table, Value};
 
 use crate::{Config, Problem, sections::temp_urls::KEY_FILES};
@@ -17,7 +19,7 @@ pub(crate) static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
 });
 
 /// Returns every key with its default, as a TOML table.
-pub(crate) fn default_config_table() -> Table {
+pub fn default_config_table() -> Table {
     // The defaults can always be represented in TOML; a test verifies this.
     Table::try_from(Config::default()).unwrap_or_default()
 }

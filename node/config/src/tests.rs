@@ -9,7 +9,7 @@ mod variables;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use glimpse_host::values::{Secret, format_duration};
+use glimpse_base::{Secret, values::format_duration};
 
 use super::{AuthMode, Config, ConfigError, Problem, schema};
 
@@ -304,35 +304,6 @@ fn disabling_cache_is_rejected() {
         "cache.enabled",
         "cannot run without a cache",
     );
-}
-
-#[test]
-fn invalid_database_settings_are_rejected() {
-    let mysql = "type = \"mysql\"\nurl = \"mysql://u@h/d\"\n";
-    for (keys, key, words) in [
-        ("type = \"oracle\"", "registry.type", "not a registry type"),
-        ("url = \"sqlite:///x\"", "registry.type", "takes no URL"),
-        ("type = \"sqlite\"", "registry.url", "not a valid URL"),
-        (
-            "type = \"mysql\"\nurl = \"sqlite:///x\"",
-            "registry.url",
-            "not a mysql URL",
-        ),
-        (
-            &format!("{mysql}password_file = \"/none\""),
-            "registry.password_file",
-            "/none",
-        ),
-        (&format!("{mysql}page = 0"), "registry.page", "from 1"),
-        (
-            &format!("{mysql}worker_self_reference_url = \"http\""),
-            "registry.worker_self_reference_url",
-            "a URL",
-        ),
-    ] {
-        assert_rejected(load_config(&format!("[registry]\n{keys}")), key, words);
-    }
-    assert!(load_config(&format!("[registry]\n{mysql}")).is_ok());
 }
 
 #[test]

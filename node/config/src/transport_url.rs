@@ -4,7 +4,7 @@
 
 use std::{fmt, net::Ipv6Addr};
 
-use glimpse_host::values::Secret;
+use glimpse_base::Secret;
 use percent_encoding::percent_decode_str;
 
 use crate::AmqpConfig;

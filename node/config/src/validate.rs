@@ -1,7 +1,7 @@
 //! Validates a configuration beyond the types of its values.
 
 mod bounds;
-mod cluster;
+pub(crate) mod cluster;
 mod edge;
 mod images;
 mod key_manager;
@@ -16,7 +16,7 @@ mod sites;
 mod stores;
 mod tracing;
 
-use glimpse_host::telemetry::parse_level;
+use glimpse_base::telemetry::parse_level;
 
 use crate::{Config, Problem, Problems, problems::is_header_safe_http_url};
 
@@ -33,7 +33,7 @@ impl Config {
         self.check_key_manager(&mut found);
         self.check_snapshotter(&mut found);
         self.check_pinned_sets(&mut found);
-        self.validate_database_settings(&mut found);
+        self.check_registry(&mut found);
         self.check_cluster(&mut found);
         self.check_edge(&mut found);
         self.check_stores(&mut found);
@@ -54,6 +54,20 @@ impl Config {
             found.add("log.journal", "cannot be combined with log.file");
         }
         found.0
+    }
+
+    fn check_registry(&self, found: &mut Problems) {
+        let registry = &self.registry;
+        found.add_if_invalid_url(
+            "registry.worker_self_reference_url",
+            &registry.worker_self_reference_url,
+            "http://10.0.0.1:9292",
+        );
+        if registry.is_database() && !self.cluster.bootstrap.is_empty() {
+            let message =
+                "must be empty: nodes that share a database discover each other through it";
+            found.add("cluster.bootstrap", message);
+        }
     }
 
     fn check_node(&self, found: &mut Problems) {

@@ -8,7 +8,7 @@ mod unusable;
 
 use std::net::{IpAddr, SocketAddr};
 
-use glimpse_host::{telemetry, values::strings};
+use glimpse_base::{telemetry, values::strings};
 use glimpse_protocol::image_format::ImageFormatConfig;
 
 use crate::{
@@ -20,30 +20,27 @@ use crate::{
 const LOG_TARGETS: &[&str] = &[
     "glimpse_api",
     "glimpse_auth",
+    "glimpse_base",
     "glimpse_cache",
     "glimpse_cli",
     "glimpse_client",
     "glimpse_cluster",
-    "glimpse_concurrency",
     "glimpse_config",
     "glimpse_data",
     "glimpse_digest",
     "glimpse_edge",
     "glimpse_format",
-    "glimpse_host",
+    "glimpse_glance",
     "glimpse_http",
     "glimpse_keystone",
-    "glimpse_mount",
+    "glimpse_model",
     "glimpse_node",
-    "glimpse_notify",
+    "glimpse_nova",
     "glimpse_protocol",
     "glimpse_registry",
     "glimpse_replication",
     "glimpse_sql",
     "glimpse_store",
-    "glimpse_text",
-    "glimpse_tls",
-    "glimpse_trace",
     "glimpse_workers",
     telemetry::ACCESS,
     "hyper_util",

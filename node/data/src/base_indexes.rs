@@ -10,13 +10,13 @@ pub(crate) mod table;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_model::image::Image;
 use glimpse_protocol::{
     blocks::{BLOCKS_PER_CHUNK, Block, BlockIndex, blocks_of},
     delta_base::MIN_NEW_CHUNKS,
 };
-use glimpse_registry::image::Image;
 use tokio::time::timeout;
 
 use self::table::Key;

@@ -40,7 +40,6 @@ use glimpse_protocol::chunk_use::ChunkUse;
 use http_body::{Body, Frame, SizeHint};
 use tokio_util::task::AbortOnDropHandle;
 
-#[doc(hidden)]
 pub use self::{reader::ImageReader, streams::ChunkStream};
 use crate::{
     download::{locations::Locations, sequential::SequentialStream},
@@ -468,7 +467,9 @@ impl ChunkBody {
 fn spawn_prefetch(
     fetch: impl Future<Output = Result<Found, Error>> + Send + 'static,
 ) -> impl Future<Output = Result<Found, Error>> + Send {
-    let task = AbortOnDropHandle::new(glimpse_concurrency::spawn(glimpse_trace::propagate(fetch)));
+    let task = AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
+        glimpse_base::trace::propagate(fetch),
+    ));
     async move {
         let ended = |_| Err(Error::Source("a read-ahead task did not finish".into()));
         task.await.unwrap_or_else(ended)

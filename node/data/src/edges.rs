@@ -3,17 +3,14 @@
 //! An edge has no credentials, so anyone who reaches the API can send a report. Reports are therefore bounded in size
 //! and number, and nothing but the console reads them.
 
-#[path = "../../reports/edge_contact.rs"]
-mod report;
-
 use std::{collections::HashMap, net::IpAddr, time::Duration};
 
+use glimpse_protocol::reports::edge_contact::EdgeReport;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::report::EdgeReport;
 use crate::{peers::reports::collect_peer_reports, plane::DataPlane};
 
 const MAX_EDGES: usize = 2000;

@@ -7,10 +7,9 @@ use std::{
 };
 
 use glimpse_auth::Context;
-use glimpse_registry::{
-    image::ImageId,
-    task::{TaskId, TaskKind},
-};
+use glimpse_base::ImageId;
+use glimpse_model::import::TaskId;
+use glimpse_registry::task::TaskKind;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -19,15 +19,11 @@
 //! - `imports` and `worker_state` contain what the API shares with the workers in memory.
 //! - The folder `records` has what is kept in or of the registry, and is part of no transfer: `holds`, `key_deletion`,
 //!   `stored_boots` and the scheduled `snapshots`.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 pub mod base_indexes;
 pub mod cached;
 pub mod copies;
 pub mod download;
-#[doc(hidden)]
 pub mod edges;
 pub mod imports;
 pub mod log_throttle;
@@ -36,23 +32,13 @@ pub mod metrics;
 pub mod no_pause;
 pub mod peers;
 pub mod plane;
+pub mod records;
 pub mod services;
 mod state;
 pub mod stores;
 pub mod upload;
-#[doc(hidden)]
 pub mod usage;
 pub mod worker_state;
-
-// These modules keep their released paths, which are also their log targets.
-#[path = "records/holds.rs"]
-pub mod holds;
-#[path = "records/key_deletion.rs"]
-pub mod key_deletion;
-#[path = "records/snapshots/mod.rs"]
-pub mod snapshots;
-#[path = "records/stored_boots.rs"]
-pub mod stored_boots;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

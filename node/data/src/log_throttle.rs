@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use moka::sync::Cache;
 
 /// Minimum interval between identical messages.

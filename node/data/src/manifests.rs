@@ -17,9 +17,8 @@ use foyer_memory::{Cache, CacheBuilder, S3FifoConfig};
 use futures_util::future::BoxFuture;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest, ManifestName, Manifests};
 use glimpse_config::CacheConfig;
-use glimpse_registry::image::ManifestRef;
+use glimpse_model::image::ManifestRef;
 
-#[doc(hidden)]
 pub use self::checks::{recorded_length, strongest_hash};
 pub use self::loaded::{LoadedManifest, ManifestError};
 use self::rebuild_table::Rebuilds;
@@ -106,7 +105,7 @@ async fn load_manifest_from_disk(
     name: ManifestName,
     files: Arc<Manifests>,
 ) -> Result<Arc<LoadedManifest>, ManifestError> {
-    let manifest = glimpse_concurrency::spawn_blocking(move || files.get(name))
+    let manifest = glimpse_base::concurrency::spawn_blocking(move || files.get(name))
         .await
         .map_err(|error| ManifestError::Task(error.to_string()))??
         .ok_or(ManifestError::Missing)?;

@@ -1,11 +1,11 @@
 //! The metrics of uploads, downloads, stores and their usage.
 
-use glimpse_host::metrics::{Counter, Family, Gauge, Labels, set_counter, set_gauge, set_seconds};
+use glimpse_base::metrics::{Counter, Family, Gauge, Labels, set_counter, set_gauge, set_seconds};
 use prometheus_client::encoding::EncodeLabelSet;
 
 use crate::{plane::DataPlane, stores::named::NamedStore};
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of a node's data plane.
     pub struct DataMetrics {
         upload_transfers: Gauge = "upload_transfers",

@@ -6,12 +6,17 @@ use glimpse_auth::{
     keystone,
     quotas::{OwnerQuota, Quotas},
 };
+use glimpse_base::ImageId;
 use glimpse_cache::{Cache, Manifests};
 use glimpse_cluster::Cluster;
 use glimpse_config::LiveConfig;
-use glimpse_host::faults::{Fault, Faults};
-use glimpse_http::{outbound::Outbound, slots::Slots};
-use glimpse_registry::{Registry, image::ImageId, task::STAGING};
+use glimpse_http::{
+    faults::{Fault, Faults},
+    outbound::Outbound,
+    slots::Slots,
+};
+use glimpse_model::import::STAGING;
+use glimpse_registry::Registry;
 
 use crate::{
     state::DataState,
@@ -58,7 +63,6 @@ impl DataPlane {
     }
 
     /// Returns this node's faults.
-    #[doc(hidden)]
     pub fn faults(&self) -> &Faults {
         self.cluster
             .as_deref()
@@ -66,7 +70,6 @@ impl DataPlane {
     }
 
     /// Returns the faults for which this node has left the load balancer. A single node never leaves.
-    #[doc(hidden)]
     pub fn disabling_faults(&self) -> Vec<Fault> {
         self.cluster
             .as_deref()

@@ -3,8 +3,11 @@
 use std::{ops::Deref, sync::Arc};
 
 use glimpse_auth::{Auth, key_manager::KeyManager, policy::Policy};
-use glimpse_host::{metrics::Metrics, overload::OverloadDetector};
-use glimpse_http::metrics::{RequestRecorder, TransferMetrics};
+use glimpse_base::metrics::Metrics;
+use glimpse_http::{
+    metrics::{RequestRecorder, TransferMetrics},
+    overload::OverloadDetector,
+};
 
 use crate::plane::DataPlane;
 

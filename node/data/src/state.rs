@@ -6,12 +6,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use glimpse_concurrency::keyed_locks::KeyedLocks;
+use glimpse_base::{ImageId, concurrency::keyed_locks::KeyedLocks, metrics::Metrics};
 use glimpse_config::CacheConfig;
-use glimpse_host::{faults::Faults, metrics::Metrics};
-use glimpse_http::overload_queue::OverloadQueue;
-use glimpse_http::serve::RunningUploads;
-use glimpse_registry::image::{ImageId, UploadId};
+use glimpse_http::{faults::Faults, overload_queue::OverloadQueue, serve::RunningUploads};
+use glimpse_model::image::UploadId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -47,15 +45,12 @@ pub struct DataState {
     /// Access statistics, pins and the prefetch queue of the cache.
     pub cached: CachedImageTracker,
     /// When each image was last used.
-    #[doc(hidden)]
     pub last_use: Arc<UseTracker>,
     /// Lets listings find the images that are short of copies. It is set when the workers start.
-    #[doc(hidden)]
     pub copy_test: OnceLock<CopyTestBuilder>,
     /// Limits concurrent verifications of cached chunks.
     pub checks: Arc<ReadLimiter>,
     /// The downloads that wait because the node is overloaded.
-    #[doc(hidden)]
     pub overload_queue: OverloadQueue,
     /// The most recent downloads.
     pub recents: RecentDownloads,
@@ -98,7 +93,6 @@ pub struct DataState {
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
     /// The uploads from clients and the copies from peers that a shutdown waits for.
-    #[doc(hidden)]
     pub incoming: RunningUploads,
 }
 

@@ -9,7 +9,6 @@ pub mod clustered;
 pub mod fence;
 pub mod health;
 pub mod http;
-#[doc(hidden)]
 pub mod hung;
 pub mod late_deletes;
 pub mod location_repair;
@@ -19,11 +18,9 @@ pub mod projects;
 pub mod quarantine;
 pub mod read_limiter;
 pub mod references;
-#[doc(hidden)]
 pub mod resolve;
 pub mod server;
 mod shares;
-#[doc(hidden)]
 pub mod trial;
 
 use std::{
@@ -34,21 +31,20 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use clustered::ClusteredFileStore;
+use glimpse_base::data_dir::{DataDir, StoreRoots};
 use glimpse_cache::Keep;
 use glimpse_cluster::Cluster;
 use glimpse_config::{Config, StoreCache, StoreConfig};
-use glimpse_host::data_dir::{DataDir, StoreRoots};
 use glimpse_store::{
     Store,
     file::{self, FileStore, NotOurs, Owner, SpreadStore},
     layers::{Meter, around, traced},
 };
+pub use health::Health;
 use late_deletes::{LateDeletes, RegistrySlot};
+pub use shares::Shares;
 
 use crate::stores::named::{NamedStore, Stores};
-
-pub use health::Health;
-pub use shares::Shares;
 
 /// A store error that prevents the node from starting.
 #[derive(Debug, thiserror::Error)]
@@ -189,7 +185,7 @@ fn cache_tiers_for_store(store: &StoreConfig, is_remote: bool) -> Keep {
         let is_there = path.join(file::MARKER).exists();
         is_there
             && matches!(
-                glimpse_host::disk_space::is_on_network_file_system(path),
+                glimpse_base::disk_space::is_on_network_file_system(path),
                 Ok(false)
             )
     };

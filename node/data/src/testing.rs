@@ -5,20 +5,20 @@
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use glimpse_auth::{Auth, Context, key_manager::KeyManager, policy::Policy, quotas::Quotas};
+use glimpse_base::{ImageId, clock::SystemClock, metrics::Metrics};
 use glimpse_cache::{Cache, Manifests};
 use glimpse_config::{AuthMode, Config, LiveConfig};
-use glimpse_host::{clock::SystemClock, metrics::Metrics, overload::OverloadDetector};
 use glimpse_http::{
     metrics::RequestRecorder,
     outbound::{self, Outbound},
+    overload::OverloadDetector,
     slots::Slots,
 };
-use glimpse_registry::{
-    Registry,
-    command::ImageData,
-    image::{Attributes, Image, ImageId, Location, Visibility},
+use glimpse_model::{
+    image::{Attributes, Image, Location, Visibility},
     status::Status,
 };
+use glimpse_registry::{Registry, command::ImageData};
 use glimpse_store::{Store, file::FileStore};
 use tempfile::TempDir;
 
@@ -208,7 +208,7 @@ pub fn user_context(project: &str, roles: &[&str], is_admin: bool) -> Context {
 /// Returns a registry whose node's time is 30 days behind the latest write, and an image in it.
 #[cfg(test)]
 pub(crate) async fn registry_with_clock_behind(dir: &TempDir) -> (Registry, ImageId) {
-    use glimpse_replication::Clock;
+    use glimpse_base::clock::Clock;
 
     #[derive(Default)]
     struct LateClock {

@@ -5,7 +5,7 @@ use std::{
     sync::atomic::AtomicBool,
 };
 
-use glimpse_registry::image::{ImageId, Timestamp};
+use glimpse_base::{ImageId, Timestamp};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -27,15 +27,12 @@ pub struct SharedWorkerState {
     /// time of that confirmation, if there was one.
     pub orphan_alarms: Mutex<BTreeMap<String, Option<Instant>>>,
     /// Whether the replicator has examined every image since the last outage of a node or a store began or ended.
-    #[doc(hidden)]
     pub has_counted_copies: AtomicBool,
     /// How the work under each singleton lease is going on this node, by the lease's name.
-    #[doc(hidden)]
     pub leases: Mutex<BTreeMap<String, LeaseState>>,
 }
 
 /// What decides whether a node leaves a singleton lease to the others.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct LeaseState {
     /// The parts of the work that keep failing, each with the times of its first and its latest failure.

@@ -4,9 +4,6 @@
 //! the final blocks, and the tests compare all results with them.
 //!
 //! This is a separate crate so that its `unsafe` code is isolated and so that debug builds can optimize it.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 #![cfg(target_arch = "x86_64")]
 #![expect(
     unsafe_code,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use glimpse_client::Login;
-use glimpse_config::cloud::Cloud;
+use glimpse_keystone::cloud::Cloud;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -120,7 +120,7 @@ impl Account {
 
     async fn log_in(&self) -> anyhow::Result<HeaderMap> {
         let credentials = Arc::clone(&self.credentials);
-        let cloud = glimpse_concurrency::spawn_blocking(move || credentials()).await;
+        let cloud = glimpse_base::concurrency::spawn_blocking(move || credentials()).await;
         let login = Login::from_cloud(&cloud??).map_err(anyhow::Error::msg)?;
         let mut headers = HeaderMap::new();
         if let Some(token) = login.token().await.map_err(anyhow::Error::msg)? {

@@ -15,18 +15,13 @@ use glimpse_http::{
     admin::{blocking, error_response, metrics_response},
     metrics::{CacheMetrics, DiskMetrics, ProcessMetrics},
 };
+use glimpse_protocol::reports::edge::{BootSets, EdgeStatus};
 use http::{StatusCode, header::CONTENT_TYPE};
 use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Edge,
-    data::boots,
-    doctor, reload,
-    reports::{BootSets, EdgeStatus},
-    status,
-};
+use crate::{Edge, data::boots, doctor, reload, status};
 
 /// The error for every other path, such as a node's `/workers` or `/snapshot`. Commands print it.
 const NO_SUCH_ROUTE: &str = "this is an edge, which has no registry and no workers; \

@@ -3,12 +3,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_concurrency::spawn_blocking;
-use glimpse_host::timestamp;
+use glimpse_base::{concurrency::spawn_blocking, timestamp};
 use glimpse_http::cache_audit::{Audited, MIN_BATCH_INTERVAL};
+use glimpse_protocol::reports::edge::AuditStatus;
 use tokio::time::{Instant, sleep};
 
-use crate::{Edge, clock, reports::AuditStatus};
+use crate::{Edge, clock};
 
 /// Audits the cache for as long as the edge runs. Like a node's worker, it stays within `cache.audit_rate` and pauses
 /// longer while clients keep the edge busy.

@@ -10,8 +10,8 @@ use std::{
 };
 
 use axum::body::Body;
+use glimpse_base::ImageId;
 use glimpse_protocol::{image_use, tickets::boolean_header_value};
-use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use serde_json::Value;

@@ -1,8 +1,9 @@
 //! The edge's wall clock.
 
-use glimpse_host::clock::SystemClock;
-use glimpse_registry::image::Timestamp;
-use glimpse_replication::Clock as _;
+use glimpse_base::{
+    Timestamp,
+    clock::{Clock as _, SystemClock},
+};
 
 /// Returns the wall-clock time. The edge uses it only for configured times of day and for the age of saved state.
 pub(crate) fn now() -> Timestamp {

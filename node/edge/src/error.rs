@@ -61,7 +61,7 @@ impl EdgeError {
 
     /// Creates a connection failure whose message includes the error's full chain of causes.
     pub(crate) fn unreachable(error: &(dyn std::error::Error + 'static)) -> Self {
-        Self::Unreachable(glimpse_tls::http_client::format_causes(error))
+        Self::Unreachable(glimpse_base::http_client::format_causes(error))
     }
 }
 

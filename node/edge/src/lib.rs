@@ -12,7 +12,7 @@
 //! | `reload`, `audit` | Reloading the configuration, and the background audit of the cache. |
 //! | `download`, `offline`, `prefetch`, `temp_urls` | The requests that the edge answers itself. |
 //! | `nbd_exports` | The edge's cached images as NBD exports. |
-//! | `nova` | Seeded and lazy images in the image cache of Nova. |
+//! | `nova` | The interface to Nova's image cache, which `glimpse-nova` fills. |
 //! | `account` | The edge's own logins. |
 //! | `persistence` | State that is persisted across restarts. |
 //! | `proxy` | Forwarding of every request that the edge does not answer itself. |
@@ -21,11 +21,7 @@
 //! | `grants`, `documents` | Cached authorizations, version lists and schemas of the upstream. |
 //! | `upstream` | The upstream's addresses, their health, and the link to them. |
 //! | `caller` | Client identities. |
-//! | `reports` | The types of the admin reports, which the commands share. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod account;
 mod admin;
@@ -40,12 +36,11 @@ mod download;
 mod error;
 mod grants;
 mod headers;
-#[doc(hidden)]
 pub mod logins;
 mod metrics;
 pub mod nbd;
 mod nbd_exports;
-mod nova;
+pub mod nova;
 mod offline;
 mod peer_service;
 mod persistence;
@@ -54,8 +49,6 @@ mod prefetch;
 mod proxy;
 mod reload;
 mod reporter;
-#[path = "../../reports/edge.rs"]
-mod reports;
 mod run;
 mod service;
 mod state_file;
@@ -65,18 +58,16 @@ mod upstream;
 
 use std::{ops::Deref, sync::Arc};
 
-use glimpse_host::{overload::OverloadDetector, tls::Certificate};
+use glimpse_base::tls::Certificate;
 use glimpse_http::{
-    cache_audit::CacheAudit, metrics::RequestRecorder, overload_queue::OverloadQueue,
+    cache_audit::CacheAudit, metrics::RequestRecorder, overload::OverloadDetector,
+    overload_queue::OverloadQueue,
 };
 use parking_lot::Mutex;
 
-#[doc(hidden)]
-pub use self::nova::leave;
 use self::{authorization::Authorizer, data::EdgePlane};
 pub use self::{
     metrics::EdgeMetrics,
-    nova::NovaMetrics,
     run::{RunningEdge, StartError},
 };
 
@@ -99,7 +90,7 @@ pub(crate) struct Edge {
     audit: Option<Mutex<CacheAudit>>,
     port_check: port_check::PortCheck,
     /// Nova's image cache, if `[edge.nova]` is on.
-    nova: Option<Arc<nova::NovaCache>>,
+    nova: Option<Arc<dyn nova::HostCache>>,
 }
 
 impl Deref for Edge {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use glimpse_auth::keystone::Keystone;
 use glimpse_client::Login;
-use glimpse_config::{AuthMode, Config, Problem, cloud::Cloud, load_site_cloud};
+use glimpse_config::{AuthMode, Config, Problem, load_site_cloud};
+use glimpse_keystone::cloud::Cloud;
 
 /// The time limit of each login. They run in parallel.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,10 +1,10 @@
 //! The metrics that only an edge counts.
 
-use glimpse_host::metrics::{Counter, Gauge, set_gauge};
+use glimpse_base::metrics::{Counter, Gauge, set_gauge};
 
 use crate::Edge;
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of an edge's upstream, site, authorizations and NBD exports.
     pub struct EdgeMetrics {
         edge_offline: Gauge = "edge_offline",

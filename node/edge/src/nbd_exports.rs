@@ -5,9 +5,9 @@ use std::{io, net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
+use glimpse_base::ImageId;
 use glimpse_config::NbdConfig;
 use glimpse_http::serve::{self, SocketFile};
-use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::{net::TcpListener, time::Instant};
 

@@ -5,10 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_config::NameMatch;
 use glimpse_http::error::HttpError;
+use glimpse_model::collation::names_equal;
 use glimpse_protocol::list_query;
-use glimpse_registry::{collation::names_equal, image::ImageId};
 use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 use serde_json::{Value, json};
 
@@ -120,7 +121,7 @@ pub(crate) async fn serve_metadata_offline(
 /// Returns `all` or `part` depending on how much of an image's data is cached, or `None` if none of it is.
 async fn cache_coverage(edge: &Edge, image: Arc<Image>) -> Option<&'static str> {
     let cache = Arc::clone(&edge.cache);
-    let count = glimpse_concurrency::spawn_blocking(move || {
+    let count = glimpse_base::concurrency::spawn_blocking(move || {
         let with_data = (0..image.chunk_count()).filter(|index| !image.is_zero_chunk(*index));
         let names: Vec<_> = with_data.map(|index| image.chunk_digest(index)).collect();
         let known: Vec<_> = names.iter().flatten().copied().collect();

@@ -20,10 +20,10 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use glimpse_base::trace::Span;
 use glimpse_cache::ChunkRef;
 use glimpse_client::header_text;
 use glimpse_http::serve::{Client, Service};
-use glimpse_trace::Span;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -143,7 +143,7 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
     let relay = plane.sharing.relays.open(&reader.image, request.index);
     let follower = relay.follow();
     let (index, digest) = (request.index, request.digest);
-    let fetch = glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+    let fetch = glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
         if let Ok(chunk) = reader.read_chunk_once_with_digest(index, digest).await {
             relay.complete(&chunk);
         }

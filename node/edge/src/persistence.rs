@@ -16,10 +16,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::data_dir::DataDirError;
-use glimpse_store::StoreError;
-use glimpse_text::durable;
+use glimpse_base::{data_dir::DataDirError, durable};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
@@ -37,6 +36,16 @@ const UPSTREAM: &str = "UPSTREAM";
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_SAVE_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Returns false if a read failed only because its path does not lead to a file that this user may read.
+fn is_disk_failure(error: &io::Error) -> bool {
+    !matches!(
+        Errno::from_io_error(error),
+        Some(
+            Errno::NOENT | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::ACCESS | Errno::PERM
+        )
+    )
+}
+
 /// Creates the edge's state directory inside `data_dir` and returns its path. State from a different upstream is
 /// deleted. Fails if the disk cannot tell whose state it is, because an offline edge could not fetch it again.
 pub(crate) fn prepare_state_directory(
@@ -46,10 +55,7 @@ pub(crate) fn prepare_state_directory(
     let folder = data_dir.join("edge");
     let path = folder.join(UPSTREAM);
     let saved = match std::fs::read(&path) {
-        Err(cause)
-            if cause.kind() != io::ErrorKind::NotADirectory
-                && matches!(StoreError::from_io(&cause), StoreError::Unavailable(_)) =>
-        {
+        Err(cause) if is_disk_failure(&cause) => {
             return Err(DataDirError::Io { path, cause });
         }
         read => parse_checksummed_json::<String>(&read.unwrap_or_default()),
@@ -96,7 +102,7 @@ impl StateSaver {
             drop(timeout(SAVE_INTERVAL, plane.authorizations.revoked.notified()).await);
             let saver = Arc::clone(&self);
             let plane = Arc::clone(&plane);
-            drop(glimpse_concurrency::spawn_blocking(move || saver.save(&plane)).await);
+            drop(glimpse_base::concurrency::spawn_blocking(move || saver.save(&plane)).await);
             sleep(MIN_SAVE_INTERVAL).await;
         }
     }

@@ -17,6 +17,7 @@ use axum::{
 };
 use futures_util::stream;
 use glimpse_http::error::HttpError;
+use glimpse_protocol::reports::edge::PrefetchProgress;
 use http::{header, request::Parts};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -27,7 +28,6 @@ use crate::{
     clock,
     data::{ChunkStream, Reader},
     error::EdgeError,
-    reports::PrefetchProgress,
 };
 
 /// Interval between progress lines, and between checks of whether `edge.link.prefetch_window` allows prefetching yet.
@@ -70,8 +70,8 @@ pub(crate) async fn serve_prefetch(
 
     let done = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&done);
-    let work = AbortOnDropHandle::new(glimpse_concurrency::spawn(glimpse_trace::propagate(
-        async move {
+    let work = AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
+        glimpse_base::trace::propagate(async move {
             let _slot = slot;
             prefetch_chunks(&reader, &indexes, rate, &counted).await?;
             if reader.count_cached_chunks(indexes.iter().copied()) < indexes.len() {
@@ -88,8 +88,8 @@ pub(crate) async fn serve_prefetch(
                     "its boot set does not fit into cache.pinned_size",
                 ))
             }
-        },
-    )));
+        }),
+    ));
 
     let lines = stream::unfold(Some(work), move |work| {
         let done = Arc::clone(&done);

@@ -16,6 +16,7 @@ pub(crate) fn reload_config_and_tls(edge: &Edge) -> Result<Reloaded, ReloadError
     let metrics = edge.all_metrics.group::<AuthMetrics>();
     let targets = ReloadTargets {
         config: &edge.config,
+        load: glimpse_config::Config::load,
         metrics: &metrics,
         policy: offline_policy(edge),
         certificate: edge.certificate.as_deref(),

@@ -1,8 +1,5 @@
 //! Tells a Glimpse upstream this edge's name, version, problems and traffic, which the nodes' console lists.
 
-#[path = "../../reports/edge_contact.rs"]
-mod report;
-
 use std::{
     sync::{
         Arc,
@@ -12,14 +9,15 @@ use std::{
 };
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
-use glimpse_concurrency::spawn_blocking;
-use glimpse_host::{build, data_dir::Identity};
-use glimpse_protocol::tickets::{EDGE_REPORTS, SUBSCRIBER};
+use glimpse_base::{build, concurrency::spawn_blocking, data_dir::Identity};
+use glimpse_protocol::{
+    reports::edge_contact::EdgeReport,
+    tickets::{EDGE_REPORTS, SUBSCRIBER},
+};
 use http::{HeaderMap, Method};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use self::report::EdgeReport;
 use crate::{Edge, caller, doctor};
 
 /// The pause between reports doubles from the first value to the second, so that the problems of a starting edge soon

@@ -8,19 +8,19 @@ use glimpse_auth::{
     Auth, keystone,
     policy::{self, Policy},
 };
-use glimpse_cache::Cache;
-use glimpse_config::{AuthMode, Config, LiveConfig, peer_tls::site::SiteTls};
-use glimpse_host::{
+use glimpse_base::{
     build,
-    clock::SystemClock,
+    clock::{Clock as _, SystemClock},
     data_dir::{DataDir, DataDirError},
     metrics::Metrics,
-    overload::{self, OverloadDetector},
-    tls::Certificate,
+    tls::{Certificate, TlsError},
 };
+use glimpse_cache::Cache;
+use glimpse_config::{AuthMode, Config, LiveConfig, peer_tls::site::SiteTls};
 use glimpse_http::{
     cache_audit::CacheAudit,
     metrics::RequestRecorder,
+    overload::{self, OverloadDetector},
     overload_queue::OverloadQueue,
     serve::{
         Counters, ListenError, RunningListener, RunningUploads, Server, Settings, bind, bind_api,
@@ -28,8 +28,6 @@ use glimpse_http::{
     slots::Slots,
 };
 use glimpse_protocol::batch::Encoder;
-use glimpse_replication::Clock as _;
-use glimpse_tls::TlsError;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -51,7 +49,7 @@ use crate::{
     headers,
     metrics::EdgeMetrics,
     nbd_exports,
-    nova::NovaCache,
+    nova::OpenHostCache,
     peer_service::PeerService,
     persistence::{self, StateSaver},
     port_check::PortCheck,
@@ -81,7 +79,11 @@ pub struct RunningEdge {
 
 impl RunningEdge {
     /// Starts serving, whether or not the upstream is reachable. The configuration must already have been validated.
-    pub async fn start(config: Config, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+    pub async fn start(
+        config: Config,
+        metrics: Arc<Metrics>,
+        open_nova: OpenHostCache,
+    ) -> Result<Self, StartError> {
         let data_dir = DataDir::open(&config.node.data_dir, SystemClock::default().wall())?;
         if data_dir.has_registry() || data_dir.is_database_backed() {
             let dir = data_dir.root().display();
@@ -100,8 +102,8 @@ impl RunningEdge {
         let keys = keys.map_err(|cause| StartError::Settings(format!("edge.site.tls: {cause}")))?;
         let site = keys.map(|keys| Site::new(data_dir.identity().raft_id, keys));
 
-        let built = glimpse_concurrency::spawn_blocking(move || {
-            build_edge(config, metrics, site, &data_dir).map(|built| (built, data_dir))
+        let built = glimpse_base::concurrency::spawn_blocking(move || {
+            build_edge(config, metrics, site, open_nova, &data_dir).map(|built| (built, data_dir))
         });
         let ((edge, state_saver), data_dir) = built.await??;
         let config = &edge.config;
@@ -186,7 +188,6 @@ impl RunningEdge {
     }
 
     /// Returns the uploads that pass through this edge.
-    #[doc(hidden)]
     pub fn uploads(&self) -> &RunningUploads {
         &self.uploads
     }
@@ -204,7 +205,7 @@ impl RunningEdge {
         if self.uploads.count() > 0 {
             let edge = Arc::clone(&self.edge);
             // The second save repeats whatever this one could not write, and reports the failure.
-            drop(glimpse_concurrency::spawn_blocking(move || edge.cache.checkpoint()).await);
+            drop(glimpse_base::concurrency::spawn_blocking(move || edge.cache.checkpoint()).await);
         }
         self.uploads.wait_until_finished().await;
 
@@ -220,7 +221,7 @@ impl RunningEdge {
         }
         use_reports::report_image_uses_at_shutdown(&self.edge.plane).await;
         self.tasks.shutdown().await;
-        let saved = glimpse_concurrency::spawn_blocking(move || {
+        let saved = glimpse_base::concurrency::spawn_blocking(move || {
             self.state_saver.save(&self.edge);
             self.edge.cache.checkpoint().map_err(|it| it.to_string())
         });
@@ -307,7 +308,7 @@ fn spawn_background_tasks(
     tasks.spawn(use_reports::report_image_uses_periodically(Arc::clone(&edge.plane)).boxed());
     tasks.spawn(audit::audit_cache_loop(Arc::clone(edge)).boxed());
     if let Some(nova) = &edge.nova {
-        tasks.spawn(Arc::clone(nova).run(stopping.clone()).boxed());
+        tasks.spawn(Arc::clone(nova).run(stopping.clone()));
     }
     tasks.spawn(watch_load(Arc::clone(edge), stopping.clone()).boxed());
     tasks.spawn(close_queue_at_stop(Arc::clone(edge), stopping.clone()).boxed());
@@ -334,6 +335,7 @@ fn build_edge(
     config: Config,
     metrics: Arc<Metrics>,
     site: Option<Site>,
+    open_nova: OpenHostCache,
     data_dir: &DataDir,
 ) -> Result<(Arc<Edge>, Arc<StateSaver>), StartError> {
     let pseudonym = headers::generate_via_pseudonym();
@@ -378,7 +380,7 @@ fn build_edge(
     let login = plane.config.api.temp_urls.clone();
     let edge = Edge {
         temp_url_account: Account::new(&plane, "api.temp_urls", move || login.load_cloud()),
-        nova: NovaCache::new(&plane, &authorizer),
+        nova: open_nova(&plane, &authorizer),
         requests: RequestRecorder::new(&plane.all_metrics),
         authorizer,
         plane,

@@ -10,8 +10,8 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::temp_urls;
+use glimpse_base::{ImageId, telemetry};
 use glimpse_config::{AuthMode, Unverified};
-use glimpse_host::telemetry;
 use glimpse_http::{
     access::AccessLogEntry,
     cors,
@@ -22,7 +22,6 @@ use glimpse_http::{
     upload_retries::UnsizedUpload,
 };
 use glimpse_protocol::tickets::CONTINUATION;
-use glimpse_registry::image::ImageId;
 use http::{HeaderValue, Method, Request, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use percent_encoding::percent_decode_str;

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use glimpse_host::data_dir;
+use glimpse_base::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
 pub(crate) fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {

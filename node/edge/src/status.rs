@@ -1,13 +1,15 @@
 //! Collects an edge's status.
 
+use glimpse_base::build;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_host::build;
+use glimpse_protocol::reports::edge::{
+    EdgeDetails, EdgeStatus, ServerHealth, SiteStatus, TransferStatus,
+};
 
 use crate::{
     Edge, audit,
     data::{Image, boots},
     reload,
-    reports::{EdgeDetails, EdgeStatus, ServerHealth, SiteStatus, TransferStatus},
     upstream::Endpoint,
 };
 
@@ -17,7 +19,7 @@ pub(crate) fn collect(edge: &Edge, not_ready: Option<&str>) -> EdgeStatus {
         name: edge.config.node.name.clone(),
         version: build::VERSION.to_owned(),
         commit: build::commit().map(str::to_owned),
-        feature_level: Some(glimpse_registry::cluster::FEATURES),
+        feature_level: Some(glimpse_base::formats::FEATURES),
         pid: std::process::id(),
         not_ready: Vec::from_iter(not_ready.map(str::to_owned)),
         edge: details(edge),

@@ -7,8 +7,8 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use glimpse_base::ImageId;
 use glimpse_http::error::HttpError;
-use glimpse_registry::image::ImageId;
 use http::{StatusCode, request::Parts};
 
 use crate::{

@@ -12,10 +12,12 @@ use std::{
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
-use glimpse_host::telemetry::{Access, AccessLog};
+use glimpse_base::{
+    ImageId,
+    telemetry::{Access, AccessLog},
+    trace::{Span, TraceContext},
+};
 use glimpse_protocol::chunk_use::ChunkUse;
-use glimpse_registry::image::ImageId;
-use glimpse_trace::{Span, TraceContext};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 
@@ -74,7 +76,6 @@ impl AccessLogEntry {
     }
 
     /// Records the addresses at the end of `X-Forwarded-For`. Each proxy appends one, so a client cannot displace them.
-    #[doc(hidden)]
     pub fn record_forwarded_for(&mut self, request: &HeaderMap) {
         let values = request.get_all("x-forwarded-for").iter();
         let items = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));

@@ -4,7 +4,6 @@
 mod auth;
 pub mod console;
 pub mod doctor;
-mod reports;
 
 use std::{any::Any, sync::Arc};
 
@@ -15,9 +14,10 @@ use axum::{
     response::{IntoResponse as _, Response},
     routing::{MethodRouter, get},
 };
+use glimpse_base::metrics::Metrics;
 use glimpse_cache::Mappings;
 use glimpse_config::Config;
-use glimpse_host::metrics::Metrics;
+use glimpse_protocol::reports::error::ErrorBody;
 use http::{
     StatusCode,
     header::{CONTENT_TYPE, ORIGIN},
@@ -29,7 +29,6 @@ use tower_http::{
 };
 
 pub use self::auth::{ListenerToken, listener_token};
-use self::reports::error::ErrorBody;
 use crate::serve::{self, Counters, ListenError, RunningListener, Server, Settings};
 
 /// Maximum size of a request body. No admin route reads a body.
@@ -111,7 +110,7 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// Builds a response on a blocking thread, so that slow work does not delay other requests. A panic is logged and
 /// becomes a 500, as in any other admin handler.
 pub async fn blocking(respond: impl FnOnce() -> Response + Send + 'static) -> Response {
-    let response = glimpse_concurrency::spawn_blocking(respond).await;
+    let response = glimpse_base::concurrency::spawn_blocking(respond).await;
     response.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => panic_response(panic),
         // The runtime is shutting down and cancelled the task.

@@ -11,10 +11,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::{
+    Timestamp,
+    metrics::{Metrics, set_gauge},
+};
 use glimpse_cache::{Cache, Reach};
 use glimpse_config::CacheConfig;
-use glimpse_host::metrics::{Metrics, set_gauge};
-use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
 use crate::metrics::CacheMetrics;

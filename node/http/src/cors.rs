@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_base::concurrency::log_throttle::LogThrottle;
 use glimpse_config::{ApiConfig, CorsConfig};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method,
@@ -86,7 +86,6 @@ pub fn check_origin(
 /// Returns true if a request has a token and comes from a page with the API's own origin, as it does from a dashboard
 /// that proxies the API. A server that validates the token can skip [`check_origin`] for it: DNS rebinding gives a
 /// page the origin, but no token.
-#[doc(hidden)]
 pub fn is_same_origin_with_token(request: &HeaderMap) -> bool {
     if !request.contains_key("x-auth-token") {
         return false;
@@ -107,7 +106,6 @@ pub fn is_same_origin_with_token(request: &HeaderMap) -> bool {
 }
 
 /// Logs why an `OPTIONS` request got no CORS headers, if it is a preflight. Its status is 200 all the same.
-#[doc(hidden)]
 pub fn log_refused_preflight(config: &CorsConfig, request: &HeaderMap, id: &HeaderValue) {
     let origin = header_text(request, "origin");
     let method = header_text(request, "access-control-request-method");

@@ -7,7 +7,7 @@ use std::{sync::LazyLock, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
-use glimpse_concurrency::fair_share::ProjectSemaphores;
+use glimpse_base::concurrency::fair_share::ProjectSemaphores;
 use http_body_util::BodyExt as _;
 use tokio::{
     sync::Semaphore,
@@ -49,7 +49,6 @@ impl DrainLimits {
     }
 
     /// Like [`Self::discard`], but within the share of `project`. Callers without a project have one share together.
-    #[doc(hidden)]
     pub async fn discard_body_for_project(self, project: Option<String>, body: Body) {
         let share = PROJECT_DRAINS.for_project(project.as_deref());
         match share.try_acquire_owned() {

@@ -1,9 +1,6 @@
 //! The HTTP code that nodes and edges share. [`serve`] accepts connections, and [`outbound`] fetches from URLs that
 //! users supply. The other modules interpret request headers, limit concurrent transfers, render error responses and
 //! write the access log. The crate has no routes of the Image API.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 pub mod access;
 pub mod admin;
@@ -13,15 +10,15 @@ pub mod cors;
 pub mod delivery;
 pub mod drain;
 pub mod error;
+pub mod faults;
 pub mod fields;
 pub mod framing;
 pub mod metrics;
 pub mod outbound;
-#[doc(hidden)]
+pub mod overload;
 pub mod overload_queue;
 pub mod range;
 pub mod request_id;
 pub mod serve;
 pub mod slots;
-#[doc(hidden)]
 pub mod upload_retries;

@@ -5,7 +5,7 @@ mod disks;
 mod process;
 mod requests;
 
-use glimpse_host::metrics::{Counter, Family, Gauge, ReasonLabel, set_gauge};
+use glimpse_base::metrics::{Counter, Family, Gauge, ReasonLabel, set_gauge};
 
 pub use self::{
     cache::CacheMetrics,
@@ -15,7 +15,7 @@ pub use self::{
 };
 use crate::{overload_queue::OverloadQueue, slots::Slots};
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of the connections to the API listener.
     pub struct ConnectionMetrics {
         http_connections: Gauge = "http_connections",
@@ -34,7 +34,7 @@ glimpse_host::metrics! {
     }
 }
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of transfers that both nodes and edges count.
     pub struct TransferMetrics {
         http_waiting_transfers: Family<ReasonLabel, Gauge> = "http_waiting_transfers",

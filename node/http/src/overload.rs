@@ -9,10 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_base::{concurrency::log_throttle::LogThrottle, metrics::millis};
 use tokio_util::sync::CancellationToken;
-
-use crate::metrics::millis;
 
 /// The interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -195,8 +193,8 @@ fn average_runtime_thread_busy_time() -> Duration {
 /// Waits in the scheduler's queue as long as a newly arrived request would. Tokio runs the most recently woken task
 /// first, so a second task is spawned to push the first to the back of the queue.
 async fn wait_in_run_queue() {
-    let queued = glimpse_concurrency::spawn(async {});
-    glimpse_concurrency::spawn(async {});
+    let queued = glimpse_base::concurrency::spawn(async {});
+    glimpse_base::concurrency::spawn(async {});
     // An empty task cannot fail.
     let _ = queued.await;
 }

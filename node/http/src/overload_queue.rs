@@ -2,9 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_host::overload::OverloadDetector;
-
-use crate::slots::{Slots, WaitError};
+use crate::{
+    overload::OverloadDetector,
+    slots::{Slots, WaitError},
+};
 
 /// During overload, one download starts in each such interval. Downloads thus make progress even if other work causes
 /// the overload and never ends.

@@ -74,7 +74,6 @@ pub struct Slot {
 }
 
 /// Why a transfer may not wait for a slot (503).
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WaitError {
     /// The whole queue is full.
@@ -173,7 +172,6 @@ impl Slots {
     }
 
     /// Returns the number of transfers that wait for a slot.
-    #[doc(hidden)]
     pub fn waiting(&self) -> usize {
         self.queue.lock().waiting
     }
@@ -185,7 +183,6 @@ impl Slots {
 
     /// Takes a slot for a caller from `project`, and waits for its turn if none is free. Dropping the future leaves the
     /// queue. See [`Slot::has_waited`] for what the caller must do after a wait.
-    #[doc(hidden)]
     pub async fn wait(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, WaitError> {
         let project = project.unwrap_or_default();
         let (slot, turn) = {
@@ -205,7 +202,6 @@ impl Slots {
 
     /// Refuses the transfers that wait, and all that would have to from now on. Call this at shutdown, which would
     /// otherwise last until the whole queue has been served.
-    #[doc(hidden)]
     pub fn close_queue(&self) {
         self.stopping.cancel();
     }
@@ -324,7 +320,6 @@ impl Queue {
 impl Slot {
     /// Returns true if the transfer had to wait. The image or the caller's access to it may have changed meanwhile, so
     /// the transfer must be authorized again.
-    #[doc(hidden)]
     pub fn has_waited(&self) -> bool {
         self.ticket.is_some()
     }

@@ -47,7 +47,9 @@ impl Cloud {
 
     /// Returns true if the boolean setting `name` is set to `value`.
     pub(crate) fn bool_setting_equals(&self, name: &str, value: bool) -> bool {
-        self.text(&[name]).and_then(glimpse_text::ini::boolean) == Some(value)
+        self.text(&[name])
+            .and_then(glimpse_base::text::ini::boolean)
+            == Some(value)
     }
 
     /// Overrides a setting.

@@ -4,6 +4,7 @@
 //! login themselves, because their limits, proxies and error messages differ.
 
 pub mod catalog;
+pub mod cloud;
 pub mod login;
 pub mod pages;
 pub mod refusals;

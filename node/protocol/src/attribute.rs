@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_registry::image::{Attributes, ImageId, Visibility};
+use glimpse_base::ImageId;
+use glimpse_model::image::{Attributes, Visibility};
 use serde_json::Value;
 
 use crate::image_format::ImageFormatConfig;

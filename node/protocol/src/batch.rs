@@ -12,8 +12,8 @@ use std::{sync::Arc, thread::available_parallelism};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use foyer_memory::{CacheBuilder, S3FifoConfig};
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{Cache, ChunkName};
-use glimpse_concurrency::spawn_blocking;
 use tokio::{sync::Semaphore, task::JoinError};
 
 use crate::{
@@ -200,20 +200,17 @@ fn frame_header(index: u32, coding: u8, payload_len: u32) -> Bytes {
 }
 
 /// Returns the header of a frame that holds the `len` bytes of the chunk at `index` as they are.
-#[doc(hidden)]
 pub fn plain_frame_header(index: u32, len: u32) -> Bytes {
     frame_header(index, PLAIN, len)
 }
 
 /// Returns true if `bytes` begin a frame that [`decode`] accepts, so that it is of use to any host.
-#[doc(hidden)]
 pub fn is_self_contained(bytes: &[u8]) -> bool {
     matches!(bytes.get(4), Some(&(PLAIN | ZSTD | ZEROS)))
 }
 
 /// Returns the header and payload of a frame that refers the caller to other hosts for the `len` bytes of the chunk at
 /// `index`. Returns `None` if there are no referrals, or if the chunk is shorter than they are.
-#[doc(hidden)]
 pub fn referrals_frame(index: u32, len: u32, referrals: &[Referral]) -> Option<[Bytes; 2]> {
     let payload = Vec::from_iter(referrals.iter().map(Referral::to_string)).join("\n");
     (!referrals.is_empty() && payload.len() <= len as usize)
@@ -221,7 +218,6 @@ pub fn referrals_frame(index: u32, len: u32, referrals: &[Referral]) -> Option<[
 }
 
 /// Returns the referrals in a frame, or `None` if it is of another kind. Malformed ones are left out.
-#[doc(hidden)]
 pub fn decode_referrals(frame: &[u8]) -> Option<Vec<Referral>> {
     let (head, payload) = frame.split_first_chunk::<HEADER_BYTES>()?;
     if head[4] != REFERRALS {

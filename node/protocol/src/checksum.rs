@@ -7,7 +7,6 @@ use crate::hashes::Algorithm;
 pub const VERIFIED_CHECKSUM: &str = "os_glance_verified_checksum";
 
 /// The key of a task's input that lists all digests of its request, each as `ALGORITHM:HEX`.
-#[doc(hidden)]
 pub const TASK_CHECKSUMS: &str = "checksums";
 
 /// A digest and its algorithm.
@@ -26,7 +25,6 @@ impl Checksum {
     }
 
     /// Parses `ALGORITHM:HEX` for any algorithm, or `HEX`, whose length selects MD5, SHA-1 or a size of SHA-2.
-    #[doc(hidden)]
     pub fn parse_any(text: &str) -> Option<Self> {
         Self::parse_one_of(text, &Algorithm::ALL)
     }

@@ -14,8 +14,8 @@
 //! The image size is sent separately. It determines the number of entries and the length of each chunk.
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::ChunkName;
-use glimpse_registry::image::ImageId;
 
 /// Media type of an upload part that carries a delta of the data from the part's offset onward.
 pub const MEDIA_TYPE: &str = "application/vnd.glimpse.delta";

@@ -5,7 +5,7 @@
 
 use std::{cmp::Reverse, fmt, ops::RangeInclusive, time::Duration};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

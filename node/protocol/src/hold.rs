@@ -11,7 +11,6 @@ pub const HEADER: HeaderName = HeaderName::from_static("glimpse-hold");
 
 /// The header with which a request for an image's record asks whether the image is deleted and no longer held. If so,
 /// the 404 response has this header with the image's ID.
-#[doc(hidden)]
 pub const GONE: HeaderName = HeaderName::from_static("glimpse-gone");
 
 /// The response to a request for a hold. It does not implement `Debug`, because the token is secret.

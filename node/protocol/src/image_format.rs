@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use glimpse_host::values::{self, strings};
+use glimpse_base::values::{self, strings};
 
 use crate::properties::Properties;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[image_format]` section of the configuration.
     pub struct ImageFormatConfig {
         /// Allowed container formats.

@@ -1,9 +1,9 @@
 //! Parses the query string of `GET /v2/images` into a typed query and builds the response's pagination links. It does
 //! no I/O.
 
-use glimpse_host::timestamp;
-use glimpse_registry::{
-    image::{ImageId, MemberStatus, Timestamp, Visibility},
+use glimpse_base::{ImageId, Timestamp, timestamp};
+use glimpse_model::{
+    image::{MemberStatus, Visibility},
     query::{
         Comparison, Direction, Filter, ListQuery, MemberFilter, NumberColumn, Scope, SortKey,
         TextColumn, TimeColumn, VisibilityFilter,

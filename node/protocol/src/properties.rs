@@ -55,7 +55,7 @@ impl Properties {
     /// A message with the file's path and the problem.
     pub fn read(path: &Path) -> Result<Self, String> {
         let in_file = |cause: String| format!("{}: {cause}", path.display());
-        let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES);
+        let text = glimpse_base::text::read_at_most(path, MAX_FILE_BYTES);
         let text = text.map_err(|cause| in_file(cause.to_string()))?;
         let document = serde_json::from_str(&text).map_err(|cause| in_file(cause.to_string()))?;
         Self::parse(document).map_err(in_file)

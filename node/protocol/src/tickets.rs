@@ -17,11 +17,9 @@ pub const PROJECT: HeaderName = HeaderName::from_static("glimpse-project");
 
 /// The response header that tells a caller who requests a ticket whether property protections can hide properties from
 /// some callers (`?1`) or not (`?0`).
-#[doc(hidden)]
 pub const HIDES_PROPERTIES: HeaderName = HeaderName::from_static("glimpse-hides-properties");
 
 /// Returns the value of a boolean header (RFC 9651).
-#[doc(hidden)]
 pub const fn boolean_header_value(value: bool) -> HeaderValue {
     HeaderValue::from_static(if value { "?1" } else { "?0" })
 }
@@ -31,7 +29,6 @@ pub const fn boolean_header_value(value: bool) -> HeaderValue {
 pub const SUBSCRIBER: HeaderName = HeaderName::from_static("glimpse-subscriber");
 
 /// The header with which a node tells an edge, in the response to a health check, that it takes reports from edges.
-#[doc(hidden)]
 pub const EDGE_REPORTS: HeaderName = HeaderName::from_static("glimpse-edge-reports");
 
 /// Maximum number of subscriber keys in a request for an event stream. Each has the form `SIGNATURE.PROJECT`.

@@ -1,7 +1,8 @@
 //! Reports catalog entries that have stopped syncing, from the histories that `glimpse catalog sync` stores.
 
+use glimpse_model::metadef::Kind;
 use glimpse_protocol::catalog::{HISTORY_OBJECT, NAMESPACE_PREFIX, SyncStatus};
-use glimpse_registry::{Registry, Result, metadef::Kind};
+use glimpse_registry::{Registry, Result};
 use glimpse_workers::Finding;
 use serde_json::Value;
 

@@ -6,14 +6,15 @@ use axum::{
     extract::{Request, State},
     response::Response,
 };
-use glimpse_data::{holds, stores::late_deletes};
-use glimpse_host::timestamp;
+use glimpse_base::timestamp;
+use glimpse_data::{records::holds, stores::late_deletes};
 use glimpse_http::admin::{error_response, json};
+use glimpse_protocol::reports::operations::ClockReset;
 use http::StatusCode;
 use tokio::time::timeout;
 
 use super::{Admin, service_unavailable_response, workers::is_local_request};
-use crate::{node::clocks, reports::operations::ClockReset};
+use crate::node::clocks;
 
 /// How long one request may redate records. `glimpse clock reset` waits longer than this.
 const MAX_REWIND_TIME: Duration = Duration::from_secs(240);

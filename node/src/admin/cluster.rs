@@ -1,9 +1,8 @@
 //! Shows the health of the cluster and of the images' copies in `/status`, `/metrics` and `/doctor`.
 
 use glimpse_data::{copies::roster, services::Services};
+use glimpse_protocol::reports::status::{ImageCounts, Membership, PeerStatus, QuorumStatus};
 use glimpse_workers::{Finding, metrics::WorkerMetrics, replicator::count_images_lacking_copies};
-
-use crate::reports::status::{ImageCounts, Membership, PeerStatus, QuorumStatus};
 
 /// Returns `None` on a standalone node.
 pub(super) fn membership(services: &Services) -> Option<Membership> {

@@ -11,11 +11,11 @@ mod tasks;
 use std::sync::Arc;
 
 use axum::{Extension, Router, extract::State, response::Response, routing::get};
+use glimpse_base::Timestamp;
 use glimpse_http::admin::{
     console::{self, History, Totals},
     json,
 };
-use glimpse_registry::image::Timestamp;
 use http::StatusCode;
 use serde_json::Value;
 

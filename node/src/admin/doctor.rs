@@ -15,12 +15,14 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use glimpse_auth::metrics::AuthMetrics;
+use glimpse_base::ImageId;
 use glimpse_config::Problem;
 use glimpse_http::admin::{
     doctor::{ADVICE, CheckReport},
     error_response, json,
 };
-use glimpse_registry::{View, image::ImageId, lost_changes};
+use glimpse_protocol::reports::operations::NamedFinding;
+use glimpse_registry::{View, lost_changes};
 use glimpse_workers::{
     Finding, Report, StepError, Worker as _, framework::notes, purger::Purger,
     store_auditor::StoreAuditor, updater::Updater,
@@ -29,7 +31,7 @@ use http::StatusCode;
 use tokio::sync::Semaphore;
 
 use super::{Admin, NO_LEADER, holds, service_unavailable_response, workers::is_local_request};
-use crate::{app::App, readiness::Found, reports::operations::NamedFinding};
+use crate::{app::App, readiness::Found};
 
 pub(super) const FAULT_REMEDY: &str = "see \"GlimpseNodeFault\" in docs/runbooks.md";
 
@@ -281,11 +283,11 @@ async fn diagnose_registry_and_schema(admin: &Admin) -> CheckResult {
         let problem = format!("the database went back in time, and the image {loss}");
         found.push(Finding::new(format!("image {id}"), problem, remedy));
     }
-    if let Ok(Some(database)) = admin.app.config.registry.database() {
+    if let Ok(Some(database)) = glimpse_glance::database::configured(&admin.app.config.registry) {
         // The future is not `Send`, so it runs on a blocking thread.
         let runtime = tokio::runtime::Handle::current();
         let identify = move || runtime.block_on(glimpse_sql::identify(&database));
-        match glimpse_concurrency::spawn_blocking(identify).await {
+        match glimpse_base::concurrency::spawn_blocking(identify).await {
             Ok(Err(glimpse_sql::Error::Schema(problem))) => {
                 let remedy = "fix the schema; no node can start on this database until then";
                 found.push(Finding::new("the database", problem, remedy));

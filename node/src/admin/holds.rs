@@ -7,20 +7,20 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
+use glimpse_base::timestamp;
 use glimpse_config::Problem;
 use glimpse_data::{
-    holds::{self, HeldImage},
     plane::DataPlane,
+    records::holds::{self, HeldImage},
 };
-use glimpse_host::timestamp;
 use glimpse_http::admin::{error_response, json};
-use glimpse_registry::status::Status;
+use glimpse_model::status::Status;
+use glimpse_protocol::reports::operations::HoldStatus;
 use http::StatusCode;
 use indicatif::HumanBytes;
 use serde_json::json;
 
 use super::{Admin, service_unavailable_response, usage::project_names, workers::is_local_request};
-use crate::reports::operations::HoldStatus;
 
 /// How many images a warning names.
 const MAX_NAMED_IMAGES: usize = 3;

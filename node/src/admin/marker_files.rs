@@ -23,7 +23,7 @@ pub(super) async fn warnings(app: &Arc<App>) -> Vec<Problem> {
     let app = Arc::clone(app);
     let checking = async {
         let permit = CHECKING.acquire().await;
-        let task = glimpse_concurrency::spawn_blocking(move || {
+        let task = glimpse_base::concurrency::spawn_blocking(move || {
             let _permit = permit;
             check_files(&app.config.api)
         });

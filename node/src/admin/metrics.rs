@@ -9,29 +9,31 @@ use axum::{
 };
 use glimpse_api::metrics::ApiMetrics;
 use glimpse_auth::metrics::AuthMetrics;
-use glimpse_data::{metrics::DataMetrics, usage::space::export_usage_metrics};
-use glimpse_edge::{EdgeMetrics, NovaMetrics};
-use glimpse_host::{
+use glimpse_base::{
     build,
-    clock::{SystemClock, clock_lag},
-    faults::FaultKind,
+    clock::{Clock as _, SystemClock},
+    formats::FEATURES,
     metrics::{Counter, Family, Gauge, Labels, Metrics, millis, set_counter, set_gauge},
 };
+use glimpse_data::{metrics::DataMetrics, usage::space::export_usage_metrics};
+use glimpse_edge::EdgeMetrics;
 use glimpse_http::{
     admin::{blocking, console::has_token, metrics_response},
+    faults::FaultKind,
     metrics::{
         CacheMetrics, ConnectionMetrics, DiskMetrics, ProcessMetrics, RequestMetrics,
         TransferMetrics,
     },
 };
-use glimpse_registry::{Registry, cluster::FEATURES};
-use glimpse_replication::Clock as _;
+use glimpse_nova::cache::NovaMetrics;
+use glimpse_protocol::reports::status::Membership;
+use glimpse_registry::Registry;
 use glimpse_workers::metrics::WorkerMetrics;
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 
 use super::{Admin, catalog, cluster};
-use crate::{app::App, readiness::Found, reports::status::Membership};
+use crate::{app::App, node::clock_lag::clock_lag, readiness::Found};
 
 /// Held during a scrape. A scrape removes the series of all peers and adds those of the current ones, and another
 /// scrape must not see the gap.
@@ -103,7 +105,7 @@ pub(super) async fn serve_metrics(State(admin): State<Arc<Admin>>, request: Requ
     .await
 }
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of the program as a whole, and of its registry and cluster.
     struct NodeMetrics {
         build_info: Family<BuildInfoLabels, Gauge> = "build_info",

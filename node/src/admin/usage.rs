@@ -9,14 +9,12 @@ use axum::{
 use futures_util::future::join_all;
 use glimpse_data::usage::space;
 use glimpse_http::admin::{console::has_token, error_response, json};
+use glimpse_protocol::reports::usage::{ProjectRow, Quota, Usage};
 use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Admin, service_unavailable_response, workers::is_local_request};
-use crate::{
-    app::App,
-    reports::usage::{ProjectRow, Quota, Usage},
-};
+use crate::app::App;
 
 /// For how many projects the unified limits are looked up. Each takes at least three calls to Keystone.
 const MAX_UNIFIED_QUOTAS: usize = 50;

@@ -16,7 +16,7 @@ use axum::{
     extract::{Path, Request, State},
     response::Response,
 };
-use glimpse_host::values::parse_size;
+use glimpse_base::values::parse_size;
 use glimpse_http::{
     admin::{error_response, json},
     serve::Client,

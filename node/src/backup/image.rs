@@ -15,24 +15,21 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use axum::body::Body;
 use bytes::Bytes;
+use glimpse_base::{ImageId, timestamp};
 use glimpse_data::{
-    key_deletion,
+    records::key_deletion,
     services::Services,
     upload::{self, UploadJob},
 };
-use glimpse_host::timestamp;
+use glimpse_model::{
+    image::{Image, Member, Visibility},
+    status::Status,
+};
 use glimpse_protocol::{
     expected::ExpectedHashes,
     hashes::{Algorithm, Hashers},
 };
-use glimpse_registry::{
-    Registry,
-    command::ImageData,
-    image::{Image, ImageId, Member, Visibility},
-    restoring,
-    status::Status,
-    upkeep::UpkeepCommand,
-};
+use glimpse_registry::{Registry, command::ImageData, restoring, upkeep::UpkeepCommand};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 

@@ -6,6 +6,12 @@ use std::{
 };
 
 use clap::Subcommand;
+use glimpse_base::{
+    Timestamp,
+    clock::{Clock as _, SystemClock},
+    text::terminal::escape_inline,
+    timestamp, whole_file,
+};
 use glimpse_cli::{
     admin::AdminListener,
     arguments::{ConfigAndOutput, OutputFormat},
@@ -15,11 +21,9 @@ use glimpse_cli::{
     packaged::{NODE_FILE, admin_is_listening, find_usable_config},
 };
 use glimpse_config::Config;
-use glimpse_host::{clock::SystemClock, timestamp, whole_file};
 use glimpse_http::outbound::redact_url;
-use glimpse_registry::{image::Timestamp, restoring::UNCONFIRMED_REASON, snapshot::RescueLosses};
-use glimpse_replication::Clock as _;
-use glimpse_text::terminal::escape_inline;
+use glimpse_protocol::reports::error::ErrorBody;
+use glimpse_registry::{restoring::UNCONFIRMED_REASON, snapshot::RescueLosses};
 use serde_json::{Value, json};
 
 use super::{
@@ -28,7 +32,7 @@ use super::{
 };
 use crate::{
     backup::{self, BackupError},
-    reports::{SnapshotWritten, error::ErrorBody},
+    reports::SnapshotWritten,
 };
 
 /// How long to wait for the node to write a backup.

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use glimpse_auth::policy::{Policy, Sources};
+use glimpse_base::text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
     packaged::{EDGE_FILE, NODE_FILE},
 };
 use glimpse_config::{Config, ConfigError, Override, Problem};
-use glimpse_text::{messages::simplify_library_error_message, terminal::escape_inline};
 use glimpse_workers::notifier;
 use serde::Serialize;
 

@@ -5,6 +5,7 @@ pub(super) mod setup;
 use std::time::Instant;
 
 use clap::Subcommand;
+use glimpse_base::build;
 use glimpse_cli::{
     arguments::ConfigAndOutput,
     client::block_on,
@@ -15,7 +16,6 @@ use glimpse_cluster::{
     AdminRequest, ClusterStatus, query_images_only_on_node, request_drain_backlog,
     request_local_status,
 };
-use glimpse_host::build;
 use indicatif::HumanBytes;
 use serde_json::json;
 

@@ -123,7 +123,7 @@ impl Arguments {
             )));
         }
 
-        let mut config = Config::load_glance_database(&file)?;
+        let mut config = glimpse_glance::load_database_only(&file)?;
         config.registry.timeout = config.registry.timeout.max(TIMEOUT);
         Ok(config)
     }

@@ -8,13 +8,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_config::{Config, Problem};
-use glimpse_data::stores;
-use glimpse_host::{
+use glimpse_base::{
     data_dir::{DataDir, read_members},
     disk_space::DiskSpace,
     values::format_size,
 };
+use glimpse_config::{Config, Problem};
+use glimpse_data::stores;
 use rustix::fs::{Access, access};
 use socket2::{Domain, Socket, Type};
 

@@ -8,7 +8,7 @@ use clap_mangen::{
     Man,
     roff::{Roff, bold, roman},
 };
-use glimpse_host::whole_file::{self, IfExists, ORDINARY};
+use glimpse_base::whole_file::{self, IfExists, ORDINARY};
 
 use super::Cli;
 

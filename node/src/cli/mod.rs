@@ -25,10 +25,11 @@ mod tests;
 use std::{path::PathBuf, process::ExitCode, sync::LazyLock};
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use glimpse_cli::from_glance;
 use glimpse_cli::{
     admin::AdminOptions,
     arguments::{ConfigAndOutput, ConfigFile, OutputFormat},
-    cache, catalog, clock, doctor, from_glance, hold, image, metadefs,
+    cache, catalog, clock, doctor, hold, image, metadefs,
     output::{CommandResult, fail, print},
     policy, reload, replicate, status, task, worker,
 };
@@ -37,7 +38,7 @@ use serde_json::json;
 use self::serve::serve_until_stopped;
 
 /// The text of `--version`. `-V` prints only the version number.
-static LONG_VERSION: LazyLock<String> = LazyLock::new(glimpse_host::build::description);
+static LONG_VERSION: LazyLock<String> = LazyLock::new(glimpse_base::build::description);
 
 /// The commands that the help lists first. The others follow in alphabetical order.
 const DAILY_COMMANDS: [&str; 8] = [
@@ -242,7 +243,6 @@ enum ConfigCommand {
 
 /// Runs the selected command and returns its exit code.
 pub fn run(cli: &Cli) -> ExitCode {
-    from_glance::accept_as_configuration();
     let default = Command::Serve(ConfigFile { config: None });
     let result = dispatch_subcommand(cli.command.as_ref().unwrap_or(&default));
     result.unwrap_or_else(|error| fail(error.code(), &error))

@@ -8,13 +8,13 @@ use std::{
 };
 
 use clap::{Args, value_parser};
+use glimpse_base::telemetry;
 use glimpse_cli::{
     client::ServerOptions,
     output::{CommandError, CommandResult},
 };
 use glimpse_config::Config;
-use glimpse_host::telemetry;
-use glimpse_mount::{
+use glimpse_nova::mount::{
     Mount, layout::Layout, mount_api, mount_nova_at, mount_nova_with_standby, run_standby,
 };
 use serde_json::json;
@@ -82,9 +82,9 @@ impl MountCommand {
         let mut interrupt = listen(SignalKind::interrupt())?;
         // A closed terminal must not take the disks from running guests.
         let mut hangup = listen(SignalKind::hangup())?;
-        glimpse_concurrency::spawn(async move {
+        glimpse_base::concurrency::spawn(async move {
             while hangup.recv().await.is_some() {
-                drop(glimpse_concurrency::spawn_blocking(telemetry::reopen_file).await);
+                drop(glimpse_base::concurrency::spawn_blocking(telemetry::reopen_file).await);
             }
         });
 
@@ -132,9 +132,10 @@ impl MountCommand {
         if is_standby_mount_process() {
             // Without a name of its own, the process would appear as `exe`.
             let _ = std::fs::write("/proc/self/comm", "glimpse-standby");
-            let standby =
-                glimpse_concurrency::spawn_blocking(|| run_standby(build_standby_mount_command()))
-                    .await;
+            let standby = glimpse_base::concurrency::spawn_blocking(|| {
+                run_standby(build_standby_mount_command())
+            })
+            .await;
             let mount = standby.map_err(std::io::Error::from).flatten();
             return mount.map_err(|cause| format!("the mount's standby failed: {cause}").into());
         }

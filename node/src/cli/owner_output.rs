@@ -16,8 +16,8 @@ use std::{
     thread,
 };
 
+use glimpse_base::whole_file::{self, IfExists};
 use glimpse_cli::output::CommandError;
-use glimpse_host::whole_file::{self, IfExists};
 use rustix::{
     fs::{Access, CWD, Mode, OFlags, access, openat, readlinkat},
     io::Errno,

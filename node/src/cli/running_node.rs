@@ -16,7 +16,7 @@ impl RunningNode {
     pub(super) fn find(data_dir: &Path) -> Option<Self> {
         let lock = data_dir.join("LOCK");
         let metadata = lock.metadata().ok().filter(fs::Metadata::is_file)?;
-        let pid: u32 = glimpse_text::read_at_most(&lock, 32)
+        let pid: u32 = glimpse_base::text::read_at_most(&lock, 32)
             .ok()?
             .trim()
             .parse()

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
+use glimpse_base::timestamp;
 use glimpse_cli::output::{CommandError, CommandResult, Output, columns_with_header};
 use glimpse_config::Config;
-use glimpse_data::snapshots::destination::{Destination, StoredSnapshot};
-use glimpse_host::timestamp;
+use glimpse_data::records::snapshots::destination::{Destination, StoredSnapshot};
 use serde_json::json;
 use tokio::runtime::Runtime;
 

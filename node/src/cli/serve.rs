@@ -2,9 +2,9 @@
 
 use std::{process::ExitCode, sync::Arc};
 
+use glimpse_base::telemetry;
 use glimpse_cli::{arguments::EXIT_USAGE, output::fail};
 use glimpse_config::Config;
-use glimpse_host::telemetry;
 
 use crate::node::{self, StartError};
 

@@ -40,7 +40,8 @@ const WORKING_DIRECTORIES: [(&str, &str); 2] = [
 /// user cannot read is an error.
 pub(super) fn switch(file: &ConfigFile) {
     // The command itself reports an invalid configuration.
-    if let Ok(config) = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())
+    if let Ok(config) =
+        glimpse_glance::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())
     {
         limit_access(&config);
     }

@@ -4,14 +4,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::Timestamp;
 use glimpse_cli::{client::block_on, output::CommandError, progress::WaitNotice};
 use glimpse_config::{Config, Problem};
 use glimpse_data::stores::trial::{Obstacle, Trial};
-use glimpse_registry::{
-    View,
-    image::{Image, Timestamp},
-    status::Status,
-};
+use glimpse_model::{image::Image, status::Status};
+use glimpse_registry::View;
 use glimpse_workers::reaper::unknown_retention_problem;
 use tokio::time::Instant;
 

@@ -13,14 +13,13 @@ use std::{
 };
 
 use anyhow::Context as _;
+use glimpse_base::{
+    clock::{Clock as _, SystemClock},
+    data_dir::{DataDir, read_cluster_id, read_store_roots},
+};
 use glimpse_cli::{client::block_on, output::CommandError};
 use glimpse_config::{Config, Problem, glance::Report};
 use glimpse_data::stores::{hung::find_hung_directories, resolve::is_unnamed};
-use glimpse_host::{
-    clock::SystemClock,
-    data_dir::{DataDir, read_cluster_id, read_store_roots},
-};
-use glimpse_replication::Clock as _;
 use glimpse_sql::UnsupportedStores;
 use glimpse_store::file::{MARKER, NotOurs, Owner};
 
@@ -83,9 +82,7 @@ pub(super) fn prepare(config: &mut Config) -> Result<(), CommandError> {
 }
 
 pub(super) fn database(config: &Config) -> Result<glimpse_sql::Config, CommandError> {
-    let database = config
-        .registry
-        .database()
+    let database = glimpse_glance::database::configured(&config.registry)
         .map_err(|problem| problem.to_string())?;
     database.ok_or_else(|| "no database is configured".into())
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::clock::SystemClock;
+use glimpse_base::clock::SystemClock;
 use glimpse_registry::{View, moving::CLOSED};
 use glimpse_sql::{Export, Finding, Readiness};
 

@@ -11,14 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_cluster::{Cluster, membership_controller};
-use glimpse_config::{Config, StoreConfig};
-use glimpse_host::{
-    clock::SystemClock,
+use glimpse_base::{
+    clock::{Clock as _, SystemClock},
     data_dir::{DataDir, InitialIdentity},
 };
+use glimpse_cluster::{Cluster, membership_controller};
+use glimpse_config::{Config, StoreConfig};
 use glimpse_registry::{TABLES, View, mirror::Mirror};
-use glimpse_replication::Clock as _;
 use glimpse_sql::{Finding, Import, MIRROR, UnsupportedStores};
 use glimpse_store::file::Owner;
 use serde::{Deserialize, Serialize};

@@ -10,12 +10,11 @@ pub(crate) mod socket;
 
 use std::{io, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
+use glimpse_base::{data_dir::DataDirError, text::terminal::escape_inline};
 use glimpse_config::Config;
-use glimpse_host::data_dir::DataDirError;
 use glimpse_registry::{OpenError, mirror::Mirror};
 use glimpse_replication::Fault;
 use glimpse_sql::Finding;
-use glimpse_text::terminal::escape_inline;
 use tempfile::TempDir;
 
 /// An error in migrating or inspecting the registry.

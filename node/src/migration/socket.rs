@@ -25,10 +25,10 @@ use std::{
 };
 
 use axum::body::Body;
-use glimpse_host::data_dir::SOCKET;
+use glimpse_base::data_dir::SOCKET;
+use glimpse_model::image::Image;
 use glimpse_registry::{
     View,
-    image::Image,
     mirror::Mirror,
     moving::{Follower, Records},
 };

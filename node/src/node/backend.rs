@@ -2,16 +2,17 @@
 
 use std::{path::Path, sync::Arc};
 
+use glimpse_base::{
+    clock::{Clock as _, SystemClock},
+    data_dir::{DataDir, InitialIdentity},
+};
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_host::{
-    clock::SystemClock,
-    data_dir::{DataDir, InitialIdentity, clock_file},
-};
 use glimpse_registry::{Registry, clock::TrustedClock};
-use glimpse_replication::{Beginning, Clock as _};
+use glimpse_replication::Beginning;
 
 use super::StartError;
+use crate::node::clock_file;
 
 /// The metadata backend that holds the registry.
 pub(super) enum MetadataBackend {
@@ -39,7 +40,7 @@ impl MetadataBackend {
     /// Determines the backend from the configuration. For a database, checks that it is usable and reads its cluster
     /// ID.
     pub(super) async fn from_config(config: &Config) -> Result<Self, StartError> {
-        let database = config.registry.database();
+        let database = glimpse_glance::database::configured(&config.registry);
         let Some(database) = database.map_err(|it| StartError::Home(it.to_string()))? else {
             return Ok(Self::Replicated);
         };
@@ -136,7 +137,7 @@ impl MetadataBackend {
         };
         let settings = build_registry_config(config, data_dir, beginning);
         if let Self::Database(database, cluster_id) = self {
-            let keys = config.s3_keys();
+            let keys = glimpse_glance::database::s3_keys(config);
             let opened = glimpse_sql::open(database, cluster_id, &settings, clock, keys);
             return opened.map_err(map_database_start_error(database));
         }

@@ -7,9 +7,9 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, response::Response, routing::any};
+use glimpse_base::data_dir::DataDir;
 use glimpse_cluster::Cluster;
 use glimpse_config::Config;
-use glimpse_host::data_dir::DataDir;
 use glimpse_http::{error::HttpError, serve::Server};
 use glimpse_registry::Registry;
 use http::{Request, StatusCode, header};

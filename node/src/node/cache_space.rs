@@ -33,7 +33,7 @@ pub(super) async fn shrink_cache_when_disk_fills(app: Arc<App>, stopping: Cancel
     while shares_with_registry && !stopping.is_cancelled() {
         let Some(cache) = cache.upgrade() else { return };
         drop(
-            glimpse_concurrency::spawn_blocking(move || {
+            glimpse_base::concurrency::spawn_blocking(move || {
                 cache.free_disk_space_best_effort(keep_free)
             })
             .await,

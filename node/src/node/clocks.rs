@@ -6,13 +6,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::{BlockingTask, spawn_blocking};
-use glimpse_host::{data_dir::clock_file, faults::FaultKind, timestamp};
+use glimpse_base::{
+    concurrency::{BlockingTask, spawn_blocking},
+    timestamp,
+};
+use glimpse_http::faults::FaultKind;
 use glimpse_registry::clock::{BackendTime, MAX_SKEW, Reading, TrustedClock};
 use indicatif::HumanDuration;
 use tokio::time::{sleep, timeout};
 
-use crate::app::App;
+use crate::{app::App, node::clock_file};
 
 /// The pause between two comparisons.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -48,7 +51,7 @@ async fn read_differing_server_clock(
     app: &App,
     clock: &TrustedClock,
 ) -> Option<(Duration, Instant)> {
-    let database = app.config.registry.database().ok()??;
+    let database = glimpse_glance::database::configured(&app.config.registry).ok()??;
     let before = clock.read().system;
 
     // The query's future is not `Send`, so it needs a thread.

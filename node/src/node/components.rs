@@ -10,19 +10,17 @@ use glimpse_auth::{
     Auth, key_manager::KeyManager, keystone::Keystone, policy::Policy, quotas::Quotas,
     tokens::TokenValidator,
 };
+use glimpse_base::{clock::SystemClock, data_dir::DataDir, metrics::Metrics, tls::Certificate};
 use glimpse_cluster::Cluster;
 use glimpse_config::{Config, LiveConfig, cache_config};
 use glimpse_data::{
     plane::DataPlane, services::Services, stores::late_deletes::RegistrySlot,
     upload::staging::Staging,
 };
-use glimpse_host::{
-    clock::SystemClock, data_dir::DataDir, metrics::Metrics, overload::OverloadDetector,
-    tls::Certificate,
-};
 use glimpse_http::{
     metrics::RequestRecorder,
     outbound::{self, Outbound},
+    overload::OverloadDetector,
     slots::Slots,
 };
 use glimpse_registry::Registry;

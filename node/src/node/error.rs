@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 
 use glimpse_auth::policy::{self, PolicyError};
+use glimpse_base::{
+    data_dir::{DataDirError, RECOVERY_ADVICE},
+    tls::TlsError,
+};
 use glimpse_cluster::MembersError;
 use glimpse_data::stores::StoreOpenError;
-use glimpse_host::data_dir::{DataDirError, RECOVERY_ADVICE};
 use glimpse_http::serve::ListenError;
-use glimpse_tls::TlsError;
 use rustix::io::Errno;
 
 /// Why a node failed to start.

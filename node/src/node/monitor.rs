@@ -6,7 +6,7 @@ use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::future::join4;
 use glimpse_cluster::Cluster;
 use glimpse_data::{plane::DataPlane, stores::health::record_store_faults};
-use glimpse_host::faults::FaultKind;
+use glimpse_http::faults::FaultKind;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -2,8 +2,8 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
+use glimpse_base::concurrency::BlockingTask;
 use glimpse_cluster::membership_controller::FRESHNESS_INTERVAL;
-use glimpse_concurrency::BlockingTask;
 use glimpse_registry::Registry;
 use glimpse_replication::Peer;
 use tokio::time::{Instant, timeout_at};
@@ -51,7 +51,7 @@ impl Node {
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
         transfer_leadership(&self.app.registry).await;
-        let leaderless = AbortOnDropHandle::new(glimpse_concurrency::spawn(
+        let leaderless = AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
             stop_registry_if_leaderless(self.app.clone()),
         ));
 
@@ -154,7 +154,7 @@ async fn transfer_leadership(registry: &Registry) {
 /// Saves the usage records and the state of the cache on a blocking thread.
 fn spawn_cache_save(app: &Arc<App>) -> BlockingTask<Result<(), glimpse_cache::Error>> {
     let app = Arc::clone(app);
-    glimpse_concurrency::spawn_blocking(move || {
+    glimpse_base::concurrency::spawn_blocking(move || {
         app.data.last_use.save();
         app.data.cached.save().unwrap_or_else(|cause| {
             tracing::warn!(

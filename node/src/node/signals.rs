@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::telemetry;
 use glimpse_config::Config;
-use glimpse_host::telemetry;
 use glimpse_http::serve::{RunningUploads, open_files};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -28,7 +28,7 @@ pub async fn serve(
 
     let stop = CancellationToken::new();
     let on_signal = stop.clone();
-    glimpse_concurrency::spawn(async move {
+    glimpse_base::concurrency::spawn(async move {
         loop {
             tokio::select! {
                 _ = terminate.recv() => {}
@@ -47,7 +47,7 @@ pub async fn serve(
     let drain_timeout = config.limits.drain_timeout;
     if config.edge.is_on() {
         let metrics = crate::admin::metrics::register_all();
-        let edge = glimpse_edge::RunningEdge::start(config, metrics)
+        let edge = glimpse_edge::RunningEdge::start(config, metrics, glimpse_nova::cache::open)
             .await
             .map_err(StartError::from);
         let edge = edge.inspect_err(|cause| tracing::error!(%cause, "the edge failed to start"))?;
@@ -74,7 +74,7 @@ pub async fn serve(
 
     let registry = node.app.registry.clone();
     let until = stop.clone();
-    let _reports = AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
+    let _reports = AbortOnDropHandle::new(glimpse_base::concurrency::spawn(async move {
         until
             .run_until_cancelled(systemd::report_availability_to_systemd(&registry))
             .await;
@@ -93,7 +93,7 @@ fn spawn_stop_extension_task(
 ) -> AbortOnDropHandle<()> {
     let stop = stop.clone();
     let uploads = uploads.clone();
-    AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
+    AbortOnDropHandle::new(glimpse_base::concurrency::spawn(async move {
         stop.cancelled().await;
         systemd::extend_stop_for_uploads(&uploads, drain_timeout).await;
     }))
@@ -105,9 +105,9 @@ fn spawn_sighup_reload_task(
     mut hangup: Signal,
     reload: impl Fn() + Clone + Send + 'static,
 ) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(glimpse_concurrency::spawn(async move {
+    AbortOnDropHandle::new(glimpse_base::concurrency::spawn(async move {
         while hangup.recv().await.is_some() {
-            drop(glimpse_concurrency::spawn_blocking(reload.clone()).await);
+            drop(glimpse_base::concurrency::spawn_blocking(reload.clone()).await);
         }
     }))
 }

@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::data_dir::DataDirError;
 use glimpse_config::Config;
-use glimpse_host::data_dir::DataDirError;
 use glimpse_replication::Beginning;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -411,9 +411,9 @@ async fn malformed_request_framing_returns_400() {
 /// A clock that is an hour ahead.
 struct FastClock;
 
-impl glimpse_replication::Clock for FastClock {
+impl glimpse_base::clock::Clock for FastClock {
     fn monotonic(&self) -> Duration {
-        glimpse_replication::Clock::monotonic(&glimpse_host::clock::SystemClock::default())
+        glimpse_base::clock::Clock::monotonic(&glimpse_base::clock::SystemClock::default())
     }
     fn wall(&self) -> Duration {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -435,8 +435,8 @@ async fn clock_lag_behind_log_is_reported() {
     };
     assert_eq!(behind().await, 0);
     {
-        let now = glimpse_replication::Clock::wall(&FastClock);
-        let data_dir = glimpse_host::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
+        let now = glimpse_base::clock::Clock::wall(&FastClock);
+        let data_dir = glimpse_base::data_dir::DataDir::open(&config.node.data_dir, now).unwrap();
         let settings = super::backend::build_registry_config(&config, &data_dir, Beginning::Over);
         let registry = glimpse_registry::Registry::open(settings, std::sync::Arc::new(FastClock));
         let registry = registry.unwrap();

@@ -12,13 +12,11 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
 use glimpse_data::testing::named_store;
-use glimpse_registry::{
-    command::Command,
-    image::{ImageId, Timestamp, UploadId},
-    status::Status,
-};
+use glimpse_model::{image::UploadId, status::Status};
+use glimpse_registry::command::Command;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write};
 use glimpse_workers::{Worker, reaper::Reaper};
 

@@ -16,13 +16,15 @@ use bytes::Bytes;
 use futures_util::stream;
 use glimpse_api::{ApiError, state::ApiState, transfer::image_data};
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_config::{Config, ReaperConfig};
+pub(super) use glimpse_data::testing::{config, named_store, registry_config, user_context};
 use glimpse_data::{stores::named::NamedStore, testing};
-use glimpse_registry::{
-    Registry,
-    image::{Image, ImageId, Visibility},
+use glimpse_model::{
+    image::{Image, Visibility},
     status::Status,
 };
+use glimpse_registry::Registry;
 use glimpse_store::{Store, file::FileStore};
 use glimpse_workers::reaper::Reaper;
 use http::{HeaderMap, Method, Request, StatusCode, header};
@@ -33,14 +35,12 @@ use tokio::sync::mpsc;
 
 use crate::app::App;
 
-pub(super) use glimpse_data::testing::{config, named_store, registry_config, user_context};
-
 pub(super) const MIB: usize = 1 << 20;
 
 /// The host's clock, with an adjustable wall-clock offset in seconds.
 struct Clock(Instant, Arc<AtomicU64>);
 
-impl glimpse_replication::Clock for Clock {
+impl glimpse_base::clock::Clock for Clock {
     fn monotonic(&self) -> Duration {
         self.0.elapsed()
     }

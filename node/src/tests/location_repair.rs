@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_data::{stores::location_repair::repair_and_save, testing::named_store};
 use glimpse_http::outbound::redact_url;
-use glimpse_registry::image::ImageId;
 use glimpse_store::{
     rbd::{self, RbdStore},
     remote::Settings,
@@ -72,8 +72,8 @@ async fn location_repair_strips_s3_credentials() {
     let config = s3::Config {
         endpoint: "http://127.0.0.1:1".to_owned(),
         bucket: "b".to_owned(),
-        access_key: glimpse_store::Secret::new("key"),
-        secret_key: glimpse_store::Secret::new("secret"),
+        access_key: glimpse_base::Secret::new("key"),
+        secret_key: glimpse_base::Secret::new("secret"),
         ..s3::Config::default()
     };
     let mut settings = Settings::default();

@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use glimpse_registry::{
-    command::ImageData, image::ImageId, testing::cluster_node, upkeep::UpkeepCommand,
-};
+use glimpse_base::ImageId;
+use glimpse_registry::{command::ImageData, testing::cluster_node, upkeep::UpkeepCommand};
 use glimpse_store::{
     StoreError,
     layers::{Operation, around},

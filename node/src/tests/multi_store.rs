@@ -4,17 +4,15 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use glimpse_base::Timestamp;
 use glimpse_cache::{ChunkName, Damage, Source as _};
 use glimpse_data::{
     download::{locations::Locations, source::ChunkSource},
     stores::health::watch,
     testing::named_store,
 };
-use glimpse_registry::{
-    command::Command,
-    image::{Timestamp, UploadId},
-    status::Status,
-};
+use glimpse_model::{image::UploadId, status::Status};
+use glimpse_registry::command::Command;
 use glimpse_store::{
     StoreError,
     file::{self, FileStore},

@@ -11,13 +11,11 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryFutureExt as _, future::join_all};
+use glimpse_base::ImageId;
 use glimpse_data::manifests::backfill::HashBackfill;
+use glimpse_model::{image::Location, status::Status};
 use glimpse_protocol::hashes::Algorithm;
-use glimpse_registry::{
-    command::ImageData,
-    image::{ImageId, Location},
-    status::Status,
-};
+use glimpse_registry::command::ImageData;
 use glimpse_store::{
     Pieces, Result,
     file::FileStore,

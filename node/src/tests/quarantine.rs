@@ -9,7 +9,8 @@ use std::{
     },
 };
 
-use glimpse_registry::{command::ImageData, image::ImageId};
+use glimpse_base::ImageId;
+use glimpse_registry::command::ImageData;
 use glimpse_store::{
     StoreError,
     layers::{Call, Layer, Operation, around},

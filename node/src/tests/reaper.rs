@@ -8,13 +8,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
-use glimpse_data::stored_boots::StoredBoots;
-use glimpse_registry::{
-    command::Command,
-    image::{ImageId, Timestamp, UploadId},
-    status::Status,
-};
+use glimpse_data::records::stored_boots::StoredBoots;
+use glimpse_model::{image::UploadId, status::Status};
+use glimpse_registry::command::Command;
 use glimpse_store::{
     StoreError,
     layers::{Call, Layer, Operation, around},

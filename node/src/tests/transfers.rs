@@ -6,11 +6,9 @@ use axum::body::Body;
 use bytes::Bytes;
 use glimpse_api::ApiError;
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_data::{testing::user_context, upload};
-use glimpse_registry::{
-    image::{ImageId, Visibility},
-    status::Status,
-};
+use glimpse_model::{image::Visibility, status::Status};
 use http::{Method, StatusCode, header};
 use http_body_util::BodyExt;
 use rand::{RngExt, SeedableRng, rngs::StdRng};

@@ -3,9 +3,10 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_config::AuthMode;
 use glimpse_http::serve::{Counters, Server, Settings};
-use glimpse_registry::{image::ImageId, status::Status};
+use glimpse_model::status::Status;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

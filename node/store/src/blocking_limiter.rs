@@ -80,7 +80,7 @@ impl BlockingLimiter {
             };
             let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
             let completed = Arc::clone(&self.completed);
-            glimpse_concurrency::spawn_blocking(move || {
+            glimpse_base::concurrency::spawn_blocking(move || {
                 let _permits = (share, permit);
                 let result = work();
                 completed.fetch_add(1, Ordering::Relaxed);

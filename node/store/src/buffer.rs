@@ -17,7 +17,6 @@ pub const BLOCK: usize = 1 << 20;
 
 /// Size of a transparent huge page. Buffers of a multiple of this size ask for such pages. A direct write from one is a
 /// single segment for the device instead of 512, which virtual disks process much faster.
-#[doc(hidden)]
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Maximum number of idle blocks for direct reads. It equals the default limit on a store's concurrent reads.
@@ -169,7 +168,6 @@ impl Buffers {
 
     /// Changes the size of the buffers that are taken from now on. It must not exceed the pool's total size, which
     /// stays the same.
-    #[doc(hidden)]
     pub fn set_buffer_size(&mut self, size: usize) {
         self.size = size.max(1);
     }

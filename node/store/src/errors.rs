@@ -99,7 +99,6 @@ impl StoreError {
     }
 
     /// Returns true if a disk failed to read part of one object. The rest of the store may still work.
-    #[doc(hidden)]
     pub fn is_failed_disk_read(&self) -> bool {
         matches!(self, Self::Unavailable(text) if text.starts_with(DISK_READ_PREFIX))
     }

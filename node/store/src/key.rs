@@ -1,5 +1,6 @@
 //! Validation of the keys that objects are stored under, and of the object names that other software may have chosen.
 
+use glimpse_config::sections::store::is_safe_path_segment;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::{Result, StoreError};
@@ -25,13 +26,6 @@ pub(crate) fn validate_key(key: &str) -> Result<&str> {
     is_valid_object_key(key)
         .then_some(key)
         .ok_or(StoreError::BadLocation)
-}
-
-/// Returns true if `name` identifies a single item on a server and cannot be interpreted as a path or a command
-/// (OSSA-2014-012).
-pub(crate) fn is_safe_path_segment(name: &str) -> bool {
-    let is_forbidden = |c: char| c.is_control() || "/\\@;`?#".contains(c);
-    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(is_forbidden)
 }
 
 /// Percent-decodes a URL segment. Returns `None` if the result is not a valid name.

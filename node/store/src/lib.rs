@@ -1,9 +1,6 @@
 //! The stores that hold image data, behind one trait: put a stream, get a range, stat, delete and list.
 //!
 //! Each driver has its own directory, with the same file names in each. All drivers share one conformance suite.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod blocking_limiter;
 pub mod buffer;
@@ -16,9 +13,6 @@ pub mod projects;
 pub mod rbd;
 pub mod remote;
 pub mod s3;
-mod secret;
-#[doc(hidden)]
-pub mod sparse;
 pub mod swift;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -31,7 +25,6 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 
 pub use errors::{Result, StoreError};
-pub use secret::Secret;
 
 /// A stream of the bytes of a range, in order.
 pub type Pieces = BoxStream<'static, Result<Bytes>>;
@@ -61,7 +54,6 @@ impl Capabilities {
 }
 
 /// How much a store can hold.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Capacity {
     /// The bytes that uploads can still use.
@@ -167,7 +159,6 @@ pub trait Store: Send + Sync + 'static {
     }
     /// Returns the name of the object that a location in an image's record refers to, or `None` if the URL is not in
     /// this store. Unlike [`Store::locate`], it accepts forms that clients may not supply. Makes no requests.
-    #[doc(hidden)]
     fn object_name(&self, url: &str) -> Option<String> {
         self.locate(url)?.name
     }
@@ -194,7 +185,6 @@ pub trait Store: Send + Sync + 'static {
         Ok(())
     }
     /// Asks the store's server for its capacity. Returns `None` if it states none or fails. Has no timeout.
-    #[doc(hidden)]
     async fn capacity(&self) -> Option<Capacity> {
         None
     }
@@ -203,7 +193,6 @@ pub trait Store: Send + Sync + 'static {
         Ok(false)
     }
     /// Returns true if the object is known to have clones that make [`Store::delete`] fail with `InUse`.
-    #[doc(hidden)]
     async fn clones_prevent_deletion(&self, url: &str) -> Result<bool> {
         self.has_clones(url).await
     }
@@ -213,7 +202,6 @@ pub trait Store: Send + Sync + 'static {
         Err(StoreError::Unsupported("linking objects"))
     }
     /// Returns the path that the object has if it exists, or `None` if the store does not keep it in a file.
-    #[doc(hidden)]
     async fn file_path(&self, _url: &str) -> Option<PathBuf> {
         None
     }

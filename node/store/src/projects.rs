@@ -4,8 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use async_trait::async_trait;
+use glimpse_base::Secret;
 
-use crate::{Result, Secret};
+use crate::Result;
 
 /// The operations of a multi-tenant store, which keeps each image's data in the project that owns the image.
 #[async_trait]

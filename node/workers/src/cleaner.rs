@@ -5,12 +5,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use glimpse_base::{ImageId, values::format_duration};
 use glimpse_data::{
     cached::{self, AccessStats},
     services::Services,
 };
-use glimpse_host::values::format_duration;
-use glimpse_registry::image::ImageId;
 
 use crate::{
     Finding, Progress, Report, StepError, Worker,
@@ -137,7 +136,7 @@ pub(crate) async fn evict_from_cache(
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, glimpse_registry::Error> + Send + 'static,
 ) -> Result<T, StepError> {
-    let done = glimpse_concurrency::spawn_blocking(work).await;
+    let done = glimpse_base::concurrency::spawn_blocking(work).await;
     Ok(done.map_err(|died| StepError::CachedImages(died.to_string()))??)
 }
 

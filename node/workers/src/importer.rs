@@ -6,12 +6,13 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::Timestamp;
 use glimpse_data::{peers::reports, services::Services, stores::location_repair::has_no_driver};
+use glimpse_model::{image::Location, import::TaskId};
 use glimpse_registry::{
     View,
     cluster::Node,
-    image::{Location, Timestamp},
-    task::{Source, Task, TaskId, TaskKind},
+    task::{Source, Task, TaskKind},
 };
 use glimpse_store::Listed;
 use tokio::{

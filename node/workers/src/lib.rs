@@ -7,9 +7,6 @@
 //!
 //! `framework` holds the [`Worker`] trait, the runner and the helpers that any worker may use. `copies` holds what the
 //! workers that maintain stored copies share. [`spawn_all`] starts all workers, and [`jobs`] carries out imports.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 pub mod cache_auditor;
 pub mod cleaner;
@@ -37,7 +34,6 @@ pub mod updater;
 
 pub use glimpse_http::admin::doctor::Finding;
 
-#[doc(hidden)]
 pub use self::unattended::diagnose_unattended_work;
 pub use self::{
     framework::{

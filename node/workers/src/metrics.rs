@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use glimpse_base::metrics::{Counter, Family, Gauge, OutcomeLabel, set_counter, set_gauge};
 use glimpse_data::services::Services;
-use glimpse_host::metrics::{Counter, Family, Gauge, OutcomeLabel, set_counter, set_gauge};
 use glimpse_registry::{Registry, restoring, task::TaskKind};
 use prometheus_client::encoding::EncodeLabelSet;
 
@@ -12,7 +12,7 @@ use crate::{Activity, WorkerControl, framework::notes, notifier, snapshotter};
 /// The most pending deletions that a scrape counts. A larger backlog is reported as this value.
 const MAX_PENDING: usize = 10_000;
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of a node's workers.
     pub struct WorkerMetrics {
         worker_steps: Family<WorkerLabels, Counter> = "worker_steps_total",

@@ -4,6 +4,7 @@
 //! The position in the registry advances only after the destination has confirmed the events before it. A node that
 //! takes over therefore sends some events again, but skips none.
 
+mod destination;
 mod health;
 mod settings;
 
@@ -11,7 +12,6 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::Config;
 use glimpse_data::services::Services;
-use glimpse_notify::{Delivery, Destination};
 use glimpse_registry::{
     events::{DestinationStatus, Event},
     lost_changes::WENT_BACK,
@@ -27,6 +27,7 @@ use crate::{
     Progress, Report, StepError, Work, Worker,
     framework::{member_faults::Needs, singleton_lease::SingletonLease},
     metrics::{DestinationLabel, WorkerMetrics},
+    notifier::destination::{Delivery, Destination},
 };
 
 /// The name of the workers, and the prefix of their leases.

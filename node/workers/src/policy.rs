@@ -28,7 +28,7 @@ impl Worker for PolicyReader {
 
     async fn step(&mut self) -> Result<Progress, StepError> {
         let policy = Arc::clone(&self.services.policy);
-        let reread = glimpse_concurrency::spawn_blocking(move || policy.reread()).await;
+        let reread = glimpse_base::concurrency::spawn_blocking(move || policy.reread()).await;
         let metrics = self.services.metrics.group::<AuthMetrics>();
         match reread {
             Ok(ReloadOutcome::Unchanged) => {}

@@ -16,14 +16,12 @@ mod sets;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_cache::{ChunkName, ChunkRef, Keep};
 use glimpse_data::{
     cached, download::ImageReader, services::Services, stores::read_limiter::Reader,
 };
-use glimpse_registry::{
-    image::{Image, ImageId, Timestamp},
-    status::Status,
-};
+use glimpse_model::{image::Image, status::Status};
 use tokio::time::Instant;
 
 use crate::{

@@ -48,7 +48,7 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
-    holds,
+    records::holds,
     services::Services,
     stores::late_deletes,
     upload::dead_upload::{CleanupError, DeadUpload, clean_up_upload},
@@ -65,7 +65,6 @@ use crate::{
     framework::pass_schedule::PassSchedule, metrics::WorkerMetrics,
 };
 
-#[doc(hidden)]
 pub use self::retained::{unknown_retention_problem, unknown_retention_warning};
 pub use self::sweep::diagnose_stores;
 pub(crate) use self::{

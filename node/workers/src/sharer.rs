@@ -8,14 +8,14 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_concurrency::retries::backoff;
+use glimpse_base::{ImageId, Timestamp, concurrency::retries::backoff};
 use glimpse_config::WorkersConfig;
 use glimpse_data::{services::Services, stores::projects::PAGE};
-use glimpse_registry::{
-    Error, View,
-    image::{Image, ImageId, Location, Timestamp, Visibility},
+use glimpse_model::{
+    image::{Image, Location, Visibility},
     status::Status,
 };
+use glimpse_registry::{Error, View};
 use glimpse_store::{
     StoreError,
     projects::{Projects, Readers},
@@ -84,9 +84,10 @@ impl Sharer {
             return Ok(());
         }
         // The blocking task can fail if the runtime is shutting down. Leave the permissions as they are then.
-        let Ok(all) =
-            glimpse_concurrency::spawn_blocking(move || compute_object_read_acls(&services, &view))
-                .await
+        let Ok(all) = glimpse_base::concurrency::spawn_blocking(move || {
+            compute_object_read_acls(&services, &view)
+        })
+        .await
         else {
             return Ok(());
         };

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use glimpse_data::{services::Services, stores::health, usage::listing::CopyTest};
-use glimpse_registry::{View, image::Image};
+use glimpse_model::image::Image;
+use glimpse_registry::View;
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout_at},
@@ -47,7 +48,6 @@ impl WorkersHandle {
 
     /// Waits like [`Self::stopped`], but aborts the workers that still run at `deadline`, and then returns false. Their
     /// work is repeated later, as after a crash.
-    #[doc(hidden)]
     pub async fn stop_by(self, deadline: Instant) -> bool {
         let mut running = self.controls();
         if timeout_at(deadline, self.stopped()).await.is_ok() {

@@ -7,8 +7,6 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    Registry, Result,
-    command::{Command, CopyCommand},
     image::{Image, Location},
     status::Status,
 };
@@ -28,10 +26,6 @@ const COPY_DEFECT_PREFIX: &str = "os_glance_defect@";
 const EXACT_KEY: &str = "os_glance_exact";
 /// Metadata key that marks a location that a client has added through Glimpse. Glance's locations do not have it.
 const ADDED_KEY: &str = "os_glance_added";
-
-/// Key of an internal record that changes whenever the copies of a deleted image change. It is needed because such
-/// changes do not advance `updated_at`.
-pub const KEPT_COPIES_CHANGED: &str = "kept-copies-changed";
 
 /// Whether a key of a location's metadata is hidden from clients.
 pub fn is_internal(key: &str) -> bool {
@@ -71,13 +65,11 @@ impl Location {
     }
 
     /// Returns true if a client has added the location through Glimpse, so that its data needs the checks for new data.
-    #[doc(hidden)]
     pub fn is_added_by_client(&self) -> bool {
         self.metadata.contains_key(ADDED_KEY)
     }
 
     /// Marks the location as one that a client adds through Glimpse.
-    #[doc(hidden)]
     pub fn added_by_client(mut self) -> Self {
         self.metadata.insert(ADDED_KEY.to_owned(), String::new());
         self
@@ -121,7 +113,7 @@ impl Location {
     }
 
     /// Iterates over the holders of [`Location::copies`], without building the copies.
-    pub(crate) fn all_holders(&self) -> impl Iterator<Item = Option<&str>> {
+    pub fn all_holders(&self) -> impl Iterator<Item = Option<&str>> {
         let others = self
             .metadata
             .keys()
@@ -192,56 +184,6 @@ impl Image {
         !self.locations.is_empty()
             && firsts.all(|first| first.defect().is_some())
             && self.copies().all(|copy| copy.defect().is_some())
-    }
-}
-
-impl Registry {
-    /// Replaces the locations of an image, if it is still at the version of `image`. See [`CopyCommand::Set`].
-    pub async fn set_copies(
-        &self,
-        image: &Image,
-        locations: Vec<Location>,
-        discarded: Option<Location>,
-    ) -> Result<()> {
-        let id = image.id;
-        let expected = image.version;
-        let discarded = Vec::from_iter(discarded);
-        if !image.is_deleted() {
-            let set = CopyCommand::Set {
-                id,
-                expected,
-                locations,
-                discarded,
-            };
-            return self.propose(Command::Copies(set)).await.map(drop);
-        }
-        let set = CopyCommand::SetKept {
-            id,
-            expected,
-            locations,
-            discarded,
-        };
-        self.propose(Command::Copies(set)).await?;
-        let note = format!("{id}/{expected}");
-        if let Err(error) = self.put_note(KEPT_COPIES_CHANGED, Some(note)).await {
-            tracing::warn!(
-                image.id = %id,
-                %error,
-                "cannot notify other nodes of a deleted image's new copies; they will find them in their next scan"
-            );
-        }
-        Ok(())
-    }
-
-    /// Removes completed deletes from the queue, as [`Registry::data_reaped`] does, but fails with `DutyHeld` if this
-    /// process no longer holds the lease `duty`.
-    pub async fn data_reaped_on_duty(&self, duty: &str, sequences: Vec<u64>) -> Result<()> {
-        let reaped = CopyCommand::Reaped {
-            duty: duty.to_owned(),
-            incarnation: self.incarnation(),
-            sequences,
-        };
-        self.propose(Command::Copies(reaped)).await.map(drop)
     }
 }
 

@@ -7,109 +7,14 @@ use std::{
     time::Duration,
 };
 
-use jiff::{civil::DateTime, tz::Offset};
+use glimpse_base::{ImageId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    import::{Import, TaskId},
     query::Scope,
     status::Status,
-    task::{Import, TaskId},
 };
-
-/// The id of an image: a UUID, stored as 16 bytes. It is parsed case-insensitively and displayed in lower case with
-/// hyphens.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ImageId(pub [u8; 16]);
-
-impl ImageId {
-    /// Builds a random (version 4) id from 16 random bytes.
-    pub fn from_random(bytes: [u8; 16]) -> Self {
-        Self(*uuid::Builder::from_random_bytes(bytes).as_uuid().as_bytes())
-    }
-}
-
-impl fmt::Display for ImageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        uuid::Uuid::from_bytes(self.0).hyphenated().fmt(f)
-    }
-}
-
-impl fmt::Debug for ImageId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-/// The text is not a UUID in its hyphenated form.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a UUID")]
-pub struct InvalidImageId;
-
-impl FromStr for ImageId {
-    type Err = InvalidImageId;
-
-    fn from_str(text: &str) -> Result<Self, InvalidImageId> {
-        if text.len() != 36 {
-            return Err(InvalidImageId);
-        }
-        uuid::Uuid::try_parse(text)
-            .map(|id| Self(*id.as_bytes()))
-            .map_err(|_| InvalidImageId)
-    }
-}
-
-/// Microseconds since the Unix epoch. Times in records come from the log and go backwards only in a rewind.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
-)]
-pub struct Timestamp(pub u64);
-
-impl Timestamp {
-    /// Represents a time that is null in a database.
-    pub const NEVER: Self = Self(0);
-
-    /// Adds a duration, saturating at the largest timestamp.
-    pub fn plus(self, time: Duration) -> Self {
-        let micros = time.as_micros().try_into().unwrap_or(u64::MAX);
-        Self(self.0.saturating_add(micros))
-    }
-
-    /// Subtracts a duration, saturating at the epoch.
-    pub fn minus(self, time: Duration) -> Self {
-        Self(self.0.saturating_sub(Self(0).plus(time).0))
-    }
-
-    /// Returns the time elapsed from `then` to `self`, or zero if `then` is later.
-    pub fn since(self, then: Self) -> Duration {
-        Duration::from_micros(self.0.saturating_sub(then.0))
-    }
-
-    /// Formats the time as ASCII in UTC, truncated to whole seconds: `2026-01-31T23:59:59Z`.
-    pub fn iso_8601(self) -> [u8; 20] {
-        const UNIX_EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
-        let seconds = self.0 / 1_000_000;
-        let time = match jiff::Timestamp::from_second(seconds.cast_signed()) {
-            Ok(instant) => Offset::UTC.to_datetime(instant),
-            // `jiff::Timestamp` cannot represent the last day of the year 9999, so fall back to slower date arithmetic.
-            Err(_) => UNIX_EPOCH.saturating_add(Duration::from_secs(seconds)),
-        };
-        // Avoid the slow `std::fmt`, because an image list formats two timestamps for each image.
-        let mut text = *b"0000-00-00T00:00:00Z";
-        for (offset, value) in [
-            (0, (time.year() / 100) as u8),
-            (2, (time.year() % 100) as u8),
-            (5, time.month().cast_unsigned()),
-            (8, time.day().cast_unsigned()),
-            (11, time.hour().cast_unsigned()),
-            (14, time.minute().cast_unsigned()),
-            (17, time.second().cast_unsigned()),
-        ] {
-            text[offset] += value / 10;
-            text[offset + 1] += value % 10;
-        }
-        text
-    }
-}
 
 /// The version of a record: the log index of the command that last changed it. It increases with every change, is never
 /// reused, and serves as the image record's strong `ETag`.
@@ -206,7 +111,7 @@ pub struct Upload {
     /// Identifies the process that receives the bytes. It changes when the node restarts, which shows that the upload
     /// is dead.
     pub incarnation: u128,
-    /// The store that receives the bytes, or [`crate::task::STAGING`] if they are being staged.
+    /// The store that receives the bytes, or [`crate::import::STAGING`] if they are being staged.
     pub store: String,
     /// Bytes reserved so far.
     pub reserved: u64,
@@ -265,7 +170,7 @@ pub struct Image {
     /// Hash of the image's data in hex, computed with the algorithm that `os_hash_algo` names.
     pub os_hash_value: Option<String>,
     /// The creation time. It increases with `row`, except for images marked
-    /// [`crate::record::ImageRecord::out_of_order`].
+    /// [`glimpse_registry::record::ImageRecord::out_of_order`].
     pub created_at: Timestamp,
     /// The time of the last change.
     pub updated_at: Timestamp,
@@ -282,7 +187,7 @@ pub struct Image {
 
 impl Image {
     /// Returns a copy of the image with different attributes.
-    pub(crate) fn with_attributes(&self, attributes: Attributes) -> Self {
+    pub fn with_attributes(&self, attributes: Attributes) -> Self {
         // Avoid `self.clone()`, which would clone the old attributes, the most expensive field.
         Self {
             attributes,
@@ -316,7 +221,7 @@ impl Image {
     }
 
     /// Returns the task that holds the image's lock.
-    pub(crate) fn locking_task_id(&self) -> Option<TaskId> {
+    pub fn locking_task_id(&self) -> Option<TaskId> {
         self.import.as_ref()?.task
     }
 
@@ -387,7 +292,7 @@ pub struct Member {
 /// Data that no record refers to any more, queued for the reaper to delete from its store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingDelete {
-    /// The position in the queue. Identifies this entry in [`crate::Registry::data_reaped`].
+    /// The position in the queue. Identifies this entry in [`glimpse_registry::Registry::data_reaped`].
     pub sequence: u64,
     /// The image that the data belonged to.
     pub image_id: ImageId,
@@ -407,4 +312,48 @@ pub struct UploadRow {
     /// Whether the image still exists. If not, the upload can never finish, and its data must be deleted once nothing
     /// writes to it any more.
     pub image_exists: bool,
+}
+
+/// Limits on an owner's usage, checked after any command that increases it. `None` means unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bounds {
+    // Add no fields here: this struct is encoded in the middle of an envelope.
+    /// Maximum number of images.
+    pub images: Option<u64>,
+    /// Maximum number of images that are receiving data.
+    pub transfers: Option<u64>,
+    /// Maximum number of staged bytes ([`crate::tables::Usage::staged`]).
+    pub staged: Option<u64>,
+}
+
+/// An image's signature, as it was when the request arrived.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Signed {
+    /// The `img_signature` property.
+    pub signature: String,
+    /// The `img_signature_hash_method` property.
+    pub hash_method: String,
+    /// The `img_signature_key_type` property.
+    pub key_type: String,
+    /// The DER-encoded certificate that the key manager returned for the caller.
+    pub certificate: Vec<u8>,
+}
+
+/// The lease expiry value that marks an upload as revoked.
+pub const REVOKED_LEASE: Timestamp = Timestamp(0);
+
+impl Upload {
+    /// Returns true if the upload's lease has been revoked, so that the upload can only be aborted.
+    pub fn is_revoked(&self) -> bool {
+        self.lease_until == REVOKED_LEASE
+    }
+}
+
+impl Image {
+    /// Returns true if a Glance on the same database has staged the image's data, or is doing so.
+    pub fn is_staged_by_glance(&self) -> bool {
+        self.status == Status::Uploading
+            && self.upload.is_none()
+            && self.import.as_ref().is_none_or(|it| it.staged.is_none())
+    }
 }

@@ -4,9 +4,10 @@
 //! A definition's body is a JSON object that the proposer has validated. The registry stores it without interpreting
 //! it.
 
+use glimpse_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::image::{Timestamp, Version};
+use crate::image::Version;
 
 /// A namespace's internal id. The proposer chooses it, clients never see it, and it survives a rename.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -209,8 +210,8 @@ pub enum MetadefCommand {
 }
 
 impl MetadefCommand {
-    /// Returns true if the command uses more disk space. See [`crate::command::Command::grows`].
-    pub(crate) const fn uses_more_space(&self) -> bool {
+    /// Returns true if the command uses more disk space. See [`glimpse_registry::command::Command::grows`].
+    pub const fn uses_more_space(&self) -> bool {
         match self {
             Self::CreateNamespace { .. }
             | Self::UpdateNamespace { .. }

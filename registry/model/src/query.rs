@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
+
 use crate::{
-    image::{Image, ImageId, MemberStatus, Timestamp, Visibility},
+    image::{Image, MemberStatus, Visibility},
     status::Status,
 };
 
@@ -121,7 +123,7 @@ pub enum Filter {
     Property(String, String),
     /// Matches no image. Used, for example, for an id that is not a UUID.
     Nothing,
-    /// The name equals one of these under MySQL's default collation ([`crate::collation`]).
+    /// The name equals one of these under MySQL's default collation ([`glimpse_registry::collation`]).
     CollatedName(Vec<String>),
 }
 

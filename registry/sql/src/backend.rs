@@ -14,10 +14,11 @@ use std::{
 };
 
 use async_trait::async_trait;
+use glimpse_base::clock::Clock;
 use glimpse_registry::{
     Registry, command::Envelope, mirror::Mirror, outcome::Outcome, store::Reader,
 };
-use glimpse_replication::{Clock, Fault, LogIndex, Peer, Status, Unavailable};
+use glimpse_replication::{Fault, LogIndex, Peer, Status, Unavailable};
 use parking_lot::Mutex;
 use tokio::{
     sync::{

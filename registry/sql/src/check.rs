@@ -5,12 +5,12 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::clock::Clock;
 use glimpse_registry::{
     View,
     mirror::{FLAW, Mirror},
     record::Key,
 };
-use glimpse_replication::Clock;
 use parking_lot::Mutex;
 
 use crate::{
@@ -173,7 +173,6 @@ pub async fn stats(config: &Config) -> Result<Vec<(&'static str, u64)>> {
 }
 
 /// Returns the revisions that Glance's schema is at. There is none in an empty database.
-#[doc(hidden)]
 pub async fn glance_revisions(config: &Config) -> Result<Vec<String>> {
     let mut db = connect_existing_database(config).await?;
     let mut revisions = Vec::new();

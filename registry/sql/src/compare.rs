@@ -10,9 +10,10 @@ use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use glimpse_base::Timestamp;
+use glimpse_model::image::Image;
 use glimpse_registry::{
     View,
-    image::{Image, Timestamp},
     mirror::{Draft, FLAW, Mirror},
     record::{ImageRecord, Key, Record},
 };

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, pin::Pin, time::Duration};
 
-use glimpse_registry::image::Timestamp;
+use glimpse_base::Timestamp;
 use sqlx::{
     AssertSqlSafe, ColumnIndex, ConnectOptions as _, Decode, MySqlConnection, SqliteConnection,
     TypeInfo as _, ValueRef as _,

@@ -10,13 +10,13 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::clock::Clock;
 use glimpse_registry::{
     View,
     mirror::{FLAW, Mark},
     moving::{CLOSED, IMPORTED_BY, REMAINS, Records},
     record::{Key, Record},
 };
-use glimpse_replication::Clock;
 
 use crate::{
     Config, Finding,

@@ -5,15 +5,16 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
+use glimpse_base::clock::Clock;
+use glimpse_model::image::Bounds;
 use glimpse_registry::{
     View,
     cluster::{ClusterCommand, Node},
-    command::{Bounds, Command, CommandId, Envelope},
+    command::{Command, CommandId, Envelope},
     mirror::{Mark, Mirror},
     moving::{CLOSED, IMPORTED_BY},
     outcome::{Outcome, Rejection},
 };
-use glimpse_replication::Clock;
 use tokio::time::Instant;
 
 use crate::{

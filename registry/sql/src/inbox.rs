@@ -4,7 +4,8 @@
 //! A server uses one core per connection. The backlog that a migration queues, one entry for every image, is therefore
 //! loaded on a second connection.
 
-use glimpse_registry::{View, image::Timestamp, lost_changes, mirror::Draft, record::Key};
+use glimpse_base::Timestamp;
+use glimpse_registry::{View, lost_changes, mirror::Draft, record::Key};
 use tokio::sync::mpsc;
 
 use crate::{

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::Timestamp;
 use glimpse_registry::{
-    image::Timestamp,
     mirror::{Draft, Mark},
     record::{Key, Record},
 };

@@ -15,9 +15,6 @@
 //! in the meantime (`export`, `put`). Soft-deleted rows have no records and are transferred separately
 //! (`soft_deleted`).
 //!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
-//!
 //! [`Mirror`]: glimpse_registry::mirror::Mirror
 
 mod backend;
@@ -54,9 +51,7 @@ mod unsupported_stores;
 mod value;
 mod writes;
 
-#[doc(hidden)]
 pub use crate::server_clock::read_server_clock;
-#[doc(hidden)]
 pub use crate::unsupported_stores::UnsupportedStores;
 pub use crate::{
     backend::{MIRROR, open},
@@ -71,11 +66,9 @@ pub use crate::{
     soft_deleted::counts,
     target::{Dialect, Target},
 };
-#[doc(hidden)]
 pub use crate::{
     check::glance_revisions, purge::purge_soft_deleted_rows, recovery::repair_restored_schema,
 };
-#[doc(hidden)]
 pub use crate::{
     removal::{Settlement, require_stopped_nodes, require_trigger_removal, settle_and_remove},
     s3_keys::{S3Keys, S3Locations},

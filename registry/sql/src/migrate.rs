@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, fs::OpenOptions, os::unix::fs::OpenOptionsExt as _};
 
-use glimpse_registry::{image::ImageId, moving::CLOSED};
+use glimpse_base::ImageId;
+use glimpse_registry::moving::CLOSED;
 
 use crate::{
     Config,

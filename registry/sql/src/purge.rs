@@ -3,7 +3,7 @@
 //! Unlike Glance, it keeps the rows of images that are pending deletion. They are needed to restore such an image, and
 //! to find its data.
 
-use glimpse_registry::image::Timestamp;
+use glimpse_base::Timestamp;
 
 use crate::{
     Config,
@@ -34,7 +34,6 @@ const TABLES: [&str; 6] = [
 
 /// Removes from each table up to `max_rows` rows that were deleted no later than `until`, oldest first. Returns the
 /// number for each table. The rows of `images` stay, because they reserve the IDs.
-#[doc(hidden)]
 pub async fn purge_soft_deleted_rows(
     config: &Config,
     until: Timestamp,

@@ -73,7 +73,6 @@ enum Schema {
 
 /// Creates the tables and triggers that a restored dump lacks, before a node of cluster `cluster_id` starts with the
 /// mirror at `path`. Changes nothing in a database that the node has not used before.
-#[doc(hidden)]
 pub async fn repair_restored_schema(
     config: &Config,
     cluster_id: &str,

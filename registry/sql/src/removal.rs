@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_registry::image::{ImageId, Location, Timestamp};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Location;
 
 use crate::{
     Config,
@@ -22,7 +23,6 @@ use crate::{
 const TRUST_VARIABLE: &str = "log_bin_trust_function_creators";
 
 /// The changes to Glance's tables that precede a removal.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct Settlement {
     /// The deleted images whose data is left to Glance's scrubber. Each has the time from which the scrubber counts its
@@ -49,7 +49,6 @@ async fn may_have_triggers(db: &mut Connection) -> Result<bool> {
 }
 
 /// Fails with [`Error::InTheWay`] and the remedy if this user may not drop Glimpse's triggers. Changes nothing.
-#[doc(hidden)]
 pub async fn require_trigger_removal(config: &Config) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
     let checked = if may_have_triggers(&mut db).await? {
@@ -75,7 +74,6 @@ pub async fn require_trigger_removal(config: &Config) -> Result<()> {
 }
 
 /// Fails if a node is still running on the database.
-#[doc(hidden)]
 pub async fn require_stopped_nodes(config: &Config) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
     let checked = running_nodes::require_none(&mut db).await;
@@ -85,7 +83,6 @@ pub async fn require_stopped_nodes(config: &Config) -> Result<()> {
 
 /// Drops the triggers, applies `settlement` and drops the tables. No node may be running. It can be repeated after a
 /// failure.
-#[doc(hidden)]
 pub async fn settle_and_remove(config: &Config, settlement: &Settlement) -> Result<()> {
     let mut db = connect_existing_database(config).await?;
 

@@ -22,7 +22,6 @@ const PAGE_LOCATIONS: usize = 2000;
 const UNPARSABLE: [char; 6] = ['@', ':', '?', '#', '[', ']'];
 
 /// The keys of the S3 stores, and whether locations get them.
-#[doc(hidden)]
 #[derive(Clone, Default)]
 pub struct S3Keys {
     /// Each store's `host/bucket/` and `access:secret`.
@@ -34,7 +33,6 @@ pub struct S3Keys {
 }
 
 /// What a scan of the S3 locations found. The sets hold image IDs.
-#[doc(hidden)]
 #[derive(Default)]
 pub struct S3Locations {
     /// The keys that locations get. It has no buckets if they get none.

@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::{Config, connection::Connection, error::Result, target::Dialect};
 
 /// Returns the server's time since the Unix epoch, in whole seconds. SQLite has no clock of its own.
-#[doc(hidden)]
 pub async fn read_server_clock(config: &Config) -> Result<Option<Duration>> {
     if config.target.dialect() == Dialect::Sqlite {
         return Ok(None);

@@ -6,14 +6,13 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use glimpse_base::{Timestamp, clock::Clock};
 use glimpse_registry::{
     command::Envelope,
-    image::Timestamp,
     mirror::{Draft, Halfway, Mark, Mirror},
     outcome::Outcome,
     record::{Key, Record},
 };
-use glimpse_replication::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

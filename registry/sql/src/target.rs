@@ -90,7 +90,6 @@ impl Target {
     }
 
     /// Returns the MySQL option file that [`Self::parse`] reads for a URL with this query.
-    #[doc(hidden)]
     pub fn option_file(query: &str) -> Option<PathBuf> {
         option_file::path(query)
     }

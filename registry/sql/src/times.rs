@@ -3,7 +3,7 @@
 //! Times are UTC without a zone: whole seconds in MySQL, and text with microseconds in SQLite. All times come from the
 //! nodes' clocks, never from the database server's.
 
-use glimpse_registry::image::Timestamp;
+use glimpse_base::Timestamp;
 use jiff::{civil::DateTime, tz::Offset};
 
 use crate::target::Dialect;

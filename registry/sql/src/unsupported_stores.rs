@@ -22,7 +22,6 @@ const PAGE_IMAGES: usize = 1000;
 const MAX_NAMED_IMAGES: usize = 10;
 
 /// The images that have copies only in unsupported stores, by Glance's name for the store type.
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct UnsupportedStores(BTreeMap<&'static str, AffectedImages>);
 

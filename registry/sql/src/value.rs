@@ -1,6 +1,6 @@
 //! Dialect-independent types for statement parameters and result rows.
 
-use glimpse_registry::image::Timestamp;
+use glimpse_base::Timestamp;
 
 use crate::times;
 

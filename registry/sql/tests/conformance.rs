@@ -17,19 +17,22 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{Timestamp, clock::Clock};
+use glimpse_model::{
+    image::{Bounds, ManifestRef},
+    metadef::{Kind, MetadefCommand},
+};
 use glimpse_registry::{
     Error, Registry, View,
-    command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData},
+    command::{Command, CommandId, CopyCommand, Envelope, ImageData},
     events::{EventSettings, Report},
-    image::{ManifestRef, Timestamp},
-    metadef::{Kind, MetadefCommand},
     mirror::Mirror,
     outcome::{Outcome, Rejection},
     testing::{
         PROJECTS, SECOND, attributes, begin, finish, image_id, random_command, random_query,
     },
 };
-use glimpse_replication::{Beginning, Clock, Unavailable};
+use glimpse_replication::{Beginning, Unavailable};
 use glimpse_sql::{Cipher, Export, Target};
 use rand::{SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;

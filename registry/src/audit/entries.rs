@@ -1,11 +1,11 @@
 //! Audits the lookup indexes for image ids, tasks and pending deletes against the rows they point to.
 
+use glimpse_base::ImageId;
 use glimpse_replication::Fault;
 
 use super::{Audit, Flaw, Remedy};
 use crate::{
     encoding::fault,
-    image::ImageId,
     recount, repair,
     tables::{self, TableSpec},
     upkeep::UpkeepCommand,

@@ -6,6 +6,10 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
+use glimpse_model::{
+    image::{Image, Member},
+    query::Direction,
+};
 use glimpse_replication::Fault;
 use roaring::RoaringBitmap;
 
@@ -13,10 +17,8 @@ use super::{Audit, Remedy};
 use crate::{
     changes::Key,
     encoding::decode_table_value,
-    image::{Image, Member},
     indexing,
     postings::{Posting, bitmap_chunk_of_row},
-    query::Direction,
     recount, tables,
     upkeep::UpkeepCommand,
 };

@@ -17,6 +17,8 @@ use std::{
     ops::Bound,
 };
 
+use glimpse_base::ImageId;
+use glimpse_model::{image::Location, query::Direction};
 use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +27,6 @@ use self::{indexes::Indexes, owners::Owners};
 use crate::{
     Result, View,
     changes::Key,
-    image::{ImageId, Location},
-    query::Direction,
     recount,
     state::State,
     tables::{self, TableSpec},
@@ -177,7 +177,6 @@ impl Audit {
     }
 
     /// Makes the audit accept a location with an unknown store name if `is_resolved` finds a store for it.
-    #[doc(hidden)]
     pub fn accept_locations(
         &mut self,
         is_resolved: impl Fn(ImageId, &Location) -> bool + Send + Sync + 'static,

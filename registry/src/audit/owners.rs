@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_model::image::Image;
 use glimpse_replication::Fault;
 
 use super::{Audit, Remedy, manual_remedy};
 use crate::{
     encoding::decode_table_value,
-    image::Image,
     tables::{self, UploadState, Usage},
     task::Task,
     upkeep::UpkeepCommand,

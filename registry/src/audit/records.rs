@@ -1,14 +1,17 @@
 //! Audits each record: its internal consistency, the records it refers to, and its entries in the lookup indexes.
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Image, Location, Member, PendingDelete},
+    status::Status,
+};
 use glimpse_replication::Fault;
 
 use super::{Audit, Remedy, entries::row_repair_remedy, manual_remedy};
 use crate::{
     cluster::Cluster,
     encoding::{decode_table_value, fault},
-    image::{Image, ImageId, Location, Member, PendingDelete},
     recount, repair,
-    status::Status,
     tables::{self, UploadState},
     task::Task,
     upkeep::UpkeepCommand,

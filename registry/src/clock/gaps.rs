@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use glimpse_base::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::image::Timestamp;
 
 /// Beyond this number, the two closest gaps are merged. That can only delay an expiry.
 const MAX_GAPS: usize = 64;

@@ -1,5 +1,7 @@
 //! Collects and encodes the events of one command.
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Image;
 use glimpse_replication::Fault;
 use serde::Serialize;
 
@@ -8,7 +10,6 @@ use super::{
     payloads::{ImagePayload, IsoTime, TransferPayload, WithDeletion},
     stored::{self, Header},
 };
-use crate::image::{Image, ImageId, Timestamp};
 
 /// The events of one command, in order. Events of disabled types are left out.
 pub(crate) struct EventBatch<'a> {

@@ -1,12 +1,10 @@
 //! The payloads of the events of metadata definitions, as `glance/notifier.py` builds them.
 
+use glimpse_base::Timestamp;
+use glimpse_model::metadef::{Definition, Kind, Namespace};
 use serde_json::{Map, Value, json};
 
 use super::payloads::IsoTime;
-use crate::{
-    image::Timestamp,
-    metadef::{Definition, Kind, Namespace},
-};
 
 /// The fields of a property's schema that payloads show.
 const SCHEMA_FIELDS: [&str; 16] = [

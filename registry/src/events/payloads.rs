@@ -3,13 +3,12 @@
 
 use std::{collections::BTreeSet, fmt::Display};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::{Image, Member, Visibility};
 use serde::{Serialize, Serializer, ser::SerializeMap as _};
 use serde_json::{Value, json};
 
-use crate::{
-    image::{Image, ImageId, Member, Timestamp, Visibility},
-    task::Task,
-};
+use crate::task::Task;
 
 /// Serializes as an ISO 8601 string.
 pub(crate) struct IsoTime(pub(crate) Timestamp);

@@ -16,15 +16,13 @@
 
 use std::{collections::BTreeMap, io::Write as _, sync::Arc};
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_replication::Fault;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Event, EventSettings, Priority};
-use crate::{
-    encoding::fault,
-    image::{ImageId, Timestamp},
-};
+use crate::encoding::fault;
 
 pub(crate) const QUEUE_KEY: &str = "events/queue";
 

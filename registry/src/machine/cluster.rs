@@ -1,9 +1,10 @@
 //! Applies the commands that change cluster membership, singleton task leases and internal key-value records.
 
+use glimpse_base::Timestamp;
+
 use super::{Change, CommandContext, Decision, StateView};
 use crate::{
     cluster::{Cluster, ClusterCommand, Duty, Node},
-    image::Timestamp,
     outcome::{Outcome, Rejection},
 };
 

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use glimpse_model::{image::Image, status::Status};
 use glimpse_replication::planted::is_planted;
 
 use super::{
@@ -12,9 +13,7 @@ use super::{
 };
 use crate::{
     command::CopyCommand,
-    image::Image,
     outcome::{Outcome, Rejection},
-    status::Status,
 };
 
 impl<V: StateView> CommandContext<'_, V> {

@@ -8,17 +8,18 @@
 //! - An image that has data keeps at least one location (OSSA-2016-006).
 //! - Data that no location refers to any more is queued for deletion.
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Attributes, Image, Version},
+    import::{STAGING, TaskId},
+    status::Status,
+};
+
 use super::{
     Change, CommandContext, Decision, StateView, image_bytes_against_quota, image_outcome,
     tasks::staged_quota_bytes,
 };
-use crate::{
-    command::ImageData,
-    image::{Attributes, Image, ImageId, Version},
-    outcome::Rejection,
-    status::Status,
-    task::{STAGING, TaskId},
-};
+use crate::{command::ImageData, outcome::Rejection};
 
 impl<V: StateView> CommandContext<'_, V> {
     /// Replaces an image's attributes, status, size, hashes, locations and manifest. `task` is the task that makes the

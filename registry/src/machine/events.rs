@@ -3,15 +3,14 @@
 //! Only commands have events. A change that another service makes in a shared database reaches the tables without a
 //! command, and that service announces it.
 
+use glimpse_model::{image::Image, import::STAGING, status::Status};
 use glimpse_replication::Fault;
 
 use super::{Change, CommandContext, StateView, metadef_events};
 use crate::{
     command::{Command, Envelope},
     events::{batch::EventBatch, payloads, stored::CHANGES},
-    image::Image,
-    status::Status,
-    task::{STAGING, Step, Task, TaskCommand, TaskStatus},
+    task::{Step, Task, TaskCommand, TaskStatus},
 };
 
 impl<V: StateView> CommandContext<'_, V> {

@@ -2,15 +2,19 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Attributes, Image, Version},
+    status::Status,
+};
+
 use super::{
     Change, CommandContext, Decision, StateView, check_count_limit, check_expected_version,
     image_bytes_against_quota, image_outcome, tasks::staged_quota_bytes,
 };
 use crate::{
     encoding::fault,
-    image::{Attributes, Image, ImageId, Version},
     outcome::{CountedThing, Outcome, Rejection},
-    status::Status,
 };
 
 impl<V: StateView> CommandContext<'_, V> {

@@ -1,17 +1,15 @@
 //! Applies the repair and purge commands, and defines how images, uploads and tasks count toward an owner's usage.
 
+use glimpse_model::{
+    image::{Image, Upload},
+    import::STAGING,
+};
+
 use super::{
     Change, CommandContext, Counters, Decision, StateView, Usage, image_bytes_against_quota,
     image_bytes_in_staging, is_task_transferring_data, tasks::staged_quota_bytes,
 };
-use crate::{
-    image::{Image, Upload},
-    moving::remains_of,
-    outcome::Outcome,
-    record::Key,
-    task::{STAGING, Task},
-    upkeep::UpkeepCommand,
-};
+use crate::{moving::remains_of, outcome::Outcome, record::Key, task::Task, upkeep::UpkeepCommand};
 
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn apply_maintenance(&mut self, command: &UpkeepCommand) -> Decision {

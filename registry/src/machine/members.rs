@@ -1,10 +1,10 @@
 //! Applies the commands that change an image's members. They never modify the image record.
 
+use glimpse_base::ImageId;
+use glimpse_model::image::{Member, MemberStatus, Visibility};
+
 use super::{Change, CommandContext, Decision, StateView, check_count_limit};
-use crate::{
-    image::{ImageId, Member, MemberStatus, Visibility},
-    outcome::{CountedThing, Outcome, Rejection},
-};
+use crate::outcome::{CountedThing, Outcome, Rejection};
 
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn add_member(&mut self, id: ImageId, member: &str, quota: Option<u64>) -> Decision {

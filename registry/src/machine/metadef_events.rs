@@ -1,14 +1,12 @@
 //! Decides which events a successful change of metadata definitions has. As in Glance, definitions that are removed
 //! together, or with their namespace, have no events of their own.
 
+use glimpse_model::metadef::{Definition, Kind, MetadefCommand};
 use glimpse_replication::Fault;
 use serde_json::Value;
 
 use super::{Change, MetadefChange, MetadefView};
-use crate::{
-    events::{batch::EventBatch, metadef_payloads},
-    metadef::{Definition, Kind, MetadefCommand},
-};
+use crate::events::{batch::EventBatch, metadef_payloads};
 
 /// Adds the events of a command. `view` shows the state before the `changes`.
 pub(super) fn add_metadef_events(

@@ -5,19 +5,19 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_replication::Fault;
-
-use super::{
-    Change, CommandContext, Decision, StateView, check_count_limit, check_expected_version,
-};
-use crate::{
+use glimpse_model::{
     image::Version,
     metadef::{
         Definition, Kind, MetadefBounds, MetadefCommand, Namespace, NamespaceAttributes,
         NamespaceId, NewDefinition, ResourceType,
     },
-    outcome::{CountedThing, Outcome, Rejection},
 };
+use glimpse_replication::Fault;
+
+use super::{
+    Change, CommandContext, Decision, StateView, check_count_limit, check_expected_version,
+};
+use crate::outcome::{CountedThing, Outcome, Rejection};
 
 /// The state machine's read access to the metadata definitions.
 pub trait MetadefView {

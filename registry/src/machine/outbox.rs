@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, io::Write as _};
 
+use glimpse_model::events::IMAGE_SEND;
 use glimpse_replication::Fault;
 
 use super::{Change, CommandContext, Decision, StateView};
@@ -9,7 +10,7 @@ use crate::{
     command::CommandId,
     encoding::fault,
     events::{
-        EventCommand, IMAGE_SEND,
+        EventCommand,
         stored::{
             self, CHANGES, DOWNLOADS, Header, LOGS, Outbox, Position, QUEUE_KEY, Queue, SPAN_KEYS,
             Span, WRITING,

@@ -6,16 +6,18 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Attributes, Image},
+    import::{Import, Progress, Staged, TaskId},
+    status::Status,
+};
+
 use super::{Change, CommandContext, Decision, StateView, image_bytes_against_quota};
 use crate::{
     command::UploadedData,
-    image::{Attributes, Image, ImageId, Timestamp},
     outcome::{Outcome, Rejection},
-    status::Status,
-    task::{
-        ImageChange, Import, NewTask, Progress, Run, Source, Staged, Step, Task, TaskCommand,
-        TaskId, TaskStatus,
-    },
+    task::{ImageChange, NewTask, Run, Source, Step, Task, TaskCommand, TaskStatus},
 };
 
 impl<V: StateView> CommandContext<'_, V> {

@@ -10,37 +10,22 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::REVOKED_LEASE;
+use glimpse_model::{
+    image::{Image, Upload, UploadId},
+    import::{STAGE_HOST, STAGING, Staged},
+    status::Status,
+};
+
 use super::{
     Change, CommandContext, Decision, StateView, UploadState, image_outcome,
     tasks::{add_image_location, staged_quota_bytes},
 };
 use crate::{
     command::UploadedData,
-    image::{Image, ImageId, Timestamp, Upload, UploadId},
     outcome::{Outcome, Rejection},
-    status::Status,
-    task::{STAGE_HOST, STAGING, Staged},
 };
-
-/// The lease expiry value that marks an upload as revoked.
-const REVOKED_LEASE: Timestamp = Timestamp(0);
-
-impl Upload {
-    /// Returns true if the upload's lease has been revoked, so that the upload can only be aborted.
-    pub fn is_revoked(&self) -> bool {
-        self.lease_until == REVOKED_LEASE
-    }
-}
-
-impl Image {
-    /// Returns true if a Glance on the same database has staged the image's data, or is doing so.
-    #[doc(hidden)]
-    pub fn is_staged_by_glance(&self) -> bool {
-        self.status == Status::Uploading
-            && self.upload.is_none()
-            && self.import.as_ref().is_none_or(|it| it.staged.is_none())
-    }
-}
 
 impl<V: StateView> CommandContext<'_, V> {
     pub(super) fn begin_upload(

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use glimpse_base::Timestamp;
 use glimpse_replication::{Fault, LogIndex};
 
 use super::{Halfway, Mark};
@@ -9,7 +10,6 @@ use crate::{
     View,
     command::{Command, Envelope},
     encoding::fault,
-    image::Timestamp,
     machine::{Change, decide},
     member_counts::MemberCounts,
     outcome::Outcome,

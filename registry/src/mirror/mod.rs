@@ -9,6 +9,7 @@ mod put;
 
 use std::{fs, io, path::Path, sync::Arc};
 
+use glimpse_base::Timestamp;
 use glimpse_replication::{Fault, LogIndex, StateMachine as _, disk::RealDisk};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ pub use self::draft::Draft;
 pub use crate::tables::FLAW;
 use crate::{
     OpenError, View,
-    image::Timestamp,
     machine::Change,
     snapshot,
     state::State,
@@ -71,7 +71,6 @@ impl Mirror {
 
     /// Makes checkpoints wait in memory while the disk is full, instead of failing. [`Mirror::durable`] then stops
     /// advancing, even if [`Mirror::checkpoint`] succeeds.
-    #[doc(hidden)]
     pub const fn tolerate_full_disk(&mut self) {
         self.0.tolerate_full_disk();
     }

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Image;
 use glimpse_replication::{Fault, LogIndex};
 
 use super::Draft;
 use crate::{
     encoding::encode_table_value,
-    image::{Image, ImageId, Timestamp},
     machine::{Change, MetadefChange},
     record::{ImageRecord, Key, Record},
     tables::{self, META, RESOURCE_TYPES, TOMBSTONES, Usage},

@@ -16,20 +16,17 @@ pub(super) type EventShares = DailyCounters<[(u64, u64); 2]>;
 
 impl Registry {
     /// Returns false if no events are stored, so that none need to be counted.
-    #[doc(hidden)]
     pub fn may_store_events(&self) -> bool {
         self.reader.event_signals().is_active()
     }
 
     /// Counts the `count` events of a change that a project is about to make, of about `bytes` each. Returns false
     /// instead if the project has filled half of the backlog.
-    #[doc(hidden)]
     pub fn charge_project_change_event_quota(&self, project: &str, count: u64, bytes: u64) -> bool {
         self.charge_project_event_quota(CHANGES, project, count, bytes)
     }
 
     /// Like [`Self::report`] for a download. Counts the event as dropped if the project has filled half of the backlog.
-    #[doc(hidden)]
     pub fn report_download(&self, project: Option<&str>, report: Report) {
         let bytes = report.payload.len() as u64;
         if project

@@ -1,11 +1,12 @@
 //! The methods that configure, read and acknowledge the event queue (see [`crate::events`]).
 
+use glimpse_model::image::Bounds;
 use glimpse_replication::Fault;
 
 use super::Registry;
 use crate::{
     Result, View,
-    command::{Bounds, Command},
+    command::Command,
     encoding::fault,
     events::{
         DestinationStatus, Event, EventCommand, EventSettings, QueueStatus,

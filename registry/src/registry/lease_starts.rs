@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::image::Timestamp;
+use glimpse_base::Timestamp;
 
 /// The resolution of a [`Timestamp`].
 const TICK: Duration = Duration::from_micros(1);

@@ -4,14 +4,15 @@
 //! rely on the same membership thus have the same ID, and the state machine applies only the first. Every release
 //! deduplicates commands in this way, so the condition needs no feature level.
 
+use glimpse_base::Timestamp;
+use glimpse_model::image::Bounds;
 use glimpse_replication::{Fault, Unavailable, planted::is_planted};
 
 use super::Registry;
 use crate::{
     Result,
     cluster::{Cluster, ClusterCommand, Node},
-    command::{Bounds, Command, CommandId, Envelope},
-    image::Timestamp,
+    command::{Command, CommandId, Envelope},
     machine::{StateView, add_or_update_cluster_node},
     outcome::Rejection,
 };
@@ -23,7 +24,6 @@ const FIRST_CLIENT: u128 = u128::from_be_bytes(*b"glimpse-members\0");
 
 impl Cluster {
     /// Returns the number of nodes that were removed or replaced. It never decreases.
-    #[doc(hidden)]
     pub fn removed_count(&self) -> u64 {
         self.nodes.iter().filter(|node| node.removed).count() as u64
     }
@@ -37,7 +37,6 @@ pub(crate) fn is_outdated(id: CommandId, view: &impl StateView) -> Result<bool, 
 
 impl Registry {
     /// Removes a node. Returns false and does nothing if another node has left since `checked` was read.
-    #[doc(hidden)]
     pub async fn remove_node_if_unchanged(&self, checked: &Cluster, raft_id: u64) -> Result<bool> {
         if is_planted("a node is removed whatever the membership") {
             return self.remove_node(raft_id).await.map(|()| true);
@@ -56,7 +55,6 @@ impl Registry {
 
     /// Registers `node` in place of the member with its name. Returns false and does nothing if any node has left since
     /// `checked` was read.
-    #[doc(hidden)]
     pub async fn replace_node_if_unchanged(&self, checked: &Cluster, node: Node) -> Result<bool> {
         if checked.live().all(|old| old.name != node.name) {
             return Err(Rejection::NodeNotFound.into());

@@ -9,10 +9,12 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::clock::Clock;
+use glimpse_model::image::Bounds;
 #[cfg(any(test, feature = "testing"))]
 use glimpse_replication::testing::DrivenGroup;
 use glimpse_replication::{
-    Clock, Handle, Seams,
+    Handle, Seams,
     disk::RealDisk,
     transport::{NoPeers, Transport},
 };
@@ -22,7 +24,6 @@ use tokio::sync::Semaphore;
 use super::{Proposer, Registry};
 use crate::{
     Config, OpenError, Result,
-    command::Bounds,
     home::Home,
     outcome::Outcome,
     replicated::{MAX_LARGE_WRITES, RaftBackend},

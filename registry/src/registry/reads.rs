@@ -3,16 +3,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Image;
 use glimpse_replication::LogIndex;
 use tokio::time::Instant;
 
 use super::{Confirmed, Registry, registry_closed_error};
-use crate::{
-    Result,
-    encoding::fault,
-    image::{Image, ImageId, Timestamp},
-    view::View,
-};
+use crate::{Result, encoding::fault, view::View};
 
 impl Registry {
     /// Asks the backend for the log position that covers all acknowledged writes (Raft's ReadIndex), and caches it for

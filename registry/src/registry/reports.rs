@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::ImageId;
 use glimpse_replication::Unavailable;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -19,7 +20,6 @@ use crate::{
     Error, Result,
     command::Command,
     events::{EventCommand, EventSettings, Report},
-    image::ImageId,
 };
 
 /// Maximum number of reports in a node's memory. Further reports are dropped and counted.

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::Timestamp;
 use glimpse_replication::Unavailable;
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +11,6 @@ use crate::{
     Result,
     clock::{MAX_SKEW, TrustedClock},
     command::Command,
-    image::Timestamp,
 };
 
 /// How often a write checks whether the node has compared its clock with its peers'.
@@ -18,7 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Registry {
     /// Attaches the clock with which this registry was opened.
-    #[doc(hidden)]
     pub fn with_trusted_clock(self, clock: Arc<TrustedClock>) -> Self {
         clock.default_to(self.time());
         self.proposer.trusted_clock.get_or_init(|| clock);
@@ -26,14 +25,12 @@ impl Registry {
     }
 
     /// Returns the node's clock. A registry that a command opens for itself has none.
-    #[doc(hidden)]
     pub fn trusted_clock(&self) -> Option<&Arc<TrustedClock>> {
         self.proposer.trusted_clock.get()
     }
 
     /// Returns the time with which to compare the end of a lease, hold or retention that lasts for `period`. It is
     /// [`Self::clock`] without the time that was skipped during such a period.
-    #[doc(hidden)]
     pub fn expiry_clock(&self, period: Duration) -> Timestamp {
         match self.trusted_clock() {
             Some(clock) => clock.expiry_time(period),
@@ -43,13 +40,11 @@ impl Registry {
 
     /// Returns the time from which to count a period that another node may end. It is never before the registry's
     /// latest write, so the period is not shortened if this node's time is behind.
-    #[doc(hidden)]
     pub fn shared_clock(&self) -> Timestamp {
         self.clock().max(self.time())
     }
 
     /// Returns how far the registry's time is ahead of this node's, unless ordinary skew explains it.
-    #[doc(hidden)]
     pub fn time_ahead(&self) -> Option<Duration> {
         // Two members that each agree with the majority can differ by twice the skew.
         Some(self.time().since(self.clock())).filter(|ahead| *ahead > 2 * MAX_SKEW)
@@ -57,7 +52,6 @@ impl Registry {
 
     /// Sets a registry that is in the future back to this node's time. The caller must limit the wait, and may call
     /// this again to continue.
-    #[doc(hidden)]
     pub async fn rewind_time(&self) -> Result<()> {
         self.confirm().await?;
         let to = self.clock();

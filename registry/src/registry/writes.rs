@@ -3,17 +3,22 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Attributes, Image, Member, MemberStatus, UploadId, Version},
+    import::TaskId,
+    metadef::{Definition, MetadefCommand, Namespace},
+    status::Status,
+};
+
 use super::Registry;
 use crate::{
     Error, Result,
     cluster::{ClusterCommand, Duty, Node},
     command::{Command, ImageData, UploadedData},
     encoding::fault,
-    image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp, UploadId, Version},
-    metadef::{Definition, MetadefCommand, Namespace},
     outcome::{Outcome, Rejection},
-    status::Status,
-    task::{NewTask, Step, Task, TaskCommand, TaskId},
+    task::{NewTask, Step, Task, TaskCommand},
     upkeep::UpkeepCommand,
 };
 
@@ -186,7 +191,6 @@ impl Registry {
     /// Records that this node's staging area has the data that Glance staged. Only a registry in a database accepts it.
     ///
     /// No upload is begun for this, because aborting it after a crash would discard the data.
-    #[doc(hidden)]
     pub async fn adopt_staged_data(&self, id: ImageId, data: UploadedData) -> Result<Image> {
         let upload = UploadId(u128::from(self.proposer.raft_id));
         self.finish_upload(id, upload, data, None).await

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use glimpse_base::ImageId;
 use glimpse_replication::Fault;
 
 use super::{Shared, Store};
@@ -10,7 +11,6 @@ use crate::{
     changes::{ALL, Changes},
     checkpoint,
     encoding::fault,
-    image::ImageId,
     tables::{self, IDS, RECORDS},
 };
 

@@ -2,16 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Attributes, Location, ManifestRef, MemberStatus, UploadId, Visibility},
+    status::Status,
+};
 use rand::{RngExt as _, rngs::StdRng};
 
 use super::{SECOND, image_id, metadefs::random_metadef_command, pick};
-use crate::{
-    command::{Command, ImageData, UploadedData},
-    image::{
-        Attributes, ImageId, Location, ManifestRef, MemberStatus, Timestamp, UploadId, Visibility,
-    },
-    status::Status,
-};
+use crate::command::{Command, ImageData, UploadedData};
 
 /// The projects that own the test images.
 pub const PROJECTS: [&str; 4] = ["p", "q", "r", ""];

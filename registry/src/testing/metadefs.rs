@@ -1,11 +1,11 @@
 //! Generates random metadata definition commands for tests.
 
+use glimpse_model::metadef::{
+    Kind, MetadefBounds, MetadefCommand, NamespaceAttributes, NamespaceId, NewDefinition,
+};
 use rand::{RngExt as _, rngs::StdRng};
 
 use super::pick;
-use crate::metadef::{
-    Kind, MetadefBounds, MetadefCommand, NamespaceAttributes, NamespaceId, NewDefinition,
-};
 
 /// The namespace names that the random commands use.
 pub const NAMESPACES: [&str; 5] = ["", "a", "a\0", "b", "\u{e9}"];

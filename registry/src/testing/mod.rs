@@ -8,15 +8,15 @@ mod queries;
 
 use std::{io::Read as _, path::PathBuf, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_replication::transport::Snapshot;
 use rand::{RngExt as _, rngs::StdRng};
-
-use crate::{cluster, image::ImageId};
 
 pub use self::{
     commands::{PROJECTS, attributes, begin, finish, random_attributes, random_command},
     queries::random_query,
 };
+use crate::cluster;
 
 /// One second in state machine time, which counts microseconds.
 pub const SECOND: u64 = 1_000_000;

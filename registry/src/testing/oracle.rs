@@ -2,9 +2,10 @@
 
 use std::cmp::Ordering;
 
-use crate::{
+use glimpse_base::ImageId;
+use glimpse_model::{
     collation::names_equal,
-    image::{Image, ImageId, Member, Visibility},
+    image::{Image, Member, Visibility},
     query::{
         Comparison, Direction, Filter, ListQuery, MemberFilter, NumberColumn, Scope, SortKey,
         TextColumn, TimeColumn, VisibilityFilter,

@@ -1,19 +1,20 @@
 //! Generates random listing queries for tests.
 
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    image::MemberStatus,
+    query::{
+        Comparison, Direction, Filter, ListQuery, MemberFilter, NumberColumn, Scope, SortKey,
+        TextColumn, TimeColumn, VisibilityFilter,
+    },
+    status::Status,
+};
 use rand::{RngExt as _, rngs::StdRng};
 
 use super::{
     SECOND,
     commands::{NAMES, PROJECTS, STATUSES, VISIBILITIES, long_text},
     image_id, pick,
-};
-use crate::{
-    image::{MemberStatus, Timestamp},
-    query::{
-        Comparison, Direction, Filter, ListQuery, MemberFilter, NumberColumn, Scope, SortKey,
-        TextColumn, TimeColumn, VisibilityFilter,
-    },
-    status::Status,
 };
 
 /// Returns a random query. Markers are image numbers below `ids`, and times are close to `now`.

@@ -1,6 +1,12 @@
 //! Tests that the audit finds injected damage, and that its repairs produce the same tables as on a node that was never
 //! damaged.
 
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    image::{Attributes, Image, Member},
+    import::TaskId,
+    status::Status,
+};
 use glimpse_replication::StateMachine as _;
 
 use super::fixture::{Node, SECOND, assert_same_state, attributes, image_id, snapshot_bytes};
@@ -9,12 +15,10 @@ use crate::{
     cluster::{ClusterCommand, Duty},
     command::Command,
     encoding::{append_checksum, encode_table_value},
-    image::{Attributes, Image, Member, Timestamp},
     postings::{Kind, Posting},
     state::State,
-    status::Status,
     tables::{self, Usage},
-    task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
+    task::{NewTask, Plan, Source, TaskCommand, TaskKind},
     testing::cluster_node,
     upkeep::UpkeepCommand,
 };
@@ -93,7 +97,7 @@ fn audit_repairs_change_only_damaged_node() {
                 .put_numeric_attribute(Kind::SizeBits, 0, 3)
         },
         |state| {
-            let pending = Posting::member("m", crate::image::MemberStatus::Pending);
+            let pending = Posting::member("m", glimpse_model::image::MemberStatus::Pending);
             state
                 .changes_mut()
                 .set_row_in_index_bitmap(&pending, 0, false);
@@ -346,7 +350,7 @@ fn audit_reports_unrepairable_table_damage() {
         ),
         (
             |s| {
-                let task = Some(crate::task::TaskId([1; 16]));
+                let task = Some(glimpse_model::import::TaskId([1; 16]));
                 rewrite_image(s, 1, |it| it.import.get_or_insert_default().task = task);
             },
             "which has ended or does not exist",

@@ -2,6 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_replication::{Committed, StateMachine as _};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
@@ -11,7 +12,7 @@ use super::fixture::{
     CACHE, SECOND, assert_same_state, dedup_limits, entry, random_command, seeded_rng,
     snapshot_bytes,
 };
-use crate::{image::ImageId, store::Store};
+use crate::store::Store;
 
 /// The smallest unit of a write that can be lost, in bytes.
 const SECTOR: usize = 512;

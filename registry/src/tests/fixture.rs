@@ -9,6 +9,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    image::{Attributes, Bounds, Image, Member, MemberStatus},
+    query::{Direction, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
+};
 use glimpse_replication::{Committed, StateMachine as _};
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -20,10 +25,8 @@ pub(super) use crate::testing::{
 };
 use crate::{
     audit::{Audit, Flaw, Terms},
-    command::{Bounds, Command, CommandId, Envelope},
-    image::{Attributes, Image, Member, MemberStatus, Timestamp},
+    command::{Command, CommandId, Envelope},
     outcome::{Outcome, Rejection},
-    query::{Direction, ListQuery, MemberFilter, Scope, SortKey, VisibilityFilter},
     store::{Remember, Store},
     view::View,
 };

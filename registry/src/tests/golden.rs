@@ -9,27 +9,30 @@ use std::{
     fmt::{Debug, Write as _},
 };
 
-use serde::{Serialize, de::DeserializeOwned};
-
-use crate::{
-    cluster::{Cluster, ClusterCommand, Duty, Node},
-    command::{Bounds, Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
-    encoding::{decode_table_value, encode_table_value},
-    events::{EventCommand, EventSettings, Priority, Report},
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
     image::{
-        Attributes, Image, ImageId, Location, ManifestRef, Member, MemberStatus, PendingDelete,
-        Timestamp, Upload, UploadId, Visibility,
+        Attributes, Bounds, Image, Location, ManifestRef, Member, MemberStatus, PendingDelete,
+        Signed, Upload, UploadId, Visibility,
     },
+    import::{Import, Progress, Staged, TaskId},
     metadef::{
         Definition, Kind, MetadefBounds, MetadefCommand, Namespace, NamespaceAttributes,
         NamespaceId, NewDefinition, ResourceType,
     },
-    outcome::{CountedThing, Rejection, Remembered},
     status::Status,
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::{
+    cluster::{Cluster, ClusterCommand, Duty, Node},
+    command::{Command, CommandId, CopyCommand, Envelope, ImageData, UploadedData},
+    encoding::{decode_table_value, encode_table_value},
+    events::{EventCommand, EventSettings, Priority, Report},
+    outcome::{CountedThing, Rejection, Remembered},
     tables::{Counters, Meta, UploadState, Usage},
     task::{
-        ImageChange, Import, NewTask, Plan, Progress, Run, Signed, Source, Staged, Step, Task,
-        TaskCommand, TaskId, TaskKind, TaskStatus,
+        ImageChange, NewTask, Plan, Run, Source, Step, Task, TaskCommand, TaskKind, TaskStatus,
     },
     upkeep::UpkeepCommand,
 };

@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use glimpse_model::{
+    image::{UploadId, Visibility},
+    query::Scope,
+    status::Status,
+};
 use glimpse_replication::{
     Seams, Unavailable,
     testing::{HostClock, SimDisk, config},
@@ -9,14 +14,7 @@ use glimpse_replication::{
 };
 
 use super::fixture::{CACHE, DEDUP_LIMITS, attributes, image_id, query};
-use crate::{
-    Config, Error, Registry,
-    image::{UploadId, Visibility},
-    outcome::Rejection,
-    query::Scope,
-    status::Status,
-    store::Store,
-};
+use crate::{Config, Error, Registry, outcome::Rejection, store::Store};
 
 pub(super) fn settings(dir: &std::path::Path, incarnation: u128) -> Config {
     Config {

@@ -2,6 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    collation::names_equal,
+    image::{Attributes, Image, Member, MemberStatus},
+    query::{Direction, Filter, ListQuery, Scope, SortKey, VisibilityFilter},
+};
 use glimpse_replication::StateMachine as _;
 use rand::RngExt as _;
 
@@ -10,13 +16,7 @@ use super::fixture::{
     random_attributes, random_query, seeded_rng,
 };
 use crate::{
-    collation::names_equal,
-    command::Command,
-    deleted_markers::DeletedMarkers,
-    image::{Attributes, Image, ImageId, Member, MemberStatus, Timestamp},
-    mirror::Draft,
-    query::{Direction, Filter, ListQuery, Scope, SortKey, VisibilityFilter},
-    record::Key,
+    command::Command, deleted_markers::DeletedMarkers, mirror::Draft, record::Key,
     testing::oracle::Oracle,
 };
 

@@ -2,8 +2,9 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use glimpse_base::clock::Clock as _;
 use glimpse_replication::{
-    Clock as _, Seams,
+    Seams,
     disk::{Disk, File},
     testing::{HostClock, SimDisk, config},
     transport::NoPeers,

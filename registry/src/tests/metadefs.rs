@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    image::{Timestamp, Version},
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    image::Version,
     metadef::{
         Definition, Kind, MetadefBounds, MetadefCommand, Namespace, NamespaceId, NewDefinition,
         ResourceType,
     },
+};
+
+use crate::{
     outcome::{CountedThing, Outcome, Rejection},
     testing::metadefs::NAMESPACES,
     view::View,

@@ -3,6 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Attributes, Image, Member, MemberStatus, PendingDelete, Upload, Visibility},
+    status::Status,
+};
 use glimpse_replication::StateMachine as _;
 use rand::{RngExt as _, rngs::StdRng};
 use serde_json::json;
@@ -18,12 +23,7 @@ use crate::{
     audit::Remedy,
     command::{Command, ImageData},
     events::{EventCommand, EventSettings},
-    image::{
-        Attributes, Image, ImageId, Member, MemberStatus, PendingDelete, Timestamp, Upload,
-        Visibility,
-    },
     outcome::{CountedThing, Outcome, Rejection},
-    status::Status,
     store::Store,
     testing::oracle::Oracle,
     view::View,
@@ -482,7 +482,7 @@ impl Model {
     fn require_upload(
         &self,
         id: ImageId,
-        upload: crate::image::UploadId,
+        upload: glimpse_model::image::UploadId,
     ) -> Result<(Upload, Option<String>), Rejection> {
         match self.uploads.get(&id) {
             Some((known, owner)) if known.id == upload => Ok((known.clone(), owner.clone())),
@@ -493,7 +493,7 @@ impl Model {
     fn live_upload(
         &self,
         id: ImageId,
-        upload: crate::image::UploadId,
+        upload: glimpse_model::image::UploadId,
         now: Timestamp,
     ) -> Result<(Upload, Option<String>), Rejection> {
         let (known, owner) = self.require_upload(id, upload)?;

@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::formats::FEATURES;
+use glimpse_model::events::IMAGE_SEND;
 use glimpse_replication::testing::HostClock;
 
 use super::{
@@ -10,8 +12,8 @@ use super::{
 };
 use crate::{
     Error, Registry,
-    cluster::{FEATURES, Node},
-    events::{EventSettings, IMAGE_SEND, Report},
+    cluster::Node,
+    events::{EventSettings, Report},
     outcome::Rejection,
     registry::reports::MAX_WAITING_REPORTS,
     testing::cluster_node,

@@ -13,11 +13,11 @@ mod rewind;
 mod tasks;
 mod uploads;
 
+use glimpse_base::Timestamp;
+use glimpse_model::image::{Attributes, UploadId};
+
 use super::fixture::{Node, SECOND, image_id};
-use crate::{
-    command::Command,
-    image::{Attributes, Timestamp, UploadId},
-};
+use crate::command::Command;
 
 fn delete(id: u128) -> Command {
     Command::DeleteImage {

@@ -4,6 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
+use glimpse_model::events::IMAGE_SEND;
 use glimpse_replication::{
     Config,
     testing::{Cluster, Random, ResponseReceiver, SimDisk, config},
@@ -16,8 +18,7 @@ use super::fixture::{
 };
 use crate::{
     command::Command,
-    events::{EventCommand, EventSettings, IMAGE_SEND, Report},
-    image::ImageId,
+    events::{EventCommand, EventSettings, Report},
     outcome::Outcome,
     store::Store,
 };

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use glimpse_base::random::Random;
 use raft::RawNode;
 
 use super::{
@@ -14,7 +15,6 @@ use crate::{
     logger,
     planted::is_planted,
     proposals::{Origin, Proposals},
-    random::Random,
     read::Reads,
 };
 

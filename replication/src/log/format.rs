@@ -32,64 +32,10 @@
 //! damaged, and nothing is changed. Otherwise the frame counts as a torn write: it is saved ([`super::torn`]) and
 //! overwritten with zeros.
 
-use std::{fs, io, os::unix::fs::FileExt as _, path::Path};
-
-use bytes::Buf as _;
-
-/// The unit in bytes that a disk writes atomically. Frames start at multiples of it.
-pub(crate) const SECTOR: usize = 512;
-/// Size of a frame header in bytes.
-pub(crate) const HEADER_BYTES: usize = 40;
-/// The log format version that this build writes, and the only one that it reads.
-pub const LOG_FORMAT: u32 = 1;
-/// The first bytes of every frame.
-pub(crate) const MAGIC: [u8; 4] = *b"GLOG";
-
-/// A frame header whose own checksum is valid.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) version: u32,
-    pub(crate) log: u64,
-    pub(crate) sequence: u64,
-    pub(crate) length: u32,
-    pub(crate) payload_crc: u32,
-}
-
-impl Header {
-    /// Reads the header at the beginning of `bytes`; `None` if there is no valid one.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        let mut fields = bytes.strip_prefix(&MAGIC)?;
-        if !bytes.ends_with(&crc32fast::hash(&bytes[..36]).to_le_bytes()) {
-            return None;
-        }
-        Some(Self {
-            version: fields.get_u32_le(),
-            log: fields.get_u64_le(),
-            sequence: fields.get_u64_le(),
-            length: fields.get_u32_le(),
-            payload_crc: fields.get_u32_le(),
-        })
-    }
-
-    fn encode(&self) -> [u8; HEADER_BYTES] {
-        let mut bytes = [0; HEADER_BYTES];
-        bytes[..4].copy_from_slice(&MAGIC);
-        bytes[4..8].copy_from_slice(&self.version.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.log.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
-        bytes[24..28].copy_from_slice(&self.length.to_le_bytes());
-        bytes[28..32].copy_from_slice(&self.payload_crc.to_le_bytes());
-        let crc = crc32fast::hash(&bytes[..36]);
-        bytes[36..].copy_from_slice(&crc.to_le_bytes());
-        bytes
-    }
-
-    /// Returns the frame's size on disk in bytes, including header and padding.
-    pub(crate) fn frame_bytes(&self) -> u64 {
-        (HEADER_BYTES as u64 + u64::from(self.length)).next_multiple_of(SECTOR as u64)
-    }
-}
+use glimpse_base::formats::LOG_FORMAT;
+pub(crate) use glimpse_base::log_header::{
+    HEADER_BYTES, Header, MAGIC, SECTOR, parse_segment_file_name, segment_name,
+};
 
 /// Starts a frame by clearing `buffer` and reserving space for the header. The caller then appends the payload and
 /// calls [`write_frame_header_and_padding`].
@@ -124,41 +70,3 @@ pub(crate) fn write_frame_header_and_padding(
 /// The file name of the preallocated next segment, which has no number yet. It is removed at startup, which frees
 /// enough space to start on a full disk.
 pub(crate) const SPARE_SEGMENT: &str = "spare";
-
-/// The file name of a segment.
-pub(crate) fn segment_name(number: u64) -> String {
-    format!("{number:016x}.log")
-}
-
-/// The number in a segment's file name; `None` for other files.
-pub(crate) fn parse_segment_file_name(name: &str) -> Option<u64> {
-    let digits = name.strip_suffix(".log")?;
-    let number = u64::from_str_radix(digits, 16).ok()?;
-    (segment_name(number) == name).then_some(number)
-}
-
-/// Returns the format version of the segments in `dir`, or `None` if none has a valid header. If they differ, returns a
-/// version other than [`LOG_FORMAT`]. Reads only each segment's first header, and writes nothing.
-pub fn stored_format(dir: &Path) -> io::Result<Option<u32>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        entries => entries?,
-    };
-    let mut found = None;
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name();
-        if name.to_str().and_then(parse_segment_file_name).is_none() {
-            continue;
-        }
-        let mut header = [0; HEADER_BYTES];
-        let read = fs::File::open(entry.path()).and_then(|f| f.read_exact_at(&mut header, 0));
-        // Skip an unreadable header here. Opening the log deals with it.
-        if let (Ok(()), Some(header)) = (read, Header::decode(&header))
-            && (found.is_none() || header.version != LOG_FORMAT)
-        {
-            found = Some(header.version);
-        }
-    }
-    Ok(found)
-}

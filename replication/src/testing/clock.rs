@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use glimpse_base::clock::Clock;
 use parking_lot::Mutex;
-
-use crate::Clock;
 
 /// A clock that advances only when the test tells it to.
 #[derive(Debug, Default)]

@@ -10,6 +10,8 @@ mod machine;
 
 use std::time::Duration;
 
+pub use glimpse_base::random::Random;
+
 pub use self::{
     clock::{HostClock, ManualClock},
     cluster::{Cluster, Member, ResponseReceiver, SimTransport},
@@ -18,7 +20,6 @@ pub use self::{
     invariants::Invariants,
     machine::{Applied, Durable, ListMachine},
 };
-pub use crate::random::Random;
 use crate::{Beginning, Config};
 
 /// Returns the number of crash points that a test should try: `GLIMPSE_CRASH_POINTS`, or `default`.

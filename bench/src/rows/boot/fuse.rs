@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 use rustix::fs::OFlags;
 
 use super::{compute::ComputeHost, images::FileImage, mounts::ScratchDir, tools};

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::{
     MEASURED_CPU, MIB, WAIT_TIMEOUT,

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use anyhow::Result;
-use glimpse_replication::random::Random;
+use glimpse_base::random::Random;
 
 use super::{MIB, client::EdgeImage};
 

@@ -4,11 +4,9 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use glimpse_registry::{
-    Registry, TABLE_FORMAT,
-    command::UploadedData,
-    image::{Image, ImageId, UploadId},
-};
+use glimpse_base::{ImageId, formats::TABLE_FORMAT};
+use glimpse_model::image::{Image, UploadId};
+use glimpse_registry::{Registry, command::UploadedData};
 
 use super::{WorkerHandle, pausable_workers, stored_path, upload_image};
 use crate::{

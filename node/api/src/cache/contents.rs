@@ -5,15 +5,12 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::ImageId;
 use glimpse_data::cached::{self, CachedImage, PrefetchFailure};
-use glimpse_registry::image::ImageId;
+use glimpse_protocol::reports::cache::{CacheContents, Entry, FailedFetch};
 use http::{Method, request::Parts};
 
-use super::{
-    fan_out::PeerResponses,
-    reports::{CacheContents, Entry, FailedFetch},
-    run_cache_scan_with_permit,
-};
+use super::{fan_out::PeerResponses, run_cache_scan_with_permit};
 use crate::{ApiResult, state::ApiState};
 
 /// If the request has `everywhere=true`, adds each peer's cached and queued images to `contents`. Each peer is sent a
@@ -27,7 +24,7 @@ pub(super) async fn merge_peer_cache_contents(
     let peers = PeerResponses::relay_if_requested(app, request, &Method::GET, list).await;
     for body in &peers.bodies {
         match serde_json::from_slice(body) {
-            Ok(other) => contents.merge(other),
+            Ok(other) => merge(&mut contents, other),
             Err(error) => {
                 tracing::warn!(%error, "cannot parse the list of cached images from a node")
             }
@@ -54,12 +51,7 @@ pub(super) async fn list_local_cache_contents(app: &Arc<ApiState>) -> ApiResult<
     let survey =
         run_cache_scan_with_permit(app, move |app| cached::survey(app, &view, &local)).await??;
     let node = &app.config.node.name;
-    let entries = |images: Vec<CachedImage>| {
-        images
-            .iter()
-            .map(|i| Entry::from_cached_image(i, node))
-            .collect()
-    };
+    let entries = |images: Vec<CachedImage>| images.iter().map(|i| cache_entry(i, node)).collect();
     let failed = |failure: &PrefetchFailure| FailedFetch {
         image_id: failure.image.to_string(),
         message: failure.cause.clone(),
@@ -75,39 +67,35 @@ pub(super) async fn list_local_cache_contents(app: &Arc<ApiState>) -> ApiResult<
     })
 }
 
-impl CacheContents {
-    /// Adds the cached, partly cached, queued and failed images that another node reported.
-    fn merge(&mut self, other: Self) {
-        merge_cache_entries_by_image(&mut self.cached_images, other.cached_images);
-        merge_cache_entries_by_image(&mut self.partial_images, other.partial_images);
-        let whole = self.cached_images.iter();
-        let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
-        self.partial_images
-            .retain(|entry| !whole.contains(entry.image_id.as_str()));
-        let known: HashSet<String> = self.queued_images.iter().cloned().collect();
-        let more = other.queued_images.into_iter();
-        self.queued_images
-            .extend(more.filter(|id| !known.contains(id)));
-        self.failed_images.extend(other.failed_images);
-        self.images_left_out = self.images_left_out.max(other.images_left_out);
-    }
+/// Adds the cached, partly cached, queued and failed images that another node reported.
+fn merge(own: &mut CacheContents, other: CacheContents) {
+    merge_cache_entries_by_image(&mut own.cached_images, other.cached_images);
+    merge_cache_entries_by_image(&mut own.partial_images, other.partial_images);
+    let whole = own.cached_images.iter();
+    let whole: HashSet<&str> = whole.map(|entry| entry.image_id.as_str()).collect();
+    own.partial_images
+        .retain(|entry| !whole.contains(entry.image_id.as_str()));
+    let known: HashSet<String> = own.queued_images.iter().cloned().collect();
+    let more = other.queued_images.into_iter();
+    own.queued_images
+        .extend(more.filter(|id| !known.contains(id)));
+    own.failed_images.extend(other.failed_images);
+    own.images_left_out = own.images_left_out.max(other.images_left_out);
 }
 
-impl Entry {
-    fn from_cached_image(cached: &CachedImage, node: &str) -> Self {
-        let CachedImage { account, image, .. } = cached;
-        Self {
-            image_id: image.id.to_string(),
-            hits: account.hits,
-            last_accessed: micros_to_fractional_seconds(account.accessed),
-            last_modified: micros_to_fractional_seconds(account.modified),
-            size: image.size,
-            checksum: image.checksum.clone(),
-            chunks: Some(cached.chunks),
-            chunks_cached: Some(cached.held),
-            pinned: cached.pinned,
-            nodes: vec![node.to_owned()],
-        }
+fn cache_entry(cached: &CachedImage, node: &str) -> Entry {
+    let CachedImage { account, image, .. } = cached;
+    Entry {
+        image_id: image.id.to_string(),
+        hits: account.hits,
+        last_accessed: micros_to_fractional_seconds(account.accessed),
+        last_modified: micros_to_fractional_seconds(account.modified),
+        size: image.size,
+        checksum: image.checksum.clone(),
+        chunks: Some(cached.chunks),
+        chunks_cached: Some(cached.held),
+        pinned: cached.pinned,
+        nodes: vec![node.to_owned()],
     }
 }
 
@@ -150,10 +138,10 @@ mod tests {
     #[test]
     fn merged_contents_sum_hits_of_cached_image() {
         let mut all = node_contents("partial_images", "a", 1, 2, "n1");
-        all.merge(node_contents("cached_images", "a", 5, 4, "n2"));
-        all.merge(node_contents("cached_images", "a", 3, 4, "n3"));
-        all.merge(node_contents("partial_images", "b", 0, 1, "n3"));
-        all.merge(node_contents("partial_images", "b", 0, 3, "n2"));
+        merge(&mut all, node_contents("cached_images", "a", 5, 4, "n2"));
+        merge(&mut all, node_contents("cached_images", "a", 3, 4, "n3"));
+        merge(&mut all, node_contents("partial_images", "b", 0, 1, "n3"));
+        merge(&mut all, node_contents("partial_images", "b", 0, 3, "n2"));
         let all = serde_json::to_value(all).unwrap();
         let [cached, partial] = ["cached_images", "partial_images"].map(|list| {
             let rows = all[list].as_array().unwrap();

@@ -4,17 +4,15 @@
 use std::sync::Arc;
 
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_cluster::wire::Relayed;
 use glimpse_data::cached::chunk_runs;
-use glimpse_registry::image::ImageId;
+use glimpse_protocol::reports::cache::{ChunkRun, ExplainResponse, Explanation};
 use http::{Method, request::Parts};
 
 use super::{
-    check_cache_access,
-    contents::micros_to_fractional_seconds,
-    fan_out::PeerResponses,
+    check_cache_access, contents::micros_to_fractional_seconds, fan_out::PeerResponses,
     fill_path_template_id,
-    reports::{ChunkRun, ExplainResponse, Explanation},
 };
 use crate::{ApiError, ApiResult, authorize, concurrency, state::ApiState};
 

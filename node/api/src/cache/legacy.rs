@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use glimpse_auth::Context;
+use glimpse_protocol::reports::cache::CacheContents;
 use http::request::Parts;
 use serde_json::json;
 
 use super::{
     clear_chunk_cache, contents, enqueue_prefetch, evict_images, fan_out::PeerResponses,
-    reports::CacheContents, require_active_image, save_cache_state,
+    require_active_image, save_cache_state,
 };
 use crate::{ApiResult, authorize, responses, state::ApiState};
 

@@ -9,8 +9,6 @@ mod contents;
 pub(crate) mod explain;
 mod fan_out;
 pub(crate) mod legacy;
-#[path = "../../../reports/cache.rs"]
-mod reports;
 
 use std::sync::Arc;
 
@@ -19,12 +17,10 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_base::ImageId;
 use glimpse_cache::Keep;
 use glimpse_data::{cached, download::locations::Locations};
-use glimpse_registry::{
-    image::{Image, ImageId},
-    status::Status,
-};
+use glimpse_model::{image::Image, status::Status};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;

@@ -94,7 +94,7 @@ fn store_driver_options_json(app: &ApiState, store: &NamedStore) -> Value {
     let Some(config) = configured.find(|config| config.name == store.name) else {
         return json!({});
     };
-    let part_size = config.settings("").part_size;
+    let part_size = config.part_bytes();
     match store.store.kind() {
         "file" => json!({
             "data_dir": config.path,

@@ -1,7 +1,9 @@
 //! Handlers for `POST /v2/images/{id}/actions/{deactivate, reactivate, restore}`.
 
 use glimpse_auth::Context;
-use glimpse_registry::{Error::Rejected, image::ImageId, outcome::Rejection, status::Status};
+use glimpse_base::ImageId;
+use glimpse_model::status::Status;
+use glimpse_registry::{Error::Rejected, outcome::Rejection};
 use http::{HeaderMap, StatusCode};
 
 use crate::{ApiError, ApiResult, authorize, request::precondition, responses, state::ApiState};

@@ -2,12 +2,9 @@
 //! (`workers.reaper.keep_deleted`).
 
 use glimpse_auth::Context;
-use glimpse_host::timestamp;
+use glimpse_base::{Timestamp, timestamp};
+use glimpse_model::{image::Image, status::Status};
 use glimpse_protocol::list_query::{self, BadQuery};
-use glimpse_registry::{
-    image::{Image, Timestamp},
-    status::Status,
-};
 use serde_json::{Value, json};
 
 use crate::{ApiError, ApiResult, responses, state::ApiState};

@@ -3,21 +3,21 @@
 use std::cmp::Reverse;
 
 use glimpse_auth::{Context, policy::protection::Action};
+use glimpse_base::timestamp;
 use glimpse_data::stores::{location_repair::has_store_names, resolve::is_unnamed};
-use glimpse_host::timestamp;
 use glimpse_http::outbound::without_credentials;
-use glimpse_protocol::attribute::LAST_IMPORT_ERROR;
-use glimpse_registry::{
+use glimpse_model::{
     copies::is_internal,
     image::{Attributes, Image, Location},
+    import::Import,
     status::Status,
-    task::Import,
 };
+use glimpse_protocol::attribute::LAST_IMPORT_ERROR;
 
 use crate::{authorize, state::ApiState};
 
 /// Internal properties that are never shown to clients.
-const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_registry::task::STAGE_HOST, "os_glance_hash_op_host"];
+const HIDDEN_PROPERTIES: [&str; 2] = [glimpse_model::import::STAGE_HOST, "os_glance_hash_op_host"];
 
 /// Returns true if every record has a field with this name. Version 1 of the Image API accepted a property of any name,
 /// and Glance shows the field instead of such a property.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::{Context, signatures};
+use glimpse_base::ImageId;
 use glimpse_data::{copies::writer, imports::Caller, stores::projects::ensure_trust};
+use glimpse_model::{image::Image, import::TaskId, status::Status};
 use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
     Error::Rejected,
-    image::{Image, ImageId},
     outcome::Rejection,
-    status::Status,
-    task::{NewTask, Plan, Source, Task, TaskId, TaskKind},
+    task::{NewTask, Plan, Source, Task, TaskKind},
 };
 use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Map, Value, json};

@@ -4,17 +4,17 @@
 use std::time::Duration;
 
 use glimpse_auth::Context;
+use glimpse_base::timestamp;
 use glimpse_data::usage::{
     last_use::{self, Coverage},
     listing::UseQuery,
 };
-use glimpse_host::timestamp;
-use glimpse_protocol::image_use;
-use glimpse_registry::{
+use glimpse_model::{
     image::Image,
     query::{Direction, Filter},
     status::Status,
 };
+use glimpse_protocol::image_use;
 use http::{HeaderMap, Method};
 use serde_json::json;
 

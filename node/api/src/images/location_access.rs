@@ -5,8 +5,9 @@
 use std::cmp::Reverse;
 
 use glimpse_auth::Context;
-use glimpse_data::{snapshots, stores::named::NamedStore};
-use glimpse_registry::{Error, View, image::Image};
+use glimpse_data::{records::snapshots, stores::named::NamedStore};
+use glimpse_model::image::Image;
+use glimpse_registry::{Error, View};
 use glimpse_store::Located;
 
 use crate::state::ApiState;

@@ -17,13 +17,13 @@ use glimpse_data::{
     stores::{named::NamedStore, objects, references},
 };
 use glimpse_http::outbound::without_credentials;
-use glimpse_protocol::{attribute, hashes::Algorithm};
-use glimpse_registry::{
-    command::ImageData,
+use glimpse_model::{
     copies::is_internal,
     image::{Image, Location},
     status::Status,
 };
+use glimpse_protocol::{attribute, hashes::Algorithm};
+use glimpse_registry::command::ImageData;
 use http::StatusCode;
 use serde_json::{Map, Value};
 
@@ -73,11 +73,9 @@ pub enum BadLocation {
     #[error("{0}")]
     Validation(String),
     /// Every other copy of the image is missing or damaged.
-    #[doc(hidden)]
     #[error("The image data cannot be deleted from this store, because no other copy is whole.")]
     NoOtherCopy,
     /// The stores of the other copies do not respond.
-    #[doc(hidden)]
     #[error(
         "The image data cannot be deleted from this store now, because no other copy can be checked."
     )]

@@ -8,13 +8,12 @@ use glimpse_data::{
     stores::{objects, references},
 };
 use glimpse_http::outbound::without_credentials;
+use glimpse_model::{image::Location, status::Status};
 use glimpse_protocol::{attribute, hashes::Algorithm};
 use glimpse_registry::{
     Error::Rejected,
     command::ImageData,
-    image::Location,
     outcome::Rejection,
-    status::Status,
     task::{Source, TaskKind},
 };
 use http::{HeaderMap, Request, StatusCode};

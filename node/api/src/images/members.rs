@@ -4,14 +4,10 @@ use std::sync::Arc;
 
 use axum::{body::Body, response::Response};
 use glimpse_auth::Context;
-use glimpse_host::timestamp;
+use glimpse_base::timestamp;
+use glimpse_model::image::{Image, Member, MemberStatus, Visibility};
 use glimpse_protocol::attribute;
-use glimpse_registry::{
-    Error::Rejected,
-    View,
-    image::{Image, Member, MemberStatus, Visibility},
-    outcome::Rejection,
-};
+use glimpse_registry::{Error::Rejected, View, outcome::Rejection};
 use http::{HeaderMap, Request, StatusCode};
 use serde_json::Value;
 

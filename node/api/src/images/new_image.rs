@@ -1,11 +1,12 @@
 //! Parses the body of `POST /v2/images` into image attributes.
 
+use glimpse_base::ImageId;
 use glimpse_config::Limits;
+use glimpse_model::image::{Attributes, Visibility};
 use glimpse_protocol::{
     attribute::{self, AttributeError},
     image_format::ImageFormatConfig,
 };
-use glimpse_registry::image::{Attributes, ImageId, Visibility};
 use serde_json::{Map, Value};
 
 /// A parsed request to create an image.

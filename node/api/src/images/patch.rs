@@ -1,11 +1,11 @@
 //! Parses the JSON patch of `PATCH /v2/images/{id}`, in either media type, and applies it to an image's attributes. It
 //! does no I/O and no authorization.
 
+use glimpse_model::{image::Attributes, status::Status};
 use glimpse_protocol::{
     attribute::{self, AttributeError, AttributeKind},
     image_format::ImageFormatConfig,
 };
-use glimpse_registry::{image::Attributes, status::Status};
 use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 

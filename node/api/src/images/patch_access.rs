@@ -4,7 +4,7 @@
 //! policy server, and a patch can have tens of thousands of operations.
 
 use glimpse_auth::Context;
-use glimpse_registry::image::{Image, Visibility};
+use glimpse_model::image::{Image, Visibility};
 use serde_json::Value;
 
 use crate::{

@@ -5,8 +5,8 @@ use glimpse_auth::{
     Context,
     policy::{Policy, protection::Action},
 };
+use glimpse_model::{image::Attributes, query::Filter};
 use glimpse_protocol::attribute::{self, AttributeError, AttributeKind};
-use glimpse_registry::{image::Attributes, query::Filter};
 
 use crate::images::patch::Change;
 

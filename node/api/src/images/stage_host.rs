@@ -3,7 +3,7 @@
 
 use axum::{body::Body, response::IntoResponse as _};
 use glimpse_auth::keystone::transport::{Transport, TransportSettings};
-use glimpse_registry::{image::Image, status::Status, task::STAGE_HOST};
+use glimpse_model::{image::Image, import::STAGE_HOST, status::Status};
 use http::{HeaderMap, Method, StatusCode, header};
 use serde_json::Value;
 

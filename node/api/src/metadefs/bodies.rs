@@ -3,8 +3,8 @@
 use std::sync::LazyLock;
 
 use axum::body::Body;
+use glimpse_model::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use glimpse_protocol::attribute;
-use glimpse_registry::metadef::{Kind, NamespaceAttributes, NewDefinition};
 use http::Request;
 use serde_json::{Map, Value};
 

@@ -2,12 +2,11 @@
 
 use axum::body::Body;
 use glimpse_auth::Context;
+use glimpse_model::metadef::{Definition, Kind, MetadefCommand, Namespace, NewDefinition};
 use glimpse_protocol::list_query;
 use glimpse_registry::{
-    Error as RegistryError,
-    Error::Rejected,
+    Error::{self as RegistryError, Rejected},
     View,
-    metadef::{Definition, Kind, MetadefCommand, Namespace, NewDefinition},
     outcome::Rejection,
 };
 use http::{HeaderMap, Request, StatusCode};

@@ -3,13 +3,11 @@
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
+use glimpse_base::Timestamp;
 use glimpse_config::Limits;
+use glimpse_model::metadef::{Definition, Kind, Namespace};
 use glimpse_protocol::list_query::{BadQuery, decode, parse_limit};
-use glimpse_registry::{
-    View,
-    image::Timestamp,
-    metadef::{Definition, Kind, Namespace},
-};
+use glimpse_registry::View;
 
 use crate::{ApiError, ApiResult, responses::pagination_link};
 

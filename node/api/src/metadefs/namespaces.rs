@@ -5,13 +5,9 @@ use glimpse_auth::{
     Context,
     policy::metadef::{self, check_project},
 };
+use glimpse_model::metadef::{Kind, MetadefCommand, Namespace, NamespaceId};
 use glimpse_protocol::list_query;
-use glimpse_registry::{
-    Error::Rejected,
-    View,
-    metadef::{Kind, MetadefCommand, Namespace, NamespaceId},
-    outcome::Rejection,
-};
+use glimpse_registry::{Error::Rejected, View, outcome::Rejection};
 use http::{HeaderMap, Request};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};

@@ -1,11 +1,8 @@
 //! Renders metadata definitions as JSON in Glance's format: unset fields are omitted, and links are relative to the
 //! server root.
 
-use glimpse_host::timestamp;
-use glimpse_registry::{
-    image::Timestamp,
-    metadef::{Definition, Namespace, ResourceType},
-};
+use glimpse_base::{Timestamp, timestamp};
+use glimpse_model::metadef::{Definition, Namespace, ResourceType};
 use serde_json::{Map, Value, json};
 
 /// Renders a namespace without its definitions.

@@ -3,10 +3,8 @@
 
 use axum::response::{IntoResponse as _, Response};
 use glimpse_http::conditional::{self, Condition};
-use glimpse_registry::{
-    Registry,
-    image::{Image, Version},
-};
+use glimpse_model::image::{Image, Version};
+use glimpse_registry::Registry;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
 use crate::{ApiError, ApiResult, responses};

@@ -1,10 +1,7 @@
 //! Renders a task as JSON in three forms: in full, as a summary for task lists, and as a row in an image's task list.
 
-use glimpse_host::timestamp;
-use glimpse_registry::{
-    image::Timestamp,
-    task::{Task, TaskStatus},
-};
+use glimpse_base::{Timestamp, timestamp};
+use glimpse_registry::task::{Task, TaskStatus};
 use serde_json::{Map, Value, json};
 
 /// Renders the summary used in task lists, which omits the input, result and message.

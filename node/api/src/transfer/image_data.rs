@@ -15,22 +15,21 @@ use glimpse_data::{
     usage::last_use,
 };
 use glimpse_http::{conditional, delivery::Delivery, serve::Client, slots::Slot};
+use glimpse_model::{
+    image::{Image, MemberStatus},
+    status::Status,
+};
 use glimpse_protocol::{
     chunk_use::ChunkUse,
     image_use,
     tickets::{CONTINUATION, HEADER as TICKET},
 };
-use glimpse_registry::{
-    Registry,
-    image::{Image, MemberStatus},
-    outcome::Rejection,
-    status::Status,
-};
+use glimpse_registry::{Registry, outcome::Rejection};
 use http::{HeaderMap, Method, Request, StatusCode, header};
 
 use crate::{
     ApiError, ApiResult, authorize,
- metrics::ApiMetrics,
+    metrics::ApiMetrics,
     request::{forwarded::header_text, precondition, staleness},
     responses::with_connection_close,
     shares::staged_upload_api_error,

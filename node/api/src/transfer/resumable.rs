@@ -11,6 +11,7 @@ use glimpse_auth::{
     Context,
     signatures::{self, Signature},
 };
+use glimpse_base::ImageId;
 use glimpse_cluster::wire::Relayed;
 use glimpse_config::Config;
 use glimpse_data::upload::{
@@ -20,8 +21,8 @@ use glimpse_data::upload::{
     resumable::{self, AppendOutcome, AppendRequest, FoundUpload},
 };
 use glimpse_http::{fields, serve::Client, slots::Slot};
+use glimpse_model::image::{Image, UploadId};
 use glimpse_protocol::{delta, expected::ExpectedHashes, tickets::boolean_header_value};
-use glimpse_registry::image::{Image, ImageId, UploadId};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Version, header,
     request::Parts,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use http::HeaderValue;
 use parking_lot::Mutex;
 

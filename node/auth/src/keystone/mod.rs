@@ -13,19 +13,17 @@ pub mod transport;
 
 use std::time::{Duration, SystemTime};
 
-use glimpse_concurrency::single_flight::FlightError;
+use glimpse_base::{concurrency::single_flight::FlightError, timestamp};
 use glimpse_config::KeystoneConfig;
-use glimpse_host::timestamp;
 use glimpse_keystone::token::TokenFields;
+pub use glimpse_keystone::token::{AccessRule, Project, Scope, Token, User};
 use http::{HeaderName, HeaderValue, Method, StatusCode};
+pub use limits::Limits;
 use own_token::OwnToken;
 use parking_lot::Mutex;
 use project_names::ProjectNames;
 use tokio::time::timeout;
 use transport::{BufferedResponse, Transport, TransportSettings};
-
-pub use glimpse_keystone::token::{AccessRule, Project, Scope, Token, User};
-pub use limits::Limits;
 
 /// The header with the token that authenticates the request.
 pub(crate) const AUTH_TOKEN: HeaderName = HeaderName::from_static("x-auth-token");

@@ -124,7 +124,8 @@ impl OwnToken {
         } else {
             self.config.password_file.clone()?
         };
-        let reading = glimpse_concurrency::spawn_blocking(move || glimpse_text::read(&path));
+        let reading =
+            glimpse_base::concurrency::spawn_blocking(move || glimpse_base::text::read(&path));
         let text = reading.await.ok()?.ok()?;
         let secret = text.trim_end_matches(['\r', '\n']);
         (!secret.is_empty()).then(|| secret.to_owned())

@@ -70,7 +70,6 @@ impl ProjectNames {
 
 impl Auth {
     /// Returns the known names of projects by ID, or none without Keystone. Waits at most two seconds.
-    #[doc(hidden)]
     pub async fn project_names(&self, quotas: &Quotas) -> Arc<BTreeMap<String, String>> {
         let Some(tokens) = self.tokens() else {
             return Arc::default();
@@ -90,7 +89,7 @@ async fn refresh(keystone: Arc<Keystone>, limits: Option<Arc<Keystone>>) {
         return;
     }
 
-    let listing = glimpse_concurrency::spawn(async move {
+    let listing = glimpse_base::concurrency::spawn(async move {
         // An account that may read the limits of all projects may normally list the projects too.
         let (client, account) = match &limits {
             Some(limits) => (limits, &limits.system_token),

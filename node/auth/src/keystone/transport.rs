@@ -4,10 +4,10 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use glimpse_concurrency::retries::backoff;
-use glimpse_tls::{
-    Trust,
+use glimpse_base::{
+    concurrency::retries::backoff,
     http_client::{self, Proxies, format_request_error},
+    tls::Trust,
 };
 use http::{HeaderMap, StatusCode};
 use reqwest::{Method, RequestBuilder};
@@ -98,11 +98,12 @@ impl Transport {
         let identity = settings
             .identity
             .map(|(cert, key)| (cert.as_path(), key.as_path()));
-        let tls = glimpse_tls::client_config(trust, identity).map_err(|error| match error {
-            glimpse_tls::Error::Trust(cause) => failed("cafile", cause),
-            glimpse_tls::Error::Certificate(cause) => failed("certfile", cause),
-            glimpse_tls::Error::Key(cause) => failed("keyfile", cause),
-        })?;
+        let tls =
+            glimpse_base::tls::client_config(trust, identity).map_err(|error| match error {
+                glimpse_base::tls::Error::Trust(cause) => failed("cafile", cause),
+                glimpse_base::tls::Error::Certificate(cause) => failed("certfile", cause),
+                glimpse_base::tls::Error::Key(cause) => failed("keyfile", cause),
+            })?;
         let http = http_client::builder(tls, Proxies::Explicit)
             .connect_timeout(settings.connect_timeout)
             .build();

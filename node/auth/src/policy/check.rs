@@ -3,7 +3,7 @@
 
 use std::{borrow::Cow, fmt};
 
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 
 use super::{Target, remote::RemoteChecker, rules::Rules};
 use crate::{Context, encoding::url_encode};

@@ -87,7 +87,7 @@ impl Explanation {
             Some(false) => "no ",
             None => "?  ",
         };
-        let check = glimpse_text::terminal::escape_inline(&self.check);
+        let check = glimpse_base::text::terminal::escape_inline(&self.check);
         writeln!(f, "{outcome} {:indent$}{check}", "", indent = depth * 2)?;
         let mut children = self.below.iter();
         children.try_for_each(|child| child.write_indented_tree(f, depth + 1))

@@ -1,7 +1,7 @@
 //! Parses a policy file, which is a YAML or JSON mapping from rule names to rules. A rule is a string or, in the legacy
 //! form, a list of lists.
 
-use glimpse_text::yaml::{self, Error, Kind, Member, Node};
+use glimpse_base::text::yaml::{self, Error, Kind, Member, Node};
 
 /// The maximum size of a policy file, in bytes. A file with all default rules and their comments is about 30 KiB.
 pub(super) const MAX_BYTES: u64 = 1 << 20;

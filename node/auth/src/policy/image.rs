@@ -9,7 +9,7 @@
 //!
 //! Throughout, `is_member` means that the caller's project is a member of the image, whatever the member's status.
 
-use glimpse_registry::image::{Image, Visibility};
+use glimpse_model::image::{Image, Visibility};
 
 use super::{Policy, Target};
 use crate::Context;

@@ -2,7 +2,7 @@
 //!
 //! A namespace that the caller cannot see gives 404 for every operation. Other denials give 403.
 
-use glimpse_registry::metadef::Namespace;
+use glimpse_model::metadef::Namespace;
 
 use super::{
     Policy, Target,

@@ -24,19 +24,18 @@ mod sources;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use glimpse_config::{AuthConfig, Problem};
-use glimpse_host::metrics::Metrics;
-use glimpse_registry::image::{Image, ImageId};
-use parking_lot::Mutex;
-
-use self::protection::Action;
-use crate::{Context, metrics::AuthMetrics};
-
 pub use error::PolicyError;
+use glimpse_base::{ImageId, metrics::Metrics};
+use glimpse_config::{AuthConfig, Problem};
+use glimpse_model::image::Image;
 pub use language::SyntaxError;
+use parking_lot::Mutex;
 pub use remote::RemoteChecker;
 pub use rules::{Rule, Rules};
 pub use sources::Sources;
+
+use self::protection::Action;
+use crate::{Context, metrics::AuthMetrics};
 
 /// The object that a rule is evaluated against. It supplies the `%(name)s` values of a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -12,7 +12,6 @@ const UNUSED_RULES: [&str; 2] = ["add_task", "modify_task"];
 impl Rules {
     /// Returns a warning that names the rules which allow a caller without roles from an unrelated project, if a policy
     /// file has caused that. The warning begins with the place of the first of them.
-    #[doc(hidden)]
     pub fn open_rules_warning(&self) -> Option<(&str, String)> {
         let open = self.iter().filter(|rule| self.allows_everyone(rule));
         let sources = open.filter_map(|rule| Some((rule, self.find_overridden_rule(rule)?)));

@@ -5,11 +5,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use glimpse_config::RuleFormat;
-use glimpse_text::{
+use glimpse_base::text::{
     configparser::{self, Entry, Section},
     ini::DEFAULT,
 };
+use glimpse_config::RuleFormat;
 use regex::{Regex, RegexBuilder};
 
 use super::{
@@ -271,7 +271,6 @@ impl Rules {
     }
 
     /// Returns false if every caller is certain to see every property.
-    #[doc(hidden)]
     pub fn hides_properties(&self) -> bool {
         let Some(Protections(sections)) = &self.protections else {
             return false;

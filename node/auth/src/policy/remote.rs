@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use glimpse_config::{RemoteConfig, RemoteContent};
-use glimpse_tls::{
-    Trust,
+use glimpse_base::{
     http_client::{self, Proxies},
+    tls::Trust,
 };
+use glimpse_config::{RemoteConfig, RemoteContent};
 use moka::{policy::EvictionPolicy, sync::Cache};
 use prometheus_client::metrics::counter::Counter;
 use reqwest::{Client, Url, header::CONTENT_TYPE};
@@ -52,7 +52,7 @@ impl RemoteChecker {
     /// # Errors
     /// Fails if a certificate or private key is unusable. The message names the configuration key.
     pub fn new(config: &RemoteConfig, failures: Counter) -> Result<Self, String> {
-        glimpse_tls::use_ring();
+        glimpse_base::tls::use_ring();
         Ok(Self {
             client: build_remote_policy_client(config).map_err(|error| error.to_string())?,
             permits: Semaphore::new(config.concurrency.min(Semaphore::MAX_PERMITS)),
@@ -181,11 +181,11 @@ fn build_remote_policy_client(config: &RemoteConfig) -> anyhow::Result<Client> {
     let trust = Trust::new(config.ssl_ca_crt_file.as_deref(), insecure);
     let certificate = config.ssl_client_crt_file.as_deref();
     let identity = certificate.zip(config.ssl_client_key_file.as_deref());
-    let tls = glimpse_tls::client_config_or_plain(trust, identity).map_err(|cause| {
+    let tls = glimpse_base::tls::client_config_or_plain(trust, identity).map_err(|cause| {
         let key = match cause {
-            glimpse_tls::Error::Trust(_) => "ssl_ca_crt_file",
-            glimpse_tls::Error::Certificate(_) => "ssl_client_crt_file",
-            glimpse_tls::Error::Key(_) => "ssl_client_key_file",
+            glimpse_base::tls::Error::Trust(_) => "ssl_ca_crt_file",
+            glimpse_base::tls::Error::Certificate(_) => "ssl_client_crt_file",
+            glimpse_base::tls::Error::Key(_) => "ssl_client_key_file",
         };
         anyhow!("auth.remote.{key}: {cause}")
     })?;

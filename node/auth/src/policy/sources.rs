@@ -143,7 +143,7 @@ fn list_visible_files_sorted(dir: &Path) -> Result<Vec<PathBuf>, PolicyError> {
 /// Reads a file of at most [`file::MAX_BYTES`].
 pub(super) fn read_policy_file(path: &Path) -> Result<String, PolicyError> {
     let max = file::MAX_BYTES;
-    glimpse_text::read_at_most(path, max).map_err(|source| {
+    glimpse_base::text::read_at_most(path, max).map_err(|source| {
         let file = path.to_owned();
         if source.kind() == ErrorKind::FileTooLarge {
             PolicyError::TooLarge { file, max }

@@ -12,8 +12,8 @@ mod tests;
 use std::{sync::Arc, time::SystemTime};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use glimpse_model::image::{Image, Signed};
 use glimpse_protocol::hashes::Algorithm;
-use glimpse_registry::{image::Image, task::Signed};
 use http::HeaderValue;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use uuid::Uuid;

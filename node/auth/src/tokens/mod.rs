@@ -13,9 +13,8 @@ use std::{
 };
 
 use cache::{CacheKey, TtlCache};
-use glimpse_concurrency::single_flight::SingleFlight;
+use glimpse_base::{concurrency::single_flight::SingleFlight, metrics::Metrics};
 use glimpse_config::KeystoneConfig;
-use glimpse_host::metrics::Metrics;
 use http::{HeaderMap, HeaderValue};
 use rules::access_rules_allow;
 

@@ -1,31 +1,22 @@
 //! Small mechanisms that several crates share and that know nothing about images: locks, semaphores, single flight,
 //! rate limits, retries and the timing of disk calls.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
-#[doc(hidden)]
 pub mod disk_wait;
-#[doc(hidden)]
 pub mod fair_share;
 pub mod keyed_locks;
 pub mod log_throttle;
 pub mod min_rate;
 pub mod priority_semaphore;
-#[doc(hidden)]
 pub mod rate_limit;
-#[doc(hidden)]
 pub mod retries;
 pub mod single_flight;
 mod task;
 
 use std::io;
 
-#[doc(hidden)]
 pub use self::task::{BlockingTask, spawn, spawn_blocking};
 
 /// Runs disk I/O on a blocking thread. A panic in it becomes an error.
-#[doc(hidden)]
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -81,7 +81,7 @@ impl<V: Clone + Send + Sync + 'static> SingleFlight<V> {
         call: impl Future<Output = V> + Send + 'static,
     ) -> Flight<V> {
         let in_flight = Arc::clone(&self.in_flight);
-        let task = tokio::spawn(glimpse_trace::propagate(async move {
+        let task = tokio::spawn(crate::trace::propagate(async move {
             // Remove the key from `in_flight` even if the call panics, so that the next request can start a new call.
             let _guard = RemoveOnDrop(in_flight, key);
             call.await

@@ -16,13 +16,11 @@ use tokio::task::{JoinError, JoinHandle};
 type AnyOutput = Box<dyn Any + Send>;
 
 /// Works like [`tokio::spawn`].
-#[doc(hidden)]
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task.boxed())
 }
 
 /// Works like [`tokio::task::spawn_blocking`].
-#[doc(hidden)]
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> BlockingTask<T> {
@@ -38,7 +36,6 @@ fn spawn_boxed(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOut
 
 /// The result of [`spawn_blocking`]. The work continues if this is dropped.
 #[derive(Debug)]
-#[doc(hidden)]
 pub struct BlockingTask<T> {
     handle: JoinHandle<AnyOutput>,
     output: PhantomData<fn() -> T>,

@@ -7,7 +7,6 @@ use std::{
     path::Path,
 };
 
-use glimpse_text::durable;
 use rustix::fs::OFlags;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -15,6 +14,7 @@ use super::{
     checksum,
     error::{DataDirError, damaged_file_error, path_error},
 };
+use crate::durable;
 
 /// Returns options that create a file for writing which only its owner can access. They refuse a symbolic link, which
 /// could point anywhere.

@@ -40,12 +40,12 @@ pub type Formats = BTreeMap<String, u32>;
 /// Returns the format versions that this build reads and writes.
 pub(super) fn supported_format_versions() -> Formats {
     [
-        ("log", glimpse_replication::LOG_FORMAT),
-        ("commands", glimpse_registry::command::COMMAND_FORMAT.into()),
-        ("tables", glimpse_registry::TABLE_FORMAT),
-        ("records", glimpse_registry::RECORD_FORMAT.into()),
-        ("pool", glimpse_cache::POOL_FORMAT),
-        ("manifests", glimpse_cache::MANIFEST_FORMAT.into()),
+        ("log", crate::formats::LOG_FORMAT),
+        ("commands", crate::formats::COMMAND_FORMAT.into()),
+        ("tables", crate::formats::TABLE_FORMAT),
+        ("records", crate::formats::RECORD_FORMAT.into()),
+        ("pool", crate::formats::POOL_FORMAT),
+        ("manifests", crate::formats::MANIFEST_FORMAT.into()),
     ]
     .map(|(name, version)| (name.to_owned(), version))
     .into()
@@ -99,7 +99,7 @@ pub(super) fn read_data_dir_identity(root: &Path) -> Result<Option<Identity>, Da
     // Check the versions first, because other versions may structure the rest differently.
     let found: Versions = parse_toml(&path, &text)?;
     let log = root.join("registry/log");
-    let in_log = glimpse_replication::found_log_format(&log).map_err(path_error(&log))?;
+    let in_log = crate::log_header::stored_format(&log).map_err(path_error(&log))?;
     let unknown = describe_unsupported_format_versions(found.version, found.formats, in_log);
     if !unknown.is_empty() {
         return Err(DataDirError::Format {

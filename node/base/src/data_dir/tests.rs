@@ -312,26 +312,3 @@ fn store_roots_load_unless_damaged() {
     let error = data.store_roots().unwrap_err();
     assert!(matches!(error, DataDirError::Damaged { .. }), "{error}");
 }
-
-#[test]
-fn clock_file_of_an_earlier_boot_keeps_its_gaps() {
-    use glimpse_registry::clock::{Reading, TrustedClock};
-
-    let temp = tempfile::tempdir().unwrap();
-    let path = temp.path().join("CLOCK");
-    fs::write(&path, include_str!("../../fixtures/clock-1/CLOCK")).unwrap();
-    let clock = TrustedClock::new(
-        std::sync::Arc::new(crate::clock::SystemClock::default()),
-        false,
-    );
-    super::clock_file::load(temp.path(), &clock).unwrap();
-    assert!(!clock.is_set());
-
-    let later = Duration::from_secs(1_900_000_000);
-    clock.compare(&[Reading::new(later, Some(later))], 5);
-    super::clock_file::save(temp.path(), &clock).unwrap();
-    let text = fs::read_to_string(path).unwrap();
-    let gaps =
-        "gaps = [[1700000000000000, 1700000060000000], [1800000000000000, 1900000000000000]]";
-    assert!(text.contains(gaps), "{text}");
-}

@@ -10,10 +10,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use glimpse_registry::image::{ImageId, Timestamp};
-
 use super::{ACCESS, SharedLog};
-use crate::timestamp;
+use crate::{ImageId, Timestamp, timestamp};
 
 /// The access log of this process.
 static LOG: OnceLock<AccessLog> = OnceLock::new();
@@ -93,7 +91,6 @@ impl AccessLog {
     }
 
     /// Writes one line with further fields. Those without a value are omitted.
-    #[doc(hidden)]
     pub fn write_with(&self, access: &Access<'_>, fields: &[(&'static str, Option<&str>)]) {
         let Some(AccessSink { shared, human, .. }) = &self.0 else {
             return;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::values;
 
-glimpse_text::section! {
+crate::section! {
     /// The `[log]` section of the configuration.
     pub struct LogConfig {
         /// "off", "error", "warn", "info", "debug" or "trace", optionally per target: "info,glimpse_registry=debug".

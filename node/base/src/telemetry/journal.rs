@@ -11,10 +11,10 @@ use std::{
 };
 
 use anyhow::anyhow;
-use glimpse_text::terminal::escape_inline;
 use serde_json::{Map, Value};
 
 use super::{DROPPED, FailureReporter};
+use crate::text::terminal::escape_inline;
 
 /// Longer values are truncated, so that an entry fits into a datagram.
 const MAX_VALUE_CHARS: usize = 4096;

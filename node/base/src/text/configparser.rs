@@ -3,7 +3,7 @@
 //! Entries are `key = value` or `key: value`, and comments start with `#` or `;`. A line that is indented further than
 //! the last key continues its value. Repeated names, `[DEFAULT]` and `%` interpolation are left to the caller.
 
-use crate::ini::IniError;
+use crate::text::ini::IniError;
 
 /// A `[name]` header with the entries below it.
 pub struct Section {

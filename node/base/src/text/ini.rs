@@ -116,7 +116,6 @@ pub fn unquote(text: &str) -> Option<&str> {
 }
 
 /// Lists up to `limit` of the `*.conf` files in a directory, in the order in which oslo.config reads them.
-#[doc(hidden)]
 pub fn list_conf_files(directory: &Path, limit: usize) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in directory.read_dir()? {
@@ -135,7 +134,6 @@ pub fn list_conf_files(directory: &Path, limit: usize) -> io::Result<Vec<PathBuf
 
 /// Expands `$name`, `${name}` and `${group.name}`. `$$` and `\$` stand for a dollar sign. A reference for which
 /// `resolve` returns `None` stays in the text.
-#[doc(hidden)]
 pub fn expand_references<E>(
     value: &str,
     mut resolve: impl FnMut(&str) -> Result<Option<String>, E>,

@@ -3,18 +3,10 @@
 //! Editors add a byte-order mark or CRLF line ends, and PowerShell writes UTF-16. Such files are decoded to the same
 //! text as plain UTF-8 with LF line ends. [`ini`] and [`yaml`] parse the configuration files of OpenStack services, and
 //! [`terminal`] escapes text for output. [`durable`] writes files so that they survive a power cut.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
-#[doc(hidden)]
 pub mod configparser;
-pub mod durable;
 pub mod ini;
-#[doc(hidden)]
 pub mod messages;
-#[doc(hidden)]
-pub mod section;
 pub mod terminal;
 pub mod yaml;
 

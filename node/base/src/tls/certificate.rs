@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
-use glimpse_tls::{PemFile, TlsError};
 use parking_lot::Mutex;
 use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider};
 use tokio_util::sync::CancellationToken;
+
+use crate::tls::{PemFile, TlsError};
 
 /// Reads a certificate chain and its key, and verifies that they match. Returns a digest of both files and the listener
 /// configuration (TLS 1.2 and 1.3, HTTP/1.1).
@@ -56,7 +57,7 @@ fn listener_crypto_provider() -> CryptoProvider {
         CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
         CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
     ];
-    let mut provider = CryptoProvider::clone(&glimpse_tls::provider());
+    let mut provider = CryptoProvider::clone(&crate::tls::provider());
     let suites = &mut provider.cipher_suites;
     suites.sort_by_key(|suite| !preferred.contains(&suite.suite()));
     provider
@@ -139,14 +140,14 @@ impl Certificate {
         while let Some(()) = stop.run_until_cancelled(tokio::time::sleep(interval)).await {
             let this = Arc::clone(&self);
             // Ignore the join error, which occurs only while the process is exiting.
-            let _ = glimpse_concurrency::spawn_blocking(move || this.reload_and_log()).await;
+            let _ = crate::concurrency::spawn_blocking(move || this.reload_and_log()).await;
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::tls::*;
 
     /// Writes a new self-signed certificate and its key to `folder`.
     fn write_certificate(folder: &Path) -> (PathBuf, PathBuf) {

@@ -18,7 +18,7 @@ use x509_cert::{
     ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints, SubjectAltName},
 };
 
-use crate::signature_algorithms;
+use crate::tls::signature_algorithms;
 
 /// Returns the reason if this server certificate has a property that rustls rejects but OpenSSL accepts.
 pub(crate) fn rustls_certificate_rejection_reason(

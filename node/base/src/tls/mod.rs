@@ -4,7 +4,7 @@
 //! Pass the result of [`client_config`] to `reqwest::ClientBuilder::tls_backend_preconfigured`, or to any other user of
 //! rustls.
 
-pub mod http_client;
+mod certificate;
 mod lenient;
 mod pem;
 mod provider;
@@ -20,6 +20,7 @@ use rustls::{
 };
 
 pub use self::{
+    certificate::{Certificate, check},
     pem::{PemFile, TlsError, read_certificates, read_pair},
     provider::{
         client_builder, client_verifier, provider, root_store, server_builder, server_verifier,

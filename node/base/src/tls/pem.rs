@@ -44,7 +44,7 @@ pub struct PemFile<'a> {
 impl<'a> PemFile<'a> {
     /// Reads a file, which may have a byte-order mark or CRLF line ends. Does blocking I/O.
     pub fn read(path: &'a Path) -> Result<Self, TlsError> {
-        let text = glimpse_text::read_pem(path).map_err(|cause| TlsError::Unreadable {
+        let text = crate::text::read_pem(path).map_err(|cause| TlsError::Unreadable {
             path: path.to_owned(),
             cause,
         })?;

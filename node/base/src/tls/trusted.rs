@@ -9,7 +9,7 @@ use rustls::{
 };
 use x509_cert::{Certificate, der::Decode as _};
 
-use crate::{ServerCheck, lenient, signature_algorithms};
+use crate::tls::{ServerCheck, lenient, signature_algorithms};
 
 /// Accepts a server that has one of these certificates, or one that they have issued.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use rustls::{
 };
 use x509_cert::der::Encode as _;
 
-use crate::{lenient, signature_algorithms};
+use crate::tls::{lenient, signature_algorithms};
 
 /// Decides which servers a client trusts.
 pub trait ServerCheck: Debug + Send + Sync {
@@ -79,7 +79,7 @@ impl<C> Verifier<C> {
     }
 }
 
-/// The check of [`crate::Trust::Anything`].
+/// The check of [`crate::tls::Trust::Anything`].
 #[derive(Debug)]
 pub(crate) struct AnyServer;
 

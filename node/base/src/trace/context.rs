@@ -7,7 +7,7 @@ use futures_util::future::Either;
 use opentelemetry::trace::SpanContext;
 use tokio::task::futures::TaskLocalFuture;
 
-use crate::is_on;
+use crate::trace::is_on;
 
 tokio::task_local! {
     static CURRENT: TraceContext;

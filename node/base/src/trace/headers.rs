@@ -7,7 +7,7 @@ use opentelemetry::{
     trace::{SpanContext, TraceState},
 };
 
-use crate::{TraceContext, is_on};
+use crate::trace::{TraceContext, is_on};
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");

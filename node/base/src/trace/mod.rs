@@ -6,9 +6,6 @@
 //!
 //! Finished spans wait in a bounded queue, which the binary sends to the collector. The SDK's own tracer and batch
 //! processor are not used, because they do work for unsampled spans and do not report how many spans they drop.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod context;
 mod headers;

@@ -4,7 +4,7 @@
 use http::{Method, Request};
 use opentelemetry::trace::{SpanKind, Status};
 
-use crate::{
+use crate::trace::{
     Span, TraceContext,
     headers::{self, TraceParent},
     tracer::{TRACER, Tracer},

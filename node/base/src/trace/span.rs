@@ -8,7 +8,7 @@ use opentelemetry::{
 };
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
 
-use crate::{Scoped, TraceContext, tracer::TRACER};
+use crate::trace::{Scoped, TraceContext, tracer::TRACER};
 
 /// Maximum length of an attribute's value or an error's description. Longer text is truncated.
 const MAX_TEXT_BYTES: usize = 256;

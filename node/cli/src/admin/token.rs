@@ -10,9 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_host::data_dir::admin_token::{AdminToken, FILE_NAME, describe_read_error};
+use glimpse_base::data_dir::admin_token::{AdminToken, FILE_NAME, describe_read_error};
+use glimpse_protocol::reports::listener::TokenRequired;
 
-use crate::{output::CommandError, reports::listener::TokenRequired};
+use crate::output::CommandError;
 
 /// The places where a command looks for the token, apart from the file that the listener names.
 #[derive(Debug, Default)]

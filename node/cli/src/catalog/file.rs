@@ -7,8 +7,8 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use glimpse_base::text::messages::simplify_library_error_message;
 use glimpse_protocol::checksum::Checksum;
-use glimpse_text::messages::simplify_library_error_message;
 use jiff::civil::Date;
 use reqwest::Url;
 use serde::Deserialize;
@@ -98,7 +98,10 @@ pub(super) enum Checksums {
 impl Catalog {
     pub(super) fn load(path: &Path) -> Result<Self, CommandError> {
         let read = || -> Result<Self> {
-            Self::parse(&glimpse_text::read(path)?, &std::path::absolute(path)?)
+            Self::parse(
+                &glimpse_base::text::read(path)?,
+                &std::path::absolute(path)?,
+            )
         };
         read().map_err(|cause| CommandError::Usage(format!("{}: {cause:#}", path.display())))
     }

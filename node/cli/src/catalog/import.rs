@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{
     Client,
     transfer::{Hashes, TransferError, open_download, stream_response_body},
 };
 use glimpse_format::detect_compression;
 use glimpse_protocol::checksum::{Checksum, VERIFIED_CHECKSUM};
-use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

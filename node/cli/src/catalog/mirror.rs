@@ -2,11 +2,11 @@
 
 use std::{borrow::Cow, sync::LazyLock, time::Duration};
 
-use glimpse_client::{format_request_error, header_text, read_response};
-use glimpse_tls::{
-    Trust, client_config_or_plain,
+use glimpse_base::{
     http_client::{self, Proxies},
+    tls::{Trust, client_config_or_plain},
 };
+use glimpse_client::{format_request_error, header_text, read_response};
 use http::header::ACCEPT_ENCODING;
 use jiff::Timestamp;
 use percent_encoding::percent_decode_str;

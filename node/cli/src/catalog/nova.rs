@@ -2,7 +2,7 @@
 //! cache and RBD clones use an image without downloading it.
 
 use glimpse_client::{Client, Login, header_text};
-use glimpse_config::cloud::{self, Cloud};
+use glimpse_keystone::cloud::{self, Cloud};
 use reqwest::{Method, RequestBuilder};
 use serde_json::Value;
 

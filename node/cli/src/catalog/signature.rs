@@ -10,9 +10,9 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::TryStreamExt as _;
+use glimpse_base::text::MAX_BYTES;
 use glimpse_client::transfer::stream_response_body;
 use glimpse_protocol::{checksum::Checksum, hashes::Hashers};
-use glimpse_text::MAX_BYTES;
 use jiff::Timestamp;
 use reqwest::Response;
 use tempfile::TempDir;
@@ -69,7 +69,7 @@ pub(super) fn check_keyring(keyring: &Path) -> Result<(), CommandError> {
         return Err(message.into());
     }
 
-    if glimpse_text::read(keyring).is_ok_and(|text| text.contains("-----BEGIN PGP")) {
+    if glimpse_base::text::read(keyring).is_ok_and(|text| text.contains("-----BEGIN PGP")) {
         return Err(format!(
             "gpgv cannot read the armored keyring {shown}; convert it with `gpg --dearmor`"
         )

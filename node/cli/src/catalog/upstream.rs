@@ -123,8 +123,8 @@ async fn read_checksum_file(
     }
 
     // A comment may be in any encoding.
-    let text =
-        glimpse_text::decode(&file).unwrap_or_else(|_| String::from_utf8_lossy(&file).into_owned());
+    let text = glimpse_base::text::decode(&file)
+        .unwrap_or_else(|_| String::from_utf8_lossy(&file).into_owned());
     let listed = find_newest_file(&text, &mirror::decode_path(image.path()))?;
     // Otherwise a mirror could offer any other image that the same key has signed.
     if signed_at.is_some() && !listed.is_exact {

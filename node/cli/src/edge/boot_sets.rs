@@ -1,7 +1,8 @@
 //! `glimpse edge bootset`: shows, learns and pins boot sets, the chunks of an image that are read during boot.
 
 use clap::Subcommand;
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
+use glimpse_protocol::reports::edge::{BootSetStatus, BootSets};
 use serde_json::Value;
 
 use super::prefetch::{Prefetch, PrefetchScope};
@@ -9,10 +10,7 @@ use crate::{
     admin::{ADMIN_TIMEOUT, AdminListener, AdminOptions},
     output::{CommandError, CommandResult, columns_with_header},
     progress::WaitNotice,
-    reports::{
-        self,
-        edge::{BootSetStatus, BootSets},
-    },
+    reports,
 };
 
 /// The subcommands of `glimpse edge bootset`.

@@ -9,9 +9,12 @@ use std::{collections::HashSet, process::ExitCode, time::Duration};
 use anyhow::Context as _;
 use clap::Args;
 use futures_util::future::join_all;
+use glimpse_base::{
+    text::terminal::escape_inline,
+    values::{parse_duration, parse_size},
+};
 use glimpse_client::{Client, escape, format_request_error, read_response};
-use glimpse_host::values::{parse_duration, parse_size};
-use glimpse_text::terminal::escape_inline;
+use glimpse_protocol::reports::edge::PrefetchProgress;
 use indicatif::{BinaryBytes, MultiProgress, ProgressBar};
 use jiff::{SignedDuration, Timestamp, civil::Time, tz::TimeZone};
 use reqwest::{Method, StatusCode};
@@ -27,7 +30,6 @@ use crate::{
         CommandError, CommandResult, Output, append_cause, columns_with_header, print_message,
     },
     progress,
-    reports::edge::PrefetchProgress,
 };
 
 /// The maximum length of one line of the progress response that an edge streams during a prefetch, in bytes.

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use glimpse_protocol::reports::edge::{
+    AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth, SharingStatus,
+};
 use indicatif::{BinaryBytes, HumanDuration};
 
-use crate::{
-    output::{append_cause, format_columns},
-    reports::edge::{
-        AuditStatus, EdgeDetails, EdgeStatus, LinkStatus, NovaStatus, ServerHealth, SharingStatus,
-    },
-};
+use crate::output::{append_cause, format_columns};
 
 /// The most rows for Nova's images in one state. An edge can offer tens of thousands.
 const MAX_IMAGES_PER_STATE: usize = 100;

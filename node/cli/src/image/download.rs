@@ -9,13 +9,16 @@ use std::{
 
 use clap::Args;
 use futures_util::TryStreamExt as _;
+use glimpse_base::sparse::BLOCK;
+use glimpse_base::{
+    sparse::SparseWriter,
+    text::terminal::escape_inline,
+    whole_file::{self, IfExists},
+};
 use glimpse_client::{
     Client, header_text,
     transfer::{Attempts, Hashes, TransferError, open_download, stream_response_body},
 };
-use glimpse_host::whole_file::{self, IfExists};
-use glimpse_store::{buffer::BLOCK, sparse::SparseWriter};
-use glimpse_text::terminal::escape_inline;
 use http::StatusCode;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};

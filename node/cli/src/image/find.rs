@@ -1,7 +1,7 @@
 //! Looks up images by ID, name or the prefix of an ID.
 
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{Client, PAGE_SIZE, Pager, escape};
-use glimpse_text::terminal::escape_inline;
 use serde_json::Value;
 
 use crate::{

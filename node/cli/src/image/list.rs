@@ -3,8 +3,8 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Args;
+use glimpse_base::values::parse_duration;
 use glimpse_client::{Client, PAGE_SIZE, Pager};
-use glimpse_host::values::parse_duration;
 use indicatif::BinaryBytes;
 use serde_json::Value;
 use wildmatch::WildMatch;

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_client::{Client, transfer::TransferError};
 use glimpse_format::{detect_compression, detect_virtual_disk_format, is_plain_disk};
 use glimpse_protocol::image_use;
-use glimpse_text::terminal::escape_inline;
 use http::header;
 use reqwest::{Method, RequestBuilder};
 use serde_json::Value;

@@ -20,17 +20,16 @@ mod upload_state;
 mod url;
 
 use clap::{Args, Subcommand};
-use glimpse_registry::image::ImageId;
+pub use find::{find, id};
+use glimpse_base::ImageId;
+pub(crate) use import::request_import;
+pub(crate) use mislabeled::download_first_bytes;
 use reqwest::Method;
 
 use crate::{
     client::ServerOptions,
     output::{CommandError, CommandResult, run_and_report_each, show},
 };
-
-pub use find::{find, id};
-pub(crate) use import::request_import;
-pub(crate) use mislabeled::download_first_bytes;
 
 /// The arguments of `glimpse image`.
 #[derive(Debug, Args)]

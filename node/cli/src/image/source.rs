@@ -3,10 +3,10 @@
 use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
+use glimpse_base::sparse;
 use glimpse_client::transfer::{Hashes, TransferError, read_piece};
 use glimpse_format::{detect_compression, detect_virtual_disk_format};
 use glimpse_protocol::delta::DeltaEntry;
-use glimpse_store::sparse;
 use http::header;
 use indicatif::ProgressBar;
 use reqwest::{Body, RequestBuilder, Response};

@@ -4,9 +4,9 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use glimpse_auth::temp_urls;
+use glimpse_base::values::parse_duration;
 use glimpse_client::Client;
 use glimpse_config::{Config, TempUrlsConfig};
-use glimpse_host::values::parse_duration;
 use jiff::Timestamp;
 use reqwest::Method;
 use serde_json::json;
@@ -101,7 +101,9 @@ mod tests {
     fn config_without_key_serves_no_temp_urls() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let config = Config::load(None, [("GLIMPSE_API__LISTEN".into(), address.into())]).unwrap();
+        let config =
+            glimpse_glance::load_config(None, [("GLIMPSE_API__LISTEN".into(), address.into())])
+                .unwrap();
         assert!(api_is_listening(&config));
         assert!(!serves_temp_urls(&config));
     }

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, io::Write as _, path::Path};
 
+use glimpse_base::whole_file::{self, IfExists, ORDINARY};
 use glimpse_client::Client;
-use glimpse_host::whole_file::{self, IfExists, ORDINARY};
 use serde_json::{Map, Value};
 
 use super::{NamespaceResult, READ_ONLY, namespace_path};

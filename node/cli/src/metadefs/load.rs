@@ -65,8 +65,8 @@ fn list_json_files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, CommandError> {
 
 /// Reads a namespace, which is always a JSON object.
 fn read_namespace_file(file: &Path) -> Result<Value, CommandError> {
-    let json =
-        glimpse_text::read_at_most(file, MAX_FILE_BYTES).map_err(|cause| cause.to_string())?;
+    let json = glimpse_base::text::read_at_most(file, MAX_FILE_BYTES)
+        .map_err(|cause| cause.to_string())?;
     let value: Value = serde_json::from_str(&json).map_err(|cause| cause.to_string())?;
     let Value::Object(mut members) = value else {
         return Err("not a JSON object".into());

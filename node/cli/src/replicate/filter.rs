@@ -3,12 +3,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
-use glimpse_client::Record;
-use glimpse_host::{
-    timestamp,
+use glimpse_base::{
+    ImageId, timestamp,
     values::{parse_duration, parse_size},
 };
-use glimpse_registry::image::ImageId;
+use glimpse_client::Record;
 
 use crate::image::list::parse_pair;
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use glimpse_base::{text::terminal::escape_inline, values::parse_size};
 use glimpse_client::{
     Client,
     replicate::{
@@ -21,9 +22,7 @@ use glimpse_client::{
     },
     transfer::TransferError,
 };
-use glimpse_config::cloud::{self, Cloud};
-use glimpse_host::values::parse_size;
-use glimpse_text::terminal::escape_inline;
+use glimpse_keystone::cloud::{self, Cloud};
 
 use self::filter::ReplicateFilter;
 use crate::{

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, path::Path, pin::pin, process::ExitCode, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::ImageId;
 use glimpse_client::{
     Client, Record,
     replicate::{
@@ -12,7 +13,6 @@ use glimpse_client::{
         report::{ImageReport, Outcome},
     },
 };
-use glimpse_registry::image::ImageId;
 use indicatif::BinaryBytes;
 use serde_json::json;
 use tokio::time::timeout;

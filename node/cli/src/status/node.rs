@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use glimpse_protocol::reports::status::{
+    CacheCounts, ImageCounts, NodeDetails, NodeStatus, PeerStatus,
+};
 use indicatif::HumanDuration;
 
-use crate::{
-    output::{append_cause, format_columns},
-    reports::status::{CacheCounts, ImageCounts, NodeDetails, NodeStatus, PeerStatus},
-};
+use crate::output::{append_cause, format_columns};
 
 type Rows = Vec<(&'static str, String)>;
 

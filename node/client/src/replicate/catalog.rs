@@ -5,12 +5,12 @@
 use std::collections::{HashMap, HashSet};
 
 use futures_util::future::join_all;
+use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_protocol::{
     delta::{ChunkAddress, DeltaEntry},
     delta_base::Lineage,
 };
-use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

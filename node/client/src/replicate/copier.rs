@@ -1,9 +1,9 @@
 //! Copies images to one target site. For each image it reads the target's state, plans the remaining steps, performs
 //! the first one, and repeats.
 
+use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_protocol::{delta::DeltaEntry, delta_base::MIN_NEW_CHUNKS};
-use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

@@ -14,9 +14,12 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use glimpse_host::whole_file::{self, IfExists};
-use glimpse_registry::image::ImageId;
-use glimpse_store::{buffer::BLOCK, sparse::SparseWriter};
+use glimpse_base::sparse::BLOCK;
+use glimpse_base::{
+    ImageId,
+    sparse::SparseWriter,
+    whole_file::{self, IfExists},
+};
 use tokio::{
     fs::{self, File},
     io::{AsyncSeekExt as _, AsyncWriteExt as _, BufWriter},
@@ -286,7 +289,7 @@ impl Dump {
             file.flush().await?;
             let file = file.into_std().await;
             let (from, to) = (from.to_owned(), to.to_owned());
-            glimpse_concurrency::blocking(move || {
+            glimpse_base::concurrency::blocking(move || {
                 whole_file::publish(&file, &from, &to, IfExists::Replace)
             })
             .await
@@ -304,8 +307,10 @@ impl Dump {
 
     async fn read_record_text(&self, id: ImageId) -> io::Result<String> {
         let path = self.path(id, "json");
-        glimpse_concurrency::blocking(move || glimpse_text::read_at_most(path, MAX_RECORD_BYTES))
-            .await
+        glimpse_base::concurrency::blocking(move || {
+            glimpse_base::text::read_at_most(path, MAX_RECORD_BYTES)
+        })
+        .await
     }
 
     fn parse_record(&self, id: ImageId, text: &str) -> Result<Record, TransferError> {

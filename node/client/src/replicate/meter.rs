@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::rate_limit::RateLimiter;
+use glimpse_base::concurrency::rate_limit::RateLimiter;
 use tokio::time::sleep_until;
 
 /// How far transfers may fall behind the rate limit and still catch up in a burst. Timers fire late, so without this

@@ -18,8 +18,8 @@ mod site;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
+use glimpse_base::ImageId;
 use glimpse_cache::Manifest;
-use glimpse_registry::image::ImageId;
 
 use crate::{Record, transfer::TransferError};
 

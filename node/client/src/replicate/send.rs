@@ -7,12 +7,12 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{future::join_all, stream};
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, chunk_len, chunk_offset};
 use glimpse_protocol::{
     delta::{self, DeltaEntry},
     expected::ExpectedHashes,
 };
-use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 use parking_lot::Mutex;
 use reqwest::{Body, RequestBuilder, Response};

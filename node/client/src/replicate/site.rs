@@ -2,10 +2,10 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, chunk_len};
-use glimpse_config::cloud::Cloud;
+use glimpse_keystone::cloud::Cloud;
 use glimpse_protocol::{batch, delta, delta_base};
-use glimpse_registry::image::ImageId;
 use http::{Method, StatusCode, header};
 use reqwest::RequestBuilder;
 use serde_json::{Map, Value};

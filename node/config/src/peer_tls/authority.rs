@@ -123,7 +123,7 @@ impl Authority {
         Ok(CertifiedKey::from_der(
             chain,
             key.into(),
-            &glimpse_tls::provider(),
+            &glimpse_base::tls::provider(),
         )?)
     }
 

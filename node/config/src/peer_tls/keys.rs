@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use glimpse_tls::{ClientCheck, ServerCheck, Verifier, provider};
+use glimpse_base::tls::{ClientCheck, ServerCheck, Verifier, provider};
 use parking_lot::RwLock;
 use rustls::{
     DistinguishedName, Error, SignatureScheme,

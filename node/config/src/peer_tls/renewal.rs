@@ -105,12 +105,12 @@ pub fn tls_configs<R: ResolvesServerCert + ResolvesClientCert + 'static>(
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<dyn ServerCertVerifier>,
 ) -> Result<TlsConfigs, rustls::Error> {
-    let mut server = glimpse_tls::server_builder()?
+    let mut server = glimpse_base::tls::server_builder()?
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::<R>::clone(&own));
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    let mut client = glimpse_tls::client_builder()?
+    let mut client = glimpse_base::tls::client_builder()?
         .dangerous()
         .with_custom_certificate_verifier(servers)
         .with_client_cert_resolver(own);

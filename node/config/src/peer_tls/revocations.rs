@@ -55,7 +55,7 @@ fn revocation_message_to_sign(id: &str) -> String {
 
 /// Reads a list of revocations. A missing file is an empty list.
 pub fn read_list(path: &Path) -> Result<String, String> {
-    match glimpse_text::read_at_most(path, MAX_LIST_BYTES as u64) {
+    match glimpse_base::text::read_at_most(path, MAX_LIST_BYTES as u64) {
         Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
         read => read.map_err(|cause| format!("{}: {cause}", path.display())),
     }
@@ -106,7 +106,7 @@ impl Revocations {
             return false;
         };
         let message = revocation_message_to_sign(id);
-        let algorithms = glimpse_tls::signature_algorithms().all;
+        let algorithms = glimpse_base::tls::signature_algorithms().all;
         self.signers.iter().any(|key| {
             algorithms.iter().any(|algorithm| {
                 algorithm

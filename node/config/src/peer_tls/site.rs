@@ -10,9 +10,11 @@ use std::{
 };
 
 use anyhow::Context as _;
-use glimpse_host::data_dir;
-use glimpse_tls::{
-    ClientCheck, ServerCheck, Verifier, client_verifier, provider, read_pair, server_verifier,
+use glimpse_base::{
+    data_dir,
+    tls::{
+        ClientCheck, ServerCheck, Verifier, client_verifier, provider, read_pair, server_verifier,
+    },
 };
 use rustls::{
     CertificateError, ClientConfig, DistinguishedName, Error, ServerConfig,

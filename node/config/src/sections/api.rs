@@ -2,14 +2,14 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
+use glimpse_model::query::{Filter, ListQuery, TextColumn};
 use glimpse_protocol::hashes::Algorithm;
-use glimpse_registry::query::{Filter, ListQuery, TextColumn};
 use serde::{Deserialize, Serialize};
 
 use crate::{ApiTls, CorsConfig, TempUrlsConfig};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[api]` section of the configuration.
     pub struct ApiConfig {
         /// IP address and port of the Image API.
@@ -74,7 +74,7 @@ pub enum NameMatch {
     Mysql,
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[api.events]` section of the configuration.
     pub struct EventsConfig {
         /// Maximum concurrent streams (503), within `limits.connections`. Anonymous clients get at most half, one

@@ -2,12 +2,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{KeystoneConfig, RemoteConfig};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[auth]` section of the configuration.
     pub struct AuthConfig {
         /// "keystone" validates tokens. "none" makes every caller an admin of the project "default". "trusted-headers"

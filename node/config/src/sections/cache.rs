@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[cache]` section of the configuration.
     pub struct CacheConfig {
         /// Must be true.
@@ -103,8 +103,6 @@ impl CacheConfig {
     /// room for other images.
     pub fn max_pinned_bytes(&self) -> u64 {
         self.pinned_size.min(self.size / 4 * 3)
-    }
-
     }
 
     /// Returns the settings of a chunk cache in `dir`, for a listener without TLS.

@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[cluster]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct ClusterConfig {
@@ -63,7 +63,7 @@ impl ClusterTls {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[cluster.tls]` or `[edge.site.tls]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct ClusterTls {

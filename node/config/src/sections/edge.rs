@@ -2,15 +2,14 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
-use glimpse_host::values;
-use glimpse_tls::Trust;
+use glimpse_base::{tls::Trust, values};
 use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::is_valid_lifetime;
 use crate::{ClusterTls, NbdConfig, NbdLimits, NovaConfig, Window};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge]` section of the configuration.
     pub struct EdgeConfig {
         /// URL of the upstream Image API, with any path prefix. Setting it makes this node an edge.
@@ -78,7 +77,7 @@ pub enum Unverified {
     Hold,
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.link]` section of the configuration.
     pub struct LinkConfig {
         /// Maximum bytes per second from the upstream. 0 means unlimited.
@@ -98,7 +97,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.site]` section of the configuration.
     pub struct EdgeSiteConfig {
         /// IP address and port for the site's other edges. If empty, the edge runs alone.
@@ -116,7 +115,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.sharing]` section of the configuration.
     pub struct SharingConfig {
         /// IP address and port for the other hosts, such as "0.0.0.0:9394". With 0.0.0.0 or [::] they connect to the
@@ -145,7 +144,7 @@ fn is_valid_label(label: &String) -> bool {
     glimpse_protocol::sharing::is_valid_name(label)
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.boot_sets]` section of the configuration.
     pub struct BootSetsConfig {
         /// How long after reading an image's first byte a client's small ranges count as a boot. "0s" disables it.
@@ -164,12 +163,12 @@ impl EdgeConfig {
 
 /// Builds the TLS configuration that verifies the upstream's certificate.
 pub fn upstream_tls_config(config: &EdgeConfig) -> Result<ClientConfig, String> {
-    glimpse_tls::use_ring();
+    glimpse_base::tls::use_ring();
     let mut urls = config.fallbacks.iter().chain([&config.upstream]);
     let trust = match &config.ca_file {
         Some(path) => Trust::File(path),
         None if urls.any(|url| url.starts_with("https://")) => Trust::System,
         None => Trust::Nothing,
     };
-    glimpse_tls::client_config(trust, None).map_err(|cause| cause.to_string())
+    glimpse_base::tls::client_config(trust, None).map_err(|cause| cause.to_string())
 }

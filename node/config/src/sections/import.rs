@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::values::{self, strings};
 use glimpse_format::qemu_img::QemuImg;
-use glimpse_host::values::{self, strings};
 
 use crate::sections::uri_filter::UriFilter;
 
@@ -29,7 +29,7 @@ pub(crate) const PLUGINS: [&str; 4] = [
     "image_decompression",
 ];
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct ImportConfig {
@@ -73,7 +73,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import.inject]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct InjectConfig {
@@ -95,7 +95,7 @@ impl InjectConfig {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import.glance_download]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct GlanceDownloadConfig {
@@ -104,7 +104,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import.decompression]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct DecompressionConfig {
@@ -116,7 +116,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import.conversion]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct ConversionConfig {

@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[key_manager]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct KeyManagerConfig {

@@ -3,10 +3,13 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values::{self, Secret, strings};
+use glimpse_base::{
+    Secret,
+    values::{self, strings},
+};
 use serde::{Deserialize, Serialize};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[auth.keystone]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct KeystoneConfig {

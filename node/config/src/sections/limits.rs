@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use glimpse_host::values;
+use glimpse_base::values;
 use glimpse_protocol::{attribute, list_query::PageLimits};
 
 use crate::LimitsKeystoneConfig;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[limits]` section of the configuration. A quota of `None` means unlimited.
     pub struct Limits {
         /// Maximum size of an image (413).

@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
-use glimpse_host::values::{self, Secret};
+use glimpse_base::{Secret, values};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[limits.keystone]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct LimitsKeystoneConfig {

@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::values::{self, strings};
+use glimpse_base::values::{self, strings};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[api.cors]` section of the configuration.
     pub struct CorsConfig {
         /// Allowed origins, as `https://host:port` (no trailing slash) or `*`. Modifying requests from others, except
@@ -31,7 +31,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[api.tls]` section of the configuration.
     pub struct ApiTls {
         /// Certificate chain (PEM file). Without `cert` and `key`, the API uses plain HTTP.

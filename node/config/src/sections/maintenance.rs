@@ -3,14 +3,13 @@
 
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
-use glimpse_host::values;
-use glimpse_registry::audit::Terms;
+use glimpse_base::values;
 
 use crate::Schedule;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.registry_auditor]` section of the configuration.
     pub struct RegistryAuditorConfig {
         /// Pause between audits. "0s" leaves them to `glimpse worker run`.
@@ -34,20 +33,7 @@ glimpse_text::section! {
     }
 }
 
-impl RegistryAuditorConfig {
-    /// Builds the parameters for an audit by `node`, which has the given stores.
-    pub fn terms(&self, node: u64, stores: BTreeSet<String>) -> Terms {
-        Terms {
-            node,
-            stores,
-            max_flaws: self.max_findings,
-            max_owners: self.max_owners,
-            max_recount: self.max_recount,
-        }
-    }
-}
-
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.updater]` section of the configuration.
     pub struct UpdaterConfig {
         /// Pause between passes. "0s" leaves them to `glimpse worker run`.
@@ -67,7 +53,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.purger]` section of the configuration.
     pub struct PurgerConfig {
         /// How long deleted images' IDs stay reserved: at least "30d", or "0s" for forever. See the risks in
@@ -91,7 +77,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.snapshotter]` section of the configuration.
     pub struct SnapshotterConfig {
         /// When to save a snapshot (cron, UTC), such as "@daily". Empty disables it.

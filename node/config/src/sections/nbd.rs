@@ -3,11 +3,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
+use glimpse_keystone::cloud::{self, Cloud};
 
-use crate::cloud::{self, Cloud};
-
-glimpse_text::section! {
+glimpse_base::section! {
     /// One `[[edge.nbd]]` entry of the configuration.
     #[serde(deny_unknown_fields)]
     pub struct NbdConfig {
@@ -26,7 +25,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.nbd_limits]` section of the configuration.
     pub struct NbdLimits {
         /// Maximum concurrent connections. Others are closed.

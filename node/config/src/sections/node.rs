@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use glimpse_host::{data_dir::Identity, values};
+use glimpse_base::{data_dir::Identity, values};
 use serde::{Deserialize, Serialize};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[node]` section of the configuration.
     pub struct NodeConfig {
         /// Unique name of this node in the cluster.
@@ -22,7 +22,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[admin]` section of the configuration.
     pub struct AdminConfig {
         /// IP address and port for /metrics, /live, /ready, /status and /workers, readable without a token. Empty

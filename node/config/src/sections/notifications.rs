@@ -3,14 +3,13 @@
 use std::{path::PathBuf, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use glimpse_host::values::{self, Secret};
-use glimpse_registry::events::is_in_group;
-use glimpse_tls::Trust;
+use glimpse_base::{Secret, tls::Trust, values};
+use glimpse_model::events::is_in_group;
 use serde::{Deserialize, Serialize};
 
 use crate::UriFilter;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[notifications]` section of the configuration.
     pub struct NotificationsConfig {
         /// The `publisher_id` of every message.
@@ -51,7 +50,7 @@ impl NotificationsConfig {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[notifications.amqp]` section of the configuration.
     pub struct AmqpConfig {
         /// The brokers, such as `rabbit://user:password@mq1:5672,user:password@mq2:5672/vhost`. Empty disables it.
@@ -103,13 +102,13 @@ impl AmqpConfig {
     }
 
     /// Returns the TLS settings, or `None` for plain connections. Reads the certificate files.
-    pub fn tls_config(&self) -> Result<Option<rustls::ClientConfig>, glimpse_tls::Error> {
+    pub fn tls_config(&self) -> Result<Option<rustls::ClientConfig>, glimpse_base::tls::Error> {
         let trust = Trust::new(self.ca_file.as_deref(), self.insecure);
         let certificate = self.cert_file.as_deref();
         let identity = certificate.map(|path| (path, self.key_file.as_deref().unwrap_or(path)));
         let config = self
             .tls
-            .then(|| glimpse_tls::client_config(trust, identity));
+            .then(|| glimpse_base::tls::client_config(trust, identity));
         config.transpose()
     }
 }
@@ -124,7 +123,7 @@ pub enum AmqpDriver {
     Messaging,
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// One `[[notifications.webhooks]]` entry of the configuration.
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]

@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
+use glimpse_keystone::cloud::{self, Cloud};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    cloud::{self, Cloud},
-    nova_settings::NovaSettings,
-};
+use crate::nova_settings::NovaSettings;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[edge.nova]` section of the configuration.
     pub struct NovaConfig {
         /// Overrides Nova's `instances_path` if present. "" turns this section off.
@@ -41,7 +39,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// One `[[edge.nova.images]]` entry of the configuration.
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use glimpse_host::values::{self, Secret};
+use glimpse_base::{Secret, values};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[locations]` section of the configuration.
     pub struct LocationsConfig {
         /// Read data immediately: before activation to verify a supplied hash, otherwise afterwards. If false, supplied
@@ -18,7 +18,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[outbound]` section of the configuration.
     pub struct OutboundConfig {
         /// Timeout for resolving and connecting.

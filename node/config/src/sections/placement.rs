@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use glimpse_host::values;
-use glimpse_registry::image::{Image, Timestamp};
+use glimpse_base::{Timestamp, values};
+use glimpse_model::image::Image;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// One `[[placement]]` entry of the configuration.
     #[derive(PartialEq, Eq)]
     #[serde(deny_unknown_fields)]
@@ -56,14 +56,11 @@ impl Placement {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
-    use glimpse_registry::{
-        Registry,
-        image::{Attributes, Visibility},
-        testing,
-    };
+    use glimpse_base::clock::SystemClock;
+    use glimpse_model::image::{Attributes, Visibility};
+    use glimpse_registry::{Registry, testing};
 
     use super::*;
-    use glimpse_host::clock::SystemClock;
 
     #[tokio::test]
     async fn placement_rule_requires_all_conditions() {

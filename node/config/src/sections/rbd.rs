@@ -1,8 +1,10 @@
 //! Configuration of the `rbd` driver.
 
-use crate::{key::is_safe_path_segment, remote::Problem};
+use std::ops::RangeInclusive;
 
-glimpse_text::section! {
+use crate::sections::store::{DriverProblem, is_safe_path_segment};
+
+glimpse_base::section! {
     /// The `[stores.rbd]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct Config {
@@ -20,7 +22,7 @@ glimpse_text::section! {
 impl Config {
     /// Returns the errors in this configuration. Missing Ceph libraries are not one of them: the store is `Unavailable`
     /// until they are installed.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<DriverProblem> {
         let name = "must be a valid name";
         let mut problems = Vec::new();
         if !is_safe_path_segment(&self.pool) {
@@ -35,3 +37,9 @@ impl Config {
         problems
     }
 }
+
+/// Allowed sizes, in bytes, of an image's RADOS objects. The size must also be a power of two.
+pub const OBJECT_SIZES: RangeInclusive<u64> = 4 << 10..=32 << 20;
+
+/// Glance's default RADOS object size, in bytes.
+pub const USUAL_OBJECT: u64 = 8 << 20;

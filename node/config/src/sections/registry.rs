@@ -2,9 +2,9 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[registry]` section of the configuration.
     pub struct RegistryConfig {
         /// "replicated" uses Raft in the data directory. "sqlite" and "mysql" (also MariaDB, Galera) use a database
@@ -69,5 +69,12 @@ glimpse_text::section! {
         /// or "auto" to follow the locations that are there (docs/reference/going-back.md).
         pub s3_keys_in_locations: String = "auto".to_owned()
             => require(|when| matches!(when.as_str(), "auto" | "always" | "never"), "must be auto, always or never");
+    }
+}
+
+impl RegistryConfig {
+    /// Whether the registry is kept in a database.
+    pub fn is_database(&self) -> bool {
+        self.kind != "replicated"
     }
 }

@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 use serde::{Deserialize, Serialize};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[auth.remote]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct RemoteConfig {

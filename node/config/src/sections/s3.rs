@@ -1,13 +1,11 @@
 //! Configuration of the `s3` driver.
 
+use glimpse_base::Secret;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Secret,
-    remote::{Problem, http_client::is_valid_endpoint_url},
-};
+use crate::sections::store::{DriverProblem, is_valid_endpoint_url};
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[stores.s3]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct Config {
@@ -16,7 +14,7 @@ glimpse_text::section! {
         /// Bucket that holds the images.
         pub bucket: String => common;
         /// Region for signing requests. If the server reports another, the node logs and uses that.
-        pub region: String = super::DEFAULT_REGION.to_owned() => common;
+        pub region: String = DEFAULT_REGION.to_owned() => common;
         /// Where requests name the bucket: "path", "virtual" (host name) or "auto" ("virtual" for AWS).
         pub addressing: Addressing = Addressing::Auto;
         /// Create the bucket if an upload finds it missing.
@@ -48,7 +46,7 @@ pub enum Addressing {
 
 impl Config {
     /// Returns the errors in this configuration.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<DriverProblem> {
         let is_plain = |name: &str| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
             name.starts_with(char::is_alphanumeric) && name.chars().all(plain)
@@ -79,7 +77,7 @@ impl Config {
     }
 
     /// Returns the URL of the bucket.
-    pub(super) fn bucket_url(&self) -> String {
+    pub fn bucket_url(&self) -> String {
         let endpoint = self.endpoint.trim_end_matches('/');
         let bucket = &self.bucket;
         let in_host = match self.addressing {
@@ -96,3 +94,9 @@ impl Config {
         }
     }
 }
+
+/// Minimum size in bytes of every part except the last.
+pub const LEAST_PART: u64 = 5 << 20;
+
+/// The default region, used for servers without regions. A request to create a bucket must not name it.
+pub const DEFAULT_REGION: &str = "us-east-1";

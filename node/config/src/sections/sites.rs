@@ -3,14 +3,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
+use glimpse_keystone::cloud::{self, Cloud};
 
-use crate::{
-    Window,
-    cloud::{self, Cloud},
-};
+use crate::Window;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// One `[[sites]]` entry of the configuration.
     #[serde(deny_unknown_fields)]
     pub struct SiteConfig {
@@ -35,7 +33,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.site_replicator]` section of the configuration.
     pub struct SiteReplicatorConfig {
         /// How often the worker checks for local changes and retries failures.

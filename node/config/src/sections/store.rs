@@ -5,11 +5,12 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::values;
-use glimpse_store::{Secret, layers::Retry, rbd, remote::Settings, s3, swift};
+use glimpse_base::{Secret, values};
 use serde::{Deserialize, Serialize};
 
-glimpse_text::section! {
+use super::{rbd, s3, swift};
+
+glimpse_base::section! {
     /// One `[[stores]]` entry of the configuration.
     pub struct StoreConfig {
         /// Unique name of letters, digits, `-`, `_` and `.`.
@@ -54,9 +55,9 @@ glimpse_text::section! {
         pub proxy: Secret;
         /// Remote: retries while the server is unavailable, doubled for s3 and swift uploads on 429, 498 or 503. Reads
         /// resume where they stopped. http: once a read has started, `outbound.resumes` applies instead.
-        pub retries: u32 = Retry::default().retries;
+        pub retries: u32 = 3;
         /// Remote: maximum delay before the first retry, then doubling.
-        pub retry_delay: Duration = Retry::default().pause, with "values::duration";
+        pub retry_delay: Duration = Duration::from_millis(200), with "values::duration";
         /// Remote: maximum concurrent calls, each with a connection, excluding upload parts. Slow clients may hold 16
         /// on s3 and swift.
         pub concurrent_calls: usize = 64 => min(1);
@@ -68,11 +69,11 @@ glimpse_text::section! {
         /// means 8MiB.
         pub part_size: Option<u64>, with "values::size_or_off";
         /// Remote: maximum parts in flight per upload. An rbd part is 4MiB.
-        pub parallel_parts: usize = Settings::default().parallel_parts => min(1);
+        pub parallel_parts: usize = 8 => min(1);
         /// s3, swift: shared memory for parts, beyond one per upload. When it is full, uploads send parts singly.
-        pub upload_memory: u64 = Settings::default().upload_memory, with "values::size";
+        pub upload_memory: u64 = 256 << 20, with "values::size";
         /// s3, swift: verify the SHA-256 or MD5 of each uploaded part.
-        pub checksums: bool = Settings::default().checksums;
+        pub checksums: bool = true;
         /// A Ceph RBD store.
         pub rbd: rbd::Config => table;
         /// An S3 store.
@@ -107,29 +108,17 @@ pub struct Directory {
 }
 
 impl StoreConfig {
-    /// Builds the settings for a remote store's driver. The driver marks each object that it uploads with `owner`.
-    pub fn settings(&self, owner: &str) -> Settings {
-        let defaults = Settings::default();
-        let default_part = match self.kind.as_str() {
-            "rbd" => rbd::USUAL_OBJECT,
-            _ => defaults.part_size,
-        };
-        Settings {
-            owner: owner.to_owned(),
-            timeout: self.timeout.unwrap_or(defaults.timeout),
-            retry: Retry {
-                retries: self.retries,
-                pause: self.retry_delay,
-            },
-            part_size: self.part_size.unwrap_or(default_part),
-            parallel_parts: self.parallel_parts,
-            upload_memory: self.upload_memory,
-            checksums: self.checksums,
-            insecure: self.https_insecure,
-            ca_file: self.https_ca_certificates_file.clone(),
-            proxy: self.proxy.clone(),
-            threads: self.threads,
-            thin_provisioning: self.thin_provisioning,
+    /// Returns how long a remote store's server may be silent.
+    pub fn remote_timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
+
+    /// Returns `part_size`, or the default for the store's type.
+    pub fn part_bytes(&self) -> u64 {
+        match self.part_size {
+            Some(bytes) => bytes,
+            None if self.kind == "rbd" => rbd::USUAL_OBJECT,
+            None => 16 << 20,
         }
     }
 
@@ -141,4 +130,21 @@ impl StoreConfig {
             .chain(several.map(|directory| (&*directory.path, directory.weight)))
             .filter(|_| self.kind == "file")
     }
+}
+
+/// A key of a driver's configuration, and what is wrong with it.
+pub type DriverProblem = (&'static str, &'static str);
+
+/// Returns true if `name` identifies a single item on a server and cannot be interpreted as a path or a command
+/// (OSSA-2014-012).
+pub fn is_safe_path_segment(name: &str) -> bool {
+    let is_forbidden = |c: char| c.is_control() || "/\\@;`?#".contains(c);
+    !matches!(name, "" | "." | "..") && name.len() <= 255 && !name.contains(is_forbidden)
+}
+
+/// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.
+pub(crate) fn is_valid_endpoint_url(text: &str) -> bool {
+    (text.starts_with("http://") || text.starts_with("https://"))
+        && !text.contains(['@', '?', '#', ' '])
+        && reqwest::Url::parse(text).is_ok()
 }

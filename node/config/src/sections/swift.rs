@@ -1,13 +1,13 @@
 //! Configuration of the `swift` driver.
 
-use super::location::is_project_id;
-use crate::{
-    Secret,
-    key::is_safe_path_segment,
-    remote::{Problem, http_client::is_valid_endpoint_url},
+use glimpse_base::Secret;
+
+use crate::sections::{
+    store::{DriverProblem, is_safe_path_segment, is_valid_endpoint_url},
+    swift::is_project_id,
 };
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[stores.swift]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct Config {
@@ -72,12 +72,12 @@ glimpse_text::section! {
 
 impl Config {
     /// Returns the base URL for token and trust requests.
-    pub(super) fn auth_url(&self) -> &str {
+    pub fn auth_url(&self) -> &str {
         self.auth_url.trim_end_matches('/')
     }
 
     /// Returns the errors in this configuration.
-    pub fn problems(&self) -> Vec<Problem> {
+    pub fn problems(&self) -> Vec<DriverProblem> {
         let url = "must be http(s)://host[:port]/path";
         let name = "must be a valid name";
         let has_file = !self.key_file.is_empty();
@@ -138,4 +138,10 @@ impl Config {
         }
         problems
     }
+}
+
+/// Returns true if `id` is a plausible project ID that has no special meaning in a URL or an ACL.
+pub fn is_project_id(id: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    (1..=64).contains(&id.len()) && id.chars().all(is_allowed)
 }

@@ -6,12 +6,10 @@ use std::{
 };
 
 use anyhow::{anyhow, ensure};
-use glimpse_host::values::{self, Secret};
+use glimpse_base::{Secret, values};
+use glimpse_keystone::cloud::{self, Cloud, credentials::validate_cloud_login_settings};
 
-use crate::{
-    Config, Problems,
-    cloud::{self, Cloud, credentials::validate_cloud_login_settings},
-};
+use crate::{Config, Problems};
 
 /// The configuration key that counts as changed when the content of a key file changes.
 pub(crate) const KEY_FILES: &str = "api.temp_urls.key_files";
@@ -22,7 +20,7 @@ const MAX_KEYS: usize = 2;
 /// Anyone who has one URL can test guesses of the key offline.
 const MIN_KEY_BYTES: usize = 16;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[api.temp_urls]` section of the configuration.
     pub struct TempUrlsConfig {
         /// One or two files, each with a key of at least 16 characters. Both keys are accepted, and `glimpse image url`
@@ -50,7 +48,7 @@ impl TempUrlsConfig {
     /// Reads a key file. Ignores white space around the key, as Ironic does in its configuration.
     pub fn read_key(path: &Path) -> anyhow::Result<Secret> {
         let name = path.display();
-        let text = glimpse_text::read(path).map_err(|cause| anyhow!("{name}: {cause}"))?;
+        let text = glimpse_base::text::read(path).map_err(|cause| anyhow!("{name}: {cause}"))?;
         let key = text.trim();
         ensure!(
             key.len() >= MIN_KEY_BYTES && !key.contains('\n'),

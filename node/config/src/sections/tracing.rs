@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_host::values;
+use glimpse_base::values;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// Maximum size of `tracing.headers_file`.
@@ -11,7 +11,7 @@ const MAX_HEADERS_FILE_BYTES: u64 = 16 << 10;
 /// The path at which an OTLP/HTTP collector receives traces.
 const TRACES_PATH: &str = "/v1/traces";
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[tracing]` section of the configuration.
     #[derive(PartialEq)]
     pub struct TracingConfig {
@@ -56,7 +56,7 @@ impl TracingConfig {
             return Ok(headers);
         };
         let file = path.display();
-        let text = glimpse_text::read_at_most(path, MAX_HEADERS_FILE_BYTES);
+        let text = glimpse_base::text::read_at_most(path, MAX_HEADERS_FILE_BYTES);
         let text = text.map_err(|cause| format!("{file}: {cause}"))?;
         for (index, line) in text.lines().map(str::trim).enumerate() {
             if line.is_empty() || line.starts_with('#') {

@@ -1,8 +1,8 @@
 //! `[import.uri_filter]`: restricts the schemes, hosts and ports of the URLs that the node fetches from.
 
-use glimpse_host::values::strings;
+use glimpse_base::values::strings;
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[import.uri_filter]` or `[notifications.uri_filter]` section of the configuration.
     #[derive(PartialEq, Eq)]
     pub struct UriFilter {

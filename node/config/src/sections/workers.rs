@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use glimpse_host::values;
+use glimpse_base::values;
 
 use crate::{
     PurgerConfig, RegistryAuditorConfig, Schedule, SiteReplicatorConfig, SnapshotterConfig,
     UpdaterConfig, Window,
 };
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers]` section of the configuration.
     pub struct WorkersConfig {
         /// Workers sleep for this multiple of each working step's duration. Raise it if other services share the
@@ -76,7 +76,7 @@ impl WorkersConfig {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.prefetcher]` section of the configuration.
     pub struct PrefetcherConfig {
         /// Maximum bytes per second and node. 0 means unlimited.
@@ -90,7 +90,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.cleaner]` section of the configuration.
     pub struct CleanerConfig {
         /// When the cleaner runs (cron, UTC). Empty leaves it to `glimpse worker run`.
@@ -100,7 +100,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.reaper]` section of the configuration.
     pub struct ReaperConfig {
         /// How long an admin can restore a deleted active image (`POST /v2/images/{id}/actions/restore`). Its data
@@ -139,7 +139,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.store_auditor]` section of the configuration.
     pub struct StoreAuditorConfig {
         /// Time between the starts of passes. "0s" leaves them to `glimpse worker run`.
@@ -167,7 +167,7 @@ glimpse_text::section! {
     }
 }
 
-glimpse_text::section! {
+glimpse_base::section! {
     /// The `[workers.replicator]` section of the configuration.
     pub struct ReplicatorConfig {
         /// How often the replicator polls for changed records.

@@ -25,7 +25,10 @@ fn example_config_files_are_short_and_valid() {
     for (name, text) in EXAMPLES {
         assert!(text.lines().count() <= 40, "{name} is too long");
         let table: toml::Table = text.replace("/etc/glimpse/", "/nowhere/").parse().unwrap();
-        for problem in Config::from_table(table).err().unwrap_or_default() {
+        for problem in Config::from_table(table, |_, _| {})
+            .err()
+            .unwrap_or_default()
+        {
             let lacks_file =
                 NEED_FILES.contains(&problem.key.as_str()) || problem.is_missing_cluster_ca();
             assert!(

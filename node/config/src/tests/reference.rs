@@ -1,6 +1,6 @@
 //! Generates the reference and the example files from the declarations of the keys, and fails if they are stale.
 
-use glimpse_text::section::{Key, Shape};
+use glimpse_base::section::{Key, Shape};
 use toml::{Table, Value};
 
 use crate::{Config, schema::KEYS};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use glimpse_host::values::{format_duration, format_size, parse_duration, parse_size};
+use glimpse_base::values::{format_duration, format_size, parse_duration, parse_size};
 
 #[test]
 fn sizes_parse_with_units() {

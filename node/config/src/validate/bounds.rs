@@ -1,7 +1,9 @@
 //! Reports the values outside their declared bounds, and validates the bounds that depend on other keys.
 
-use glimpse_host::values::format_size;
-use glimpse_text::section::{Bound, Section as _};
+use glimpse_base::{
+    section::{Bound, Section as _},
+    values::format_size,
+};
 
 use crate::{Config, Problems};
 

@@ -2,15 +2,13 @@
 
 use std::{collections::HashSet, net::SocketAddr};
 
-use glimpse_host::data_dir::CLUSTER_CA;
+use glimpse_base::data_dir::CLUSTER_CA;
 
 use crate::{Config, Problem, Problems, peer_tls, sections::cluster::parse as member};
 
-impl Problem {
-    /// Returns true if the problem is only that the node has no cluster CA yet.
-    pub(crate) fn is_missing_cluster_ca(&self) -> bool {
-        self.message.starts_with(NEEDS_TLS)
-    }
+/// Returns true if the problem is only that the node has no cluster CA yet.
+pub fn is_missing_cluster_ca(problem: &Problem) -> bool {
+    problem.message.starts_with(NEEDS_TLS)
 }
 
 impl Config {

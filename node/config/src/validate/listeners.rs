@@ -32,7 +32,7 @@ impl Config {
         let tls = &self.api.tls;
         match (&tls.cert, &tls.key) {
             (Some(cert), Some(key)) => {
-                found.add_if_error("api.tls", glimpse_host::tls::check(cert, key))
+                found.add_if_error("api.tls", glimpse_base::tls::check(cert, key))
             }
             (Some(_), None) => found.add("api.tls.key", "must be set together with api.tls.cert"),
             (None, Some(_)) => found.add("api.tls.cert", "must be set together with api.tls.key"),

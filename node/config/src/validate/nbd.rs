@@ -3,9 +3,10 @@
 
 use std::net::SocketAddr;
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
+use glimpse_keystone::cloud::credentials::validate_cloud_login_settings;
 
-use crate::{Config, Problems, cloud::credentials::validate_cloud_login_settings};
+use crate::{Config, Problems};
 
 impl Config {
     pub(super) fn check_socket_and_nbd(&self, found: &mut Problems) {

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeSet, path::PathBuf};
 
-use glimpse_host::values::Secret;
-use glimpse_registry::events::{EVENT_TYPES, is_in_group};
-use glimpse_tls::Trust;
+use glimpse_base::{Secret, tls::Trust};
+use glimpse_model::events::{EVENT_TYPES, is_in_group};
 
 use crate::{
-    AmqpConfig, Config, Problems, WebhookConfig, database::read_optional_secret_file,
-    problems::is_header_safe_http_url,
+    AmqpConfig, Config, Problems, WebhookConfig, problems::is_header_safe_http_url,
+    read_optional_secret_file,
 };
 
 const MAX_WEBHOOKS: usize = 16;
@@ -128,11 +127,13 @@ fn validate_amqp_settings(amqp: &AmqpConfig, found: &mut Problems) {
     }
     match amqp.tls_config() {
         Ok(_) => {}
-        Err(glimpse_tls::Error::Trust(cause)) => refuse("ca_file", &cause),
-        Err(glimpse_tls::Error::Key(cause)) if amqp.key_file.is_some() => {
+        Err(glimpse_base::tls::Error::Trust(cause)) => refuse("ca_file", &cause),
+        Err(glimpse_base::tls::Error::Key(cause)) if amqp.key_file.is_some() => {
             refuse("key_file", &cause)
         }
-        Err(glimpse_tls::Error::Certificate(cause) | glimpse_tls::Error::Key(cause)) => {
+        Err(
+            glimpse_base::tls::Error::Certificate(cause) | glimpse_base::tls::Error::Key(cause),
+        ) => {
             refuse("cert_file", &cause);
         }
     }
@@ -156,7 +157,7 @@ fn validate_webhook_settings(section: &str, webhook: &WebhookConfig, found: &mut
     }
     validate_event_type_names(&key("events"), &webhook.events, found);
     if let Some(path) = &webhook.ca_file {
-        let tls = glimpse_tls::client_config(Trust::File(path), None);
+        let tls = glimpse_base::tls::client_config(Trust::File(path), None);
         found.add_if_error(&key("ca_file"), tls);
     }
 }

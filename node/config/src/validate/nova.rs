@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use glimpse_registry::image::Visibility;
+use glimpse_keystone::cloud::credentials::validate_cloud_login_settings;
+use glimpse_model::image::Visibility;
 
-use crate::{
-    Config, NovaConfig, Problem, Problems, cloud::credentials::validate_cloud_login_settings,
-    sections::nova::is_valid_directory_name,
-};
+use crate::{Config, NovaConfig, Problem, Problems, sections::nova::is_valid_directory_name};
 
 /// The longest `completion_delay`. Guests depend on the upstream until their image is complete.
 const MAX_COMPLETION_DELAY: Duration = Duration::from_secs(3600);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use glimpse_registry::image::Visibility;
+use glimpse_model::image::Visibility;
 
 use crate::{Config, Problems};
 

@@ -3,10 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
-    Config, Problems, cloud::credentials::validate_cloud_login_settings,
-    problems::is_header_safe_http_url,
-};
+use glimpse_keystone::cloud::credentials::validate_cloud_login_settings;
+
+use crate::{Config, Problems, problems::is_header_safe_http_url};
 
 impl Config {
     pub(super) fn check_sites(&self, found: &mut Problems) {

@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use glimpse_store::{rbd, s3, swift};
-
-use crate::{Config, Problems, StoreCache, StoreConfig, problems::is_header_safe_http_url};
+use crate::{
+    Config, Problems, StoreCache, StoreConfig,
+    problems::is_header_safe_http_url,
+    sections::{rbd, s3, swift},
+};
 
 /// Validates the directories of a file store. `taken` collects the directories of all stores checked so far.
 fn check_store_directories<'a>(
@@ -77,7 +79,7 @@ fn check_store_driver_settings(
     found: &mut Problems,
 ) {
     let mut refuse = |name: &str, message: &str| found.add(key(name), message);
-    let (kind, part) = (store.kind.as_str(), store.settings("").part_size);
+    let (kind, part) = (store.kind.as_str(), store.part_bytes());
     match kind {
         "http" if store.default => refuse(
             "default",

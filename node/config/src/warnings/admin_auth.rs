@@ -1,6 +1,6 @@
 //! Warns about an admin listener that accepts commands without a token.
 
-use glimpse_host::data_dir::admin_token;
+use glimpse_base::data_dir::admin_token;
 
 use crate::{AdminAuth, Config, Problems};
 

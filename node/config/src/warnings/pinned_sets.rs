@@ -1,11 +1,11 @@
 //! Detects likely mistakes in the image queries of `workers.prefetcher.pinned_sets`. A query treats an unknown
 //! parameter as an image property and accepts values that cannot match, so a typo would otherwise silently pin nothing.
 
-use glimpse_protocol::list_query;
-use glimpse_registry::{
+use glimpse_model::{
     query::{Filter, ListQuery, TextColumn},
     status::Status,
 };
+use glimpse_protocol::list_query;
 
 use crate::{Config, Problems, nearest_name};
 

@@ -1,7 +1,7 @@
 //! Detects rules that select images only by what any project can write, such as a tag or a property.
 
+use glimpse_model::query::{Filter, ListQuery, TextColumn, VisibilityFilter};
 use glimpse_protocol::list_query;
-use glimpse_registry::query::{Filter, ListQuery, TextColumn, VisibilityFilter};
 
 use crate::{AuthMode, Config, Problems};
 

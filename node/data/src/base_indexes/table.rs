@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use foyer_memory::{CacheBuilder, LruConfig};
-use glimpse_concurrency::single_flight::SingleFlight;
+use glimpse_base::concurrency::single_flight::SingleFlight;
 use glimpse_config::CacheConfig;
 use glimpse_protocol::{batch::Encoder, blocks::BlockIndex};
 use tokio::sync::Semaphore;

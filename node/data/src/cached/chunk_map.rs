@@ -2,7 +2,7 @@
 //! the cache evicts.
 
 use glimpse_cache::{ChunkRef, Whereabouts};
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 use serde::{Deserialize, Serialize};
 
 use super::contents::load_local_manifest;

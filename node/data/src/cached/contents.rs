@@ -7,12 +7,10 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, Manifest, ManifestName};
-use glimpse_registry::{
-    Error, View,
-    image::{Image, ImageId},
-    status::Status,
-};
+use glimpse_model::{image::Image, status::Status};
+use glimpse_registry::{Error, View};
 
 use super::tracker::AccessStats;
 use crate::plane::DataPlane;

@@ -6,7 +6,8 @@
 use std::{collections::HashSet, future::ready, sync::Arc};
 
 use futures_util::{StreamExt as _, stream};
-use glimpse_registry::{View, image::ImageId};
+use glimpse_base::ImageId;
+use glimpse_registry::View;
 
 use super::contents::image_with_data;
 use crate::{download::locations::Locations, plane::DataPlane};

@@ -5,8 +5,9 @@
 
 use std::collections::HashSet;
 
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
-use glimpse_registry::{View, image::ImageId};
+use glimpse_registry::View;
 
 use super::contents::{image_with_data, load_local_manifest};
 use crate::plane::DataPlane;

@@ -8,7 +8,7 @@ use crate::plane::DataPlane;
 /// Writes the state file if there are unsaved changes.
 pub async fn save(plane: &Arc<DataPlane>) -> Result<(), String> {
     let plane = Arc::clone(plane);
-    let saved = glimpse_concurrency::spawn_blocking(move || plane.data.cached.save()).await;
+    let saved = glimpse_base::concurrency::spawn_blocking(move || plane.data.cached.save()).await;
     saved.unwrap_or_else(|error| Err(error.to_string()))
 }
 

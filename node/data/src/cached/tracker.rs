@@ -15,10 +15,9 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::{ImageId, Timestamp, data_dir::replace};
 use glimpse_cache::ManifestName;
 use glimpse_config::CacheConfig;
-use glimpse_host::data_dir::replace;
-use glimpse_registry::image::{ImageId, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
@@ -304,7 +303,6 @@ impl CachedImageTracker {
     }
 
     /// Moves the pins of `images` behind all others, so that they are the first not to fit. Manual pins do not move.
-    #[doc(hidden)]
     pub fn move_pins_last(&self, images: &[ImageId]) {
         let mut guard = self.state.lock();
         let TrackerState {

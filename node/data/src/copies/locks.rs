@@ -2,8 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use glimpse_concurrency::keyed_locks::KeyedLocks;
-use glimpse_registry::image::ImageId;
+use glimpse_base::{ImageId, concurrency::keyed_locks::KeyedLocks};
 use glimpse_store::StoreError;
 use parking_lot::Mutex;
 use tokio::{sync::OwnedMutexGuard, time::timeout};

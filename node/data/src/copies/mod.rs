@@ -16,7 +16,6 @@
 pub mod locks;
 pub mod plan;
 pub mod policy;
-#[doc(hidden)]
 pub mod proof;
 pub mod protocol;
 pub mod receiver;

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use glimpse_base::Timestamp;
 use glimpse_cluster::Peer;
-use glimpse_registry::{
-    Registry,
-    image::{Image, Timestamp},
-};
+use glimpse_model::image::Image;
+use glimpse_registry::Registry;
 use glimpse_replication::planted::is_planted;
 use tokio::time::{Instant, sleep};
 
@@ -195,8 +194,8 @@ impl Upload<'_> {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_base::ImageId;
     use glimpse_config::Placement;
-    use glimpse_registry::image::ImageId;
 
     use super::*;
     use crate::{copies::roster::roster, testing::Fixture};

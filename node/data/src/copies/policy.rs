@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_base::Timestamp;
 use glimpse_config::{Config, Placement};
-use glimpse_registry::image::{Image, Timestamp};
+use glimpse_model::image::Image;
 
 use super::{requirements::PlacementRequirement, roster::Roster};
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use glimpse_registry::image::Location;
+use glimpse_model::image::Location;
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 

@@ -9,7 +9,8 @@
 //! then, it sends the status 208 and the same reply at once.
 
 use axum::body::Body;
-use glimpse_registry::{image::ImageId, task::TaskId};
+use glimpse_base::ImageId;
+use glimpse_model::import::TaskId;
 use glimpse_store::StoreError;
 use http::{Method, Request, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};

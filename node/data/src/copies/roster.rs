@@ -10,10 +10,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Location;
 use glimpse_registry::{
     Error, Registry, View,
     cluster::{LEVEL_STREAMED_COPIES, UPGRADED_NOTE},
-    image::{ImageId, Location, Timestamp},
     note::{Flag, Note},
 };
 use glimpse_replication::planted::is_planted;

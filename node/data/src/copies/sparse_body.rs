@@ -10,7 +10,7 @@ use std::io;
 use axum::body::{Body, BodyDataStream};
 use bytes::{Buf as _, Bytes};
 use futures_util::{TryStreamExt as _, stream};
-use glimpse_store::sparse::{nonzero_ranges, zeros};
+use glimpse_base::sparse::{nonzero_ranges, zeros};
 
 /// The header that offers and accepts the encoding.
 pub(super) const HEADER: &str = "sparse-body";

@@ -6,12 +6,11 @@ use axum::{
     body::Body,
     response::{IntoResponse as _, Response},
 };
+use glimpse_base::ImageId;
 use glimpse_cache::Manifest;
 use glimpse_format::Inspector;
-use glimpse_registry::{
-    command::UploadedData,
-    image::{Image, ImageId},
-};
+use glimpse_model::image::Image;
+use glimpse_registry::command::UploadedData;
 use glimpse_store::{StoreError, Write};
 use http::{HeaderMap, HeaderValue};
 use tokio::{
@@ -182,7 +181,7 @@ pub(crate) async fn handle_peer_copy_request(
     let (body, guard) = plane.data.incoming.track(body);
     let plane = Arc::clone(plane);
     let (respond, response) = oneshot::channel();
-    glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+    glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
         // A shutdown also waits until the copy is recorded, for which the sender may need this node's vote.
         let _guard = guard;
         let copying = incoming.run(respond, move |writer, ended| {

@@ -17,8 +17,8 @@ pub(crate) mod table;
 
 use std::sync::Arc;
 
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{Cause, ChunkName, Found, LocalFile};
-use glimpse_concurrency::spawn_blocking;
 use glimpse_store::layers::{Layer as _, Operation};
 use tokio::time::timeout;
 

@@ -5,9 +5,10 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use glimpse_base::ImageId;
 use glimpse_cache::Keep;
 use glimpse_cluster::{Cluster, Peer};
-use glimpse_registry::image::{Image, ImageId, Location, Version};
+use glimpse_model::image::{Image, Location, Version};
 use glimpse_store::Store;
 
 use crate::{

@@ -11,8 +11,8 @@ use glimpse_http::{
     range::RequestedRange,
     slots::{Slot, WaitError},
 };
+use glimpse_model::{events::IMAGE_SEND, image::Image, status::Status};
 use glimpse_protocol::{chunk_use::ChunkUse, etag::etag};
-use glimpse_registry::{events::IMAGE_SEND, image::Image, status::Status};
 use http::HeaderValue;
 
 use super::{
@@ -203,7 +203,6 @@ pub struct DownloadRange<'a> {
 impl DownloadRange<'_> {
     /// Lets the body yield slices of a store's mapped file. It must then go unread to a listener that has the cache's
     /// mappings, because reading a slice of a truncated file raises SIGBUS.
-    #[doc(hidden)]
     pub fn allow_local_file(&mut self) {
         self.may_use_local_file = true;
     }
@@ -319,13 +318,11 @@ where
 
 /// Returns true if the image has data to serve. A queued image has none even if it has a location, because that
 /// location's data was rejected.
-#[doc(hidden)]
 pub fn has_data(image: &Image) -> bool {
     !image.locations.is_empty() && image.status != Status::Queued
 }
 
 /// Waits for a download permit. Fails if the queue is full or the node is stopping.
-#[doc(hidden)]
 pub async fn wait_for_download_slot(
     services: &Services,
     context: &Context,

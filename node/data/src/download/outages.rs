@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use glimpse_cache::ChunkName;
-use glimpse_registry::image::Version;
+use glimpse_model::image::Version;
 use glimpse_store::StoreError;
 use moka::{policy::EvictionPolicy, sync::Cache};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_cache::{Manifest, ManifestName};
-use glimpse_registry::image::{Image, Location, ManifestRef};
+use glimpse_model::image::{Image, Location, ManifestRef};
 use tokio::time::timeout;
 
 use crate::{peers::requests::get_body_from_peer, plane::DataPlane};
@@ -50,7 +50,7 @@ pub(crate) async fn fetch_manifest_from_peers(
 
         let files = Arc::clone(&plane.manifests);
         let saved = manifest.clone();
-        let saved = glimpse_concurrency::spawn_blocking(move || files.put(&saved)).await;
+        let saved = glimpse_base::concurrency::spawn_blocking(move || files.put(&saved)).await;
         if !matches!(saved, Ok(Ok(_))) {
             tracing::warn!(image.id = %image.id, "cannot save a manifest received from a peer");
         }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use glimpse_cache::{ChunkName, ChunkRef, Error, Source as _, Turn, Work, chunk_offset};
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 
 use super::{locations::Locations, sequential::SequentialStream, source::ChunkSource};
 use crate::{
@@ -18,7 +18,6 @@ use crate::{
 ///
 /// `D` is how the reader knows the digests of the chunks. That is usually the manifest, but a download may get them
 /// while they are computed, and a peer names the digest in each request.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct ImageReader<D = Arc<LoadedManifest>> {
     pub(super) plane: Arc<DataPlane>,
@@ -92,7 +91,7 @@ impl<D> ImageReader<D> {
                 let len = manifest.chunk_len(index);
                 let cache = Arc::clone(&self.plane.cache);
                 let stream = Arc::clone(stream);
-                glimpse_concurrency::spawn(async move {
+                glimpse_base::concurrency::spawn(async move {
                     let began = Instant::now();
                     // Errors are ignored; the client that needs the chunk fetches it again.
                     if cache.chunk(name, len, source, Turn::Ahead).await.is_ok() {

@@ -11,8 +11,8 @@ use std::{
     },
 };
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_protocol::chunk_use::ChunkUse;
-use glimpse_registry::image::{ImageId, Timestamp};
 use parking_lot::Mutex;
 
 /// A download that has ended.

@@ -7,7 +7,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_registry::{events::Report, image::Image};
+use glimpse_model::image::Image;
+use glimpse_registry::events::Report;
 use http_body::{Body, Frame, SizeHint};
 
 use crate::plane::DataPlane;

@@ -139,7 +139,7 @@ impl MultiChunkReads {
                 all.lock().retain(|other| !Arc::ptr_eq(other, &run));
             }
         });
-        glimpse_concurrency::spawn(glimpse_trace::propagate(request));
+        glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(request));
     }
 
     fn join_or_start_request(
@@ -177,7 +177,7 @@ impl MultiChunkReads {
 
         let all = Arc::clone(&self.open);
         let this = Arc::downgrade(&run);
-        glimpse_concurrency::spawn(async move {
+        glimpse_base::concurrency::spawn(async move {
             let expiry = || this.upgrade().map(|run| *run.expires_at.lock());
             while let Some(at) = expiry().filter(|at| *at > Instant::now()) {
                 sleep_until(at).await;

@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use parking_lot::Mutex;
 
 use super::read_ahead::ReadAheadWindow;

@@ -22,11 +22,11 @@ use futures_util::{
     future::{Either, select},
     stream::{BoxStream, FuturesUnordered},
 };
+use glimpse_base::trace::{Span, TraceContext};
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Damage, Keep, Permit, Source, Work};
 use glimpse_cluster::{Cluster, Peer};
 use glimpse_http::outbound::redact_url;
 use glimpse_store::{Pieces, StoreError};
-use glimpse_trace::{Span, TraceContext};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -277,7 +277,7 @@ impl ChunkSource {
     pub async fn verify(&self, len: u32) -> Result<(), String> {
         let _permit = self.permit(Work::Read).await;
         let pieces = self.read(len).await?;
-        let named = glimpse_concurrency::spawn_blocking(move || ChunkName::of(&pieces)).await;
+        let named = glimpse_base::concurrency::spawn_blocking(move || ChunkName::of(&pieces)).await;
         if named.map_err(|error| error.to_string())? == self.chunk {
             return Ok(());
         }

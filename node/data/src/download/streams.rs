@@ -89,7 +89,6 @@ fn chunk_byte_ranges(indexes: &[u32], length: u64) -> VecDeque<Range<u64>> {
 }
 
 /// The whole chunks that [`ImageReader::chunks`] was asked for.
-#[doc(hidden)]
 pub struct ChunkStream {
     body: ChunkBody,
     /// The ranges that follow the body's current one.

@@ -10,10 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{Stream as _, StreamExt as _, stream::BoxStream};
+use glimpse_base::ImageId;
 use glimpse_cache::overlapping_chunks;
 use glimpse_http::slots::Slot;
 use glimpse_protocol::chunk_use::ChunkUse;
-use glimpse_registry::image::ImageId;
 use glimpse_store::StoreError;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::timeout;

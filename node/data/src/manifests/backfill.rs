@@ -11,8 +11,9 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_format::Inspector;
+use glimpse_model::image::Image;
 use glimpse_protocol::hashes::{Algorithm, Hashers};
-use glimpse_registry::{command::ImageData, image::Image};
+use glimpse_registry::command::ImageData;
 use glimpse_store::StoreError;
 
 use super::{

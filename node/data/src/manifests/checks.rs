@@ -3,11 +3,11 @@
 //! A location that a client has added through Glimpse is new data, and gets all checks. Any other data was accepted by
 //! Glance, under the rules of its time. It is only compared with the record, which may lack hashes or even a size.
 
-use glimpse_protocol::hashes::Algorithm;
-use glimpse_registry::{
+use glimpse_model::{
     image::{Image, Location},
     status::Status,
 };
+use glimpse_protocol::hashes::Algorithm;
 use glimpse_store::StoreError;
 
 use super::ManifestError;
@@ -37,7 +37,6 @@ fn is_new_location(plane: &DataPlane, image: &Image, location: &Location) -> boo
 }
 
 /// Returns the strongest of the image's recorded hashes that can be computed, with its algorithm.
-#[doc(hidden)]
 pub fn strongest_hash(image: &Image) -> Option<(Algorithm, &str)> {
     let algorithm = image.os_hash_algo.as_deref().and_then(Algorithm::parse);
     let secure = algorithm.zip(image.os_hash_value.as_deref());
@@ -49,7 +48,6 @@ pub fn strongest_hash(image: &Image) -> Option<(Algorithm, &str)> {
 }
 
 /// Returns the length of the image's data, if the record has it. Glance records 0 for a size that it does not know.
-#[doc(hidden)]
 pub fn recorded_length(image: &Image) -> Option<u64> {
     let length = image.manifest.map(|manifest| manifest.length);
     length.or(image.size.filter(|size| *size > 0))

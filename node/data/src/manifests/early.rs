@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 
 use super::{ManifestCache, checks::has_new_data, pass_progress::Demand};
 use crate::plane::DataPlane;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures_util::TryStreamExt as _;
 use glimpse_format::{FormatError, LengthCheck, VIRTUAL_DISK_FORMATS};
 use glimpse_http::outbound::{UrlRejected, redact_url};
+use glimpse_model::image::Image;
 use glimpse_protocol::hashes::{Algorithm, Digests};
 use glimpse_registry::{
-    Error as RegistryError, View, command::ImageData, image::Image, outcome::Rejection,
-    task::Source,
+    Error as RegistryError, View, command::ImageData, outcome::Rejection, task::Source,
 };
 use glimpse_store::StoreError;
 
@@ -67,7 +67,6 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
 
 /// Returns true if a new location of an image with this `disk_format` must pass [`check_location_not_truncated`]. A raw disk need not,
 /// because Nova adds its snapshots as locations, and a guest may write anything to its disk.
-#[doc(hidden)]
 pub fn format_needs_truncation_check(disk_format: Option<&str>) -> bool {
     disk_format.is_some_and(|format| {
         VIRTUAL_DISK_FORMATS.contains(&format) || matches!(format, "iso" | "ploop")
@@ -76,7 +75,6 @@ pub fn format_needs_truncation_check(disk_format: Option<&str>) -> bool {
 
 /// Fails if the tables of the file at `url` refer to bytes beyond its `size`. Tables that cannot be read within the
 /// limits prove nothing, so a slow or failing store causes no error.
-#[doc(hidden)]
 pub async fn check_location_not_truncated(
     store: &NamedStore,
     url: &str,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use glimpse_cache::{CHUNK_SIZE, Manifest, ManifestName};
+use glimpse_model::image::ManifestRef;
 use glimpse_protocol::etag::etag;
-use glimpse_registry::image::ManifestRef;
 use http::HeaderValue;
 
 /// A decoded manifest, ready for serving requests.
@@ -72,7 +72,6 @@ pub enum ManifestError {
     #[error("reading the manifest failed: {0}")]
     Task(String),
     /// The data at a location that is being added failed the format inspection.
-    #[doc(hidden)]
     #[error(transparent)]
     Refused(glimpse_format::FormatError),
 }

@@ -17,11 +17,11 @@ use futures_util::{
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
 use glimpse_format::{FormatError, InspectionRules, Inspector};
 use glimpse_http::outbound::redact_url;
-use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
-use glimpse_registry::{
+use glimpse_model::{
     image::{Image, ManifestRef},
     status::Status,
 };
+use glimpse_protocol::hashes::{Algorithm, Digests, ImageHashers};
 use glimpse_store::{Stat, StoreError};
 use tokio::time::{Instant, sleep};
 
@@ -36,8 +36,9 @@ use crate::{
         locations::{Locations, ReadLocation},
         peer_manifests, ranges,
     },
-    holds, peers,
+    peers,
     plane::DataPlane,
+    records::holds,
     upload,
 };
 
@@ -443,7 +444,8 @@ impl ManifestPass {
             let write = self.plane.cache.keep(pieces, keep);
             return async move { anyhow::Ok((write.await?, len)) }.boxed();
         }
-        let hashing = glimpse_concurrency::spawn_blocking(move || ChunkRef::from_pieces(&pieces));
+        let hashing =
+            glimpse_base::concurrency::spawn_blocking(move || ChunkRef::from_pieces(&pieces));
         async move { anyhow::Ok((hashing.await?, len)) }.boxed()
     }
 
@@ -513,7 +515,7 @@ pub(crate) fn digests_match_record(
 pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &Manifest) {
     let files = Arc::clone(&plane.manifests);
     let manifest = manifest.clone();
-    let saved = glimpse_concurrency::spawn_blocking(move || files.put(&manifest)).await;
+    let saved = glimpse_base::concurrency::spawn_blocking(move || files.put(&manifest)).await;
     let failure = match saved {
         Ok(Ok(_)) => {
             tracing::info!(image.id = %image.id, "saved the manifest");
@@ -527,8 +529,9 @@ pub(crate) async fn save_manifest(plane: &DataPlane, image: &Image, manifest: &M
 
 #[cfg(test)]
 mod tests {
+    use glimpse_base::{ImageId, Timestamp};
     use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
-    use glimpse_registry::image::{ImageId, Timestamp, Version, Visibility};
+    use glimpse_model::image::{Version, Visibility};
 
     use super::*;
     use crate::testing::attributes;

@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_base::ImageId;
+use glimpse_model::image::Image;
 use tokio::time::Instant;
 
 use super::{
@@ -102,7 +103,7 @@ impl Rebuilds {
             reference,
             progress: Arc::clone(&reading),
         };
-        glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+        glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
             // The guard marks the computation as failed even if it panics.
             let done = PassGuard { pass: &pass, key };
             let result = pass.fetch_or_compute().await;
@@ -173,7 +174,6 @@ impl ManifestCache {
     }
 
     /// Like [`Self::get_or_build`], for a caller that will not read the data through the cache.
-    #[doc(hidden)]
     pub async fn get_or_build_uncached(
         &self,
         image: &Arc<Image>,

@@ -2,10 +2,10 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use glimpse_base::{ImageId, concurrency::fair_share::ProjectSemaphores};
 use glimpse_cluster::Peer;
-use glimpse_concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::CacheConfig;
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_model::image::Image;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, Semaphore},

@@ -5,9 +5,10 @@ use std::{future::ready, sync::Arc};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::ImageId;
 use glimpse_cache::Error;
 use glimpse_cluster::messages;
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_model::image::Image;
 use http::StatusCode;
 
 use super::{

@@ -11,9 +11,9 @@ use futures_util::{
     future::{Either, select},
     stream::FuturesUnordered,
 };
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Permit, Source, Turn, Work};
 use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose};
-use glimpse_registry::image::ImageId;
 use http::{HeaderName, Request, StatusCode};
 use tokio::time::{sleep, timeout};
 

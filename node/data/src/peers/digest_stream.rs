@@ -7,9 +7,10 @@ use anyhow::{Context as _, anyhow, ensure};
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
+use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
 use glimpse_cluster::{Cluster, MessageReader, Peer, RequestPurpose, messages};
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_model::image::Image;
 use tokio::sync::mpsc;
 
 use super::requests;
@@ -147,7 +148,7 @@ async fn verify_peer_manifest(
 pub(crate) fn chunk_digest_response_body(plane: &Arc<DataPlane>, id: ImageId) -> Body {
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let plane = Arc::clone(plane);
-    glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+    glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
         if let Err(error) = send_chunk_digests_to_peer(&plane, id, &sender).await {
             let error = error.to_string();
             tracing::debug!(image.id = %id, error, "cannot send an image's chunk digests to a peer");

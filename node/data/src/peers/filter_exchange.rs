@@ -4,9 +4,9 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
 use glimpse_cluster::Peer;
-use glimpse_concurrency::spawn_blocking;
 use tokio::time::timeout;
 
 use super::{
@@ -42,7 +42,7 @@ impl PeerInventories {
         };
         if is_stale {
             let plane = Arc::clone(plane);
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 plane.data.peer_inventories.refresh_filters(&plane).await
             });
         }

@@ -8,9 +8,10 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::future::BoxFuture;
+use glimpse_base::ImageId;
 use glimpse_cache::ManifestName;
 use glimpse_http::admin::json;
-use glimpse_registry::{View, image::ImageId};
+use glimpse_registry::View;
 use glimpse_store::StoreError;
 use http::{Method, Request, StatusCode, header, request::Parts};
 use percent_encoding::percent_decode_str;
@@ -163,7 +164,7 @@ async fn serve_manifest(plane: &DataPlane, name: &str) -> Result<Response, Store
     let name = blake3::Hash::from_hex(name).map_err(|_| StoreError::NotFound)?;
     let name = ManifestName(*name.as_bytes());
     let manifests = Arc::clone(&plane.manifests);
-    let read = glimpse_concurrency::spawn_blocking(move || manifests.get(name)).await;
+    let read = glimpse_base::concurrency::spawn_blocking(move || manifests.get(name)).await;
     match read {
         Ok(Ok(Some(manifest))) => Ok(Response::new(Body::from(manifest.encode().1))),
         Ok(Ok(None) | Err(_)) => Err(StoreError::NotFound),

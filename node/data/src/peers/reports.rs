@@ -9,8 +9,8 @@ use std::{
 
 use axum::body::to_bytes;
 use futures_util::future::join_all;
+use glimpse_base::ImageId;
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
-use glimpse_registry::image::ImageId;
 use http::StatusCode;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -81,7 +81,7 @@ pub async fn imports_on_all_nodes(plane: &DataPlane) -> ImportReport {
 pub(super) async fn local_image_cache_report(plane: &Arc<DataPlane>, id: ImageId) -> ImageReport {
     let stats = plane.data.cached.stats_of(id);
     let plane = Arc::clone(plane);
-    let runs = glimpse_concurrency::spawn_blocking(move || {
+    let runs = glimpse_base::concurrency::spawn_blocking(move || {
         let image = plane.registry.image_local(id).ok()??;
         let name = plane.config.node.name.as_str();
         let mut copies = image.copies();

@@ -6,11 +6,10 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::ImageId;
 use glimpse_cluster::wire::SoleData;
-use glimpse_registry::{
-    Registry, View,
-    image::{Image, ImageId, Location},
-};
+use glimpse_model::image::{Image, Location};
+use glimpse_registry::{Registry, View};
 use glimpse_store::StoreError;
 
 use crate::{
@@ -29,7 +28,6 @@ const CONCURRENT_CHECKS: usize = 16;
 const MAX_RECHECKS: usize = 3;
 
 /// The reason why it is unknown which images would be lost.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     /// The registry cannot be read.
@@ -61,7 +59,6 @@ fn log_image_ids<'a>(node: &str, images: impl IntoIterator<Item = &'a ImageId>, 
 }
 
 /// Logs and returns the images that have a copy on `node`, and no copy of the right size elsewhere.
-#[doc(hidden)]
 pub async fn find_images_only_on_node(
     registry: &Registry,
     stores: &Stores,
@@ -118,7 +115,6 @@ fn cluster_member_names(view: &View) -> glimpse_registry::Result<BTreeMap<u64, S
 }
 
 /// Returns whether `node` has a file that the replicator could record as a copy of `image`.
-#[doc(hidden)]
 pub async fn node_has_image_file(
     stores: &Stores,
     node: &str,

@@ -10,14 +10,13 @@ use std::{
     time::Duration,
 };
 
-use glimpse_protocol::attribute;
-use glimpse_registry::{
-    Registry, Result, View,
-    image::{Image, ImageId, Location, ManifestRef, Timestamp},
-    lost_changes,
-    note::Note,
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Location, ManifestRef},
     status::Status,
 };
+use glimpse_protocol::attribute;
+use glimpse_registry::{Registry, Result, View, lost_changes, note::Note};
 use serde::{Deserialize, Serialize};
 
 use crate::stores::named::Stores;
@@ -142,7 +141,6 @@ pub fn keeps_deleted_data(view: &View, image: ImageId, now: Timestamp) -> Result
 }
 
 /// The valid holds on one image. It has no tokens, so an operator may see it.
-#[doc(hidden)]
 pub struct HeldImage {
     /// The image's ID.
     pub id: ImageId,
@@ -157,7 +155,6 @@ pub struct HeldImage {
 }
 
 /// Returns the images that are held at the time `now`, ordered by ID.
-#[doc(hidden)]
 pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
     let mut images = BTreeMap::new();
     for hold in all(view)?.into_iter().filter(|hold| hold.until > now) {
@@ -178,7 +175,6 @@ pub fn held_images(view: &View, now: Timestamp) -> Result<Vec<HeldImage>> {
 }
 
 /// Ends all holds on an image, and returns their number.
-#[doc(hidden)]
 pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usize> {
     // Include the holds that look expired, because a jump of the clock does not end them.
     let holds = valid_at(&registry.read().await?, image, Timestamp(0))?;
@@ -190,7 +186,6 @@ pub async fn end_image_holds(registry: &Registry, image: ImageId) -> Result<usiz
 
 /// Makes every hold end within `ttl`. One that was granted while the registry's time was in the future would otherwise
 /// last until then.
-#[doc(hidden)]
 pub async fn redate(registry: &Registry, ttl: Duration) -> Result<()> {
     let holds = all(&registry.read().await?)?;
     let until = registry.shared_clock().plus(ttl);

@@ -15,14 +15,10 @@ use glimpse_auth::{
     key_manager::{self, tokens::Token},
     signatures,
 };
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::Image;
 use glimpse_protocol::attribute::DELETION_POLICY;
-use glimpse_registry::{
-    Error, View,
-    image::{Image, ImageId, Timestamp},
-    lost_changes,
-    note::Note,
-    restoring,
-};
+use glimpse_registry::{Error, View, lost_changes, note::Note, restoring};
 use http::HeaderValue;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

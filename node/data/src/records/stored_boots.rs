@@ -3,8 +3,9 @@
 
 use std::cmp::Reverse;
 
+use glimpse_base::ImageId;
 use glimpse_protocol::boot_set::BootSet;
-use glimpse_registry::{Registry, Result, View, image::ImageId, note::Note};
+use glimpse_registry::{Registry, Result, View, note::Note};
 use serde::{Deserialize, Serialize};
 
 /// The chunks that machines read in recent boots from one image, oldest boot first. The number of boots has the same

@@ -13,7 +13,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use glimpse_cluster::{Cluster, Peer, RequestPurpose};
-use glimpse_host::faults::{Fault, FaultKind};
+use glimpse_http::faults::{Fault, FaultKind};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Capabilities, Listed, Result, Stat, Store, StoreError, Write};
 use http::{HeaderName, Method, Request, StatusCode};
@@ -43,22 +43,18 @@ pub trait Peers: Send + Sync {
     /// Records that a peer did not respond, so that it is believed to be unreachable for a while.
     fn record_unreachable(&self, _peer: &Peer, _error: &io::Error) {}
     /// Returns whether a peer's process answers probes or moves data, however busy its disks are.
-    #[doc(hidden)]
     async fn answers_probe(&self, _peer: &Peer) -> bool {
         true
     }
     /// Returns the faults that a peer has reported.
-    #[doc(hidden)]
     fn faults_of(&self, _peer: &Peer) -> Vec<Fault> {
         Vec::new()
     }
     /// Returns whether a peer says that its log and its directory of a store make progress, if it says anything.
-    #[doc(hidden)]
     fn makes_progress(&self, _peer: &Peer, _store: &str) -> Option<bool> {
         None
     }
     /// Returns the Raft id of the candidate that is least busy with uploads and copies, if that is known.
-    #[doc(hidden)]
     async fn choose_copy_target(&self, _candidates: &[Peer]) -> Option<u64> {
         None
     }
@@ -255,7 +251,6 @@ impl ClusteredFileStore {
     }
 
     /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
-    #[doc(hidden)]
     pub async fn node_has_object(&self, node: &str, url: &str, key: &str) -> Result<bool> {
         if store_result_to_existence(self.part_of(node).stat(url).await)? {
             return Ok(true);

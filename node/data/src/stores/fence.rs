@@ -10,7 +10,7 @@ use std::{path::Path, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use glimpse_host::disk_space::is_on_network_file_system;
+use glimpse_base::disk_space::is_on_network_file_system;
 use glimpse_registry::restoring;
 use glimpse_store::{
     Result, Store, StoreError,
@@ -79,7 +79,6 @@ pub async fn write_fence(store: &dyn Store, old: &str, new: &str) -> Result<()> 
 
 /// Returns true unless a store's directory is known to be local, or is part of this node's data directory. A share
 /// that is mounted or linked there is not part of it. Blocks.
-#[doc(hidden)]
 pub fn may_be_shared(directory: &Path, data_dir: &Path) -> bool {
     if let (Ok(inner), Ok(outer)) = (directory.canonicalize(), data_dir.canonicalize())
         && inner.starts_with(outer)

@@ -11,7 +11,6 @@ use std::time::Duration;
 use glimpse_store::{Store, StoreError};
 use tokio::time::{sleep, timeout};
 
-#[doc(hidden)]
 pub use self::faults::{probe_servers, record_store_faults};
 pub use self::state::Health;
 use super::fence;

@@ -41,7 +41,7 @@ pub fn open(config: &Config, store: &StoreConfig) -> Arc<dyn Store> {
         outbound: Arc::new(Outbound::new(config, tls)),
         open_responses: Arc::default(),
     }));
-    around(Arc::new(driver), Arc::new(Reopen(store.settings("").retry)))
+    around(Arc::new(driver), Arc::new(Reopen(store.into())))
 }
 
 /// Fetches objects for the `http` driver, reusing open responses where possible.
@@ -83,7 +83,7 @@ impl OpenResponses {
         }
         responses.push((url.clone(), fetch));
         drop(responses);
-        glimpse_concurrency::spawn(async move {
+        glimpse_base::concurrency::spawn(async move {
             tokio::time::sleep(OPEN_RESPONSE_TTL).await;
             let is_unused = |(open_url, fetch): &(String, Fetch)| {
                 *open_url == url && fetch.reusable_offset() == Some(at)

@@ -11,10 +11,8 @@ use std::{
 };
 
 use async_trait::async_trait;
-use glimpse_registry::{
-    Error, Registry,
-    image::{ImageId, Timestamp},
-};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_registry::{Error, Registry};
 use glimpse_store::{
     Result, StoreError, Write,
     layers::{Call, Layer},
@@ -70,7 +68,6 @@ pub async fn forget_expired(registry: &Registry) -> Result<(), Error> {
 
 /// Makes every record of an unanswered delete end within `window`. One that was written while the registry's time was in
 /// the future would otherwise block uploads until then.
-#[doc(hidden)]
 pub async fn redate(registry: &Registry, window: Duration) -> Result<(), Error> {
     let notes = registry.read().await?.notes_under(PREFIX, usize::MAX)?;
     for (rest, note) in notes {

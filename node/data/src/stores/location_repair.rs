@@ -7,11 +7,11 @@
 use std::{cmp::Reverse, sync::Arc};
 
 use glimpse_http::outbound::without_credentials;
-use glimpse_registry::{
-    command::ImageData,
+use glimpse_model::{
     image::{Image, Location},
     status::Status,
 };
+use glimpse_registry::command::ImageData;
 
 use crate::{
     plane::DataPlane,
@@ -54,14 +54,12 @@ pub fn may_save(plane: &DataPlane, image: &Image, repaired: &Image) -> bool {
 
 /// Returns false if the node replaces a Glance without `enabled_backends`, which neither records nor shows the names of
 /// stores.
-#[doc(hidden)]
 pub fn has_store_names(plane: &DataPlane) -> bool {
     let glance = plane.config.glance.as_ref();
     glance.is_none_or(|report| !report.is_single_store)
 }
 
 /// Returns a copy of the image with the repairs that suit this node's registry, or `None` if it needs none.
-#[doc(hidden)]
 pub fn repair(plane: &DataPlane, image: &Image) -> Option<Arc<Image>> {
     // A caller may write the result back along with its own change, and Glance up to 32 logs in with the keys in the URL.
     let strips_credentials = !plane.config.registry.is_database();

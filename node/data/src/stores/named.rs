@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use glimpse_cache::Keep;
-use glimpse_registry::{copies::HOLDER, image::Location};
+use glimpse_model::{copies::HOLDER, image::Location};
 use glimpse_store::{Store, layers::Meter};
 
 use super::{

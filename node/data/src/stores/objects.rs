@@ -5,11 +5,10 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, Manifest};
-use glimpse_registry::{
-    command::UploadedData,
-    image::{ImageId, Location, ManifestRef},
-};
+use glimpse_model::image::{Location, ManifestRef};
+use glimpse_registry::command::UploadedData;
 use glimpse_store::{Stat, Store, StoreError, Stored, Write};
 
 use crate::{
@@ -50,7 +49,7 @@ pub async fn finish(
     } = received;
     let manifests = Arc::clone(&plane.manifests);
     let manifest = digests.manifest;
-    let keep = glimpse_concurrency::spawn_blocking(move || {
+    let keep = glimpse_base::concurrency::spawn_blocking(move || {
         let name = manifests.put(&manifest)?;
         Ok::<_, glimpse_cache::Error>((name, manifest))
     });
@@ -162,7 +161,6 @@ pub async fn remove_key_everywhere(named: &NamedStore, key: &str) -> Result<bool
 
 /// Fails with `InUse` if clones prevent the deletion of any of these locations of `image`. A store that cannot be
 /// queried does not block the deletion; it will reject the reaper's attempts for as long as clones exist.
-#[doc(hidden)]
 pub async fn refuse_cloned_locations(
     plane: &DataPlane,
     image: ImageId,

@@ -4,12 +4,11 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use glimpse_auth::Context;
-use glimpse_registry::{
-    Registry,
-    image::{Image, ImageId},
-};
+use glimpse_base::{ImageId, Secret};
+use glimpse_model::image::Image;
+use glimpse_registry::Registry;
 use glimpse_store::{
-    Result, Secret, StoreError,
+    Result, StoreError,
     projects::{Owners, Projects, User},
 };
 use http::HeaderMap;
@@ -112,7 +111,7 @@ pub async fn ensure_location_trusts(
         ensure_trust(&plane, &context, &headers, &image, &stores).await;
     });
     if timeout(TRUST_TIMEOUT, &mut creating).await.is_err() {
-        glimpse_concurrency::spawn(creating);
+        glimpse_base::concurrency::spawn(creating);
     }
 }
 

@@ -8,11 +8,8 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use glimpse_registry::{
-    Registry,
-    image::{ImageId, Timestamp},
-    lost_changes,
-};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_registry::{Registry, lost_changes};
 use glimpse_store::{Result, Store, StoreError};
 use jiff::{civil::Date, tz::Offset};
 

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::{
+use glimpse_base::concurrency::{
     fair_share::RoundRobin,
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
 };
@@ -63,7 +63,6 @@ pub struct Reader {
 
 impl Reader {
     /// Background work that no client waits for.
-    #[doc(hidden)]
     pub const BACKGROUND: Self = Self {
         class: ReadPriority::Prefetch,
         project: None,

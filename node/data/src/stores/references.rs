@@ -6,11 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_base::ImageId;
 use glimpse_http::outbound::without_credentials;
-use glimpse_registry::{
-    Error, View,
-    image::{ImageId, Location},
-};
+use glimpse_model::image::Location;
+use glimpse_registry::{Error, View};
 
 use crate::stores::{named::NamedStore, resolve::is_unnamed};
 

@@ -7,7 +7,8 @@
 use std::{borrow::Cow, sync::Arc};
 
 use async_trait::async_trait;
-use glimpse_registry::image::{Image, ImageId, Location};
+use glimpse_base::ImageId;
+use glimpse_model::image::{Image, Location};
 use glimpse_store::{
     Result, StoreError,
     layers::{self, Call, Layer, Operation},
@@ -25,7 +26,6 @@ pub fn is_unnamed(store: &str) -> bool {
 
 impl Stores {
     /// Returns the store to use for a location in the record of `image`, or `None` if this node has none. Does no I/O.
-    #[doc(hidden)]
     pub fn for_location(&self, image: ImageId, location: &Location) -> Option<Cow<'_, NamedStore>> {
         let url = &location.url;
         let by_name = self.get(&location.store);
@@ -57,7 +57,6 @@ impl Stores {
 
     /// Returns true if one of the image's locations names `store` or leads to it. The object under the image's ID there
     /// may then be the image's only copy, and must not be replaced or removed.
-    #[doc(hidden)]
     pub fn has_location_in(&self, image: &Image, store: &str) -> bool {
         image.is_in(store)
             || image.locations.iter().any(|location| {
@@ -149,8 +148,9 @@ impl Layer for AssumedLocation {
 
 #[cfg(test)]
 mod tests {
+    use glimpse_base::Secret;
     use glimpse_store::{
-        Secret, Store,
+        Store,
         file::{self, FileStore},
         rbd::{self, RbdStore},
         remote::Settings,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use glimpse_config::StoreConfig;
+use glimpse_store::remote::Settings;
 use glimpse_store::{
     Store, StoreError,
     layers::{Deadline, Limit, around, guarded},
@@ -43,7 +44,7 @@ fn open_layered_store(
 ) -> Result<Arc<dyn Store>, StoreError> {
     // Mark written objects with the store's name as well as the cluster. If two stores are the same bucket or pool
     // under different spellings, neither then cleans up the other's objects.
-    let settings = store.settings(&format!("{cluster}/{}", store.name));
+    let settings = Settings::new(store, &format!("{cluster}/{}", store.name));
     let deadline = Deadline(settings.timeout);
     let retry = settings.retry;
     let driver: Arc<dyn Store> = match store.kind.as_str() {

@@ -35,7 +35,7 @@ impl Shares {
         file: &Path,
         mut directories: impl Iterator<Item = &'a Path>,
     ) -> anyhow::Result<Self> {
-        let text = glimpse_text::read(file)?;
+        let text = glimpse_base::text::read(file)?;
         let shares = match serde_json::from_str(&text) {
             Ok(MetadataFile::One(share)) => vec![share],
             Ok(MetadataFile::Several(shares)) => shares,

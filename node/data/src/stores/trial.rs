@@ -4,10 +4,10 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use futures_util::{TryStreamExt as _, future::join_all};
+use glimpse_base::data_dir::read_store_roots;
 use glimpse_config::{Config, StoreConfig};
-use glimpse_host::data_dir::read_store_roots;
 use glimpse_http::outbound::redact_url;
-use glimpse_registry::image::{Image, Location};
+use glimpse_model::image::{Image, Location};
 use glimpse_store::{
     StoreError,
     file::{self, FileStore, Owner},

@@ -1,10 +1,7 @@
 //! Determines what a rejected `finish_upload` means by examining the image's current record.
 
-use glimpse_registry::{
-    command::UploadedData,
-    image::{Image, UploadId},
-    outcome::Rejection,
-};
+use glimpse_model::image::{Image, UploadId};
+use glimpse_registry::{command::UploadedData, outcome::Rejection};
 
 use super::UploadError;
 use crate::upload::pipeline::TransferError;
@@ -55,9 +52,10 @@ pub fn classify_rejection(
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
+    use glimpse_base::{ImageId, Timestamp};
     use glimpse_cache::CHUNK_SIZE;
-    use glimpse_registry::{
-        image::{Attributes, ImageId, Location, ManifestRef, Timestamp, Upload, Visibility},
+    use glimpse_model::{
+        image::{Attributes, Location, ManifestRef, Upload, Visibility},
         status::Status,
     };
 

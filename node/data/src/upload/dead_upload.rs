@@ -4,10 +4,9 @@
 //! which the registry refuses to renew or finish it. A crash part-way leaves the row in place, and the image accepts no
 //! new upload until the cleanup is complete.
 
-use glimpse_registry::{
-    Error as RegistryError, Registry,
-    image::{ImageId, Timestamp, UploadId, UploadRow},
-};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::image::{UploadId, UploadRow};
+use glimpse_registry::{Error as RegistryError, Registry};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::time::Instant;

@@ -2,7 +2,7 @@
 
 use glimpse_config::Config;
 use glimpse_format::{Inspection, InspectionRules, Inspector, VIRTUAL_DISK_FORMATS};
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 
 /// Returns the format inspection rules for an image's data.
 pub fn rules(image: &Image, config: &Config) -> InspectionRules {
@@ -19,7 +19,6 @@ pub fn rules(image: &Image, config: &Config) -> InspectionRules {
 
 /// Returns true if both waivers of `[image_format]` are set. They let in the truncated images that an earlier release
 /// has accepted.
-#[doc(hidden)]
 pub fn waives_new_data_checks(config: &Config) -> bool {
     let format = &config.image_format;
     !format.require_image_format_match && !format.gpt_safety_checks_nonfatal.is_empty()
@@ -43,20 +42,17 @@ fn is_saved_disk(image: &Image) -> bool {
 }
 
 /// Returns true if `length` bytes of data for `image` are a guest's whole raw disk, whatever they look like.
-#[doc(hidden)]
 pub fn is_whole_disk(image: &Image, length: u64) -> bool {
     image.attributes.disk_format.as_deref() == Some("raw")
         && glimpse_format::is_whole_disk(length, is_saved_disk(image))
 }
 
 /// Makes `inspector` accept what a guest may have written, if `image` is raw.
-#[doc(hidden)]
 pub fn allow_guest_data(inspector: Inspector, image: &Image) -> Inspector {
     inspector.allow_guest_data(is_saved_disk(image))
 }
 
 /// Returns the inspector for data that is uploaded or imported into `image`.
-#[doc(hidden)]
 pub fn inspector(image: &Image, config: &Config) -> Inspector {
     let inspector = inspector_with_rules(rules(image, config), config);
     let inspector = allow_guest_data(inspector, image);
@@ -70,7 +66,6 @@ pub fn inspector(image: &Image, config: &Config) -> Inspector {
 }
 
 /// Warns if a file such as a qcow2 is declared as raw, which is the default of the `openstack` client.
-#[doc(hidden)]
 pub fn warn_if_mislabeled(image: &Image, inspection: &Inspection) {
     if image.attributes.disk_format.as_deref() == Some("raw")
         && VIRTUAL_DISK_FORMATS.contains(&inspection.format)

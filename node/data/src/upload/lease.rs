@@ -9,12 +9,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_registry::{
-    Error as RegistryError, Registry,
-    command::Bounds,
-    image::{Image, ImageId, UploadId},
-    outcome::Rejection,
-};
+use glimpse_base::ImageId;
+use glimpse_model::image::{Bounds, Image, UploadId};
+use glimpse_registry::{Error as RegistryError, Registry, outcome::Rejection};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 

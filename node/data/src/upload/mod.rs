@@ -29,18 +29,17 @@ mod warm;
 
 pub(crate) use inspection::inspector_with_rules;
 pub use inspection::rules;
-#[doc(hidden)]
 pub use inspection::{
     allow_guest_data, inspector, is_whole_disk, waives_new_data_checks, warn_if_mislabeled,
 };
-
 use std::sync::Arc;
 
 use axum::body::Body;
 use glimpse_auth::signatures::Signature;
 use glimpse_http::{drain::DrainLimits, slots::Slot};
+use glimpse_model::image::Image;
 use glimpse_protocol::expected::ExpectedHashes;
-use glimpse_registry::{Error as RegistryError, Registry, image::Image};
+use glimpse_registry::{Error as RegistryError, Registry};
 use tokio::sync::oneshot;
 
 use self::task::UploadTask;
@@ -98,7 +97,7 @@ pub async fn run(plane: Arc<DataPlane>, job: UploadJob, slot: Slot) -> Result<()
     plane
         .data
         .tasks
-        .spawn(glimpse_trace::propagate(task.run(slot)));
+        .spawn(glimpse_base::trace::propagate(task.run(slot)));
     // The sender is dropped unused only if the task panicked or the runtime is shutting down.
     outcome.await.unwrap_or(Err(UploadError::Unknown))
 }
@@ -110,7 +109,6 @@ pub fn drain(plane: &DataPlane, body: Body) {
 }
 
 /// Like [`drain`], but counts against the share of `project`.
-#[doc(hidden)]
 pub fn drain_for_project(plane: &DataPlane, project: Option<&str>, body: Body) {
     let limits = DrainLimits::from_limits(&plane.config.limits);
     let tasks = &plane.data.tasks;

@@ -20,20 +20,18 @@ use std::{
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream::BoxStream};
-use glimpse_host::{
+use glimpse_base::{
+    ImageId,
     data_dir::{DataDirError, replace},
     disk_space::DiskSpace,
+    durable, sparse,
 };
-use glimpse_registry::{
-    View,
-    image::{Image, ImageId, UploadId},
-};
+use glimpse_model::image::{Image, UploadId};
+use glimpse_registry::View;
 use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore},
-    sparse,
 };
-use glimpse_text::durable;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -258,9 +256,10 @@ impl ResumableUploads {
     /// Returns the final state of the image's last resumable upload, if it has ended and is still on disk.
     pub async fn ended(&self, image: ImageId) -> Option<ResumableState> {
         let dir = self.dir.clone();
-        let read =
-            glimpse_concurrency::spawn_blocking(move || read_resumable_upload_state(&dir, image))
-                .await;
+        let read = glimpse_base::concurrency::spawn_blocking(move || {
+            read_resumable_upload_state(&dir, image)
+        })
+        .await;
         read.ok()?.ok()?.filter(|state| state.ended.is_some())
     }
 
@@ -505,7 +504,7 @@ impl ResumableUploads {
 async fn run_blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let done = glimpse_concurrency::spawn_blocking(work).await;
+    let done = glimpse_base::concurrency::spawn_blocking(work).await;
     let done = done.map_err(StoreError::unavailable)?;
     done.map_err(|error| StoreError::from_io(&error))
 }

@@ -8,14 +8,13 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_auth::signatures::Signature;
-use glimpse_concurrency::min_rate::MinRateMeter;
+use glimpse_base::{concurrency::min_rate::MinRateMeter, sparse};
 use glimpse_config::Config;
 use glimpse_format::{FormatError, Inspection, Inspector};
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
 use glimpse_store::{
     StoreError, Write,
     buffer::{BLOCK, Buffer, Buffers, DIRECT_ALIGNMENT, HUGE_PAGE_BYTES},
-    sparse,
 };
 use http_body::Body;
 use http_body_util::BodyExt;
@@ -269,7 +268,8 @@ where
 
 /// Verifies the signature against the data's digest. Runs on the blocking pool because a large key takes milliseconds.
 async fn verify_signature(signature: Arc<Signature>, hash: Vec<u8>) -> Result<(), TransferError> {
-    let fits = glimpse_concurrency::spawn_blocking(move || signature.matches_hash(&hash)).await;
+    let fits =
+        glimpse_base::concurrency::spawn_blocking(move || signature.matches_hash(&hash)).await;
     let fits =
         fits.map_err(|error| TransferError::Fault(format!("verifying the signature: {error}")))?;
     fits.then_some(()).ok_or(TransferError::NotSigned)

@@ -14,14 +14,12 @@ use std::sync::Arc;
 use axum::body::Body;
 use futures_util::future::BoxFuture;
 use glimpse_auth::signatures::Signature;
-use glimpse_concurrency::min_rate::MinRateMeter;
+use glimpse_base::{Timestamp, concurrency::min_rate::MinRateMeter, sparse::SparseWriter};
 use glimpse_http::slots::Slot;
+use glimpse_model::image::{Image, UploadId};
 use glimpse_protocol::expected::ExpectedHashes;
-use glimpse_registry::{
-    Registry,
-    image::{Image, Timestamp, UploadId},
-};
-use glimpse_store::{StoreError, sparse::SparseWriter};
+use glimpse_registry::Registry;
+use glimpse_store::StoreError;
 use http_body::Body as _;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -138,7 +136,7 @@ pub async fn begin(
 ) -> Result<Arc<ResumableUpload>, UploadError> {
     let tasks = plane.data.tasks.clone();
     // Run in a task, so that a client disconnect cannot leave this half done.
-    let begun = tasks.spawn(glimpse_trace::propagate(async move {
+    let begun = tasks.spawn(glimpse_base::trace::propagate(async move {
         claim_image_for_resumable_upload(&plane, &registry, &image, store, length).await
     }));
     begun.await.unwrap_or(Err(UploadError::Unknown))
@@ -158,7 +156,9 @@ pub async fn append(
         upload: part,
         request,
     };
-    let outcome = tasks.spawn(glimpse_trace::propagate(task.append_and_drain(body, slot)));
+    let outcome = tasks.spawn(glimpse_base::trace::propagate(
+        task.append_and_drain(body, slot),
+    ));
     outcome.await.map_err(|_| UploadError::Unknown)
 }
 

@@ -21,11 +21,15 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::BoxStream};
-use glimpse_registry::{View, image::ImageId, task::STAGING};
+use glimpse_base::{
+    ImageId,
+    sparse::{hole_bytes, nonzero_ranges},
+};
+use glimpse_model::import::STAGING;
+use glimpse_registry::View;
 use glimpse_store::{
     Capabilities, Listed, Result, Stat, Store, StoreError, Stored, Write,
     file::{self, FileStore, Owner},
-    sparse::{hole_bytes, nonzero_ranges},
 };
 
 use self::space::image_id_from_key;
@@ -422,7 +426,7 @@ mod tests {
         let parts = Staging::open(dir.path(), None, "one", 1000, 0, 100)
             .unwrap()
             .parts;
-        let upload = glimpse_registry::image::UploadId(1);
+        let upload = glimpse_model::image::UploadId(1);
         assert_eq!(parts.holds(ImageId([1; 16]), upload), Some(false));
         assert_eq!(parts.holds(ImageId([2; 16]), upload), None);
     }

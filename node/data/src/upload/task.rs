@@ -9,16 +9,13 @@ use std::{
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use futures_util::future::BoxFuture;
 use glimpse_auth::quotas::OwnerQuota;
+use glimpse_base::ImageId;
 use glimpse_cache::{Manifest, ManifestName};
 use glimpse_format::Inspector;
 use glimpse_http::slots::Slot;
+use glimpse_model::{image::UploadId, import::STAGING};
 use glimpse_registry::{
-    Error as RegistryError,
-    command::UploadedData,
-    events::Report,
-    image::{ImageId, UploadId},
-    outcome::Rejection,
-    task::STAGING,
+    Error as RegistryError, command::UploadedData, events::Report, outcome::Rejection,
 };
 use glimpse_store::StoreError;
 use tokio::sync::{OwnedMutexGuard, oneshot};

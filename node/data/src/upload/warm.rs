@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, Keep, Manifest, ManifestName, PendingChunks, chunk_index};
-use glimpse_registry::{image::ImageId, task::STAGING};
+use glimpse_model::import::STAGING;
 use glimpse_store::{StoreError, Stored, Write};
 
 use super::UploadJob;

@@ -4,10 +4,9 @@
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use glimpse_base::{concurrency::spawn_blocking, disk_space::DiskSpace};
 use glimpse_cluster::{Cluster, Peer};
-use glimpse_concurrency::spawn_blocking;
 use glimpse_config::StoreConfig;
-use glimpse_host::disk_space::DiskSpace;
 use glimpse_store::Capacity;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::timeout};
@@ -100,7 +99,6 @@ async fn fetch_server_capacity(named: &NamedStore) -> Option<(String, Capacity)>
 }
 
 /// Returns how many bytes this node can still write to a store, if that can be found out quickly.
-#[doc(hidden)]
 pub async fn free_space(plane: &Arc<DataPlane>, named: &NamedStore) -> Option<u64> {
     if named.store.projects().is_some() {
         // Each project's account has its own quota.

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_host::data_dir::{self, SOCKET};
+use glimpse_base::data_dir::{self, SOCKET};
 use serde::{Deserialize, Serialize};
 
 use super::{forecast::SpaceHistory, last_use::UseList};

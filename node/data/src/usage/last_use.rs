@@ -9,10 +9,8 @@ use std::{
     path::Path,
 };
 
-use glimpse_registry::{
-    image::{Image, ImageId, Timestamp},
-    query::Direction,
-};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{image::Image, query::Direction};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -260,7 +258,7 @@ pub async fn merge_last_uses_from_peers(plane: &DataPlane) -> Coverage {
 mod tests {
     use std::fs;
 
-    use glimpse_host::data_dir::SOCKET;
+    use glimpse_base::data_dir::SOCKET;
 
     use super::*;
 

@@ -8,11 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_registry::{
-    Result, View,
-    image::{Image, ImageId, Timestamp},
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::Image,
     query::{Comparison, Direction, Filter, ListQuery, SortKey, TimeColumn},
 };
+use glimpse_registry::{Result, View};
 use glimpse_replication::Fault;
 
 use super::{

@@ -9,18 +9,14 @@ mod file;
 mod forecast;
 pub mod last_use;
 pub mod listing;
-#[path = "../../../reports/usage.rs"]
-mod report;
 pub mod space;
 mod uploadable;
 
 use std::{sync::Arc, time::Duration};
 
-use glimpse_concurrency::spawn_blocking;
-use glimpse_registry::image::Timestamp;
+use glimpse_base::{Timestamp, concurrency::spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-#[doc(hidden)]
 pub use self::exchange::free_space;
 use crate::services::Services;
 

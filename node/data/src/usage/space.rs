@@ -7,7 +7,8 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_host::metrics::{label_value, set_gauge};
+use glimpse_base::metrics::{label_value, set_gauge};
+use glimpse_protocol::reports::usage::{ProjectRow, SpaceRow, Usage};
 use glimpse_registry::{Result, View, totals::CopyTotals};
 use glimpse_replication::Fault;
 use glimpse_store::Capacity;
@@ -15,9 +16,7 @@ use serde::Serialize;
 
 use super::{
     exchange::{self, Capacities},
-    forecast,
-    report::{ProjectRow, SpaceRow, Usage},
-    unix_seconds,
+    forecast, unix_seconds,
     uploadable::uploadable_bytes,
 };
 use crate::{
@@ -57,7 +56,7 @@ pub async fn refresh_usage_report(services: &Arc<Services>) -> Result<UsageRepor
     );
     nodes.insert(services.config.node.name.clone(), Some(own));
     let services = Arc::clone(services);
-    let built = glimpse_concurrency::spawn_blocking(move || {
+    let built = glimpse_base::concurrency::spawn_blocking(move || {
         build_usage_report(&services, &servers, &nodes)
     })
     .await;
@@ -81,7 +80,7 @@ fn build_usage_report(
         missing_nodes: missing.map(|(name, _)| name.clone()).collect(),
         ..Usage::default()
     };
-    report.add_projects(&view)?;
+    add_projects(&mut report, &view)?;
 
     // Records may name a store that is not configured, and a node that has left.
     let recorded = totals.keys().map(|(store, _)| store);
@@ -91,7 +90,7 @@ fn build_usage_report(
             let holders = totals.keys().filter(|(name, _)| name == store);
             let holders = holders.filter_map(|(_, node)| node.as_ref());
             for node in BTreeSet::from_iter(nodes.keys().chain(holders)) {
-                let row = SpaceRow::new(&totals, store, Some(node.as_str()), capacity_on(node));
+                let row = space_row(&totals, store, Some(node.as_str()), capacity_on(node));
                 report.nodes.push(row);
             }
             nodes.keys().try_fold(Capacity::default(), |sum, node| {
@@ -104,7 +103,7 @@ fn build_usage_report(
             capacity_on(own_name).filter(|_| nodes.len() == 1 || roster.is_shared(store))
         };
 
-        let mut row = SpaceRow::new(&totals, store, None, capacity);
+        let mut row = space_row(&totals, store, None, capacity);
         row.uploadable_bytes = if roster.is_per_node_store(store) {
             uploadable_bytes(&policy, &roster, store, |node| {
                 Some(capacity_on(node)?.free)
@@ -134,87 +133,83 @@ fn build_usage_report(
     Ok(report)
 }
 
-impl SpaceRow {
-    fn new(
-        totals: &CopyTotals,
-        store: &str,
-        node: Option<&str>,
-        capacity: Option<Capacity>,
-    ) -> Self {
-        let parts = totals.iter().filter(|((name, holder), _)| {
-            name == store && (node.is_none() || holder.as_deref() == node)
-        });
-        let copies: i128 = parts.clone().map(|(_, total)| total.copies).sum();
-        let bytes: i128 = parts.map(|(_, total)| total.bytes).sum();
-        Self {
-            name: node.unwrap_or(store).to_owned(),
-            store: node.map(|_| store.to_owned()),
-            copies: u64::try_from(copies).unwrap_or(u64::MAX),
-            used_bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
-            free_bytes: capacity.map(|capacity| capacity.free),
-            uploadable_bytes: None,
-            total_bytes: capacity.map(|capacity| capacity.total),
-            growth_bytes_per_day: None,
-            full_at: None,
-        }
+fn space_row(
+    totals: &CopyTotals,
+    store: &str,
+    node: Option<&str>,
+    capacity: Option<Capacity>,
+) -> SpaceRow {
+    let parts = totals.iter().filter(|((name, holder), _)| {
+        name == store && (node.is_none() || holder.as_deref() == node)
+    });
+    let copies: i128 = parts.clone().map(|(_, total)| total.copies).sum();
+    let bytes: i128 = parts.map(|(_, total)| total.bytes).sum();
+    SpaceRow {
+        name: node.unwrap_or(store).to_owned(),
+        store: node.map(|_| store.to_owned()),
+        copies: u64::try_from(copies).unwrap_or(u64::MAX),
+        used_bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
+        free_bytes: capacity.map(|capacity| capacity.free),
+        uploadable_bytes: None,
+        total_bytes: capacity.map(|capacity| capacity.total),
+        growth_bytes_per_day: None,
+        full_at: None,
     }
 }
 
-impl Usage {
-    fn add_projects(&mut self, view: &View) -> Result<()> {
-        let mut owners = view.usage_by_owner()?;
-        owners.retain(|(_, usage)| usage.images > 0);
-        owners.sort_by_key(|(_, usage)| Reverse(usage.live));
-        self.project_count = owners.len();
-        for (id, usage) in owners.into_iter().take(MAX_PROJECTS) {
-            self.projects.push(ProjectRow {
-                id,
-                name: None,
-                images: usage.images,
-                used_bytes: usage.live,
-            });
-        }
-        Ok(())
+fn add_projects(report: &mut Usage, view: &View) -> Result<()> {
+    let mut owners = view.usage_by_owner()?;
+    owners.retain(|(_, usage)| usage.images > 0);
+    owners.sort_by_key(|(_, usage)| Reverse(usage.live));
+    report.project_count = owners.len();
+    for (id, usage) in owners.into_iter().take(MAX_PROJECTS) {
+        report.projects.push(ProjectRow {
+            id,
+            name: None,
+            images: usage.images,
+            used_bytes: usage.live,
+        });
     }
+    Ok(())
+}
 
-    /// Replaces all series. An unknown value has no series.
-    fn update_metrics(&self, metrics: &DataMetrics, may_name_projects: bool) {
-        let families = [
-            &metrics.usage_used,
-            &metrics.usage_free,
-            &metrics.usage_full,
-        ];
-        for family in families {
-            family.clear();
-        }
-        for row in self.stores.iter().chain(&self.nodes) {
-            let labels = match &row.store {
-                Some(store) => vec![
-                    ("store", label_value(store)),
-                    ("node", label_value(&row.name)),
-                ],
-                None => vec![("store", label_value(&row.name)), ("node", String::new())],
-            };
-            let values = [Some(row.used_bytes), row.free_bytes, row.full_at];
-            for (family, value) in families.into_iter().zip(values) {
-                if let Some(value) = value {
-                    set_gauge(&family.get_or_create(&labels), value);
-                }
+/// Replaces all series. An unknown value has no series.
+fn update_metrics(report: &Usage, metrics: &DataMetrics, may_name_projects: bool) {
+    let families = [
+        &metrics.usage_used,
+        &metrics.usage_free,
+        &metrics.usage_full,
+    ];
+    for family in families {
+        family.clear();
+    }
+    for row in report.stores.iter().chain(&report.nodes) {
+        let labels = match &row.store {
+            Some(store) => vec![
+                ("store", label_value(store)),
+                ("node", label_value(&row.name)),
+            ],
+            None => vec![("store", label_value(&row.name)), ("node", String::new())],
+        };
+        let values = [Some(row.used_bytes), row.free_bytes, row.full_at];
+        for (family, value) in families.into_iter().zip(values) {
+            if let Some(value) = value {
+                set_gauge(&family.get_or_create(&labels), value);
             }
         }
-        metrics.usage_project.clear();
-        if !may_name_projects {
-            return;
-        }
-        for project in self.projects.iter().take(MAX_PROJECT_SERIES) {
-            let labels = vec![(
-                "project",
-                label_value(project.id.as_deref().unwrap_or_default()),
-            )];
-            set_gauge(
-                &metrics.usage_project.get_or_create(&labels),
-                project.used_bytes,
-            );
-        }
+    }
+    metrics.usage_project.clear();
+    if !may_name_projects {
+        return;
+    }
+    for project in report.projects.iter().take(MAX_PROJECT_SERIES) {
+        let labels = vec![(
+            "project",
+            label_value(project.id.as_deref().unwrap_or_default()),
+        )];
+        set_gauge(
+            &metrics.usage_project.get_or_create(&labels),
+            project.used_bytes,
+        );
     }
 }

@@ -9,10 +9,11 @@ use axum::{
     routing::get,
 };
 use glimpse_http::admin::console::{self, History, MAX_ROWS, Totals, cache_summary, has_token};
+use glimpse_protocol::reports::edge::EdgeStatus;
 use serde_json::{Value, json};
 
 use super::{Admin, build_json_off_thread, list_checks, run_check};
-use crate::{Edge, clock, data::boots, reports::EdgeStatus};
+use crate::{Edge, clock, data::boots};
 
 pub(super) fn console_router(edge: &Arc<Edge>) -> Router<Arc<Admin>> {
     let cache = get(async |State(admin)| build_json_off_thread(admin, cached_images).await);

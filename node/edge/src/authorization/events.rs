@@ -6,9 +6,9 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_config::AuthMode;
 use glimpse_protocol::tickets::{MAX_TICKETS, SUBSCRIBER};
-use glimpse_registry::image::ImageId;
 use http::Method;
 use serde_json::json;
 

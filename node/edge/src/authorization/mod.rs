@@ -12,21 +12,19 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use glimpse_concurrency::single_flight::SingleFlight;
+use glimpse_base::{ImageId, concurrency::single_flight::SingleFlight};
 use glimpse_http::slots::Slots;
-use glimpse_registry::image::ImageId;
 
+pub(crate) use self::{
+    events::listen_for_upstream_invalidations, offline_auth::OfflineAuthorizer,
+    upstream_check::fetch_upstream_image_record,
+};
 use crate::{
     caller::{Caller, Project},
     data::{EdgePlane, Image},
     error::EdgeError,
     grants::{Grant, Ticket},
     upstream,
-};
-
-pub(crate) use self::{
-    events::listen_for_upstream_invalidations, offline_auth::OfflineAuthorizer,
-    upstream_check::fetch_upstream_image_record,
 };
 
 /// Maximum number of authorizations that are revalidated concurrently in the background.
@@ -175,7 +173,7 @@ impl Authorizer {
         if renews {
             let this = Arc::clone(self);
             let caller = Arc::clone(caller);
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 this.authorize_upstream(&caller, id).await.map(drop)
             });
         }

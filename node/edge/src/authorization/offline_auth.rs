@@ -7,7 +7,7 @@ use glimpse_auth::{
     Auth, AuthRequest, Context,
     policy::{Policy, Target},
 };
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use http::Method;
 use serde_json::Value;
 

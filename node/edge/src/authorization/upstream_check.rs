@@ -5,9 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_client::header_text;
 use glimpse_protocol::tickets::{HEADER as TICKET, HIDES_PROPERTIES, PROJECT, SUBSCRIBER};
-use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use tokio::time::{Instant, timeout};
 
@@ -44,7 +44,7 @@ pub(super) async fn fetch_and_cache_authorization(
     match result {
         Ok((authorization, grant)) => {
             if authorizer.offline.is_some() && grant.roles.is_none() {
-                glimpse_concurrency::spawn(add_roles_to_grant(
+                glimpse_base::concurrency::spawn(add_roles_to_grant(
                     Arc::clone(&authorizer),
                     Arc::clone(&caller),
                     id,

@@ -88,7 +88,7 @@ impl Batcher {
         } else if queue.collected.len() == 1 {
             let batcher = Arc::clone(self);
             let reader = reader.clone();
-            glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+            glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
                 sleep(MAX_COLLECT_TIME).await;
                 batcher.flush(&reader, &mut batcher.0.lock());
             }));
@@ -105,7 +105,7 @@ impl Batcher {
         queue.running += 1;
         let batcher = Arc::clone(self);
         let reader = reader.clone();
-        glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+        glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
             request_chunks(&reader, chunks, reader.image.delta.offer()).await;
             batcher.end_request_and_flush(&reader);
         }));

@@ -17,9 +17,12 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, overlapping_chunks};
-use glimpse_protocol::boot_set::{BootSet, MAX_BOOT_CHUNKS};
-use glimpse_registry::image::ImageId;
+use glimpse_protocol::{
+    boot_set::{BootSet, MAX_BOOT_CHUNKS},
+    reports::edge::BootSetStatus,
+};
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -28,7 +31,6 @@ use tokio::time::Instant;
 use super::{ChunkStream, EdgePlane, FetchMethod, Reader};
 use crate::{
     caller::{self, CallerKey},
-    reports::BootSetStatus,
     upstream::Priority,
 };
 
@@ -100,7 +102,7 @@ impl Reader {
         let boot = match recordings.entry(key) {
             Entry::Occupied(boot) => boot.into_mut(),
             Entry::Vacant(entry) if may_record => {
-                glimpse_concurrency::spawn(
+                glimpse_base::concurrency::spawn(
                     self.with_priority(Priority::Interactive)
                         .prefetch_boot_set_chunks(),
                 );
@@ -143,7 +145,7 @@ impl Reader {
     pub(crate) async fn pin_boot_set(&self) -> bool {
         let plane = Arc::clone(&self.plane);
         let id = self.image.id;
-        let pinned = glimpse_concurrency::spawn_blocking(move || {
+        let pinned = glimpse_base::concurrency::spawn_blocking(move || {
             pin_boot_sets(&plane);
             plane.boots.pinned.lock().contains(&id)
         });
@@ -215,7 +217,7 @@ pub(crate) async fn merge_recordings_into_boot_sets(plane: &Arc<EdgePlane>, all:
     }
     if !plane.boots.pins_are_current.swap(true, Ordering::Relaxed) {
         let plane = Arc::clone(plane);
-        drop(glimpse_concurrency::spawn_blocking(move || pin_boot_sets(&plane)).await);
+        drop(glimpse_base::concurrency::spawn_blocking(move || pin_boot_sets(&plane)).await);
     }
     learned
 }

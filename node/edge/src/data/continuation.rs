@@ -28,7 +28,7 @@ impl Reader {
         let (token, refreshed_at) = stored.as_mut()?;
         if refreshed_at.elapsed() >= REFRESH_AFTER {
             *refreshed_at = Instant::now();
-            glimpse_concurrency::spawn(fetch_and_store_continuation_token(self.clone()));
+            glimpse_base::concurrency::spawn(fetch_and_store_continuation_token(self.clone()));
         }
         Some(token.clone())
     }
@@ -48,7 +48,8 @@ impl Reader {
             return Ok(());
         }
         // Use a task, so that a token that arrives after the timeout is still stored.
-        let task = glimpse_concurrency::spawn(fetch_and_store_continuation_token(self.clone()));
+        let task =
+            glimpse_base::concurrency::spawn(fetch_and_store_continuation_token(self.clone()));
         match timeout(self.plane.config.edge.health_timeout, task).await {
             Ok(Ok(Err(failure))) if failure.is_denial() => {
                 let authorizations = &self.plane.authorizations;

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_protocol::{
     batch::{self, DeltaError},
     delta_base::{self, BaseOffer, MAX_INDEX_WAIT, MIN_NEW_CHUNKS},
@@ -105,7 +105,7 @@ impl Reader {
         let guard = ended.clone().drop_guard();
         if !candidates.is_empty() {
             let reader = self.clone();
-            glimpse_concurrency::spawn(glimpse_trace::propagate(async move {
+            glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(async move {
                 let _guard = guard;
                 let offer = reader.negotiate_delta_base(candidates).await;
                 *reader.image.delta.offer.lock() = offer;

@@ -11,9 +11,9 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, ChunkRef, Manifest, ManifestName, chunk_len};
 use glimpse_protocol::{boot_set::BootSet, delta_base::Lineage, hashes::Algorithm};
-use glimpse_registry::image::ImageId;
 use http::HeaderValue;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};

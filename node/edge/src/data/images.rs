@@ -11,11 +11,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::{ImageId, concurrency::single_flight::SingleFlight};
 use glimpse_cache::{ChunkRef, Manifest, ManifestName, chunk_offset};
 use glimpse_client::header_text;
-use glimpse_concurrency::single_flight::SingleFlight;
 use glimpse_config::Config;
-use glimpse_registry::image::ImageId;
 use http::{HeaderMap, HeaderValue, Method};
 use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Semaphore, time::Instant};
@@ -289,7 +288,7 @@ impl EdgePlane {
         }
         let cache = Arc::clone(&self.cache);
         let others = self.images.all();
-        glimpse_concurrency::spawn_blocking(move || {
+        glimpse_base::concurrency::spawn_blocking(move || {
             // Keep the chunks that other images also use. Otherwise anyone who can create a corrupt image could evict
             // other images' chunks.
             let mut fetched: HashSet<_> = fetched.into_iter().filter_map(ChunkRef::name).collect();

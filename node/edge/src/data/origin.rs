@@ -95,7 +95,7 @@ async fn fetch_chunk_by_index(
 
     let len = reader.image.chunk_len(index);
     let decoded =
-        glimpse_concurrency::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
+        glimpse_base::concurrency::spawn_blocking(move || batch::decode(&frame.bytes, index, len));
     let decoded = decoded.await.or(Err(EdgeError::Busy))?;
     decoded.map(Fetched::Chunk).or(Err(batches::MISSING_CHUNK))
 }

@@ -2,9 +2,9 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use glimpse_base::metrics::Metrics;
 use glimpse_cache::Cache;
 use glimpse_config::LiveConfig;
-use glimpse_host::metrics::Metrics;
 use glimpse_http::{metrics::TransferMetrics, slots::Slots};
 use glimpse_protocol::batch::Encoder;
 use http::HeaderMap;

@@ -95,9 +95,10 @@ impl ChunkStream {
                     ..self.reader.clone()
                 };
                 // Only fill the cache. Keeping the bytes would pin the chunk until a slow client gets to it.
-                self.prefetches.spawn(glimpse_trace::propagate(async move {
-                    drop(reader.read_chunk_once(index).await)
-                }));
+                self.prefetches
+                    .spawn(glimpse_base::trace::propagate(async move {
+                        drop(reader.read_chunk_once(index).await)
+                    }));
             }
         }
     }

@@ -13,12 +13,12 @@ use std::{
 use axum::body::Body;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
+use glimpse_base::trace::{Span, TraceContext};
 use glimpse_cache::{
     Cache, ChunkName, ChunkRef, Damage, Error::Damaged, FillError, Keep, Permit, Source, Turn, Work,
 };
 use glimpse_config::Unverified;
 use glimpse_protocol::{image_use, tickets::CONTINUATION};
-use glimpse_trace::{Span, TraceContext};
 use http::{Method, Request, Response};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -10,7 +10,7 @@ use std::{
 
 use axum::body::{Body, to_bytes};
 use futures_util::future::join_all;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_config::peer_tls::revocations::MAX_LIST_BYTES;
 use http::Method;
 use tokio::time::timeout;
@@ -92,7 +92,11 @@ fn broadcast_revocations(site: &Site, peers: &[Peer], limit: Duration) {
     let list = site.tls.revocations().to_list();
     for peer in peers {
         if peer.is_up() && peer.id != Some(site.id) {
-            glimpse_concurrency::spawn(exchange_revocations(peer.clone(), list.clone(), limit));
+            glimpse_base::concurrency::spawn(exchange_revocations(
+                peer.clone(),
+                list.clone(),
+                limit,
+            ));
         }
     }
 }

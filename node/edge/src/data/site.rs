@@ -186,16 +186,16 @@ pub(super) async fn find_peer_with_chunk(reader: &Reader, index: u32) -> Option<
         let endpoint = peer.endpoint;
         let request = build_chunk_request(Method::HEAD, reader, index, true);
         // The request outlives this search, so that a silent peer is found to be down and delays no further searches.
-        checks.push(glimpse_concurrency::spawn(glimpse_trace::propagate(
-            async move {
+        checks.push(glimpse_base::concurrency::spawn(
+            glimpse_base::trace::propagate(async move {
                 let sent = endpoint.send(request, PoolKind::Own);
                 let response = endpoint
                     .await_with_health_checks(interval, sent)
                     .await
                     .ok()?;
                 (response.status() == StatusCode::OK).then_some(endpoint)
-            },
-        )));
+            }),
+        ));
     }
     let first = async {
         loop {

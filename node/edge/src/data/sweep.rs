@@ -42,7 +42,7 @@ pub(super) async fn await_chunk_from_full_download(
             return Ok(bytes);
         }
         if waiting.is_none() {
-            glimpse_concurrency::spawn(glimpse_trace::propagate(
+            glimpse_base::concurrency::spawn(glimpse_base::trace::propagate(
                 download_image_for_waiting_readers(reader.clone()),
             ));
         }

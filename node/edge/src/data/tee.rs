@@ -34,7 +34,7 @@ impl Tee {
         let permit = Arc::clone(&plane.images.tees).try_acquire_owned().ok()?;
         let plane = Arc::clone(plane);
         let (input, pieces) = mpsc::channel(QUEUE_CAPACITY);
-        let task = glimpse_concurrency::spawn(async move {
+        let task = glimpse_base::concurrency::spawn(async move {
             let _permit = permit;
             hash_and_cache_upload(&plane, pieces).await
         });

@@ -48,9 +48,9 @@ impl Reader {
         // Hashing a whole image must not compete with interactive reads, so use bulk priority or lower.
         let priority = self.priority.max(Priority::Bulk);
         let reader = Self::new(&self.plane, &self.caller, Arc::clone(&self.image), priority);
-        let task = AbortOnDropHandle::new(glimpse_concurrency::spawn(glimpse_trace::propagate(
-            verify_image(reader),
-        )));
+        let task = AbortOnDropHandle::new(glimpse_base::concurrency::spawn(
+            glimpse_base::trace::propagate(verify_image(reader)),
+        ));
         let handle = task.abort_handle();
         let work = task
             .map(|ended| ended.unwrap_or(Err(EdgeError::Busy)))
@@ -64,7 +64,7 @@ impl Reader {
     /// Does nothing if the image is so large that its chunks might have been evicted and need fetching again.
     pub(super) fn verify_in_background(&self) {
         if self.plane.fits_in_cache(&self.image) {
-            glimpse_concurrency::spawn(self.start_or_join_verification());
+            glimpse_base::concurrency::spawn(self.start_or_join_verification());
         }
     }
 }

@@ -6,7 +6,7 @@ mod table;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_registry::image::{ImageId, Timestamp};
+use glimpse_base::{ImageId, Timestamp};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use bytes::{Buf as _, BufMut as _};
+use glimpse_base::ImageId;
 use glimpse_http::serve::CountedStream;
-use glimpse_registry::image::ImageId;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{

@@ -7,13 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::{ImageId, concurrency::log_throttle::LogThrottle};
 use glimpse_cache::Mappings;
-use glimpse_concurrency::log_throttle::LogThrottle;
 use glimpse_config::NbdLimits;
 use glimpse_http::serve::{
     self, ACCEPT_RETRY_DELAY, CountedStream, LOCAL, LOG_INTERVAL, SocketFile,
 };
-use glimpse_registry::image::ImageId;
 use prometheus_client::metrics::counter::Counter;
 use tokio::{
     net::{TcpListener, TcpStream},

@@ -14,9 +14,8 @@ mod transmission;
 use std::{net::IpAddr, ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, overlapping_chunks, range_in_chunk};
-use glimpse_registry::image::ImageId;
-
 pub use listener::{Counters, Listener, Server};
 pub use remote::RemoteDisk;
 

@@ -3,11 +3,11 @@
 use std::{net::IpAddr, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_client::{
     Client, RangedImage,
     transfer::{Attempts, TransferError},
 };
-use glimpse_registry::image::ImageId;
 
 use super::{Disk, DiskError, split_range_by_chunk};
 

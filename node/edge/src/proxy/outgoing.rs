@@ -139,6 +139,6 @@ impl Drop for GatedBody {
         if self.body.is_end_stream() || *self.gate.borrow() != Gate::Open {
             return;
         }
-        glimpse_concurrency::spawn(self.drain.discard(std::mem::take(&mut self.body)));
+        glimpse_base::concurrency::spawn(self.drain.discard(std::mem::take(&mut self.body)));
     }
 }

@@ -17,8 +17,8 @@ use anyhow::{anyhow, bail};
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use bytes::Bytes;
+use glimpse_base::trace::Span;
 use glimpse_config::EdgeConfig;
-use glimpse_trace::Span;
 use http::{
     HeaderValue, Method, Request, Response, StatusCode, Uri, header,
     uri::{Authority, Scheme},

@@ -7,19 +7,19 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use glimpse_concurrency::{
+use glimpse_base::concurrency::{
     fair_share::RoundRobin,
     priority_semaphore::{Permit, PermitPolicy, PrioritySemaphore, Waiter},
     rate_limit::RateLimiter,
 };
 use glimpse_config::LinkConfig;
-use glimpse_protocol::batch::MAX_CHUNKS_PER_REQUEST;
+use glimpse_protocol::{batch::MAX_CHUNKS_PER_REQUEST, reports::edge::LinkStatus};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{caller::Project, reports::LinkStatus};
+use crate::caller::Project;
 
 /// Lower bound of the limit on concurrent chunk fetches. With only one, the link would be idle between two chunks.
 const MIN_CONCURRENCY: f64 = 2.0;

@@ -9,8 +9,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, future::BoxFuture};
-use glimpse_concurrency::min_rate::MinRateMeter;
-use glimpse_trace::Span;
+use glimpse_base::{concurrency::min_rate::MinRateMeter, trace::Span};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;

@@ -21,7 +21,6 @@ use crate::{
 const SECTOR: u64 = 512;
 
 /// Follows the tables of whichever format a stream is in.
-#[doc(hidden)]
 pub struct LengthCheck {
     /// The first format that is recognized decides, so formats that can contain others come first.
     formats: Vec<(&'static str, Box<dyn MinLength>)>,

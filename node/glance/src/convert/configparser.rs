@@ -14,9 +14,9 @@ pub(super) struct Sections(BTreeMap<String, BTreeMap<String, String>>);
 impl Sections {
     /// Reads and parses a file. `%(here)s` expands to the file's directory.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
+        let text = glimpse_base::text::read_at_most(path, MAX_FILE_BYTES)?;
         let mut sections = Self::default();
-        for section in glimpse_text::configparser::parse(&text)? {
+        for section in glimpse_base::text::configparser::parse(&text)? {
             let entries = section.entries.into_iter();
             let values = sections.0.entry(section.name).or_default();
             values.extend(entries.map(|entry| (entry.key, entry.value)));

@@ -1,7 +1,7 @@
 //! Converts Glance option values into Glimpse configuration values. Errors never include the value, which may be a
 //! secret.
 
-use glimpse_host::values::format_size;
+use glimpse_base::values::format_size;
 use toml::Value;
 
 use super::types::{self, ValueError};

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use glimpse_host::whole_file::{self, IfExists, PRIVATE};
+use glimpse_base::whole_file::{self, IfExists, PRIVATE};
 use glimpse_sql::{Cipher, Dialect, Target};
 
 use super::{
@@ -81,7 +81,7 @@ fn write_key_file(key: &str, path: &Path) -> io::Result<String> {
         whole_file::write(&path, PRIVATE, IfExists::Fail, |file| {
             writeln!(file, "{key}")
         })?;
-    } else if glimpse_text::read(&path)?.trim_end_matches(['\r', '\n']) != key {
+    } else if glimpse_base::text::read(&path)?.trim_end_matches(['\r', '\n']) != key {
         return Err(io::Error::other("the file exists and has other content"));
     }
     Ok(path.to_string_lossy().into_owned())

@@ -7,10 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use glimpse_config::{
-    Problem,
-    glance::{Converted, Reader, Report},
-};
+use glimpse_config::{Problem, glance::Report};
 
 use super::{
     Arguments, convert_glance_options,
@@ -67,72 +64,81 @@ const HARMLESS_LOSSES: [&str; 26] = [
     "variable ",
 ];
 
-pub(super) struct GlanceFiles;
+/// The result of a conversion.
+#[derive(Default)]
+pub(crate) struct Converted {
+    /// The keys that follow from Glance's options.
+    pub(crate) table: toml::Table,
+    /// The dotted keys and the values in the section `[glimpse]`.
+    pub(crate) own_keys: Vec<(String, String)>,
+    /// What the conversion found.
+    pub(crate) report: Report,
+}
 
-impl Reader for GlanceFiles {
-    fn convert(
-        &self,
-        file: &Path,
-        environment: &[(OsString, OsString)],
-    ) -> anyhow::Result<Converted> {
-        let mut draft = Draft::for_start();
-        let (mut options, files) = read_config_files(&[file.to_owned()], &mut draft)?;
-        apply_env_overrides(&mut options, environment.iter().cloned(), &mut draft);
-        for (name, value) in environment {
-            if let Some((name, value)) = name.to_str().zip(value.to_str()) {
-                draft.variables.insert(name.to_owned(), value.to_owned());
-            }
+/// Converts the files, starting from the path of `glance-api.conf`. Changes nothing, and calls no server.
+pub(crate) fn convert(
+    file: &Path,
+    environment: &[(OsString, OsString)],
+) -> anyhow::Result<Converted> {
+    let mut draft = Draft::for_start();
+    let (mut options, files) = read_config_files(&[file.to_owned()], &mut draft)?;
+    apply_env_overrides(&mut options, environment.iter().cloned(), &mut draft);
+    for (name, value) in environment {
+        if let Some((name, value)) = name.to_str().zip(value.to_str()) {
+            draft.variables.insert(name.to_owned(), value.to_owned());
         }
-
-        if let Some(url) = options.get_non_empty(DEFAULT, SELF_URL) {
-            draft.set(
-                "registry.worker_self_reference_url",
-                url,
-                &format_group_and_option(DEFAULT, SELF_URL),
-            );
-            options.remove(DEFAULT, SELF_URL);
-        }
-        if options.get_non_empty(DEFAULT, ENCRYPTION_KEY).is_some() {
-            let source = format_group_and_option(DEFAULT, ENCRYPTION_KEY);
-            draft.set(
-                "registry.encryption_key_file",
-                file.display().to_string(),
-                &source,
-            );
-            options.remove(DEFAULT, ENCRYPTION_KEY);
-        }
-        let arguments = Arguments {
-            with_database: true,
-            ..Arguments::default()
-        };
-        convert_glance_options(&mut options, &files, &arguments, &mut draft);
-        if !draft.has_writable_store() {
-            let why = "no supported store accepts uploads, so they would stay in this host's data directory";
-            draft.report_lost_option(format_group_and_option(DEFAULT, "enabled_backends"), why);
-        }
-
-        // Behind a load balancer, all clients have one address.
-        if options.is_true("oslo_middleware", PROXY_HEADERS) {
-            let source = format_group_and_option("oslo_middleware", PROXY_HEADERS);
-            draft.set("limits.connections_per_peer", 0_i64, &source);
-        }
-
-        let mut converted = Converted::default();
-        converted.report.staging_dir = draft.get_string("import.staging_dir").map(PathBuf::from);
-        converted.report.has_delayed_delete = options.is_true(DEFAULT, "delayed_delete");
-        converted.report.default_data_dir = choose_name_and_data_dir(&mut draft)?;
-        fill_report(&mut converted.report, &options, &draft);
-        converted.own_keys = own_keys(&options);
-        converted.table = draft.to_table();
-        Ok(converted)
     }
 
-    fn encryption_key(&self, file: &Path) -> anyhow::Result<Option<String>> {
-        let mut draft = Draft::default();
-        let (mut options, _) = read_config_files(&[file.to_owned()], &mut draft)?;
-        apply_env_overrides(&mut options, std::env::vars_os(), &mut draft);
-        Ok(options.get_non_empty(DEFAULT, ENCRYPTION_KEY))
+    if let Some(url) = options.get_non_empty(DEFAULT, SELF_URL) {
+        draft.set(
+            "registry.worker_self_reference_url",
+            url,
+            &format_group_and_option(DEFAULT, SELF_URL),
+        );
+        options.remove(DEFAULT, SELF_URL);
     }
+    if options.get_non_empty(DEFAULT, ENCRYPTION_KEY).is_some() {
+        let source = format_group_and_option(DEFAULT, ENCRYPTION_KEY);
+        draft.set(
+            "registry.encryption_key_file",
+            file.display().to_string(),
+            &source,
+        );
+        options.remove(DEFAULT, ENCRYPTION_KEY);
+    }
+    let arguments = Arguments {
+        with_database: true,
+        ..Arguments::default()
+    };
+    convert_glance_options(&mut options, &files, &arguments, &mut draft);
+    if !draft.has_writable_store() {
+        let why =
+            "no supported store accepts uploads, so they would stay in this host's data directory";
+        draft.report_lost_option(format_group_and_option(DEFAULT, "enabled_backends"), why);
+    }
+
+    // Behind a load balancer, all clients have one address.
+    if options.is_true("oslo_middleware", PROXY_HEADERS) {
+        let source = format_group_and_option("oslo_middleware", PROXY_HEADERS);
+        draft.set("limits.connections_per_peer", 0_i64, &source);
+    }
+
+    let mut converted = Converted::default();
+    converted.report.staging_dir = draft.get_string("import.staging_dir").map(PathBuf::from);
+    converted.report.has_delayed_delete = options.is_true(DEFAULT, "delayed_delete");
+    converted.report.default_data_dir = choose_name_and_data_dir(&mut draft)?;
+    fill_report(&mut converted.report, &options, &draft);
+    converted.own_keys = own_keys(&options);
+    converted.table = draft.to_table();
+    Ok(converted)
+}
+
+/// Returns `metadata_encryption_key`, which thus needs no file of its own.
+pub(crate) fn read_encryption_key(file: &Path) -> anyhow::Result<Option<String>> {
+    let mut draft = Draft::default();
+    let (mut options, _) = read_config_files(&[file.to_owned()], &mut draft)?;
+    apply_env_overrides(&mut options, std::env::vars_os(), &mut draft);
+    Ok(options.get_non_empty(DEFAULT, ENCRYPTION_KEY))
 }
 
 /// Returns the configuration keys in `[glimpse]`, with their values.

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::text::terminal::{escape_inline, escape_output};
 use glimpse_config::{Config, Problem};
-use glimpse_text::terminal::{escape_inline, escape_output};
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -30,7 +30,7 @@ impl Severity {
 
 /// The conversion report by category, for JSON output.
 #[derive(Default, Serialize)]
-pub(super) struct Report<'a> {
+pub struct Report<'a> {
     pub(super) lost: Vec<ReportEntry<'a>>,
     pub(super) dropped: Vec<ReportEntry<'a>>,
     pub(super) note: Vec<ReportEntry<'a>>,
@@ -61,7 +61,7 @@ pub(super) struct StoreDraft {
 
 /// The Glimpse configuration converted so far, and the entries of the conversion report.
 #[derive(Debug, Default)]
-pub(super) struct Draft {
+pub struct Draft {
     /// Whether a node starts from the result. It does by itself what some notes ask of the operator.
     pub(super) is_for_start: bool,
     /// The environment variables that Glance would have.
@@ -149,7 +149,7 @@ impl Draft {
     /// Removes unknown or unsupported settings until the configuration passes validation, and reports each removal.
     /// Problems that no removal fixes are reported too.
     pub(super) fn remove_invalid_settings(&mut self) {
-        while let Err(problems) = Config::from_table(self.to_table()) {
+        while let Err(problems) = Config::from_table(self.to_table(), crate::load::check_database) {
             if !problems
                 .iter()
                 .any(|problem| self.remove_setting_causing_problem(problem))
@@ -165,7 +165,7 @@ impl Draft {
     /// Adds a note for each converted value that names nothing or cannot work. An entry of a list is given by its
     /// position.
     pub(super) fn report_unusable_values(&mut self) {
-        let Ok(config) = Config::from_table(self.to_table()) else {
+        let Ok(config) = Config::from_table(self.to_table(), crate::load::check_database) else {
             return;
         };
         for Problem { key, mut message } in config.unusable_value_warnings() {
@@ -284,7 +284,7 @@ impl Draft {
     }
 
     /// Returns the lines of the report, most severe first and without duplicates.
-    pub(super) fn report_lines(&self) -> Vec<String> {
+    pub fn report_lines(&self) -> Vec<String> {
         let line = |(severity, option, why): &(Severity, String, String)| {
             escape_inline(&format!("{:<8} {option}: {why}", severity.label()))
         };
@@ -292,7 +292,7 @@ impl Draft {
     }
 
     /// Returns the entries of the report by category.
-    pub(super) fn report(&self) -> Report<'_> {
+    pub fn report(&self) -> Report<'_> {
         let mut report = Report::default();
         for (severity, source, message) in &self.report {
             let entries = match severity {
@@ -306,7 +306,7 @@ impl Draft {
     }
 
     /// Returns true if an omitted option changes the node's behaviour.
-    pub(super) fn has_lost_options(&self) -> bool {
+    pub fn has_lost_options(&self) -> bool {
         !self.report().lost.is_empty()
     }
 }

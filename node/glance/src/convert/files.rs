@@ -87,7 +87,7 @@ pub(super) fn read_config_files(
     let mut texts = Vec::new();
     let mut referred: Vec<PathBuf> = Vec::new();
     for path in paths {
-        let text = glimpse_text::read_at_most(&path, MAX_FILE_BYTES);
+        let text = glimpse_base::text::read_at_most(&path, MAX_FILE_BYTES);
         let text = text.with_context(|| path.display().to_string())?;
         referred.extend(files_named_in_config(&text));
         texts.push((path, text));

@@ -1,5 +1,5 @@
-//! `glimpse config from-glance`: converts Glance's configuration files, and reports on standard error what was left out
-//! and why. `table.rs` defines how each option is handled.
+//! Converts Glance's configuration files, and reports what was left out and why. `table.rs` defines how each option is
+//! handled.
 
 mod account;
 mod combined;
@@ -7,7 +7,7 @@ mod configparser;
 mod converters;
 mod database;
 mod database_parameters;
-mod direct;
+pub(crate) mod direct;
 mod draft;
 mod environment;
 mod files;
@@ -30,77 +30,29 @@ mod variables;
 
 use std::path::PathBuf;
 
-use draft::{Draft, Report, format_group_and_option};
+use draft::format_group_and_option;
+pub use draft::{Draft, Report};
 use files::FileLocator;
-use glimpse_text::{ini, terminal::escape_output};
+use glimpse_base::text::ini;
 use options::Options;
-use serde::Serialize;
 use table::Conversion;
 
-use crate::{
-    arguments::OutputFormat,
-    output::{CommandError, CommandResult, Output, print, print_json, print_message},
-};
-
-/// The exit code when an omitted option changes the node's behaviour.
-const EXIT_LOST_OPTIONS: u8 = 3;
-
-/// The arguments of `config from-glance`.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  \
-    glimpse config from-glance /etc/glance/glance-api.conf\n  \
-    glimpse config from-glance /etc/glance/glance-api.conf --with-database -o json")]
+/// What to convert, and what to do with Glance's database and its encryption key.
+#[derive(Debug, Default)]
 pub struct Arguments {
-    /// glance-api.conf, and other files or directories of *.conf files. Later ones override earlier ones
-    ///
-    /// glance-image-import.conf, glance.conf.d and glance-api.conf.d are found next to glance-api.conf and read in
-    /// Glance's order. You can also pass copies of the paste file, the policy file, the Swift references and the
-    /// property protections.
-    #[arg(required = true, value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Keep the metadata in Glance's database instead of the replicated registry
-    #[arg(long)]
-    with_database: bool,
-    /// Write Glance's metadata_encryption_key to this new file, and refer to the file in the configuration
-    #[arg(long, value_name = "FILE")]
-    encryption_key_file: Option<PathBuf>,
-    #[command(flatten)]
-    output: OutputFormat,
+    /// `glance-api.conf`, and other files or directories. Later ones override earlier ones.
+    pub files: Vec<PathBuf>,
+    /// Whether the metadata stays in Glance's database.
+    pub with_database: bool,
+    /// A new file for Glance's `metadata_encryption_key`.
+    pub encryption_key_file: Option<PathBuf>,
 }
 
-impl Default for Arguments {
-    fn default() -> Self {
-        Self {
-            files: Vec::new(),
-            with_database: false,
-            encryption_key_file: None,
-            output: OutputFormat {
-                output: Output::Table,
-            },
-        }
-    }
-}
-
-/// The output of `-o json`.
-#[derive(Serialize)]
-struct JsonOutput<'a> {
-    /// The TOML text, exactly as it is printed without `-o json`.
-    configuration: &'a str,
-    #[serde(flatten)]
-    report: Report<'a>,
-}
-
-/// Makes every command of this process accept `glance-api.conf` as its configuration file.
-#[doc(hidden)]
-pub fn accept_as_configuration() {
-    glimpse_config::glance::register(&direct::GlanceFiles);
-}
-
-/// Reads the files and the environment, and prints the configuration.
-pub fn run(arguments: &Arguments) -> CommandResult {
+/// Reads the files and the environment. Returns the text of the configuration, and the draft that reports what was left
+/// out.
+pub fn convert_files(arguments: &Arguments) -> anyhow::Result<(String, Draft)> {
     let mut draft = Draft::default();
-    let read = files::read_config_files(&arguments.files, &mut draft);
-    let (mut options, files) = read.map_err(|error| CommandError::Usage(format!("{error:#}")))?;
+    let (mut options, files) = files::read_config_files(&arguments.files, &mut draft)?;
     environment::apply_env_overrides(&mut options, std::env::vars_os(), &mut draft);
     convert_glance_options(&mut options, &files, arguments, &mut draft);
     for (key, _) in direct::own_keys(&options) {
@@ -109,25 +61,12 @@ pub fn run(arguments: &Arguments) -> CommandResult {
         draft.report_lost_option(format_group_and_option(direct::OWN_GROUP, &key), why);
     }
 
-    let text = draft.to_toml().map_err(|cause| cause.to_string())?;
+    let text = draft.to_toml()?;
     let text = format!(
         "# Written by `glimpse config from-glance`. It may contain passwords, so make it readable\n\
          # only by the node (chmod 0600).\n\n{text}"
     );
-    let code = if draft.has_lost_options() {
-        EXIT_LOST_OPTIONS
-    } else {
-        0
-    };
-    if arguments.output.output == Output::Json {
-        let document = JsonOutput {
-            configuration: &escape_output(&text),
-            report: draft.report(),
-        };
-        return Ok(print_json(&document, code));
-    }
-    print_message(&draft.report_lines().join("\n"));
-    Ok(print(&text, code))
+    Ok((text, draft))
 }
 
 fn convert_glance_options(

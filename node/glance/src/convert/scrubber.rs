@@ -46,7 +46,7 @@ impl Schedule {
     }
 
     fn add_file(&mut self, path: &Path) -> anyhow::Result<()> {
-        let text = match glimpse_text::read_at_most(path, MAX_FILE_BYTES) {
+        let text = match glimpse_base::text::read_at_most(path, MAX_FILE_BYTES) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(error.into()),

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use glimpse_base::values::parse_duration;
 use glimpse_config::Config;
-use glimpse_host::values::parse_duration;
 
 use super::{
     draft::{Draft, format_group_and_option},

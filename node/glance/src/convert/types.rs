@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-pub(super) use glimpse_text::ini::{boolean, strip, unquote};
+pub(super) use glimpse_base::text::ini::{boolean, strip, unquote};
 
 /// Why an option's value cannot be converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,10 +1,10 @@
 //! Reports Glance's Cinder and VMware stores. Leaving one out is a loss only if an image has no copy elsewhere.
 
+use anyhow::{anyhow, bail};
 use glimpse_config::RegistryConfig;
 use glimpse_sql::{Cipher, UnsupportedStores};
 
 use super::{draft::Draft, ini::DEFAULT, options::Options, stores::GlanceStore};
-use crate::{client::block_on, output::CommandError};
 
 /// Reports each such store. Reads Glance's database only if there is one and the draft uses that database.
 pub(super) fn report_unsupported_stores(
@@ -52,18 +52,17 @@ pub(super) fn report_unsupported_stores(
 fn count_unsupported_store_images(
     options: &Options,
     draft: &Draft,
-) -> Result<UnsupportedStores, CommandError> {
+) -> anyhow::Result<UnsupportedStores> {
     let Some(url) = draft.get_string("registry.url") else {
-        let advice =
-            "add --with-database, or run `glimpse registry import --dry-run` (docs/migrate.md)";
-        return Err(CommandError::Usage(advice.to_owned()));
+        bail!("add --with-database, or run `glimpse registry import --dry-run` (docs/migrate.md)");
     };
-    let database = RegistryConfig::default().database_at(url, None, None);
-    let mut database = database.map_err(|problem| problem.to_string())?;
+    let database = crate::database::at_url(&RegistryConfig::default(), url, None, None);
+    let mut database = database.map_err(|problem| anyhow!("{problem}"))?;
     let key = options.get_non_empty(DEFAULT, "metadata_encryption_key");
     database.cipher = key.and_then(|key| Cipher::new(key.as_bytes()));
-    block_on(async {
-        let counted = UnsupportedStores::from_database(&database).await;
-        counted.map_err(|cause| CommandError::Failed(cause.to_string()))
-    })
+
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    Ok(runtime.block_on(UnsupportedStores::from_database(&database))?)
 }

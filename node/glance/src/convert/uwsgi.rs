@@ -55,7 +55,7 @@ pub(super) fn convert_uwsgi_file(options: &mut Options, files: &FileLocator, dra
 }
 
 fn convert_listener(path: &Path, options: &mut Options, draft: &mut Draft) -> anyhow::Result<()> {
-    let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
+    let text = glimpse_base::text::read_at_most(path, MAX_FILE_BYTES)?;
     let entries = parse(&text);
     for (name, value) in &entries {
         convert_uwsgi_timeout(name, value, &format_group_and_option(GROUP, name), draft);

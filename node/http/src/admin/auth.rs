@@ -11,17 +11,18 @@ use axum::{
     middleware::Next,
     response::Response,
 };
-use glimpse_config::Config;
-use glimpse_host::data_dir::{
+use glimpse_base::data_dir::{
     DataDir, DataDirError,
     admin_token::{AdminToken, CHALLENGE_HEADER, FILE_NAME},
 };
+use glimpse_config::Config;
+use glimpse_protocol::reports::listener::TokenRequired;
 use http::{
     HeaderMap, HeaderValue, StatusCode,
     header::{AUTHORIZATION, WWW_AUTHENTICATE},
 };
 
-use super::{json, reports::listener::TokenRequired};
+use super::json;
 
 /// The token of an admin listener, and its file.
 #[derive(Debug)]

@@ -2,9 +2,8 @@
 
 use std::fmt::Display;
 
+use glimpse_protocol::reports::listener::CheckResult;
 use serde::{Deserialize, Serialize};
-
-use super::reports::listener::CheckResult;
 
 /// The name of the check that only gives configuration advice. Its findings do not mark a node or an edge as unhealthy.
 pub const ADVICE: &str = "configuration";
@@ -22,13 +21,11 @@ pub struct Finding {
 
 impl Finding {
     /// Formats the subject of a finding about an image's copies in a store.
-    #[doc(hidden)]
     pub fn format_image_in_store(image: impl Display, store: &str) -> String {
         format!("image {image} in store {store}")
     }
 
     /// Creates a finding about an image.
-    #[doc(hidden)]
     pub fn for_image(image: impl Display, wrong: impl Into<String>, remedy: &str) -> Self {
         Self::new(format!("image {image}"), wrong, remedy)
     }

@@ -1,9 +1,9 @@
 //! The metrics of the chunk cache.
 
+use glimpse_base::metrics::{Counter, Gauge, set_counter, set_gauge};
 use glimpse_cache::Cache;
-use glimpse_host::metrics::{Counter, Gauge, set_counter, set_gauge};
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of the cache of a node or an edge.
     pub struct CacheMetrics {
         cache_hits: Counter = "cache_hits_total",

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_host::{
+use glimpse_base::{
     disk_space::DiskSpace,
     metrics::{Family, Gauge, label_value, set_gauge},
 };
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Allows one measurement at a time, so that a hung disk blocks one thread rather than one per scrape.
 static LIMITER: Semaphore = Semaphore::const_new(1);
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of the file systems.
     pub struct DiskMetrics {
         disk_free: Family<DiskLabel, Gauge> = "disk_free_bytes",
@@ -47,7 +47,7 @@ impl DiskMetrics {
     pub async fn observe(self: Arc<Self>, directories: Vec<PathBuf>, keep_free: u64) {
         let observe = async move {
             let permit = LIMITER.acquire().await;
-            glimpse_concurrency::spawn_blocking(move || {
+            glimpse_base::concurrency::spawn_blocking(move || {
                 self.measure_disks(&directories, keep_free);
                 drop(permit);
             })
@@ -91,7 +91,7 @@ fn measure_file_system(directory: &Path) -> io::Result<(u64, u64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use glimpse_host::metrics::Metrics;
+    use glimpse_base::metrics::Metrics;
 
     use super::*;
 

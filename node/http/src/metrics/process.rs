@@ -2,14 +2,15 @@
 
 use std::sync::atomic::Ordering;
 
-use glimpse_host::{
+use glimpse_base::{
     metrics::{Counter, Gauge, set_counter, set_gauge, set_seconds},
-    overload::OverloadDetector,
     telemetry,
 };
 use rustix::time::{ClockId, clock_gettime};
 
-glimpse_host::metrics! {
+use crate::overload::OverloadDetector;
+
+glimpse_base::metrics! {
     /// The metrics of the process of a node or an edge.
     pub struct ProcessMetrics {
         node_ready: Gauge = "node_ready",
@@ -45,7 +46,7 @@ impl ProcessMetrics {
             overload.scheduling_delay().as_millis(),
         );
         set_counter(&self.log_dropped_lines, telemetry::dropped_lines());
-        let spans = &glimpse_trace::COUNTERS;
+        let spans = &glimpse_base::trace::COUNTERS;
         set_counter(
             &self.trace_exported_spans,
             spans.exported.load(Ordering::Relaxed),

@@ -2,11 +2,11 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use glimpse_host::metrics::{Counter, Family, Histogram, Metrics};
+use glimpse_base::metrics::{Counter, Family, Histogram, Metrics};
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics that a [`RequestRecorder`] updates.
     pub struct RequestMetrics {
         http_requests: Family<RequestLabels, Counter> = "http_requests_total",

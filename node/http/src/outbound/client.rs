@@ -10,11 +10,11 @@ use std::{
 };
 
 use axum::BoxError;
-use glimpse_config::{Config, OutboundConfig, UriFilter, no_proxy};
-use glimpse_tls::{
-    Trust,
+use glimpse_base::{
     http_client::{self, Proxies, format_request_error},
+    tls::Trust,
 };
+use glimpse_config::{Config, OutboundConfig, UriFilter, no_proxy};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use reqwest::{Client, Proxy, Response, Url};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -345,14 +345,14 @@ impl Outbound {
 
     fn build_client(&self, proxy: &str) -> Result<Client, BoxError> {
         let trust = Trust::new(self.tls.ca_file.as_deref(), self.tls.insecure);
-        let tls = match glimpse_tls::client_config(trust, None) {
+        let tls = match glimpse_base::tls::client_config(trust, None) {
             // The system has no CA certificates. Continue without trusting any, so that plain HTTP still works.
             Err(error) if matches!(trust, Trust::System) => {
                 tracing::warn!(
                     %error,
                     "cannot load the system's CA certificates, so https fetches will fail"
                 );
-                glimpse_tls::client_config(Trust::Nothing, None)
+                glimpse_base::tls::client_config(Trust::Nothing, None)
             }
             tls => tls,
         }?;

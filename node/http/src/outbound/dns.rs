@@ -34,7 +34,7 @@ impl Dns for SystemDns {
         let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
         // Use a separate task so that the permit is held for as long as the thread is busy, even if the caller is
         // cancelled.
-        let lookup = glimpse_concurrency::spawn(async move {
+        let lookup = glimpse_base::concurrency::spawn(async move {
             let _permit = permit;
             let found = tokio::net::lookup_host((name, 0)).await?;
             Ok(found.map(|address| address.ip()).collect())

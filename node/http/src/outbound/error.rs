@@ -1,6 +1,6 @@
 //! Errors of outbound fetches. Each has a message that is safe to show to a client, and a detailed cause for the log.
 
-use glimpse_tls::http_client::{causes, format_request_error};
+use glimpse_base::http_client::{causes, format_request_error};
 
 use super::filter::UrlRejected;
 

@@ -5,8 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
-use glimpse_concurrency::min_rate::MinRateMeter;
-use glimpse_tls::http_client::format_request_error;
+use glimpse_base::{concurrency::min_rate::MinRateMeter, http_client::format_request_error};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use reqwest::Response;
 use tokio::time::{Instant, sleep_until, timeout_at};

@@ -73,7 +73,6 @@ impl Client {
     }
 
     /// Returns the certificate or raw public key that the client presented in the TLS handshake.
-    #[doc(hidden)]
     pub fn certificate(&self) -> Option<&[u8]> {
         self.0.certificate.get().map(Vec::as_slice)
     }

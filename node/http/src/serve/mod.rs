@@ -35,10 +35,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use client::Client;
+use connection::ListenerState;
+use glimpse_base::{metrics::Metrics, tls::Certificate};
 use glimpse_cache::Mappings;
 use glimpse_config::{AdminConfig, Config, Limits, Network};
-use glimpse_host::{metrics::Metrics, tls::Certificate};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use tasks::ConnectionTasks;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     task::{unconstrained, yield_now},
@@ -47,20 +50,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::ConnectionMetrics;
-use connection::ListenerState;
-use tasks::ConnectionTasks;
-
-pub use client::Client;
 #[cfg(test)]
 pub(crate) use client::client;
 pub use file_reads::FileReads;
 pub use running::RunningListener;
-#[doc(hidden)]
 pub use send::TLS_WRITE_BYTES;
 pub use service::Service;
 pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};
-#[doc(hidden)]
 pub use uploads::{RunningUploads, UploadGuard};
 
 /// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
@@ -218,7 +215,6 @@ impl Server {
     }
 
     /// Counts this listener's uploads in `uploads`, which then decides how far they may outlast the drain timeout.
-    #[doc(hidden)]
     pub fn with_uploads(mut self, uploads: RunningUploads) -> Self {
         self.uploads = uploads;
         self
@@ -226,7 +222,6 @@ impl Server {
 
     /// Keeps at most about `bytes` of unsent data in each connection's socket, so that the order in which the service
     /// produces data is the order in which it crosses the link.
-    #[doc(hidden)]
     pub fn limit_unsent_bytes(&self, bytes: u32) -> io::Result<()> {
         // Accepted connections inherit the option.
         socket2::SockRef::from(&self.listener).set_tcp_notsent_lowat(bytes)

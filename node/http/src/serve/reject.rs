@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_base::concurrency::log_throttle::LogThrottle;
 use http::{HeaderName, Method, StatusCode};
 use rustix::process::{Resource, getrlimit};
 use tokio::{
@@ -79,7 +79,7 @@ impl ConnectionRejector {
             return;
         };
 
-        glimpse_concurrency::spawn(async move {
+        glimpse_base::concurrency::spawn(async move {
             let rest = async {
                 let mut head = Vec::with_capacity(MAX_HEAD_BYTES);
                 let read = tokio::time::timeout(HEAD_TIMEOUT, read_head(&mut stream, &mut head));

@@ -28,14 +28,13 @@ impl Server {
     ) -> RunningListener {
         RunningListener {
             address: self.address,
-            task: glimpse_concurrency::spawn(self.run(service, mappings, stop.clone())),
+            task: glimpse_base::concurrency::spawn(self.run(service, mappings, stop.clone())),
             stop,
             aborts_on_drop: false,
         }
     }
 
     /// Serves `router` in a new task. Unlike [`Self::spawn`], it is not compiled again in the calling crate.
-    #[doc(hidden)]
     pub fn spawn_router(self, router: Router, stop: CancellationToken) -> RunningListener {
         self.spawn(router, Mappings::default(), stop)
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Instant};
 
-use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_base::concurrency::log_throttle::LogThrottle;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use super::{BAD_REQUEST_LOG_INTERVAL, Counters, connection::ConnectionError};

@@ -39,7 +39,6 @@ const UPLOAD_TYPES: [&str; 3] = [
 ];
 
 /// The uploads that a process is receiving. Clones share their state.
-#[doc(hidden)]
 #[derive(Clone, Default)]
 pub struct RunningUploads(Arc<Mutex<State>>);
 
@@ -164,7 +163,6 @@ pub(super) fn is_upload<B>(request: &Request<B>) -> bool {
 }
 
 /// Counts as one running upload until it is dropped.
-#[doc(hidden)]
 pub struct UploadGuard {
     uploads: RunningUploads,
     task: Option<task::Id>,

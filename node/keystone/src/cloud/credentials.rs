@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_keystone::login::{Domain, Identity, LoginScope, Reference};
-use glimpse_tls::Trust;
+use glimpse_base::tls::Trust;
 use http::HeaderValue;
 use serde_json::Value;
 
-use crate::cloud::Cloud;
+use crate::{
+    cloud::Cloud,
+    login::{Domain, Identity, LoginScope, Reference},
+};
 
 /// Converts a token to an `X-Auth-Token` value that is marked sensitive, which keeps it out of logs.
 pub(crate) fn token_header(token: &str) -> anyhow::Result<HeaderValue> {
@@ -207,13 +209,13 @@ pub fn tls_config(cloud: &Cloud, url: &str) -> Result<rustls::ClientConfig, Stri
     // If `key` is not set, the certificate file also contains the key.
     let identity = certificate.as_deref();
     let identity = identity.map(|path| (path, key.as_deref().unwrap_or(path)));
-    glimpse_tls::client_config(trust, identity).map_err(|cause| {
+    glimpse_base::tls::client_config(trust, identity).map_err(|cause| {
         let setting = match cause {
-            glimpse_tls::Error::Trust(_) if ca_file.is_none() => return cause.to_string(),
-            glimpse_tls::Error::Trust(_) if ca_file == file("verify") => "verify",
-            glimpse_tls::Error::Trust(_) => "cacert",
-            glimpse_tls::Error::Key(_) if key.is_some() => "key",
-            glimpse_tls::Error::Certificate(_) | glimpse_tls::Error::Key(_) => "cert",
+            glimpse_base::tls::Error::Trust(_) if ca_file.is_none() => return cause.to_string(),
+            glimpse_base::tls::Error::Trust(_) if ca_file == file("verify") => "verify",
+            glimpse_base::tls::Error::Trust(_) => "cacert",
+            glimpse_base::tls::Error::Key(_) if key.is_some() => "key",
+            glimpse_base::tls::Error::Certificate(_) | glimpse_base::tls::Error::Key(_) => "cert",
         };
         format!("{setting}: {cause}")
     })

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_text::yaml;
+use glimpse_base::text::yaml;
 use serde_json::Value;
 
 use super::{Environment, nonempty_environment_variable};
@@ -22,7 +22,7 @@ const SKIPPED_ERRORS: [ErrorKind; 4] = [
 
 /// Reads and parses one file. The error does not include the path.
 pub(super) fn read_yaml_file(path: &Path) -> io::Result<Value> {
-    let text = glimpse_text::read_at_most(path, MAX_FILE_BYTES)?;
+    let text = glimpse_base::text::read_at_most(path, MAX_FILE_BYTES)?;
     let document = yaml::read(&text).map_err(io::Error::other)?;
     match document.into_json(&["insecure", "verify"]) {
         file @ (Value::Object(_) | Value::Null) => Ok(file),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, anyhow, bail};
-use glimpse_text::{ini, yaml};
+use glimpse_base::text::{ini, yaml};
 use serde_json::{Map, Value};
 
 use super::Cloud;

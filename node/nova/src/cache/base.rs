@@ -13,9 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::ImageId;
 use glimpse_config::NovaConfig;
-use glimpse_mount::layout::{ImageName, Layout, link_target, linked_image};
-use glimpse_registry::image::ImageId;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     fs::{FlockOperation, OFlags, fcntl_lock},
@@ -23,6 +22,8 @@ use rustix::{
     process::geteuid,
 };
 use sha1::{Digest as _, Sha1};
+
+use crate::mount::layout::{ImageName, Layout, link_target, linked_image};
 
 /// How long the edge waits for one of Nova's locks. Nova holds it for a whole download, so the edge tries again later.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,9 +6,9 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::ImageId;
 use glimpse_config::{NovaMode, NovaRule, nova_settings::NovaSettings};
-use glimpse_mount::layout::ImageName;
-use glimpse_registry::image::ImageId;
+use glimpse_edge::data::DataAttributes;
 use serde::Deserialize as _;
 use serde_json::Value;
 use wildmatch::WildMatch;
@@ -19,7 +19,7 @@ use super::{
     format::{self, QCOW2, RAW},
     settings::Obstacles,
 };
-use crate::data::DataAttributes;
+use crate::mount::layout::ImageName;
 
 /// The catalog holds this many times `edge.max_images`, which limits the images that the edge has fetched from.
 const CATALOG_SIZE_FACTOR: usize = 16;

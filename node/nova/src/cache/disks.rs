@@ -9,9 +9,9 @@ use std::{
 };
 
 use glimpse_format::qcow2::Header;
-use glimpse_mount::layout::linked_image;
 
 use super::base::{not_found_as_none, nova_cache_file_name, read_file_start};
+use crate::mount::layout::linked_image;
 
 /// How much of a disk is read. QEMU puts the backing file's name right after the header and its few extensions.
 const MAX_HEADER_BYTES: u64 = 8 << 10;

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use parking_lot::Mutex;
 
 use super::{Nova, base::nova_cache_file_name};

@@ -8,10 +8,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::disk_space::DiskSpace;
-use glimpse_mount::layout::ImageName;
+use glimpse_base::disk_space::DiskSpace;
 
 use super::{Nova, blocking, plan::choose_evictions, scan::ScannedFile};
+use crate::mount::layout::ImageName;
 
 /// How often the free space is checked between two updates, while the edge has space to give back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

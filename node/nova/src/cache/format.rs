@@ -5,9 +5,9 @@
 
 use glimpse_config::Config;
 use glimpse_format::{FormatError, InspectionRules, Inspector};
-use glimpse_mount::layout::ImageName;
 
 use super::catalog::Offer;
+use crate::mount::layout::ImageName;
 
 pub(super) const RAW: &str = "raw";
 pub(super) const QCOW2: &str = "qcow2";

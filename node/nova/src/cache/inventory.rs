@@ -11,9 +11,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_host::disk_space::DiskSpace;
-use glimpse_mount::layout::ImageName;
-use glimpse_registry::image::ImageId;
+use glimpse_base::{ImageId, disk_space::DiskSpace};
+use glimpse_edge::state_file::list_file_names;
 use rustix::{
     fs::{Access, AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, access, utimensat},
     io::Errno,
@@ -26,7 +25,7 @@ use super::{
     format::{RAW, qemu_format, raw_disk_name},
     plan::Attachment,
 };
-use crate::state_file::list_file_names;
+use crate::mount::layout::ImageName;
 
 const PARTIAL: &str = "part";
 pub(super) const TRANSLATION: &str = "translation";

@@ -9,8 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_mount::layout::ImageName;
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 
 use super::{
     Nova,
@@ -18,6 +17,7 @@ use super::{
     disks::BackingFiles,
     scan::{Disks, ScannedFile},
 };
+use crate::mount::layout::ImageName;
 
 /// Two changes of a directory within this time may give it the same modification time.
 const TIMESTAMP_RESOLUTION: Duration = Duration::from_secs(2);

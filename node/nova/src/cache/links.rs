@@ -8,13 +8,13 @@ use std::{
     os::unix::fs::{DirEntryExt as _, symlink},
 };
 
-use glimpse_mount::layout::{ImageName, link_target, linked_image};
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 
 use super::{
     Nova,
     base::{Entry, not_found_as_none, nova_cache_file_name},
 };
+use crate::mount::layout::{ImageName, link_target, linked_image};
 
 /// The links into the view at the latest scan: the inode and the target of each entry.
 #[derive(Default)]

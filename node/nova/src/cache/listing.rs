@@ -13,8 +13,9 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use backon::{BackoffBuilder as _, ExponentialBuilder};
+use glimpse_base::ImageId;
 use glimpse_config::nova_settings::NovaSettings;
-use glimpse_registry::image::ImageId;
+use glimpse_edge::caller::Caller;
 use http::Method;
 use serde_json::Value;
 use tokio::{
@@ -29,7 +30,6 @@ use super::{
     inventory,
     settings::Obstacles,
 };
-use crate::caller::Caller;
 
 const PAGE_SIZE: usize = 200;
 /// The size of the first page of changes, which is usually the only one.

@@ -1,8 +1,8 @@
 //! The metrics of Nova's image cache.
 
-use glimpse_host::metrics::{Counter, Family, Gauge, Labels, StateLabel};
+use glimpse_base::metrics::{Counter, Family, Gauge, Labels, StateLabel};
 
-glimpse_host::metrics! {
+glimpse_base::metrics! {
     /// The metrics of `[edge.nova]`.
     pub struct NovaMetrics {
         nova_images: Family<StateLabel, Gauge> = "edge_nova_images",

@@ -32,7 +32,6 @@ mod eviction;
 mod format;
 mod inventory;
 mod lazy;
-#[doc(hidden)]
 pub mod leave;
 mod link_check;
 mod links;
@@ -58,17 +57,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::blocking;
+use glimpse_base::concurrency::blocking;
 use glimpse_config::{NovaConfig, NovaMode};
-use glimpse_http::admin::doctor::Finding;
-use glimpse_mount::layout::{ImageName, Layout};
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-
-use self::base::BaseDirectory;
-pub use self::metrics::NovaMetrics;
-pub(crate) use self::update_loop::NovaCache;
-use crate::{
+use glimpse_edge::{
     account::{Account, AccountError, LOCALHOST},
     authorization::Authorizer,
     caller::Caller,
@@ -76,6 +67,14 @@ use crate::{
     error::EdgeError,
     upstream::Priority,
 };
+use glimpse_http::admin::doctor::Finding;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::base::BaseDirectory;
+pub use self::metrics::NovaMetrics;
+pub use self::update_loop::open;
+use crate::mount::layout::{ImageName, Layout};
 
 /// How soon the edge notices `glimpse edge leave`.
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! What `glimpse doctor` says about a correct host without failing it. All functions block on disk I/O.
 
-use glimpse_config::cloud::credentials::Credentials;
 use glimpse_http::admin::doctor::Finding;
+use glimpse_keystone::cloud::credentials::Credentials;
 
 use super::Nova;
 

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, fs, io, sync::Arc};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
+use glimpse_edge::{account::AccountError, caller::Caller};
 use tokio::sync::watch;
 
 use super::{Nova, blocking, entry_index::EntryIndex, listing::Listing, scan::Disks};
-use crate::{account::AccountError, caller::Caller};
 
 /// Authorizes the edge's login for the cached images after each successful listing.
 pub(super) async fn renew_authorizations_loop(

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use glimpse_host::metrics::StateLabel;
+use glimpse_base::{ImageId, metrics::StateLabel};
 use glimpse_http::admin::doctor::Finding;
-use glimpse_registry::image::ImageId;
+use glimpse_protocol::reports::edge::{BootReport, NovaImage, NovaStatus};
 use rustix::fs::{Access, access};
 
 use super::{Nova, NovaMetrics, link_check::LinkCheck, notes::kernel_allows_standby, settings};
-use crate::reports::{BootReport, NovaImage, NovaStatus};
 
 /// The state of one image. `docs/nova.md` explains each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

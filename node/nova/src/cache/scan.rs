@@ -3,7 +3,7 @@
 
 use std::{collections::HashSet, io};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 
 use super::{
     Nova,

@@ -13,10 +13,16 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{disk_space::DiskSpace, durable};
 use glimpse_cache::{CHUNK_SIZE, chunk_offset};
-use glimpse_host::disk_space::DiskSpace;
+use glimpse_edge::{
+    account::AccountError,
+    clock,
+    data::{ChunkStream, Reader},
+    error::EdgeError,
+    upstream::Priority,
+};
 use glimpse_protocol::hashes::Hashers;
-use glimpse_text::durable;
 use http::StatusCode;
 
 use super::{
@@ -26,13 +32,6 @@ use super::{
     catalog::Offer,
     format::{self, FormatCheck, RAW},
     inventory,
-};
-use crate::{
-    account::AccountError,
-    clock,
-    data::{ChunkStream, Reader},
-    error::EdgeError,
-    upstream::Priority,
 };
 
 /// Blocks of this many zeros become holes.

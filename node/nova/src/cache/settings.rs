@@ -79,7 +79,7 @@ pub(super) fn find_incompatible_settings(nova: &Nova) -> Vec<Finding> {
 fn selinux_denies_fuse() -> bool {
     // A boolean's file has its current value, and then its pending one.
     let has_value = |file: &str, value: char| {
-        glimpse_text::read(Path::new("/sys/fs/selinux").join(file))
+        glimpse_base::text::read(Path::new("/sys/fs/selinux").join(file))
             .is_ok_and(|text| text.starts_with(value))
     };
     has_value("enforce", '1') && has_value("booleans/virt_use_fusefs", '0')

@@ -11,11 +11,9 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::retries::Retries;
+use glimpse_base::{ImageId, concurrency::retries::Retries};
 use glimpse_config::Unverified;
 use glimpse_http::admin::doctor::Finding;
-use glimpse_mount::layout::ImageName;
-use glimpse_registry::image::ImageId;
 
 use super::{
     Nova,
@@ -32,6 +30,7 @@ use super::{
     scan::{Disks, ScannedFile, collect_cache_file_facts},
     seed::SeedError,
 };
+use crate::mount::layout::ImageName;
 
 /// The longest wait before the upstream is asked again for an image that has failed.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);

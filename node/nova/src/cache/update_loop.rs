@@ -8,8 +8,11 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use glimpse_config::NovaMode;
+use glimpse_edge::{account::Account, authorization::Authorizer, data::EdgePlane, nova::HostCache};
 use glimpse_http::admin::doctor::Finding;
+use glimpse_protocol::reports::edge::NovaStatus;
 use parking_lot::Mutex;
 use tokio::{
     sync::{oneshot, watch},
@@ -31,7 +34,6 @@ use super::{
     update::{OfferResults, Outcome, Updater},
     uses,
 };
-use crate::{account::Account, authorization::Authorizer, data::EdgePlane, reports::NovaStatus};
 
 /// How long the mount may take to show that it is running.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,8 +48,8 @@ const OTHER_BOOT_ID: &str = "the edge and the mount see different boot IDs";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
 
-/// Nova's image cache, as the rest of the edge sees it.
-pub(crate) struct NovaCache {
+/// Nova's image cache, as the edge sees it.
+struct NovaCache {
     nova: Arc<Nova>,
     lazy: OnceLock<Arc<LazyImages>>,
     report: Mutex<Report>,
@@ -55,46 +57,58 @@ pub(crate) struct NovaCache {
     links_removed: CancellationToken,
 }
 
-impl NovaCache {
-    /// Returns `None` if `[edge.nova]` is off.
-    pub(crate) fn new(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<Self>> {
-        let nova = Nova::new(plane, authorizer)?;
-        let report = Report::default();
-        report.set_metrics(&nova.metrics);
-        Some(Arc::new(Self {
-            nova,
-            lazy: OnceLock::new(),
-            report: Mutex::new(report),
-            links_removed: CancellationToken::new(),
-        }))
-    }
+/// Creates the cache of a starting edge, or returns `None` if `[edge.nova]` is off.
+pub fn open(plane: &Arc<EdgePlane>, authorizer: &Arc<Authorizer>) -> Option<Arc<dyn HostCache>> {
+    let nova = Nova::new(plane, authorizer)?;
+    let report = Report::default();
+    report.set_metrics(&nova.metrics);
+    Some(Arc::new(NovaCache {
+        nova,
+        lazy: OnceLock::new(),
+        report: Mutex::new(report),
+        links_removed: CancellationToken::new(),
+    }))
+}
 
-    /// Returns the login of `[edge.nova]`.
-    pub(crate) fn account(&self) -> Arc<Account> {
+impl HostCache for NovaCache {
+    fn account(&self) -> Arc<Account> {
         Arc::clone(&self.nova.account)
     }
 
-    /// Returns the part `edge.nova` of `/status`.
-    pub(crate) fn status(&self) -> NovaStatus {
+    fn status(&self) -> NovaStatus {
         let boots = self.lazy.get().map(|lazy| lazy.boots()).unwrap_or_default();
         self.report.lock().status(&self.nova, boots)
     }
 
-    /// Returns the findings for `glimpse doctor`. Blocks on disk I/O.
-    pub(crate) fn findings(&self) -> Vec<Finding> {
+    fn findings(&self) -> Vec<Finding> {
         let mut found = self.report.lock().findings();
         report::check_nova_host_setup(&self.nova, &mut found);
         found
     }
 
-    /// Returns the notes for `glimpse doctor`, which do not fail it. Blocks on disk I/O.
-    pub(crate) fn notes(&self) -> Vec<Finding> {
+    fn notes(&self) -> Vec<Finding> {
         let lacks_standby = self.report.lock().lacks_standby;
         super::notes::find_notes(&self.nova, lacks_standby)
     }
 
-    /// Runs until the future is dropped. Removes the links that no disk uses once `stopping` is cancelled.
-    pub(crate) async fn run(self: Arc<Self>, stopping: CancellationToken) {
+    fn run(self: Arc<Self>, stopping: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(self.fill(stopping))
+    }
+
+    fn wait_for_link_removal(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            let removed = self.links_removed.cancelled();
+            if self.lazy.get().is_some() && timeout(STOP_TIMEOUT, removed).await.is_err() {
+                tracing::warn!(
+                    "stopping before all unused links are removed from Nova's image cache"
+                );
+            }
+        })
+    }
+}
+
+impl NovaCache {
+    async fn fill(self: Arc<Self>, stopping: CancellationToken) {
         tracing::info!(
             instances_path = %self.nova.base.instances.display(),
             "[edge.nova] is on, so the edge fills Nova's image cache"
@@ -121,14 +135,6 @@ impl NovaCache {
             .await;
     }
 
-    /// Waits during a shutdown until the links that no disk uses are gone, so that Nova does not open one in vain.
-    pub(crate) async fn wait_for_link_removal(&self) {
-        let removed = self.links_removed.cancelled();
-        if self.lazy.get().is_some() && timeout(STOP_TIMEOUT, removed).await.is_err() {
-            tracing::warn!("stopping before all unused links are removed from Nova's image cache");
-        }
-    }
-
     /// Waits until the edge has its directories to itself. They may appear only after the edge has started.
     async fn create_and_lock_directories(&self) -> (File, Arc<LazyImages>, bool) {
         loop {
@@ -137,7 +143,7 @@ impl NovaCache {
                 nova.base.create_directories()?;
                 let lock = inventory::lock_edge_directory(&nova)?;
                 let is_on_network =
-                    glimpse_host::disk_space::is_on_network_file_system(&nova.base.instances)?;
+                    glimpse_base::disk_space::is_on_network_file_system(&nova.base.instances)?;
                 Ok((lock, LazyImages::open(&nova), is_on_network))
             });
             match opened.await {

@@ -8,8 +8,9 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::ImageId;
+use glimpse_edge::{caller::Caller, error::EdgeError};
 use glimpse_protocol::image_use;
-use glimpse_registry::image::ImageId;
 use http::StatusCode;
 use tokio::{
     sync::watch,
@@ -20,7 +21,6 @@ use super::{
     Nova, base::nova_cache_file_name, blocking, disks::find_instance_backing_files,
     entry_index::EntryIndex, inventory, listing::Listing,
 };
-use crate::{caller::Caller, error::EdgeError};
 
 /// How often an image is reported again while a disk uses it.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);

@@ -19,7 +19,7 @@ use std::{
 use glimpse_cache::CHUNK_SIZE;
 use rustix::fs::OFlags;
 
-use crate::layout::{ImageName, Layout};
+use crate::mount::layout::{ImageName, Layout};
 
 /// The header is this text, the image's size (little-endian), the boot ID, and a byte that is 1 if the image failed.
 const MAGIC: &[u8; 8] = b"GLMPMAP1";
@@ -134,7 +134,6 @@ impl ChunkMap {
     }
 
     /// Tells the mount that the edge is still preparing the image, so that an open goes on waiting.
-    #[doc(hidden)]
     pub fn report_progress(&self) -> io::Result<()> {
         self.file.set_modified(std::time::SystemTime::now())
     }

@@ -27,7 +27,7 @@ use glimpse_cache::{CHUNK_SIZE, chunk_index, chunk_offset};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot, time::timeout};
 
-use crate::{
+use crate::mount::{
     buffer::with_buffer,
     chunk_map::read_boot_id,
     layout::{BOOT_ID_ATTRIBUTE, LOOKUP_ATTRIBUTE, STANDBY_ATTRIBUTE},

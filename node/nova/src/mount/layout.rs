@@ -13,10 +13,10 @@ use std::{
     str::FromStr,
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use rustix::fs::{Mode, OFlags};
 
-use crate::chunk_map::{BOOT_ID_LEN, read_boot_id};
+use crate::mount::chunk_map::{BOOT_ID_LEN, read_boot_id};
 
 pub(crate) const ROOT: &str = ".glimpse";
 pub(crate) const VIEW: &str = "view";
@@ -116,7 +116,6 @@ impl Layout {
     }
 
     /// Returns the path of the Unix socket for lookups. It is no longer than the other, because such paths are limited.
-    #[doc(hidden)]
     pub fn lookup_socket(&self) -> PathBuf {
         self.root.join("look.sock")
     }
@@ -143,14 +142,12 @@ impl Layout {
     }
 
     /// Returns true if the view's open files would survive the death of the mount. This call blocks until it answers.
-    #[doc(hidden)]
     pub fn has_standby(&self) -> bool {
         rustix::fs::getxattr(self.view(), STANDBY_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
     }
 
     /// Returns true if the mount sees another boot ID than this process, and so takes its chunk maps for stale. This
     /// call blocks until the mount answers.
-    #[doc(hidden)]
     pub fn has_other_boot_id(&self) -> bool {
         let mut boot_id = [0_u8; BOOT_ID_LEN];
         rustix::fs::getxattr(self.view(), BOOT_ID_ATTRIBUTE, &mut boot_id).is_ok()

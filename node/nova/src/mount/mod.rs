@@ -10,9 +10,6 @@
 //! | `nova` | the source for Nova: backing files that the edge fills on request |
 //! | `api` | the source for `glimpse mount DIR`: range requests to any Image API |
 //! | `layout`, `chunk_map`, `wire` | the paths, the file and the protocol that the edge shares with `nova` |
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod api;
 mod buffer;
@@ -29,6 +26,5 @@ pub mod wire;
 
 pub use api::mount_api;
 pub use nova::mount_nova;
-#[doc(hidden)]
 pub use nova::{mount_nova_at, mount_nova_with_standby, run_standby};
 pub use session::Mount;

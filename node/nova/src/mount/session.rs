@@ -9,14 +9,14 @@ use std::{
 };
 
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
+use glimpse_base::concurrency::{BlockingTask, spawn_blocking};
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_concurrency::{BlockingTask, spawn_blocking};
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
-use crate::{filesystem::ImageFilesystem, layout::is_fuse_mount, source::Source};
+use crate::mount::{filesystem::ImageFilesystem, layout::is_fuse_mount, source::Source};
 
 const DEVICE: &str = "/dev/fuse";
 const ALREADY_MOUNTED: &str = "another process already serves a mount there";

@@ -4,7 +4,7 @@
 use std::{hash::Hash, io, ops::Range, pin::Pin, sync::Arc, time::SystemTime};
 
 use fuser::{FileHandle, FileType, INodeNo};
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use parking_lot::MappedMutexGuard;
 
 /// The names and types of the entries of a directory.

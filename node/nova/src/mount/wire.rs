@@ -9,7 +9,7 @@
 //! A lookup has a socket of its own. The mount sends an open message there. The edge sends any number of
 //! `LOOKUP_PROGRESS` bytes, then `LOOKUP_READY` if it can serve the image, and closes the connection.
 
-use crate::layout::ImageName;
+use crate::mount::layout::ImageName;
 
 /// The version of the protocol. The edge closes a connection that has a version it does not know.
 pub const VERSION: u8 = 1;
@@ -19,10 +19,8 @@ pub const OPEN_LEN: usize = 64;
 pub const MESSAGE_LEN: usize = 8;
 
 /// The edge is still checking the image, and receives data from its upstream.
-#[doc(hidden)]
 pub const LOOKUP_PROGRESS: u8 = 0;
 /// The edge can serve the image, which now has a backing file.
-#[doc(hidden)]
 pub const LOOKUP_READY: u8 = 1;
 
 const MAGIC: &[u8; 4] = b"GLMT";

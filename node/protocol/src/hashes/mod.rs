@@ -151,7 +151,6 @@ impl ImageHashers {
 
     /// Starts a thread that computes only `algorithm`, and lets up to `capacity` buffers wait for it. The MD5 digest
     /// that [`Self::finish`] returns is then empty.
-    #[doc(hidden)]
     pub fn start_without_md5(algorithm: Algorithm, capacity: usize) -> io::Result<Self> {
         HashThread::start("image-hash", capacity, move |pieces| {
             Some((Vec::new(), make_hashing_closure(algorithm)(pieces)))
@@ -201,7 +200,6 @@ impl Hashers {
     }
 
     /// Starts the threads of [`Hashers::start`], and lets up to `capacity` buffers wait for each.
-    #[doc(hidden)]
     pub fn start_with_capacity(
         algorithm: Option<Algorithm>,
         signed: Option<Algorithm>,

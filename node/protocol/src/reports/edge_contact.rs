@@ -1,6 +1,4 @@
-//! What an edge tells its upstream about itself. The crates `edge` and `data` both compile this file.
-//!
-//! A node may hear from an older edge, so every new field must be an `Option`.
+//! What an edge tells its upstream about itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,23 +8,23 @@ const MAX_PROBLEM_BYTES: usize = 300;
 
 /// The field `edge` in a request to `/v2/glimpse/v1/events`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct EdgeReport {
+pub struct EdgeReport {
     /// Stays the same across restarts. Other clients cannot guess it, so they cannot replace this edge's report.
-    pub(crate) id: String,
-    pub(crate) name: String,
-    pub(crate) host: String,
-    pub(crate) version: String,
-    pub(crate) problems: Vec<String>,
+    pub id: String,
+    pub name: String,
+    pub host: String,
+    pub version: String,
+    pub problems: Vec<String>,
     /// The number of problems, including those that are not listed.
-    pub(crate) problem_count: usize,
+    pub problem_count: usize,
     /// The bytes that have come from other edges and from the upstream since the edge started.
-    pub(crate) peer_bytes: Option<u64>,
-    pub(crate) upstream_bytes: Option<u64>,
+    pub peer_bytes: Option<u64>,
+    pub upstream_bytes: Option<u64>,
 }
 
 impl EdgeReport {
     /// Returns a copy of bounded size without control characters. Both the sender and the receiver apply this.
-    pub(crate) fn bounded(&self) -> Self {
+    pub fn bounded(&self) -> Self {
         let problems = self.problems.iter().take(MAX_PROBLEMS);
         Self {
             id: shorten(&self.id, MAX_LABEL_BYTES),

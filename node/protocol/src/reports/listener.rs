@@ -1,23 +1,23 @@
-//! The responses that the admin listeners of nodes and edges share. The crates `http` and `cli` both compile this file.
+//! The responses that the admin listeners of nodes and edges share.
 
 use serde::{Deserialize, Serialize};
 
 /// The body of the 401 response to a command without the admin token.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct TokenRequired {
-    pub(crate) error: String,
-    pub(crate) token_file: String,
+pub struct TokenRequired {
+    pub error: String,
+    pub token_file: String,
     /// The address that the listener is bound to.
-    pub(crate) listen: String,
+    pub listen: String,
     /// The answer to the request's challenge, if it had one.
-    pub(crate) proof: Option<String>,
+    pub proof: Option<String>,
 }
 
 /// The response to `POST /doctor/{check}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CheckResult<F> {
-    pub(crate) well: bool,
+pub struct CheckResult<F> {
+    pub well: bool,
     /// The number of findings, including those that are not listed.
-    pub(crate) found: usize,
-    pub(crate) findings: Vec<F>,
+    pub found: usize,
+    pub findings: Vec<F>,
 }

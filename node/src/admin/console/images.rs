@@ -4,20 +4,19 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{extract::State, response::Response};
+use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
-    holds,
     peers::reports,
+    records::holds,
     usage::last_use::{self, Coverage},
 };
 use glimpse_http::{
     admin::{blocking, console::parameter, error_response},
     outbound::without_credentials,
 };
-use glimpse_registry::{
-    Result, View,
-    image::{Image, ImageId},
-};
+use glimpse_model::image::Image;
+use glimpse_registry::{Result, View};
 use glimpse_workers::replicator::CopyCounter;
 use http::{StatusCode, Uri};
 use serde::Serialize;

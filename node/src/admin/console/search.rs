@@ -11,18 +11,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::{ImageId, values::parse_duration};
 use glimpse_data::usage::{last_use::Coverage, listing::UseQuery};
-use glimpse_host::values::parse_duration;
 use glimpse_http::admin::console::parameter;
-use glimpse_registry::{
-    Result, View,
+use glimpse_model::{
     collation::fold_case_and_accents,
-    image::{Image, ImageId, Visibility},
+    image::{Image, Visibility},
     query::{
         Direction, Filter, ListQuery, MemberFilter, Scope, SortKey, TextColumn, VisibilityFilter,
     },
     status::Status,
 };
+use glimpse_registry::{Result, View};
 use glimpse_workers::replicator::CopyCounter;
 use http::Uri;
 

@@ -6,13 +6,14 @@ use axum::{
     extract::{Request, State},
     response::Response,
 };
+use glimpse_base::build;
 use glimpse_data::copies::roster;
-use glimpse_host::build;
 use glimpse_http::admin::{
     blocking,
     console::{cache_summary, has_token},
     json,
 };
+use glimpse_protocol::reports::operations::WorkerStatus;
 use glimpse_workers::{framework::notes, snapshotter};
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -21,7 +22,6 @@ use super::timestamp_to_unix_seconds;
 use crate::{
     admin::{Admin, workers},
     app::App,
-    reports::operations::WorkerStatus,
 };
 
 /// `GET /console/api/summary`

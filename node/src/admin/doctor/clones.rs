@@ -7,11 +7,9 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use glimpse_registry::{
-    Result,
-    image::{Image, Timestamp},
-    status::Status,
-};
+use glimpse_base::Timestamp;
+use glimpse_model::{image::Image, status::Status};
+use glimpse_registry::Result;
 use glimpse_workers::Finding;
 
 use crate::app::App;

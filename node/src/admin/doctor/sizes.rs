@@ -3,11 +3,11 @@
 //! Nova and Cinder repeat a failed upload without rewinding the file. The hashes of such an image match the part that
 //! was stored, so only its size can reveal the loss. A size proves nothing, so these findings are warnings.
 
-use glimpse_registry::{
-    Registry, Result,
+use glimpse_model::{
     image::{Image, Visibility},
     status::Status,
 };
+use glimpse_registry::{Registry, Result};
 use glimpse_workers::{Finding, Report};
 
 /// The tag with which an operator or owner says that an image is intact.

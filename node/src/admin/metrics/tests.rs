@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
+use glimpse_base::metrics::Description;
 use glimpse_data::metrics::DataMetrics;
-use glimpse_host::metrics::Description;
 
 use super::register_all;
 

@@ -1,11 +1,10 @@
 //! Collects a worker's status and settings for `/workers` and the console.
 
-use glimpse_host::timestamp;
-use glimpse_registry::{Registry, image::Timestamp};
+use glimpse_base::{Timestamp, timestamp};
+use glimpse_protocol::reports::operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus};
+use glimpse_registry::Registry;
 use glimpse_workers::{Report, Work, WorkerControl, framework::notes};
 use serde_json::json;
-
-use crate::reports::operations::{NamedFinding, WorkDone, WorkerProgress, WorkerStatus};
 
 pub(in crate::admin) fn collect(registry: &Registry, worker: &WorkerControl) -> WorkerStatus {
     let now = registry.clock();

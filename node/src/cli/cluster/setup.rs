@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::{ArgGroup, Args};
+use glimpse_base::{Timestamp, data_dir::DataDir, timestamp};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile},
     output::{CommandError, CommandResult, print_message},
@@ -14,8 +15,6 @@ use glimpse_cli::{
 };
 use glimpse_cluster::{JoinTokens, TOKEN_PREFIX, create_ca, create_tokens, join, join_with_token};
 use glimpse_config::{Config, ConfigError};
-use glimpse_host::{data_dir::DataDir, timestamp};
-use glimpse_registry::image::Timestamp;
 use serde_json::json;
 
 use crate::cli::{host_checks::check_directory_writable_or_creatable, service_user};
@@ -51,7 +50,7 @@ pub(in crate::cli) struct Join {
 /// Loads the configuration of a node that is about to get the cluster's CA.
 fn load_config_allowing_missing_ca(common: &ConfigAndOutput) -> Result<Config, ConfigError> {
     let file = common.config.or_packaged_config().path();
-    Config::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
+    glimpse_glance::load_without_cluster_ca(file.as_deref(), std::env::vars_os())
 }
 
 pub(super) fn create_ca_and_join_tokens(
@@ -75,7 +74,8 @@ pub(super) fn create_ca_and_join_tokens(
 /// and a new one keeps the old cluster's nodes and tokens out.
 pub(in crate::cli) fn ensure_ca_for_restore(file: &ConfigFile) -> Result<(), CommandError> {
     if file.load().is_err() {
-        let config = Config::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())?;
+        let config =
+            glimpse_glance::load_without_cluster_ca(file.path().as_deref(), std::env::vars_os())?;
         create_ca(&config, false)?;
         print_message(
             "created a new cluster CA: run `glimpse cluster token` for each node that is to join",
@@ -169,7 +169,7 @@ impl Join {
             (None, Some(path)) if path != Path::new("-") => path,
             _ => return read_token_from_stdin(),
         };
-        glimpse_text::read_at_most(path, MAX_TOKEN_FILE_BYTES)
+        glimpse_base::text::read_at_most(path, MAX_TOKEN_FILE_BYTES)
             .map_err(|cause| CommandError::Usage(format!("{}: {cause}", path.display())))
     }
 }

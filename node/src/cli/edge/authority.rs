@@ -10,6 +10,7 @@ use std::{
     path::Path,
 };
 
+use glimpse_base::whole_file::{IfExists, PendingFile};
 use glimpse_cli::output::{CommandError, print_message};
 use glimpse_config::{
     EdgeSiteConfig,
@@ -18,7 +19,6 @@ use glimpse_config::{
         site::SiteTls,
     },
 };
-use glimpse_host::whole_file::{IfExists, PendingFile};
 
 const CERT: &str = "ca.pem";
 const KEY: &str = "ca.key";
@@ -97,7 +97,7 @@ fn create_ca(dir: &Path) -> Result<(), CommandError> {
 
 /// Returns true if the CA's directory lists the certificate `id`.
 pub(super) fn is_in_issued_certificate_list(dir: &Path, id: &str) -> bool {
-    let issued = glimpse_text::read(dir.join(ISSUED)).unwrap_or_default();
+    let issued = glimpse_base::text::read(dir.join(ISSUED)).unwrap_or_default();
     issued.lines().any(|line| line.starts_with(id))
 }
 
@@ -124,7 +124,7 @@ fn append_issued_certificate_id(dir: &Path, id: &str) -> io::Result<()> {
 }
 
 pub(super) fn read_pem_file(path: &Path) -> Result<String, CommandError> {
-    glimpse_text::read_pem(path).map_err(|cause| path_error(path, cause))
+    glimpse_base::text::read_pem(path).map_err(|cause| path_error(path, cause))
 }
 
 /// Replaces a file atomically and durably.

@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use clap::{ArgGroup, Args};
+use glimpse_base::ImageId;
 use glimpse_cache::Mappings;
 use glimpse_cli::{
     client::{ServerOptions, block_on},
@@ -14,7 +15,6 @@ use glimpse_client::escape;
 use glimpse_config::{Limits, NbdLimits};
 use glimpse_edge::nbd::{self, Counters, Disk as _, Listener, RemoteDisk};
 use glimpse_http::serve::SocketFile;
-use glimpse_registry::image::ImageId;
 use serde_json::json;
 use tokio::{
     net::TcpListener,

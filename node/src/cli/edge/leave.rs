@@ -10,8 +10,10 @@ use glimpse_cli::{
     packaged::{EDGE_FILE, find_usable_config},
 };
 use glimpse_config::NovaConfig;
-use glimpse_edge::leave::{Host, find_guests_on_mount};
-use glimpse_mount::layout::Layout;
+use glimpse_nova::{
+    cache::leave::{Host, find_guests_on_mount},
+    mount::layout::Layout,
+};
 use serde::Serialize;
 
 use crate::cli::service_user;

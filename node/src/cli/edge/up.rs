@@ -7,6 +7,10 @@ use std::{
 };
 
 use clap::Args;
+use glimpse_base::{
+    values::{format_size, parse_size},
+    whole_file::IfExists,
+};
 use glimpse_cli::{
     arguments::OutputFormat,
     client::block_on,
@@ -14,14 +18,8 @@ use glimpse_cli::{
     output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
 use glimpse_client::{Client, Login, NO_IMAGE_API, StallPolicy};
-use glimpse_config::{
-    ClusterTls, Config, EdgeSiteConfig, Problem,
-    cloud::{self, Cloud},
-};
-use glimpse_host::{
-    values::{format_size, parse_size},
-    whole_file::IfExists,
-};
+use glimpse_config::{ClusterTls, Config, EdgeSiteConfig, Problem};
+use glimpse_keystone::cloud::{self, Cloud};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -92,7 +90,7 @@ pub(super) fn configure_and_start_edge(up: &Up) -> CommandResult {
     if up.no_start {
         return Ok(code);
     }
-    let config = Config::load(Some(&up.config), std::env::vars_os())?;
+    let config = glimpse_glance::load_config(Some(&up.config), std::env::vars_os())?;
     Ok(serve_until_stopped(config))
 }
 
@@ -144,7 +142,8 @@ impl Up {
             if_exists,
         )
         .map_err(|cause| path_error(&file, cause))?;
-        let config = Config::load(Some(written.temporary_path()), std::env::vars_os())?;
+        let config =
+            glimpse_glance::load_config(Some(written.temporary_path()), std::env::vars_os())?;
         let problems = edge_startup_problems(&config);
         if !problems.is_empty() {
             warn_or_fail(problems.join("\n"))?;
@@ -243,7 +242,7 @@ impl Up {
 /// Returns true if the file already contains these settings, and false if it does not exist. Fails if it has other
 /// content.
 fn existing_config_file_matches(file: &Path, settings: &toml::Table) -> Result<bool, CommandError> {
-    match glimpse_text::read(file) {
+    match glimpse_base::text::read(file) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(path_error(file, cause)),
         Ok(text) if text.parse().is_ok_and(|had: toml::Table| had == *settings) => Ok(true),

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use glimpse_base::{
+    Timestamp,
+    clock::{Clock as _, SystemClock},
+};
 use glimpse_cli::output::{CommandError, CommandResult, Output, show};
 use glimpse_config::Config;
-use glimpse_host::clock::SystemClock;
-use glimpse_registry::{Registry, image::Timestamp, upkeep::UpkeepCommand};
-use glimpse_replication::Clock as _;
+use glimpse_registry::{Registry, upkeep::UpkeepCommand};
 use serde_json::{Map, Value, json};
 
 use super::with_registry;

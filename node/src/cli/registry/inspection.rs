@@ -2,11 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
-use glimpse_host::{clock::SystemClock, data_dir::read_store_roots};
-use glimpse_registry::{audit::Audit, image::Timestamp, mirror::Mirror, moving::CLOSED};
-use glimpse_replication::Clock as _;
+use glimpse_base::{
+    Timestamp,
+    clock::{Clock as _, SystemClock},
+    data_dir::read_store_roots,
+    text::terminal::escape_inline,
+};
+use glimpse_registry::{audit::Audit, mirror::Mirror, moving::CLOSED};
 use glimpse_sql::{Config as Database, Finding};
-use glimpse_text::terminal::escape_inline;
 
 use super::{CommandContext, CommandOutput, Secrets};
 use crate::{
@@ -48,7 +51,11 @@ pub(super) async fn check_registry_integrity(context: &CommandContext) -> Result
     let stores = config.stores.iter().map(|store| store.name.clone());
     let mut audit = Audit::new(
         &copy.view(),
-        config.workers.registry_auditor.terms(0, stores.collect()),
+        glimpse_workers::registry_auditor::terms(
+            &config.workers.registry_auditor,
+            0,
+            stores.collect(),
+        ),
     );
     loop {
         if let Some(flaws) = audit.advance(usize::MAX)? {

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use glimpse_base::clock::SystemClock;
 use glimpse_config::Config;
-use glimpse_host::clock::SystemClock;
 use glimpse_sql::{Config as Database, Finding};
 use serde_json::{Value, json};
 

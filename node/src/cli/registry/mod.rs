@@ -15,16 +15,16 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use glimpse_base::{text::terminal::escape_inline, values::parse_duration};
 use glimpse_cli::{
     arguments::{ConfigAndOutput, ConfigFile, EXIT_USAGE},
     client::runtime,
     output::{CommandError, CommandResult, Output, print_message, show},
     progress,
 };
-use glimpse_config::{Config, database::throttled_progress};
-use glimpse_host::values::parse_duration;
+use glimpse_config::Config;
+use glimpse_glance::database::throttled_progress;
 use glimpse_sql::{Config as Database, Finding};
-use glimpse_text::terminal::escape_inline;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ impl Secrets {
     fn database_at(&self, url: &str, config: &Config) -> Result<Database> {
         let password = self.password_file.as_ref();
         let key = self.encryption_key_file.as_ref();
-        let database = config.registry.database_at(url, password, key);
+        let database = glimpse_glance::database::at_url(&config.registry, url, password, key);
         database.map_err(|problem| Error::Refused(problem.to_string()))
     }
 }
@@ -192,7 +192,7 @@ impl CommandContext {
 
     /// Returns the configured database, or `None` if the registry is replicated.
     fn configured_database_settings(&self) -> Result<Option<Database>> {
-        let configured = self.config.registry.database();
+        let configured = glimpse_glance::database::configured(&self.config.registry);
         let configured = configured.map_err(|problem| Error::Refused(problem.to_string()))?;
         Ok(configured.map(|it| self.apply_database_timeout_and_progress(it)))
     }

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use glimpse_base::ImageId;
 use glimpse_cli::{
     client::runtime,
     output::{CommandResult, table},
     progress::WaitNotice,
 };
 use glimpse_config::Config;
-use glimpse_registry::image::ImageId;
 use serde_json::{Value, json};
 
 use super::{Action, RegistryOptions, load_and_run_registry_action};

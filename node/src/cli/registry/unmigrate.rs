@@ -1,11 +1,11 @@
 //! `glimpse registry unmigrate`: reports what a return to Glance would leave behind. With `--yes`, it also settles what
 //! it can and removes Glimpse from the database.
 
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_cli::{arguments::ConfigFile, output::table};
 use glimpse_config::Config;
 use glimpse_registry::moving::CLOSED;
 use glimpse_sql::{Config as Database, Error as DatabaseError};
-use glimpse_text::terminal::escape_inline;
 use serde_json::{Value, json};
 
 use super::{
@@ -74,7 +74,9 @@ async fn inspect(
         return Ok(Findings::default());
     }
 
-    let s3 = config.s3_keys().scan(database).await?;
+    let s3 = glimpse_glance::database::s3_keys(config)
+        .scan(database)
+        .await?;
     Findings::collect(config, &view, s3, inspection::now())
 }
 

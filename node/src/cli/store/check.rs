@@ -5,10 +5,10 @@ use std::{io, process::ExitCode};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use glimpse_base::text::terminal::escape_inline;
 use glimpse_cli::output::{Output, fail, print_message};
 use glimpse_config::StoreConfig;
 use glimpse_store::{Result, Store, StoreError, buffer::BLOCK};
-use glimpse_text::terminal::escape_inline;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -107,7 +107,7 @@ impl<'a> StoreCheck<'a> {
 
     async fn run_steps(&mut self, store: &dyn Store) {
         // Upload a part of the full configured size, because a proxy in between may accept only smaller ones.
-        let settings = self.config.settings("");
+        let settings = glimpse_store::remote::Settings::new(&self.config, "");
         let data =
             random_data((settings.part_size as usize).next_multiple_of(BLOCK) + SMALL_OBJECT_BYTES);
         let mut probes = [data.slice(..SMALL_OBJECT_BYTES), data.clone(), data]

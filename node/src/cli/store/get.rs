@@ -3,9 +3,12 @@
 use std::path::Path;
 
 use futures_util::TryStreamExt as _;
+use glimpse_base::{
+    sparse::SparseWriter,
+    whole_file::{IfExists, PRIVATE, PendingFile},
+};
 use glimpse_cli::output::CommandError;
-use glimpse_host::whole_file::{IfExists, PRIVATE, PendingFile};
-use glimpse_store::{Store, StoreError, buffer::BLOCK, sparse::SparseWriter};
+use glimpse_store::{Store, StoreError, buffer::BLOCK};
 use tokio::io::BufWriter;
 
 /// Writes the `size` bytes at `url` to a new file, which only its owner can read. The file appears only

@@ -3,10 +3,10 @@
 
 use std::{path::Path, sync::Arc};
 
+use glimpse_base::data_dir::DataDir;
 use glimpse_config::{Config, StoreConfig};
 use glimpse_data::stores::{self, health, server};
-use glimpse_host::data_dir::DataDir;
-use glimpse_registry::task::STAGING;
+use glimpse_model::import::STAGING;
 use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore},

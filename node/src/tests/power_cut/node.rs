@@ -6,13 +6,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use futures_util::{TryStreamExt, future::join_all};
 use glimpse_api::ApiError;
+use glimpse_base::ImageId;
 use glimpse_cache::ManifestName;
 use glimpse_config::Config;
 use glimpse_data::{stores::quarantine::Quarantined, testing::named_store};
+use glimpse_model::{image::Visibility, status::Status};
 use glimpse_registry::{
     Registry,
-    image::{ImageId, Visibility},
-    status::Status,
     store::{Remember, Store as Tables},
 };
 use glimpse_replication::{Seams, testing::HostClock, transport::NoPeers};

@@ -3,10 +3,8 @@
 use std::{cell::RefCell, collections::BTreeMap};
 
 use bytes::Bytes;
-use glimpse_registry::{
-    image::{Image, ImageId},
-    status::Status,
-};
+use glimpse_base::ImageId;
+use glimpse_model::{image::Image, status::Status};
 use md5::{Digest as _, Md5};
 use rand::{RngExt as _, SeedableRng, rngs::StdRng};
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_text::durable;
+use glimpse_base::durable;
 use rustix::{
     fs::{AtFlags, CWD, FallocateFlags, OFlags, RenameFlags},
     io::Errno,

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::log_throttle::LogThrottle;
+use glimpse_base::concurrency::log_throttle::LogThrottle;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 

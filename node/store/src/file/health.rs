@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_concurrency::disk_wait::{Device, MAX_TIME_PER_MIB};
+use glimpse_base::concurrency::disk_wait::{Device, MAX_TIME_PER_MIB};
 use parking_lot::Mutex;
 use rustix::{
     fs::{Access, OFlags},
@@ -54,7 +54,6 @@ pub enum DirectoryFault {
     #[error("is closed: {0}")]
     Closed(String),
     /// The directory is mounted read-only, or its permissions forbid writes.
-    #[doc(hidden)]
     #[error("cannot be written: {0}")]
     ReadOnly(String),
     /// Writes fail.
@@ -102,7 +101,6 @@ impl DirectoryHealth {
     }
 
     /// Returns the directory's path.
-    #[doc(hidden)]
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -113,7 +111,6 @@ impl DirectoryHealth {
     }
 
     /// Returns true once [`Self::fault`] says something about the directory.
-    #[doc(hidden)]
     pub fn is_checked(&self) -> bool {
         self.is_checked.load(Ordering::Acquire) || self.fault().is_some()
     }

@@ -14,9 +14,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use glimpse_config::sections::store::is_safe_path_segment;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
-use crate::{Result, StoreError, key::is_safe_path_segment};
+use crate::{Result, StoreError};
 
 /// The characters that are percent-encoded in a URL path.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC

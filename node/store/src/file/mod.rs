@@ -24,12 +24,12 @@ use std::{
 };
 
 use async_trait::async_trait;
+pub use config::Config;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_concurrency::log_throttle::LogThrottle;
-use glimpse_text::durable;
+use glimpse_base::{concurrency::log_throttle::LogThrottle, durable};
 use parking_lot::Mutex;
 
 use self::{
@@ -44,11 +44,7 @@ use crate::{
     errors::is_disk_media_error,
     key::{is_valid_object_key, validate_key},
 };
-
-pub use config::Config;
-#[doc(hidden)]
 pub use free_space::{reclaim_space, set_space_reclaimer};
-#[doc(hidden)]
 pub use health::{DirectoryFault, DirectoryHealth};
 pub use owner::{MARKER, NotOurs, Owner};
 pub use spread::SpreadStore;
@@ -92,7 +88,6 @@ impl FileStore {
 
     /// Opens the store without touching its directory, which hangs. The store is unavailable until
     /// [`DirectoryHealth::watch`] finds that the directory responds.
-    #[doc(hidden)]
     pub fn open_hung(config: Config) -> Result<Self> {
         let root = absolute(&config.path).map_err(|error| StoreError::from_io(&error))?;
         let store = Self::on_real_disk(config, root)?;
@@ -113,7 +108,6 @@ impl FileStore {
     }
 
     /// Returns the health of the directory.
-    #[doc(hidden)]
     pub fn health(&self) -> Arc<DirectoryHealth> {
         Arc::clone(&self.health)
     }

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use glimpse_text::durable;
+use glimpse_base::durable;
 
 use super::disk::create_dir_all_durably;
 

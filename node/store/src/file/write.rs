@@ -5,6 +5,7 @@ use std::{io, ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use glimpse_base::sparse::{is_zero, nonzero_ranges};
 use rustix::io::Errno;
 use tokio::{runtime::Handle, task::JoinHandle};
 
@@ -16,7 +17,6 @@ use super::{
 use crate::{
     Result, StoreError, Stored, Write,
     buffer::{BLOCK, Block, DIRECT_ALIGNMENT},
-    sparse::{is_zero, nonzero_ranges},
     upload::SizeCheck,
 };
 
@@ -235,7 +235,7 @@ impl FileWrite {
         let file = Arc::clone(&self.file);
         let plan = self.plan_write(buffer.as_slice().len());
         let space = Arc::clone(&self.free_space);
-        self.writing = Some(glimpse_concurrency::spawn(async move {
+        self.writing = Some(glimpse_base::concurrency::spawn(async move {
             let call = limiter.run(move || {
                 let data = buffer.as_slice();
                 let written = health.measure(data.len(), || plan.write(&*file, &space, data));

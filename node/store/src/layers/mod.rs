@@ -60,7 +60,6 @@ pub type Open = Box<dyn Fn(Range<u64>) -> Call<'static, Pieces> + Send + Sync>;
 #[async_trait]
 pub trait Layer: Send + Sync + 'static {
     /// Returns the URL under which the inner store has the object that the caller knows as `url`.
-    #[doc(hidden)]
     fn inner_url<'a>(&'a self, url: &'a str) -> &'a str {
         url
     }

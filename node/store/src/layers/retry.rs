@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_config::StoreConfig;
 
 use super::{Call, Layer, Open, Operation};
 use crate::{Pieces, Result, StoreError, buffer::BLOCK};
@@ -23,12 +24,18 @@ pub struct Retry {
     pub pause: Duration,
 }
 
+impl From<&StoreConfig> for Retry {
+    fn from(store: &StoreConfig) -> Self {
+        Self {
+            retries: store.retries,
+            pause: store.retry_delay,
+        }
+    }
+}
+
 impl Default for Retry {
     fn default() -> Self {
-        Self {
-            retries: 3,
-            pause: Duration::from_millis(200),
-        }
+        Self::from(&StoreConfig::default())
     }
 }
 

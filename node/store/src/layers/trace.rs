@@ -10,14 +10,14 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use glimpse_trace::Span;
+use glimpse_base::trace::Span;
 
 use super::{Call, Layer, Open, Operation, around};
 use crate::{Pieces, Result, Store, StoreError, Stored, Write};
 
 /// Wraps the store called `name` so that its operations appear in traces. Returns it unchanged if tracing is off.
 pub fn traced(store: Arc<dyn Store>, name: &str) -> Arc<dyn Store> {
-    if !glimpse_trace::is_on() {
+    if !glimpse_base::trace::is_on() {
         return store;
     }
     let name = name.to_owned();

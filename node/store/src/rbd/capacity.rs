@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use glimpse_config::sections::rbd::Config;
 use serde_json::Value;
 
-use super::{Config, client::Client};
+use super::client::Client;
 use crate::Capacity;
 
 /// Returns the capacity of the pool that holds the images' data.

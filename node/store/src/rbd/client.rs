@@ -10,12 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_config::sections::rbd::Config;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::{
-    Config,
     ffi::{Ceph, Image, Pool},
     read::{self, Reader},
 };
@@ -90,7 +90,7 @@ impl Client {
         let client = Arc::clone(self);
         // Connect in a separate task, so that if the first caller is cancelled, the next does not start a second
         // connection.
-        let connecting = glimpse_concurrency::spawn(async move {
+        let connecting = glimpse_base::concurrency::spawn(async move {
             let connect = async || {
                 let limiter = client.limiter.clone();
                 let session = limiter.run(move || Ok(client.connect())).await;

@@ -210,7 +210,7 @@ impl Pool {
     /// name of the step that failed.
     pub(super) fn connect(
         ceph: &'static Ceph,
-        config: &super::Config,
+        config: &glimpse_config::sections::rbd::Config,
         options: &[(&CStr, &str)],
     ) -> Result<Self, (&'static str, io::Error)> {
         let check = |step, result| check_errno(result).map_err(|error| (step, error));

@@ -22,8 +22,8 @@ fn has_aes256k_key(pool: &Pool) -> bool {
     let [key, key_file, keyrings] =
         [c"key", c"keyfile", c"keyring"].map(|name| pool.config_option(name).unwrap_or_default());
     let mut paths = keyrings.split([',', ';', ' ']);
-    let keyring = paths.find_map(|path| glimpse_text::read(path).ok());
-    let texts = [Some(key), glimpse_text::read(key_file).ok(), keyring];
+    let keyring = paths.find_map(|path| glimpse_base::text::read(path).ok());
+    let texts = [Some(key), glimpse_base::text::read(key_file).ok(), keyring];
     let mut words = texts
         .iter()
         .flatten()

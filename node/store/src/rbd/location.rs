@@ -1,7 +1,8 @@
 //! Location URLs of the `rbd` driver: `rbd://fsid/pool/image/snapshot`, which Nova and Cinder clone from, and the
 //! legacy form `rbd://image`.
 
-use super::Config;
+use glimpse_config::sections::rbd::Config;
+
 use crate::{
     Result, StoreError,
     key::{percent_decode_name, percent_encode_name},

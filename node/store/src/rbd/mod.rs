@@ -3,7 +3,6 @@
 
 mod capacity;
 mod client;
-mod config;
 mod ffi;
 mod images;
 mod keyring;
@@ -24,8 +23,8 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+pub use glimpse_config::sections::rbd::Config;
 
-pub use self::config::Config;
 use self::{
     client::{Client, Session},
     ffi::Image,
@@ -39,12 +38,6 @@ use crate::{
     key::{self, is_valid_object_key},
     remote::{Settings, mark},
 };
-
-/// Allowed sizes, in bytes, of an image's RADOS objects. The size must also be a power of two.
-pub const OBJECT_SIZES: RangeInclusive<u64> = 4 << 10..=32 << 20;
-
-/// Glance's default RADOS object size, in bytes.
-pub const USUAL_OBJECT: u64 = 8 << 20;
 
 /// Returns the cluster ID of an `rbd` store, which may be wrapped in layers. Returns `None` until the store has
 /// connected.
@@ -216,7 +209,7 @@ impl Store for RbdStore {
             .run_blocking(|pool| pool.list_removed_parents())
             .await?;
         // Continue in the background, because a full trash takes longer than the store's timeout.
-        glimpse_concurrency::spawn(async move {
+        glimpse_base::concurrency::spawn(async move {
             let _permit = permit;
             for id in ids {
                 if session.failed.get().is_some() {

@@ -9,6 +9,7 @@ use futures_util::{
     FutureExt as _, TryFutureExt as _,
     future::{BoxFuture, try_join_all},
 };
+use glimpse_base::sparse::nonzero_ranges;
 
 use super::{
     client::{AsyncImage, Client, Session},
@@ -21,7 +22,6 @@ use crate::{
     buffer::{Buffer, Buffers},
     errors::NotFoundExt as _,
     remote::{log_cleanup_failure, mark, spawn_upload_cleanup},
-    sparse::nonzero_ranges,
     upload::SizeCheck,
 };
 

@@ -5,9 +5,9 @@ use std::{error::Error, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use glimpse_tls::{
-    Trust,
+use glimpse_base::{
     http_client::{self, Proxies},
+    tls::Trust,
 };
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
@@ -134,7 +134,7 @@ impl HttpClient {
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
         let trust = Trust::new(settings.ca_file.as_deref(), settings.insecure);
         // Leave the cause out of the error, because it contains a file path, which users must not see.
-        let tls = glimpse_tls::client_config_or_plain(trust, None).map_err(|_| {
+        let tls = glimpse_base::tls::client_config_or_plain(trust, None).map_err(|_| {
             StoreError::unavailable("no certificates could be loaded from its CA file")
         })?;
         let mut builder = http_client::builder(tls, Proxies::Explicit)
@@ -262,13 +262,6 @@ pub(crate) fn required_etag(response: &Response) -> Result<String> {
     Ok(etag(response)
         .ok_or_else(malformed_response_error)?
         .to_owned())
-}
-
-/// Returns true if `text` is an HTTP(S) URL without user info, query or fragment, which could contain secrets.
-pub(crate) fn is_valid_endpoint_url(text: &str) -> bool {
-    (text.starts_with("http://") || text.starts_with("https://"))
-        && !text.contains(['@', '?', '#', ' '])
-        && Url::parse(text).is_ok()
 }
 
 /// Returns the host, port and path of an endpoint URL, as they appear in locations.

@@ -11,7 +11,10 @@ pub(crate) mod ttl_cache;
 
 use std::{path::PathBuf, time::Duration};
 
-use crate::{Result, Secret, layers::Retry};
+use glimpse_base::Secret;
+use glimpse_config::StoreConfig;
+
+use crate::{Result, layers::Retry};
 
 /// Protocol-independent settings of a remote store.
 #[derive(Debug, Clone)]
@@ -45,32 +48,36 @@ pub struct Settings {
     pub thin_provisioning: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Self {
+impl Settings {
+    /// Takes the settings from a store's configuration. The driver marks each object that it uploads with `owner`.
+    pub fn new(store: &StoreConfig, owner: &str) -> Self {
         Self {
-            owner: String::new(),
-            timeout: Duration::from_secs(30),
-            retry: Retry::default(),
-            part_size: 16 << 20,
-            parallel_parts: 8,
-            upload_memory: 256 << 20,
-            checksums: true,
-            insecure: false,
-            ca_file: None,
-            proxy: Secret::default(),
-            threads: 10,
-            thin_provisioning: false,
+            owner: owner.to_owned(),
+            timeout: store.remote_timeout(),
+            retry: Retry::from(store),
+            part_size: store.part_bytes(),
+            parallel_parts: store.parallel_parts,
+            upload_memory: store.upload_memory,
+            checksums: store.checksums,
+            insecure: store.https_insecure,
+            ca_file: store.https_ca_certificates_file.clone(),
+            proxy: store.proxy.clone(),
+            threads: store.threads,
+            thin_provisioning: store.thin_provisioning,
         }
     }
 }
 
-/// A key of a driver's configuration, and what is wrong with it.
-pub type Problem = (&'static str, &'static str);
+impl Default for Settings {
+    fn default() -> Self {
+        Self::new(&StoreConfig::default(), "")
+    }
+}
 
 /// Reads a file of credentials without blocking the runtime.
 pub(crate) async fn read_credentials_file(path: &str) -> std::io::Result<String> {
     let path = path.to_owned();
-    glimpse_concurrency::blocking(move || glimpse_text::read(path)).await
+    glimpse_base::concurrency::blocking(move || glimpse_base::text::read(path)).await
 }
 
 /// Runs `undo`, which removes the data of a dropped upload, in the background. If it fails, the store later reports the

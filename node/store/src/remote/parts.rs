@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 use reqwest::Response;
 use tokio::sync::Semaphore;
 

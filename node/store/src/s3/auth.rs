@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_config::sections::s3::Config;
 use http::request::Parts;
 use parking_lot::Mutex;
 use reqsign_aws_v4::{
@@ -15,7 +16,6 @@ use reqsign_aws_v4::{
 use reqsign_core::{Context, Error, FileRead, HttpSend, OsEnv, Signer, crypto::CryptoProvider};
 use ring::{digest, hmac};
 
-use super::Config;
 use crate::{
     Result, StoreError,
     remote::{

@@ -1,12 +1,12 @@
 //! Sends signed requests to one bucket and interprets S3's error responses.
 
+use glimpse_config::sections::s3::Config;
 use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use reqwest::Response;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
-    Config,
     auth::Auth,
     region::{self, Route},
 };
@@ -105,7 +105,7 @@ impl Client {
         let mut head = request.build_http_request_head(&route.base)?;
         self.auth.sign(&mut head, &route.region).await?;
         // Add the trace context after signing, so that a proxy in front of the server may replace it.
-        glimpse_trace::inject(&mut head.headers);
+        glimpse_base::trace::inject(&mut head.headers);
         self.http_client.send(head, request).await
     }
 

@@ -2,8 +2,9 @@
 //!
 //! A URL only identifies an object in the configured bucket. Its scheme and credentials are never used for requests.
 
-use super::Config;
-use crate::{Result, StoreError, key::is_safe_path_segment, remote::http_client::without_scheme};
+use glimpse_config::sections::{s3::Config, store::is_safe_path_segment};
+
+use crate::{Result, StoreError, remote::http_client::without_scheme};
 
 /// Returns the location URL of an object, in the form that Glance writes.
 pub(super) fn s3_location_url(config: &Config, name: &str) -> String {

@@ -2,7 +2,6 @@
 
 mod auth;
 mod client;
-mod config;
 mod list;
 mod location;
 mod region;
@@ -17,10 +16,10 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+pub use glimpse_config::sections::s3::{Addressing, Config};
 use http::Method;
 
 use self::client::Client;
-pub use self::config::{Addressing, Config};
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, Write,
     errors::NotFoundExt as _,
@@ -33,12 +32,6 @@ use crate::{
         range,
     },
 };
-
-/// Minimum size in bytes of every part except the last.
-pub const LEAST_PART: u64 = 5 << 20;
-
-/// The default region, used for servers without regions. A request to create a bucket must not name it.
-const DEFAULT_REGION: &str = "us-east-1";
 
 /// A store of objects in an S3 bucket. Cloning it gives another handle to the same store.
 #[derive(Clone)]

@@ -1,8 +1,7 @@
 //! Redirects requests when the bucket is not in the configured region. Location URLs keep the configured endpoint.
 
+use glimpse_config::sections::s3::Config;
 use serde::Deserialize;
-
-use super::Config;
 
 /// Maximum length of a region name, in bytes.
 const MAX_NAME_BYTES: usize = 64;

@@ -1,7 +1,8 @@
 //! Tests of the `s3` driver that need no server.
 
+use glimpse_base::Secret;
+
 use super::*;
-use crate::Secret;
 
 fn config() -> Config {
     Config {

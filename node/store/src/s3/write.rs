@@ -7,7 +7,9 @@ use reqwest::Response;
 use ring::digest;
 use serde::Deserialize;
 
-use super::{DEFAULT_REGION, S3Store};
+use glimpse_config::sections::s3::DEFAULT_REGION;
+
+use super::S3Store;
 use crate::{
     Attempt, Result, StoreError,
     errors::NotFoundExt as _,

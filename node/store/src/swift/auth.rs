@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use glimpse_config::sections::swift::Config;
 use glimpse_keystone::{
     catalog::{EndpointFilter, Region},
     login::{Domain, Identity, LoginScope, Reference},
@@ -13,7 +14,6 @@ use http::{HeaderValue, Method};
 use reqwest::Response;
 use serde_json::{Value, json};
 
-use super::Config;
 use crate::{
     Result, StoreError,
     remote::{

@@ -2,14 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_config::sections::swift::Config;
 use glimpse_keystone::session::Session;
 use http::StatusCode;
 use reqwest::Response;
 
-use super::{
-    Config,
-    auth::{Login, LoginDetails, login},
-};
+use super::auth::{Login, LoginDetails, login};
 use crate::{
     Result, StoreError,
     remote::{
@@ -57,7 +55,7 @@ impl Client {
             let login = self.get_or_renew_login().await?;
             let mut head = request.build_http_request_head(to.unwrap_or(&login.details.account))?;
             head.headers.insert("x-auth-token", login.value.clone());
-            glimpse_trace::inject(&mut head.headers);
+            glimpse_base::trace::inject(&mut head.headers);
             let response = self.http_client.send(head, request).await?;
             match response.status() {
                 StatusCode::UNAUTHORIZED if may_retry => login.reject(),

@@ -4,13 +4,12 @@
 //! A URL only identifies an object in the configured account. The key in a legacy URL is never used and need not be
 //! correct.
 
+use glimpse_config::sections::{store::is_safe_path_segment, swift::Config};
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-use super::Config;
 use crate::{
     Result, StoreError,
-    key::is_safe_path_segment,
     remote::http_client::{Request, without_scheme},
 };
 
@@ -103,10 +102,4 @@ pub(super) fn matches_configured_container_name(config: &Config, container: &str
     let is_seed = |seed: &str| seed.chars().all(|c| is_id_char(c) || is_key_char(c));
     let rest = container.strip_prefix(&config.container);
     rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('_').is_some_and(is_seed))
-}
-
-/// Returns true if `id` is a plausible project ID that has no special meaning in a URL or an ACL.
-pub(super) fn is_project_id(id: &str) -> bool {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    (1..=64).contains(&id.len()) && id.chars().all(is_allowed)
 }

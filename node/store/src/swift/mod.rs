@@ -3,7 +3,6 @@
 mod account;
 mod auth;
 mod client;
-mod config;
 mod list;
 mod location;
 mod read;
@@ -18,11 +17,12 @@ use std::{ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::stream::BoxStream;
+pub use glimpse_config::sections::swift::Config;
 use http::Method;
 use reqwest::Response;
 
+pub use self::tenants::TenantStore;
 use self::{account::Account, client::Client, location::Object};
-pub use self::{config::Config, tenants::TenantStore};
 use crate::{
     Attempt, Capabilities, Capacity, Listed, Located, Pieces, Result, Stat, Store, Write, key,
     remote::{

@@ -159,7 +159,7 @@ impl SwiftStore {
             let store = self.clone();
             // Fetch the segment list in the background. If that fails, later reads just keep requesting the large
             // object.
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 let layout = store.fetch_layout(&object, &manifest, &etag).await?;
                 cached.layout.set(layout).ok()
             });

@@ -1,7 +1,10 @@
 //! Tests of the `swift` driver that need no server.
 
-use super::{Config, SwiftStore, location::Object, segments::upload_from_segment_name};
-use crate::{Secret, Store as _, remote::Settings};
+use glimpse_base::Secret;
+use glimpse_config::sections::swift::Config;
+
+use super::{SwiftStore, location::Object, segments::upload_from_segment_name};
+use crate::{Store as _, remote::Settings};
 
 fn config() -> Config {
     Config {

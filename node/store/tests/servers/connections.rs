@@ -2,7 +2,8 @@
 //! rejects.
 
 use futures_util::TryStreamExt as _;
-use glimpse_store::{Secret, StoreError, testing::sample};
+use glimpse_base::Secret;
+use glimpse_store::{StoreError, testing::sample};
 use glimpse_tests::{TestCertificate, free_port};
 use http::Method;
 

@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use glimpse_store::{
-    Store,
-    rbd::{Config, RbdStore},
-    remote::Settings,
-};
+use glimpse_config::sections::rbd::Config;
+use glimpse_store::{Store, rbd::RbdStore, remote::Settings};
 use serde_json::Value;
 use tokio::{
     process::Command,

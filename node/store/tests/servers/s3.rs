@@ -3,7 +3,8 @@
 use std::{fs, mem, thread};
 
 use futures_util::{StreamExt as _, stream};
-use glimpse_store::{Secret, StoreError, testing::list};
+use glimpse_base::Secret;
+use glimpse_store::{StoreError, testing::list};
 use glimpse_tests::eventually;
 use http::Method;
 use serde_json::json;

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::Secret;
 use glimpse_store::{
-    Result, Secret, Store,
+    Result, Store,
     remote::Settings,
     s3::{self, S3Store},
     swift::{self, SwiftStore},

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use glimpse_base::Secret;
 use glimpse_store::{
-    Secret, Store,
+    Store,
     remote::Settings,
     s3::{self, S3Store},
     swift::{self, SwiftStore, TenantStore},

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::Fuse};
 use glimpse_cache::{CHUNK_SIZE, Manifest};
 use glimpse_data::manifests::{recorded_length, strongest_hash};
+use glimpse_model::image::{Image, Location};
 use glimpse_protocol::hashes::Hashers;
-use glimpse_registry::image::{Image, Location};
 use glimpse_store::{Pieces, Stat, Store, StoreError};
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use glimpse_data::{
     copies::roster::{HEARTBEATS_PER_TIMEOUT, Heartbeat, Roster, heartbeat_note, read_heartbeat},
     worker_state::MissedHeartbeats,
 };
-use glimpse_host::faults::FaultKind;
+use glimpse_http::faults::FaultKind;
 use glimpse_registry::Error;
 use tokio::time::Instant;
 

@@ -4,12 +4,12 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
-use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     copies::policy::CopyPolicy, manifests::ManifestError, peers, services::Services,
 };
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 use glimpse_store::{
     Store, StoreError,
     file::{self, FileStore, Owner},

@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use glimpse_base::metrics::Metrics;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_config::WorkersConfig;
 use glimpse_data::{
@@ -28,11 +29,8 @@ use glimpse_data::{
     },
     worker_state::SharedWorkerState,
 };
-use glimpse_host::metrics::Metrics;
-use glimpse_registry::{
-    Error, Registry, View,
-    image::{Image, Location},
-};
+use glimpse_model::image::{Image, Location};
+use glimpse_registry::{Error, Registry, View};
 use glimpse_store::{Store, StoreError};
 
 use crate::framework::{

@@ -6,8 +6,8 @@
 
 use std::{cell::Cell, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_concurrency::spawn_blocking;
 use glimpse_config::WorkersConfig;
 use glimpse_data::no_pause;
 use parking_lot::Mutex;

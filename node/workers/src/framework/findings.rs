@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use glimpse_host::timestamp;
+use glimpse_base::{Timestamp, timestamp};
 use glimpse_http::admin::doctor::Finding;
-use glimpse_registry::image::Timestamp;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 

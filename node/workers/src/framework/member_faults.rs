@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_base::ImageId;
 use glimpse_data::{copies::roster::Roster, services::Services};
-use glimpse_host::faults::{Fault, FaultKind};
-use glimpse_registry::{Registry, image::ImageId};
+use glimpse_http::faults::{Fault, FaultKind};
+use glimpse_registry::Registry;
 
 /// The stores that a piece of work depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,7 +155,7 @@ pub(crate) fn is_responsible(
 #[cfg(test)]
 mod tests {
     use glimpse_data::copies::roster::roster;
-    use glimpse_host::faults::{
+    use glimpse_http::faults::{
         FaultKind::{Clock, Cpu, Store, StoreWrites},
         Faults,
     };

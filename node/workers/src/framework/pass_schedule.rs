@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use glimpse_base::Timestamp;
 use glimpse_config::Schedule;
-use glimpse_registry::image::Timestamp;
 use tokio::time::Instant;
 
 use crate::Report;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use glimpse_concurrency::retries::Retries;
+use glimpse_base::concurrency::retries::Retries;
 use glimpse_config::WorkersConfig;
 use tokio::time::Instant;
 

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use glimpse_concurrency::{rate_limit::next_rate_limited_instant, retries::backoff};
+use glimpse_base::{
+    Timestamp,
+    concurrency::{rate_limit::next_rate_limited_instant, retries::backoff},
+};
 use glimpse_config::WorkersConfig;
-use glimpse_registry::image::Timestamp;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -82,7 +82,7 @@ pub enum StepError {
     #[error("fetching image {image} into the cache: {cause}")]
     Prefetch {
         /// The ID of the image.
-        image: glimpse_registry::image::ImageId,
+        image: glimpse_base::ImageId,
         /// The reason for the failure.
         cause: String,
     },

@@ -7,14 +7,12 @@ use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use glimpse_data::{
     download::locations::Locations, manifests::recorded_length, upload::pipeline::TransferError,
 };
+use glimpse_model::{image::Image, import::Staged};
 use glimpse_protocol::{
     checksum::{Checksum, TASK_CHECKSUMS, VERIFIED_CHECKSUM},
     hashes::{Algorithm, Hashers},
 };
-use glimpse_registry::{
-    image::Image,
-    task::{ImageChange, Staged, Step, Task},
-};
+use glimpse_registry::task::{ImageChange, Step, Task};
 use glimpse_store::Store;
 use serde_json::Value;
 

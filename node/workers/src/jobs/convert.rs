@@ -11,7 +11,10 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::{
+    concurrency::spawn_blocking,
+    sparse::{hole_bytes, next_data},
+};
 use glimpse_data::{
     stores::objects,
     upload::{
@@ -22,10 +25,7 @@ use glimpse_data::{
 };
 use glimpse_format::Inspector;
 use glimpse_registry::{command::UploadedData, sync_file_range};
-use glimpse_store::{
-    StoreError, Stored, Write,
-    sparse::{hole_bytes, next_data},
-};
+use glimpse_store::{StoreError, Stored, Write};
 use tokio_util::sync::CancellationToken;
 
 use super::{

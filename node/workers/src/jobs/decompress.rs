@@ -162,7 +162,7 @@ fn spawn_decoder(
         max_size,
         sent_bytes: Cell::new(0),
     };
-    glimpse_concurrency::spawn_blocking(move || {
+    glimpse_base::concurrency::spawn_blocking(move || {
         // Turn a decoder's panic into an error, or the closed channel would look like the end of the data.
         let outcome = catch_unwind(AssertUnwindSafe(|| work(&worker)));
         if let Err(error) = outcome.unwrap_or_else(|_| Err(io::Error::other("the decoder failed")))

@@ -10,8 +10,9 @@ use futures_util::{
     FutureExt as _, TryStreamExt as _,
     future::{self, BoxFuture, Shared},
 };
+use glimpse_model::image::Image;
 use glimpse_protocol::hashes::{Algorithm, Digests, Hashers};
-use glimpse_registry::{command::UploadedData, image::Image};
+use glimpse_registry::command::UploadedData;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{ImportJob, JobFailure, decompress::Body, job_failure, sparse_file};
@@ -44,7 +45,8 @@ pub(super) struct OutputHasher {
 impl OutputHasher {
     /// Starts hashing the file at `path`, which is complete once `written` is cancelled.
     pub(super) fn start(path: PathBuf, written: CancellationToken, algorithm: Algorithm) -> Self {
-        let task = glimpse_concurrency::spawn(hash(sparse_file::follow(path, written), algorithm));
+        let task =
+            glimpse_base::concurrency::spawn(hash(sparse_file::follow(path, written), algorithm));
         Self {
             algorithm,
             task: AbortOnDropHandle::new(task),

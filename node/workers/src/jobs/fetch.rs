@@ -13,13 +13,13 @@ use glimpse_data::upload::{
 };
 use glimpse_format::Inspector;
 use glimpse_http::outbound::{Fetch, FetchError};
+use glimpse_model::{image::Image, import::Staged};
 use glimpse_protocol::checksum::Checksum;
 use glimpse_registry::{
     Registry,
     command::UploadedData,
-    image::Image,
     outcome::{CountedThing, Rejection},
-    task::{ImageChange, Staged, Step, Task},
+    task::{ImageChange, Step, Task},
 };
 
 use super::{

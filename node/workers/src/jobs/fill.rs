@@ -4,6 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use glimpse_auth::signatures::Signature;
+use glimpse_base::sparse;
 use glimpse_cache::{CHUNK_SIZE, ChunkRef, Manifest};
 use glimpse_data::{
     download::locations::Locations,
@@ -14,12 +15,12 @@ use glimpse_data::{
     },
 };
 use glimpse_format::Inspector;
-use glimpse_registry::{
-    command::UploadedData,
+use glimpse_model::{
     image::{Image, ManifestRef},
-    task::Staged,
+    import::Staged,
 };
-use glimpse_store::{Pieces, Store, buffer::BLOCK, sparse};
+use glimpse_registry::command::UploadedData;
+use glimpse_store::{Pieces, Store, buffer::BLOCK};
 
 use super::{ImportJob, JobFailure, job_failure, put::WriteSpec};
 

@@ -3,7 +3,8 @@
 use std::{collections::HashMap, sync::atomic::Ordering};
 
 use glimpse_data::services::Services;
-use glimpse_registry::task::{Source, Task, TaskId};
+use glimpse_model::import::TaskId;
+use glimpse_registry::task::{Source, Task};
 use tokio::time::{Instant, sleep};
 
 use super::ImportJob;

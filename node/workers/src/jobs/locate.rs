@@ -6,10 +6,9 @@
 //! that read.
 
 use glimpse_data::manifests::{ManifestError, external};
+use glimpse_model::{image::Location, status::Status};
 use glimpse_registry::{
     command::ImageData,
-    image::Location,
-    status::Status,
     task::{Step, Task},
 };
 

@@ -43,17 +43,17 @@ use std::{
 
 use backon::{ExponentialBuilder, Retryable as _};
 use glimpse_auth::quotas::OwnerQuota;
+use glimpse_base::ImageId;
 use glimpse_data::{
     imports::{RunningImport, transfers_data},
     services::Services,
     upload::pipeline::TransferError,
 };
+use glimpse_model::{image::Bounds, import::TaskId};
 use glimpse_registry::{
     Error as RegistryError,
-    command::Bounds,
-    image::ImageId,
     outcome::Rejection,
-    task::{Step, Task, TaskId},
+    task::{Step, Task},
 };
 use tokio_util::sync::CancellationToken;
 

@@ -11,10 +11,10 @@ use glimpse_data::{
     upload::{self, staging},
 };
 use glimpse_format::{GPT_CHECKS, InspectionRules, Inspector};
+use glimpse_model::{image::Image, import::Staged};
 use glimpse_registry::{
     command::UploadedData,
-    image::Image,
-    task::{ImageChange, Staged, Step, Task},
+    task::{ImageChange, Step, Task},
 };
 
 use super::{

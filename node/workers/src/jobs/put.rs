@@ -14,8 +14,9 @@ use glimpse_data::{
     },
 };
 use glimpse_format::Inspector;
+use glimpse_model::import::STAGING;
 use glimpse_protocol::hashes::Algorithm;
-use glimpse_registry::{command::UploadedData, task::STAGING};
+use glimpse_registry::command::UploadedData;
 use glimpse_store::{StoreError, Write};
 use http_body::Frame;
 use http_body_util::StreamBody;

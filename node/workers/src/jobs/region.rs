@@ -5,8 +5,9 @@
 //! explains this. Requests that carry the token do not follow redirects.
 
 use glimpse_data::imports::Caller;
+use glimpse_model::import::Staged;
 use glimpse_protocol::{checksum::Checksum, hashes::Algorithm};
-use glimpse_registry::task::{Staged, Task};
+use glimpse_registry::task::Task;
 use http::HeaderValue;
 use serde_json::{Map, Value};
 

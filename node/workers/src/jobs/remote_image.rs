@@ -3,8 +3,9 @@
 
 use glimpse_auth::Context;
 use glimpse_data::services::Services;
+use glimpse_model::image::Image;
 use glimpse_protocol::attribute::{self, AttributeError, AttributeKind};
-use glimpse_registry::{image::Image, task::ImageChange};
+use glimpse_registry::task::ImageChange;
 use serde_json::{Map, Value};
 
 /// Builds the change that copies the remote image's disk and container formats, and those properties that match a

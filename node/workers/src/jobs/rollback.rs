@@ -125,15 +125,16 @@ impl ImportJob {
 mod tests {
     use std::time::Duration;
 
+    use glimpse_base::Timestamp;
+    use glimpse_data::testing::Fixture;
+    use glimpse_model::import::TaskId;
     use glimpse_registry::{
         command::Command,
-        image::Timestamp,
-        task::{NewTask, Plan, Source, TaskCommand, TaskId, TaskKind},
+        task::{NewTask, Plan, Source, TaskCommand, TaskKind},
     };
     use glimpse_store::testing::put;
 
     use super::*;
-    use glimpse_data::testing::Fixture;
 
     #[tokio::test]
     async fn rollback_keeps_data_after_task_takeover() {

@@ -4,8 +4,8 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, path::PathBuf, sync::Arc, ti
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
-use glimpse_concurrency::spawn_blocking;
-use glimpse_store::{buffer::BLOCK, sparse};
+use glimpse_base::{concurrency::spawn_blocking, sparse};
+use glimpse_store::buffer::BLOCK;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 

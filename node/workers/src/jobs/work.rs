@@ -7,13 +7,14 @@ use std::sync::{
 
 use futures_util::{StreamExt, stream};
 use glimpse_auth::signatures::Signature;
+use glimpse_base::ImageId;
 use glimpse_data::{
     manifests::recorded_length,
     stores::{named::NamedStore, objects},
 };
+use glimpse_model::image::Image;
 use glimpse_registry::{
     Error as RegistryError,
-    image::{Image, ImageId},
     outcome::Rejection,
     task::{ImageChange, Source, Step, Task},
 };

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use glimpse_base::metrics::{set_counter, set_gauge};
 use glimpse_config::{NotificationsConfig, Problem};
 use glimpse_data::services::Services;
-use glimpse_host::metrics::{set_counter, set_gauge};
 use glimpse_http::outbound::{UrlFilter, UrlRejected};
 use glimpse_registry::events::DestinationStatus;
 

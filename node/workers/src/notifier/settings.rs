@@ -4,11 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use glimpse_config::NotificationsConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::{
-    View,
-    cluster::Duty,
-    events::{EVENT_TYPES, EventSettings},
-};
+use glimpse_model::events::EVENT_TYPES;
+use glimpse_registry::{View, cluster::Duty, events::EventSettings};
 use tokio::time::{Instant, sleep};
 
 use super::{NAME, lease_poll_interval};

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_cache::Keep;
 use glimpse_data::{cached, download::locations::Locations, services::Services};
-use glimpse_protocol::list_query;
-use glimpse_registry::{
-    View,
-    image::{ImageId, Visibility},
+use glimpse_model::{
+    image::Visibility,
     query::{ListQuery, VisibilityFilter},
 };
+use glimpse_protocol::list_query;
+use glimpse_registry::View;
 
 use crate::{StepError, cleaner::run_blocking};
 

@@ -5,16 +5,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::PurgerConfig;
 use glimpse_data::{
-    key_deletion::{self, PendingKeyDeletion},
+    records::key_deletion::{self, PendingKeyDeletion},
     services::Services,
 };
-use glimpse_registry::{
-    Error, View,
-    image::{ImageId, Timestamp},
-    upkeep::UpkeepCommand,
-};
+use glimpse_registry::{Error, View, upkeep::UpkeepCommand};
 use tokio::time::sleep;
 
 use crate::{

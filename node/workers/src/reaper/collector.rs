@@ -5,15 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use glimpse_base::ImageId;
 use glimpse_config::{ReaperConfig, WorkersConfig};
 use glimpse_data::stores::{objects, quarantine};
-use glimpse_registry::{
-    Error,
-    image::{ImageId, UploadId},
-    outcome::Rejection,
-    status::Status,
-    task::STAGING,
-};
+use glimpse_model::{image::UploadId, import::STAGING, status::Status};
+use glimpse_registry::{Error, outcome::Rejection};
 use glimpse_store::StoreError;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};

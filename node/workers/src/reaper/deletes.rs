@@ -7,19 +7,15 @@ use std::{
 };
 
 use glimpse_data::{
-    holds,
     metrics::DataMetrics,
-    stored_boots,
+    records::{holds, stored_boots},
     stores::{
         location_repair, named::NamedStore, objects, references::References, resolve::is_unnamed,
     },
 };
 use glimpse_http::outbound::redact_url;
-use glimpse_registry::{
-    Error, View,
-    image::{Location, PendingDelete},
-    outcome::Rejection,
-};
+use glimpse_model::image::{Location, PendingDelete};
+use glimpse_registry::{Error, View, outcome::Rejection};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use tokio::time::Instant;

@@ -8,7 +8,7 @@ use glimpse_data::{
     copies::proof::{Loss, Unproven, check_stored_copy_size, verify_intact_copy_remains},
     stores::named::NamedStore,
 };
-use glimpse_registry::{
+use glimpse_model::{
     image::{Image, Location, PendingDelete},
     status::Status,
 };

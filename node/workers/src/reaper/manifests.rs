@@ -9,7 +9,7 @@
 use std::{collections::BTreeSet, io, sync::Arc};
 
 use glimpse_cache::{ManifestName, Manifests};
-use glimpse_data::holds;
+use glimpse_data::records::holds;
 
 use super::Reaper;
 use crate::{StepError, metrics::WorkerMetrics};
@@ -76,7 +76,7 @@ impl Reaper {
         work: impl FnOnce(&Manifests) -> Result<T, glimpse_cache::Error> + Send + 'static,
     ) -> Result<T, StepError> {
         let store = Arc::clone(&self.services.manifests);
-        glimpse_concurrency::blocking(move || work(&store).map_err(io::Error::other))
+        glimpse_base::concurrency::blocking(move || work(&store).map_err(io::Error::other))
             .await
             .map_err(|error| StepError::Manifests(error.to_string()))
     }

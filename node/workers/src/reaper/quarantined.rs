@@ -1,11 +1,11 @@
 //! Lists quarantined objects (`glimpse_data::stores::quarantine`) for the operator, and deletes them when they expire.
 
 use futures_util::TryStreamExt as _;
+use glimpse_base::timestamp;
 use glimpse_config::ReaperConfig;
 use glimpse_data::stores::{
     named::NamedStore, objects, quarantine::Quarantined, references::References,
 };
-use glimpse_host::timestamp;
 use glimpse_registry::lost_changes;
 use glimpse_store::{Listed, Stat, StoreError};
 

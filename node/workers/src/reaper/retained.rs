@@ -1,12 +1,9 @@
 //! Ends the retention of soft-deleted images.
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::{Problem, ReaperConfig};
 use glimpse_data::services::Services;
-use glimpse_registry::{
-    Error,
-    image::{ImageId, Timestamp},
-    moving::IMPORTED_BY,
-};
+use glimpse_registry::{Error, moving::IMPORTED_BY};
 
 use super::Collector;
 use crate::StepError;
@@ -25,7 +22,6 @@ pub(super) fn has_unknown_retention(
 }
 
 /// Returns a warning if there are soft-deleted images whose data no node will remove.
-#[doc(hidden)]
 pub fn unknown_retention_warning(services: &Services) -> Option<Problem> {
     if !has_unknown_retention(services, &services.config.workers.reaper).ok()? {
         return None;
@@ -39,7 +35,6 @@ pub fn unknown_retention_warning(services: &Services) -> Option<Problem> {
 }
 
 /// Returns the warning of [`unknown_retention_warning`], with `example` as one of the images.
-#[doc(hidden)]
 pub fn unknown_retention_problem(example: ImageId) -> Problem {
     let message = format!(
         "is 0s, so nodes never remove the data of images in pending_delete, such as {example}; unless glance-scrubber \

@@ -6,20 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::ReaperConfig;
 use glimpse_data::{
     copies::roster::Roster,
-    holds,
+    records::holds,
     stores::{
         named::{NamedStore, Stores},
         quarantine::Quarantined,
     },
 };
-use glimpse_registry::{
-    Error, View,
-    image::{ImageId, Location, Timestamp},
-    status::Status,
-};
+use glimpse_model::{image::Location, status::Status};
+use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Attempt, Listed};
 use serde_json::{Value, json};

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_data::{
     services::Services,
     stores::{named::NamedStore, objects, references::References},
     upload::staging,
 };
-use glimpse_registry::{image::ImageId, restoring};
+use glimpse_registry::restoring;
 use glimpse_store::Listed;
 
 use super::{

@@ -52,7 +52,7 @@ impl ParkedAudit {
     fn new(audit: Audit, max_view_age: Duration) -> Self {
         let (call, called) = oneshot::channel();
         let held = async move { timeout(max_view_age, called).await.ok().map(|_| audit) };
-        Self(call, glimpse_concurrency::spawn(held))
+        Self(call, glimpse_base::concurrency::spawn(held))
     }
 
     async fn take(self) -> Option<Audit> {
@@ -138,7 +138,10 @@ async fn audit_next_batch(
     let plane = Arc::clone(&services.plane);
 
     let config = &services.config.workers.registry_auditor;
-    let (terms, rows) = (config.terms(services.registry.node(), stores), config.batch);
+    let (terms, rows) = (
+        terms(config, services.registry.node(), stores),
+        config.batch,
+    );
     let advanced = cpu_throttle::spawn_blocking_metered(move || {
         let mut audit = match from {
             AuditState::InMemory(audit) => *audit,
@@ -214,5 +217,16 @@ impl Worker for RegistryAuditor {
             cursor: self.bookmark.as_ref().map(Bookmark::to_string),
             ..self.suspects.report(self.services.registry.clock())
         }
+    }
+}
+
+/// Builds the parameters for an audit by `node`, which has the given stores.
+pub fn terms(config: &RegistryAuditorConfig, node: u64, stores: BTreeSet<String>) -> Terms {
+    Terms {
+        node,
+        stores,
+        max_flaws: config.max_findings,
+        max_owners: config.max_owners,
+        max_recount: config.max_recount,
     }
 }

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::{RegistryAuditorConfig, WorkersConfig};
 use glimpse_registry::{
     Error, Registry, View,
     audit::{Flaw, Remedy},
     command::ImageData,
-    image::{ImageId, Timestamp},
     upkeep::UpkeepCommand,
 };
 use tokio::time::Instant;
@@ -101,7 +101,7 @@ impl InconsistencyTracker {
     #[cfg(any(test, feature = "testing"))]
     pub async fn run_audit(&mut self, registry: &Registry, stores: &[&str]) -> Result<(), Error> {
         let stores = stores.iter().map(|&name| name.to_owned()).collect();
-        let terms = self.config.terms(registry.node(), stores);
+        let terms = super::terms(&self.config, registry.node(), stores);
         let mut audit =
             glimpse_registry::audit::Audit::new(&self.begin_audit(registry).await?, terms);
         let flaws = audit.advance(usize::MAX)?.unwrap_or_default();

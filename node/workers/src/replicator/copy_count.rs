@@ -3,13 +3,14 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use glimpse_base::ImageId;
 use glimpse_cluster::health::CopyCounts;
 use glimpse_data::{copies::roster::Roster, services::Services, stores::named::Stores};
-use glimpse_registry::{
-    Error, View,
-    image::{Image, ImageId, Location},
+use glimpse_model::{
+    image::{Image, Location},
     status::Status,
 };
+use glimpse_registry::{Error, View};
 use serde::Serialize;
 
 use super::{Replicator, decide::ReplicationFacts, survey};
@@ -108,7 +109,6 @@ pub(super) fn is_lost(roster: &Roster, image: &Image) -> bool {
 }
 
 /// The state of one image's copies.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct CopyCount {
     /// The number of copies in the image's record.
@@ -122,7 +122,6 @@ pub struct CopyCount {
 }
 
 /// Counts the copies of images, given the members and outages at the time of its creation.
-#[doc(hidden)]
 pub struct CopyCounter {
     storage: Arc<StorageContext>,
     roster: Roster,
@@ -178,7 +177,6 @@ fn are_replica_counts_current(services: &Services) -> bool {
 }
 
 /// Returns the replicator's numbers of images that lack copies.
-#[doc(hidden)]
 pub fn count_images_lacking_copies(services: &Services) -> CopyCounts {
     let metrics = services.metrics.group::<WorkerMetrics>();
     CopyCounts {

@@ -4,11 +4,12 @@
 //! copy. If it is not, it drops its own copy once all of them have theirs. Nodes that disagree temporarily may create
 //! too many copies, but never too few.
 
+use glimpse_base::ImageId;
 use glimpse_data::copies::{
     requirements::{self, HolderChoice, PlacementRequirement},
     roster::Roster,
 };
-use glimpse_registry::image::{ImageId, Location};
+use glimpse_model::image::Location;
 use glimpse_replication::planted::is_planted;
 
 use crate::framework::member_faults::is_responsible;
@@ -186,7 +187,7 @@ pub(super) fn choose_replica_nodes<'a>(facts: &'a ReplicationFacts) -> HolderCho
 #[cfg(test)]
 mod tests {
     use glimpse_data::copies::roster::roster;
-    use glimpse_registry::copies::HOLDER;
+    use glimpse_model::copies::HOLDER;
 
     use super::*;
 

@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
+use glimpse_base::ImageId;
 use glimpse_data::{copies::roster::Roster, stores::named::Stores};
-use glimpse_registry::image::{Image, ImageId};
+use glimpse_model::image::Image;
 
 use super::{
     copy_count::{self, Outages},

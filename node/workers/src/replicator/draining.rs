@@ -9,7 +9,8 @@ use glimpse_data::{
     peers::sole_data::node_has_image_file,
     services::Services,
 };
-use glimpse_registry::{Error, image::Location};
+use glimpse_model::image::Location;
+use glimpse_registry::Error;
 
 use crate::{
     Worker as _, copies::storage_context::StorageContext, framework::notes, replicator::Replicator,

@@ -11,11 +11,8 @@ use glimpse_data::{
     manifests::ManifestError,
     stores::named::NamedStore,
 };
-use glimpse_registry::{
-    Error,
-    image::{Image, Location},
-    outcome::Rejection,
-};
+use glimpse_model::image::{Image, Location};
+use glimpse_registry::{Error, outcome::Rejection};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 

@@ -11,7 +11,7 @@ use std::sync::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkRef, Manifest};
-use glimpse_registry::image::Location;
+use glimpse_model::image::Location;
 use glimpse_store::{Store, Write};
 
 use super::execute::{JobExecution, ReplicationError};

@@ -23,12 +23,10 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_data::copies::roster::{Roster, share_of};
-use glimpse_registry::{
-    Error, View,
-    copies::KEPT_COPIES_CHANGED,
-    image::{Image, ImageId, Timestamp},
-};
+use glimpse_model::{copies::KEPT_COPIES_CHANGED, image::Image};
+use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 use serde_json::json;
@@ -47,7 +45,6 @@ use crate::{
     framework::{notes, singleton_lease::SingletonLease},
 };
 
-#[doc(hidden)]
 pub use self::copy_count::{CopyCount, CopyCounter, count_images_lacking_copies};
 pub use self::{single_copies::single_copy_warning, survey::diagnose_placement};
 

@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
-use glimpse_registry::{
-    Error, View,
-    image::{Image, Timestamp},
-};
+use glimpse_base::Timestamp;
+use glimpse_model::image::Image;
+use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@ use glimpse_data::{
     copies::{policy::CopyPolicy, roster::Roster},
     services::Services,
 };
-use glimpse_registry::image::Image;
+use glimpse_model::image::Image;
 
 use crate::{Finding, metrics::WorkerMetrics};
 

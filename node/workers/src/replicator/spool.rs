@@ -8,8 +8,9 @@
 use std::sync::Arc;
 
 use futures_util::TryStreamExt as _;
+use glimpse_base::ImageId;
 use glimpse_data::stores::objects;
-use glimpse_registry::image::{ImageId, Location};
+use glimpse_model::image::Location;
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{Store, StoreError};
 use tokio::time::Instant;

@@ -10,7 +10,7 @@ use glimpse_data::{
     services::Services,
     stores::{location_repair::store_at, named::Stores},
 };
-use glimpse_registry::image::{Image, Location};
+use glimpse_model::image::{Image, Location};
 use glimpse_store::StoreError;
 
 use super::{

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_data::{
     copies::proof::{Loss, verify_intact_copy_remains},
     stores::objects,
     worker_state::SuspectCopy,
 };
-use glimpse_registry::image::{ImageId, Location};
+use glimpse_model::image::Location;
 use glimpse_store::{Store, StoreError};
 
 use super::execute::{JobExecution, ReplicationError};

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
+use glimpse_model::image::Attributes;
 use glimpse_registry::{
     Error, Registry,
     command::Command,
-    image::{Attributes, ImageId},
     outcome::Rejection,
     testing::{SECOND, attributes, image_id, random_command},
 };

@@ -5,11 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::ImageId;
+use glimpse_model::{
+    image::{Image, Member},
+    status::Status,
+};
 use glimpse_registry::{
     View,
-    image::{Image, ImageId, Member},
     outcome::Outcome,
-    status::Status,
     store::{Remember, Store},
     testing::{assert_same_state, bytes, image_id, oracle, random_query},
 };

@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{clock::Clock, formats::FEATURES};
 use glimpse_registry::{
     Config, OpenError, Registry,
-    cluster::{FEATURES, Node},
+    cluster::Node,
     store::{Remember, Store},
 };
 use glimpse_replication::{
-    Beginning, Clock, Seams,
+    Beginning, Seams,
     testing::{DrivenGroup, Random, SimDisk, SimTransport, config},
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng};

@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::ImageId;
 use glimpse_data::upload::commit_outcome::{CommitOutcome, classify_rejection};
+use glimpse_model::{image::UploadId, status::Status};
 use glimpse_registry::{
     Error, Registry,
     command::{Command, UploadedData},
-    image::{ImageId, UploadId},
-    status::Status,
     testing::{attributes, finish, image_id},
 };
 use parking_lot::Mutex;

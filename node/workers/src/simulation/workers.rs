@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_cluster::{Peer, membership_controller::reconcile};
 use glimpse_data::upload::dead_upload::{self, DeadUpload};
-use glimpse_registry::{Error, Registry, cluster::Node, image::ImageId, outcome::Rejection};
+use glimpse_registry::{Error, Registry, cluster::Node, outcome::Rejection};
 use parking_lot::Mutex;
 
 use super::{

@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::clock::Clock as _;
 use glimpse_registry::Registry;
 use glimpse_replication::{
-    Beginning, Clock as _, Status,
+    Beginning, Status,
     testing::{Invariants, Random},
 };
 use glimpse_tests::history::History;

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::ImageId;
 use glimpse_client::{
     Record,
     replicate::{copier::Copier, plan::CopyConflict, report::Outcome, retry::RunOptions},
@@ -9,10 +10,8 @@ use glimpse_client::{
 };
 use glimpse_config::SiteConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::{
-    image::{Image, ImageId, Member},
-    lost_changes,
-};
+use glimpse_model::image::{Image, Member};
+use glimpse_registry::lost_changes;
 use serde_json::json;
 use tokio::sync::Mutex;
 

@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_registry::{Registry, Result, View, image::ImageId, note::Note};
+use glimpse_base::ImageId;
+use glimpse_registry::{Registry, Result, View, note::Note};
 use serde::{Deserialize, Serialize};
 
 /// The ledger entry for one image at the site.

@@ -7,6 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::BoxFuture};
+use glimpse_base::ImageId;
 use glimpse_cache::Manifest;
 use glimpse_client::{
     Record,
@@ -18,11 +19,11 @@ use glimpse_data::{
     stores::read_limiter::Reader,
 };
 use glimpse_http::slots::Slot;
+use glimpse_model::image::{Image, Member};
 use glimpse_protocol::{
     blocks::BlockIndex,
     delta_base::{BaseOffer, MAX_INDEX_WAIT},
 };
-use glimpse_registry::image::{Image, ImageId, Member};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use serde_json::{Value, json};

@@ -16,6 +16,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
+use glimpse_base::ImageId;
 use glimpse_client::{
     Client,
     replicate::{
@@ -25,7 +26,6 @@ use glimpse_client::{
 };
 use glimpse_config::{SiteConfig, load_site_cloud};
 use glimpse_data::services::Services;
-use glimpse_registry::image::ImageId;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::SiteConfig;
 use glimpse_data::services::Services;
-use glimpse_registry::{
-    Result, View,
-    image::{Image, ImageId, Member, Timestamp, Visibility},
-    lost_changes,
+use glimpse_model::{
+    image::{Image, Member, Visibility},
     status::Status,
 };
+use glimpse_registry::{Result, View, lost_changes};
 
 use super::{
     decide::{LocalState, SyncAction, decide_site_sync_action},
@@ -35,7 +35,7 @@ pub(super) async fn find_pending_sync_actions(
     let view = services.registry.read().await?;
     let services = Arc::clone(services);
     let site = site.clone();
-    let all = glimpse_concurrency::spawn_blocking(move || {
+    let all = glimpse_base::concurrency::spawn_blocking(move || {
         let mut entries = SiteLedger(&site.name).read_entries(&view)?;
         let mut all = Vec::new();
         let now = services.registry.clock();

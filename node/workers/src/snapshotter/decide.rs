@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_data::snapshots::destination::StoredSnapshot;
+use glimpse_data::records::snapshots::destination::StoredSnapshot;
 
 /// Why a snapshot failed its verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +38,8 @@ pub(super) fn select_expired_snapshots<'a>(
 
 #[cfg(test)]
 mod tests {
-    use glimpse_data::snapshots::name::SnapshotName;
-    use glimpse_registry::image::Timestamp;
+    use glimpse_base::Timestamp;
+    use glimpse_data::records::snapshots::name::SnapshotName;
 
     use super::*;
 

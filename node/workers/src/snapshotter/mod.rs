@@ -11,10 +11,9 @@ mod series;
 
 use std::{sync::Arc, time::Duration};
 
+use glimpse_base::{Timestamp, timestamp};
 use glimpse_config::Config;
 use glimpse_data::services::Services;
-use glimpse_host::timestamp;
-use glimpse_registry::image::Timestamp;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 

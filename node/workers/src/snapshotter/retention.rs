@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use glimpse_data::snapshots::destination::{Destination, StoredSnapshot};
+use glimpse_data::records::snapshots::destination::{Destination, StoredSnapshot};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;
 
@@ -115,17 +115,18 @@ impl Retention {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use glimpse_base::Timestamp;
     use glimpse_data::{
-        snapshots::{header::Head, name::SnapshotName},
+        records::snapshots::{header::Head, name::SnapshotName},
         testing::Fixture,
     };
-    use glimpse_registry::image::Timestamp;
     use glimpse_store::{
         file::{Config, FileStore},
         layers::{Operation, around},
         testing::{Fault, Faults},
     };
-    use std::sync::Arc;
 
     use super::*;
 

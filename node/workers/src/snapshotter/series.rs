@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::{
+    Timestamp,
+    concurrency::spawn_blocking,
+    data_dir::{DataDirError, StoreRoots, read_cluster_id, read_store_roots},
+};
 use glimpse_data::{
-    services::Services,
-    snapshots::{
+    records::snapshots::{
         destination::{Destination, StoredSnapshot},
         header::Head,
         name::SnapshotName,
     },
+    services::Services,
 };
-use glimpse_host::data_dir::{DataDirError, StoreRoots, read_cluster_id, read_store_roots};
-use glimpse_registry::image::Timestamp;
 use glimpse_store::StoreError;
 use tokio::task::JoinError;
 

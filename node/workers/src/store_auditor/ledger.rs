@@ -1,8 +1,8 @@
 //! The progress and findings of one node's store audit, saved as a key-value record in the registry.
 
+use glimpse_base::{ImageId, Timestamp, timestamp};
 use glimpse_config::StoreAuditorConfig;
-use glimpse_host::timestamp;
-use glimpse_registry::image::{Image, ImageId, Location, Timestamp, Version};
+use glimpse_model::image::{Image, Location, Version};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;

@@ -14,16 +14,15 @@ pub(crate) mod replacement;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use glimpse_base::Timestamp;
 use glimpse_config::StoreAuditorConfig;
 use glimpse_data::{
     copies::roster::Roster,
     services::Services,
     stores::{location_repair::has_no_driver, named::NamedStore},
 };
-use glimpse_registry::{
-    Error, View,
-    image::{Image, Location, Timestamp},
-};
+use glimpse_model::image::{Image, Location};
+use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use tokio::time::Instant;
 

@@ -8,16 +8,15 @@ mod decide;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_config::UpdaterConfig;
 use glimpse_data::{
     manifests::backfill::{self, HashBackfill},
     services::Services,
     stores::location_repair,
 };
-use glimpse_registry::{
-    Error,
-    image::{Image, ImageId, Timestamp, Version},
-};
+use glimpse_model::image::{Image, Version};
+use glimpse_registry::Error;
 use glimpse_store::StoreError;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;

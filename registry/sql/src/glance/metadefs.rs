@@ -6,9 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_base::Timestamp;
+use glimpse_model::metadef::{
+    Definition, Kind, Namespace, NamespaceAttributes, NamespaceId, ResourceType,
+};
 use glimpse_registry::{
-    image::Timestamp,
-    metadef::{Definition, Kind, Namespace, NamespaceAttributes, NamespaceId, ResourceType},
     mirror::Draft,
     record::{Key, Record},
 };

@@ -19,9 +19,9 @@ mod tasks;
 
 use std::collections::BTreeMap;
 
+use glimpse_base::Timestamp;
 use glimpse_registry::{
     View,
-    image::Timestamp,
     mirror::{Draft, FLAW},
     record::{Key, Record},
 };

@@ -3,10 +3,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use glimpse_registry::{
-    image::{ImageId, Timestamp},
-    task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskStatus},
-};
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_registry::task::{NewTask, Plan, Run, Source, Task, TaskKind, TaskStatus};
 
 use super::columns::{Inconsistencies, escape_non_ascii, parse_json_object};
 use crate::{

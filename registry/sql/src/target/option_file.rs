@@ -50,7 +50,7 @@ pub(super) fn path(query: &str) -> Option<PathBuf> {
 
 /// Returns the options of `group` under the names of their URL parameters.
 pub(super) fn read(path: &Path, group: &str) -> Result<BTreeMap<&'static str, String>> {
-    let text = glimpse_text::read(path).map_err(|cause| {
+    let text = glimpse_base::text::read(path).map_err(|cause| {
         let path = path.display();
         anyhow!("refers to {path}, which cannot be read: {cause}")
     })?;
@@ -71,7 +71,7 @@ fn parse_group(text: &str, group: &str) -> BTreeMap<&'static str, String> {
             // A comment's name begins with `#` or `;`, so it matches no option.
             let name = name.trim().to_lowercase().replace('-', "_");
             let value = value.trim();
-            let value = glimpse_text::ini::unquote(value).unwrap_or(value);
+            let value = glimpse_base::text::ini::unquote(value).unwrap_or(value);
             if let Some((_, parameter)) = OPTIONS.iter().find(|(option, _)| *option == name)
                 && !value.is_empty()
             {

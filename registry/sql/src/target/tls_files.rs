@@ -22,7 +22,8 @@ impl TlsFiles {
         if let Some(directory) = &self.ca_directory {
             let mut pem = read_directory(directory)?;
             if let Some(path) = &self.ca {
-                pem += &glimpse_text::read_pem(path).map_err(|cause| unreadable(path, &cause))?;
+                pem += &glimpse_base::text::read_pem(path)
+                    .map_err(|cause| unreadable(path, &cause))?;
             }
             options = options.ssl_ca_from_pem(pem.into_bytes());
         } else if let Some(path) = &self.ca {
@@ -60,7 +61,7 @@ impl TlsFiles {
             && cause.kind() != ErrorKind::InvalidData
         {
             for path in [&self.ca, &self.cert, &self.key].into_iter().flatten() {
-                if glimpse_text::read_pem(path).is_err_and(|own| own.kind() == cause.kind()) {
+                if glimpse_base::text::read_pem(path).is_err_and(|own| own.kind() == cause.kind()) {
                     let message = format!("{path}: {cause}");
                     return sqlx::Error::Io(io::Error::new(cause.kind(), message));
                 }
@@ -76,7 +77,7 @@ fn read_directory(directory: &str) -> Result<String> {
     let mut pem = String::new();
     for entry in entries.flatten() {
         if entry.path().is_file()
-            && let Ok(text) = glimpse_text::read_pem(entry.path())
+            && let Ok(text) = glimpse_base::text::read_pem(entry.path())
             && text.contains("-----BEGIN CERTIFICATE-----")
         {
             pem.push_str(&text);
@@ -93,7 +94,7 @@ fn unreadable(path: &str, cause: &io::Error) -> anyhow::Error {
 /// Returns the decoded text of a PEM file that has a byte-order mark, which sqlx cannot read. Returns `None` for any
 /// other file, which sqlx then reads at each connect, so it sees a renewed certificate and reports a missing file.
 fn read_pem_only_if_bom(path: &str) -> Result<Option<Vec<u8>>> {
-    let text = match glimpse_text::read_pem(path) {
+    let text = match glimpse_base::text::read_pem(path) {
         Ok(text) => text,
         Err(cause) if cause.raw_os_error().is_some() => return Ok(None),
         Err(cause) => return Err(unreadable(path, &cause)),

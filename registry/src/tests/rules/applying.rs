@@ -1,6 +1,8 @@
 //! Tests that commands are applied once and in order, and that undecodable ones are not applied at all. Also tests
 //! snapshots and views.
 
+use glimpse_base::Timestamp;
+use glimpse_model::{image::MemberStatus, query::Scope};
 use glimpse_replication::{Committed, StateMachine as _};
 use redb::backends::InMemoryBackend;
 
@@ -8,9 +10,7 @@ use super::{add_member, delete, update};
 use crate::{
     command::Command,
     dedup::ENTRIES_PER_GROUP,
-    image::{MemberStatus, Timestamp},
     outcome::{Outcome, Rejection},
-    query::Scope,
     store::Remember,
     tests::fixture::{
         DEDUP_LIMITS, Node, assert_same_state, attributes, begin, dedup_limits, entry, finish,

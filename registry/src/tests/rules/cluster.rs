@@ -1,9 +1,10 @@
 //! Tests cluster membership and the leases on singleton tasks.
 
+use glimpse_base::Timestamp;
+
 use crate::{
     cluster::{ClusterCommand, Duty, Node as Member},
     command::Command,
-    image::Timestamp,
     outcome::{Outcome, Rejection},
     tests::fixture::{Node, SECOND, rejection},
 };

@@ -1,10 +1,14 @@
 //! Tests which changes workers may make to an image's copies.
 
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    copies::HOLDER,
+    image::{Image, Location},
+};
+
 use crate::{
     cluster::{ClusterCommand, Duty},
     command::{Command, CopyCommand},
-    copies::HOLDER,
-    image::{Image, Location, Timestamp},
     outcome::{Outcome, Rejection},
     tests::{
         fixture::{Node, attributes, rejection},

@@ -1,10 +1,13 @@
 //! Tests the command that atomically replaces the description of an image's data.
 
+use glimpse_model::{
+    image::{Image, Location},
+    status::Status,
+};
+
 use crate::{
     command::{Command, ImageData},
-    image::{Image, Location},
     outcome::{Outcome, Rejection},
-    status::Status,
     tests::fixture::{Node, attributes, image, image_id, rejection},
 };
 

@@ -1,5 +1,12 @@
 //! Tests which events each command has, and their payloads.
 
+use glimpse_model::{
+    events::EVENT_TYPES,
+    image::MemberStatus,
+    import::TaskId,
+    metadef::{Kind, MetadefBounds, MetadefCommand, NamespaceId, NewDefinition},
+    status::Status,
+};
 use serde_json::{Value, json};
 
 use super::{
@@ -10,11 +17,8 @@ use super::{
 };
 use crate::{
     command::{Command, CopyCommand, ImageData},
-    events::{EVENT_TYPES, Priority},
-    image::MemberStatus,
-    metadef::{Kind, MetadefBounds, MetadefCommand, NamespaceId, NewDefinition},
-    status::Status,
-    task::{Source, Step, TaskCommand, TaskId},
+    events::Priority,
+    task::{Source, Step, TaskCommand},
     testing::metadefs,
     tests::fixture::{Node, SECOND, attributes, image_id},
 };

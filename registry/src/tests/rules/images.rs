@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use glimpse_model::{image::Attributes, query::Scope, status::Status};
+
 use super::{delete, update};
 use crate::{
     command::Command,
-    image::Attributes,
     outcome::{CountedThing, Outcome, Rejection},
-    query::Scope,
-    status::Status,
     tests::fixture::{Node, SECOND, attributes, finish, image, image_id, query, rejection},
 };
 
@@ -206,8 +205,8 @@ fn null_properties_match_no_filter() {
         },
     );
     let matches = |name: &str| {
-        let filter = crate::query::Filter::Property(name.to_owned(), String::new());
-        let query = crate::query::ListQuery {
+        let filter = glimpse_model::query::Filter::Property(name.to_owned(), String::new());
+        let query = glimpse_model::query::ListQuery {
             filters: vec![filter],
             ..query(Scope::Admin { project: None })
         };
@@ -250,7 +249,7 @@ fn delayed_delete_is_reversible_until_completed() {
     let due = |node: &Node, until| node.view().pending_delete_images(until, 9).unwrap().len();
     assert_eq!(due(&node, deleted.updated_at), 0);
     assert_eq!(
-        due(&node, crate::image::Timestamp(deleted.updated_at.0 + 1)),
+        due(&node, glimpse_base::Timestamp(deleted.updated_at.0 + 1)),
         1
     );
 

@@ -1,13 +1,15 @@
 //! Tests image sharing and visibility.
 
+use glimpse_model::{
+    image::{Attributes, MemberStatus, Visibility},
+    query::{MemberFilter, Scope, VisibilityFilter},
+};
 use glimpse_replication::StateMachine as _;
 
 use super::{add_member, update};
 use crate::{
     command::Command,
-    image::{Attributes, MemberStatus, Visibility},
     outcome::{CountedThing, Outcome, Rejection},
-    query::{MemberFilter, Scope, VisibilityFilter},
     tables::{MEMBERS, member_key},
     tests::fixture::{Node, attributes, image, image_id, member, query, rejection},
 };
@@ -139,7 +141,7 @@ fn image_access_follows_visibility_rules() {
             .collect()
     };
     let listed = |node: &Node, visibility, member| -> Vec<u128> {
-        let query = crate::query::ListQuery {
+        let query = glimpse_model::query::ListQuery {
             visibility,
             member,
             ..query(other.clone())

@@ -1,11 +1,12 @@
 //! Tests each rejection of a metadata definition command, and that a rejection changes nothing.
 
+use glimpse_model::metadef::{
+    Definition, Kind, MetadefBounds, MetadefCommand, Namespace, NamespaceAttributes, NamespaceId,
+    NewDefinition,
+};
+
 use crate::{
     command::Command,
-    metadef::{
-        Definition, Kind, MetadefBounds, MetadefCommand, Namespace, NamespaceAttributes,
-        NamespaceId, NewDefinition,
-    },
     outcome::{CountedThing, Outcome, Rejection},
     testing::metadefs::{attributes, new},
     tests::fixture::{Node, rejection},

@@ -1,8 +1,9 @@
 //! Tests of setting the registry's time back.
 
+use glimpse_base::Timestamp;
+
 use crate::{
     command::Command,
-    image::Timestamp,
     testing::{attributes, begin},
     tests::fixture::{Node, SECOND},
 };

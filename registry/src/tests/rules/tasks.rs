@@ -1,15 +1,17 @@
 //! Tests staging and import tasks.
 
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Bounds, Image, Location, ManifestRef, UploadId},
+    import::{STAGING, Staged, TaskId},
+    status::Status,
+};
+
 use super::{abort, delete, update};
 use crate::{
-    command::{Bounds, Command, ImageData, UploadedData},
-    image::{Image, ImageId, Location, ManifestRef, Timestamp, UploadId},
+    command::{Command, ImageData, UploadedData},
     outcome::{CountedThing, Outcome, Rejection},
-    status::Status,
-    task::{
-        ImageChange, NewTask, Plan, STAGING, Source, Staged, Step, Task, TaskCommand, TaskId,
-        TaskKind, TaskStatus,
-    },
+    task::{ImageChange, NewTask, Plan, Source, Step, Task, TaskCommand, TaskKind, TaskStatus},
     tests::fixture::{Node, SECOND, attributes, image, image_id, rejection},
 };
 
@@ -192,7 +194,7 @@ fn staged_data_reserves_quota_until_deletion() {
 #[test]
 fn aborted_staging_requeues_image() {
     let mut node = Node::new();
-    let without_formats = crate::image::Attributes {
+    let without_formats = glimpse_model::image::Attributes {
         disk_format: None,
         ..attributes()
     };

@@ -1,11 +1,15 @@
 //! Tests uploads and the storage quota.
 
+use glimpse_base::Timestamp;
+use glimpse_model::{
+    image::{Attributes, Bounds, UploadId},
+    status::Status,
+};
+
 use super::{abort, delete, extend, update};
 use crate::{
-    command::{Bounds, Command},
-    image::{Attributes, Timestamp, UploadId},
+    command::Command,
     outcome::{CountedThing, Outcome, Rejection},
-    status::Status,
     tests::fixture::{Node, SECOND, attributes, begin, finish, image, image_id, rejection},
 };
 

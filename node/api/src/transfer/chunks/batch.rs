@@ -25,6 +25,7 @@ use glimpse_data::{
     usage::last_use,
 };
 use glimpse_http::{serve::Client, slots::Slot};
+use glimpse_model::image::Image;
 use glimpse_protocol::{
     batch,
     blocks::BlockIndex,
@@ -34,7 +35,6 @@ use glimpse_protocol::{
     sharing::BOOT_WAITING,
     tickets::{CONTINUATION, boolean_header_value},
 };
-use glimpse_registry::image::Image;
 use http::{header, request::Parts};
 
 use super::{

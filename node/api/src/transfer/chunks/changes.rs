@@ -9,7 +9,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::{Context, policy::image::check_project};
-use glimpse_registry::{View, image::Timestamp, query::Scope, status::Status};
+use glimpse_base::Timestamp;
+use glimpse_model::{query::Scope, status::Status};
+use glimpse_registry::View;
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, sleep},

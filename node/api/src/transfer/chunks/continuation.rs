@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::{AuthRequest, Context, policy};
+use glimpse_base::ImageId;
+use glimpse_model::image::Image;
 use glimpse_protocol::tickets::CONTINUATION;
-use glimpse_registry::image::{Image, ImageId};
 use http::{HeaderMap, HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use glimpse_concurrency::fair_share::ProjectSemaphores;
+use glimpse_base::concurrency::fair_share::ProjectSemaphores;
 use glimpse_config::{Config, EventsConfig};
 use glimpse_protocol::batch::Encoder;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};

@@ -23,9 +23,9 @@ use axum::{
 };
 use blake3::Hash;
 use futures_util::{StreamExt as _, stream};
+use glimpse_base::ImageId;
 use glimpse_http::serve::Client;
 use glimpse_protocol::tickets::MAX_TICKETS;
-use glimpse_registry::image::ImageId;
 use http::{HeaderName, HeaderValue, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;

@@ -7,8 +7,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
 use glimpse_auth::Context;
+use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkHasher, ChunkName, ChunkRef, chunk_index};
-use glimpse_concurrency::spawn_blocking;
 use glimpse_data::{
     download::{ImageReader, open::wait_for_download_slot},
     stores::{
@@ -21,7 +21,6 @@ use glimpse_protocol::{
     batch::{self, DeltaError},
     delta::{ChunkAddress, DeltaEntry},
 };
-use glimpse_registry::image::ImageId;
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use tokio::sync::{Mutex, oneshot};

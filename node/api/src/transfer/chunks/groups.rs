@@ -10,12 +10,12 @@ use std::{
 };
 
 use glimpse_auth::{Context, policy::image::check_project};
+use glimpse_base::ImageId;
 use glimpse_cache::ChunkName;
 use glimpse_protocol::{
     referrals::Tracker,
     sharing::{self, Announcement, GroupState, Referral},
 };
-use glimpse_registry::image::ImageId;
 use http::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::json;

@@ -1,5 +1,5 @@
 //! `POST .../hold` and `GET .../hold/chunks`: let an edge finish an image that guests already run on, even if it is
-//! deleted, deactivated or made private. [`glimpse_data::holds`] stores the holds.
+//! deleted, deactivated or made private. [`glimpse_data::records::holds`] stores the holds.
 //!
 //! A hold reveals nothing that its caller could not have downloaded when it was granted. It does keep data in a store
 //! without counting against a quota, so only services may hold an image that is not public.
@@ -9,10 +9,10 @@ use std::sync::Arc;
 use glimpse_auth::Context;
 use glimpse_data::{
     download::open::wait_for_download_slot,
-    holds::{self, Hold},
+    records::holds::{self, Hold},
 };
+use glimpse_model::image::{Image, Visibility};
 use glimpse_protocol::hold::{GONE, HEADER, HoldGrant};
-use glimpse_registry::image::{Image, Visibility};
 use http::{HeaderValue, request::Parts};
 use serde_json::json;
 

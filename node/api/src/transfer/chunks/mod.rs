@@ -29,18 +29,17 @@ use glimpse_data::{
     stores::location_repair,
 };
 use glimpse_http::slots::Slot;
+use glimpse_model::image::Image;
 use glimpse_protocol::delta_base;
-use glimpse_registry::image::Image;
 use http::{HeaderValue, Request, header};
 
+pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::expand_delta};
 use crate::{
     ApiError, ApiResult, authorize,
     responses::{self, with_connection_close},
     state::ApiState,
     transfer::image_data::{self, UploadTarget, drain_body_and_reject},
 };
-
-pub(crate) use self::{batch::serve_chunk_batch, events::events, expansion::expand_delta};
 
 const SIZE_HEADER: &str = "x-openstack-image-size";
 

@@ -9,10 +9,11 @@ use std::time::UNIX_EPOCH;
 
 use blake3::{Hash, Hasher};
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_protocol::tickets::{
     HEADER, HIDES_PROPERTIES, PROJECT, SUBSCRIBER, boolean_header_value,
 };
-use glimpse_registry::{Registry, Result, View, image::ImageId};
+use glimpse_registry::{Registry, Result, View};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::{edges::EdgeApiState, subscribers};

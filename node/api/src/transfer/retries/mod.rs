@@ -18,11 +18,10 @@ use std::{
 use axum::body::Body;
 use futures_util::{StreamExt as _, stream};
 use glimpse_auth::Context;
+use glimpse_base::ImageId;
 use glimpse_http::upload_retries::UnsizedUpload;
-use glimpse_registry::{
-    Registry, image::ImageId, note::Note, outcome::Rejection, status::Status,
-    upload_attempts::record_key,
-};
+use glimpse_model::status::Status;
+use glimpse_registry::{Registry, note::Note, outcome::Rejection, upload_attempts::record_key};
 use http::{Request, header};
 use tokio::sync::{oneshot, watch};
 
@@ -97,14 +96,14 @@ impl GuardedUpload {
             Ok(Plan::Record(attempt)) => {
                 let (sender, updates) = watch::channel(attempt.clone());
                 let saving = save_updates(registry.clone(), self.image, updates);
-                let mut saving = glimpse_concurrency::spawn(saving);
+                let mut saving = glimpse_base::concurrency::spawn(saving);
                 let (body, is_requested) =
                     note_first_read(Recorder::new(attempt, sender).observe(body));
                 let result = run_handler(body).await;
 
                 if result.is_ok() {
                     let removal = remove(registry.clone(), self.image);
-                    glimpse_concurrency::spawn(async move {
+                    glimpse_base::concurrency::spawn(async move {
                         // The last update must not come after the removal.
                         drop(saving.await);
                         removal.await;
@@ -123,7 +122,7 @@ impl GuardedUpload {
                 let result = run_handler(verified_body(body, verifier, sender)).await;
 
                 if result.is_ok() {
-                    glimpse_concurrency::spawn(remove(registry.clone(), self.image));
+                    glimpse_base::concurrency::spawn(remove(registry.clone(), self.image));
                 } else if verdict.try_recv().is_ok() {
                     // The handler has seen only a broken body.
                     return reject(self.lost_start_error(), Body::empty());

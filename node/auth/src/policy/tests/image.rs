@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_registry::{
-    image::{Attributes, Image, ImageId, Timestamp, Visibility},
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Attributes, Image, Visibility},
     status::Status,
 };
 

@@ -112,8 +112,7 @@ fn policy_checks_compare_caller_and_target_attributes() {
         service_roles: vec!["service".into()],
         ..caller("p1", &["member", "cloud_p1"])
     };
-    let id: glimpse_registry::image::ImageId =
-        "71c675ab-d94f-49cd-a114-e12490b328d9".parse().unwrap();
+    let id: glimpse_base::ImageId = "71c675ab-d94f-49cd-a114-e12490b328d9".parse().unwrap();
     let target = Target {
         owner: Some("p1"),
         visibility: Some("shared"),
@@ -164,7 +163,7 @@ fn policy_checks_compare_caller_and_target_attributes() {
 
 #[test]
 fn policy_checks_can_read_any_image_attribute() {
-    let mut image = super::image::image(Some("p1"), glimpse_registry::image::Visibility::Shared);
+    let mut image = super::image::image(Some("p1"), glimpse_model::image::Visibility::Shared);
     image.attributes.name = Some("jammy".into());
     image.attributes.min_ram = 512;
     image.attributes.os_hidden = true;

@@ -5,9 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::{LocalFile, ManifestName};
-use glimpse_concurrency::spawn_blocking;
-use glimpse_registry::image::ImageId;
 use moka::sync::Cache;
 use parking_lot::{Mutex, Once};
 use tokio::time::sleep;
@@ -65,7 +64,7 @@ impl LocalFiles {
     /// Starts the task that closes deleted and changed files, unless it is running.
     pub(super) fn start_closing_stale_files(&self) {
         self.start_closing.call_once(|| {
-            glimpse_concurrency::spawn(close_stale_files(Arc::downgrade(&self.open)));
+            glimpse_base::concurrency::spawn(close_stale_files(Arc::downgrade(&self.open)));
         });
     }
 

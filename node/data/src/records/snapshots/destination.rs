@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::{concurrency::spawn_blocking, durable};
 use glimpse_config::Config;
 use glimpse_registry::{View, snapshot};
 use glimpse_replication::transport::Snapshot;
@@ -20,7 +20,6 @@ use glimpse_store::{
     Listed, Result, Store, StoreError, Stored,
     file::{self, FileStore},
 };
-use glimpse_text::durable;
 use tokio::sync::mpsc;
 
 use super::{header::Head, name::SnapshotName};

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
-use glimpse_host::data_dir::StoreRoots;
+use glimpse_base::data_dir::StoreRoots;
 use serde::{Deserialize, Serialize};
 
 /// The format version of the header line.

@@ -4,8 +4,7 @@
 
 use std::fmt;
 
-use glimpse_host::timestamp;
-use glimpse_registry::image::Timestamp;
+use glimpse_base::{Timestamp, timestamp};
 
 /// The start of the name of every scheduled snapshot, and of its segments in Swift.
 pub const PREFIX: &str = "glimpse-snapshot-";

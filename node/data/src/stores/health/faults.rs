@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use glimpse_concurrency::spawn_blocking;
-use glimpse_host::faults::FaultKind;
+use glimpse_base::concurrency::spawn_blocking;
+use glimpse_http::faults::FaultKind;
 use glimpse_store::Capacity;
 use parking_lot::Mutex;
 use tokio::time::sleep;

@@ -47,7 +47,7 @@ impl Health {
         Self {
             cluster_id: cluster_id.to_owned(),
             probe_interval: store.probe_interval,
-            timeout: store.settings("").timeout,
+            timeout: store.remote_timeout(),
             hedge_after: store.hedge_after,
             ..Self::default()
         }
@@ -66,20 +66,17 @@ impl Health {
     }
 
     /// Returns true if one of this node's directories hangs, so that a blocking call on it would not return.
-    #[doc(hidden)]
     pub fn is_hung(&self) -> bool {
         self.directories.iter().any(|directory| directory.is_hung())
     }
 
     /// Returns true if one of this node's directories is read-only.
-    #[doc(hidden)]
     pub fn is_read_only(&self) -> bool {
         let mut directories = self.directories.iter();
         directories.any(|it| matches!(it.fault(), Some(DirectoryFault::ReadOnly(_))))
     }
 
     /// Returns true once the node's list of faults covers this store's directories.
-    #[doc(hidden)]
     pub fn is_recorded(&self) -> bool {
         self.recorded.get().is_some()
     }

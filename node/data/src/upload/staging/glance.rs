@@ -12,13 +12,12 @@ use std::{
 
 use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
+use glimpse_base::{ImageId, sparse::hole_bytes};
 use glimpse_cache::CHUNK_SIZE;
+use glimpse_model::image::{Image, ManifestRef};
 use glimpse_protocol::hashes::Hashers;
-use glimpse_registry::{
-    command::UploadedData,
-    image::{Image, ImageId, ManifestRef},
-};
-use glimpse_store::{StoreError, buffer::BLOCK, sparse::hole_bytes};
+use glimpse_registry::command::UploadedData;
+use glimpse_store::{StoreError, buffer::BLOCK};
 use tokio::{fs, io::AsyncReadExt as _, sync::Mutex};
 
 use crate::{plane::DataPlane, stores::objects, upload::pipeline::TransferError};
@@ -33,7 +32,6 @@ impl DataPlane {
 
     /// Takes over the image's data if Glance has staged all of it on this host, and returns the image's record. This
     /// reads the data once, and can be cancelled at any point.
-    #[doc(hidden)]
     pub async fn adopt_glance_staged_file(
         &self,
         image: Arc<Image>,
@@ -146,7 +144,6 @@ impl DataPlane {
     }
 
     /// Removes a deleted image's file from Glance's staging directory.
-    #[doc(hidden)]
     pub async fn remove_glance_staged_file(&self, id: ImageId) {
         if let Some(dir) = self.glance_staging_dir() {
             remove_file(&dir.join(id.to_string())).await;

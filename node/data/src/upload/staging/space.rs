@@ -2,7 +2,8 @@
 
 use std::{collections::HashMap, sync::OnceLock};
 
-use glimpse_registry::{Registry, image::ImageId};
+use glimpse_base::ImageId;
+use glimpse_registry::Registry;
 use parking_lot::Mutex;
 
 /// Name prefix of the working directories used to convert staged data.
@@ -46,7 +47,6 @@ impl StagingSpace {
     }
 
     /// Limits each project to its share from now on.
-    #[doc(hidden)]
     pub fn enable_per_project_limits(&self, registry: Registry) {
         self.registry.get_or_init(|| registry);
         for (key, reserved) in &mut *self.reserved.lock() {

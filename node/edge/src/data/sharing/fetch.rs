@@ -9,8 +9,8 @@ use std::sync::{
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::ChunkName;
-use glimpse_concurrency::spawn_blocking;
 use glimpse_protocol::{batch, referrals::MAX_REFERRALS, sharing::Referral};
 use http::{HeaderValue, Method, Request, StatusCode};
 use parking_lot::Mutex;
@@ -271,7 +271,7 @@ impl Requests<'_> {
         // An edge of the site that is down must stop being an owner.
         if peer.referral.is_none() {
             let endpoint = Arc::clone(&peer.endpoint);
-            glimpse_concurrency::spawn(async move { endpoint.check_health(None).await });
+            glimpse_base::concurrency::spawn(async move { endpoint.check_health(None).await });
         }
         Outcome::PeerFailed(match progress.response {
             Some(_) => Fault::Slow,

@@ -21,7 +21,10 @@ use glimpse_config::{
         keys::{KeyTls, fingerprint},
     },
 };
-use glimpse_protocol::sharing::{self, Announcement, Complaint, GroupState, Host};
+use glimpse_protocol::{
+    reports::edge::SharingStatus,
+    sharing::{self, Announcement, Complaint, GroupState, Host},
+};
 use http::{HeaderValue, Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig};
@@ -36,7 +39,6 @@ use crate::{
     caller::Caller,
     data::EdgePlane,
     error::EdgeError,
-    reports::SharingStatus,
     upstream::Endpoint,
 };
 

@@ -15,11 +15,10 @@ use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use glimpse_base::{ImageId, concurrency::rate_limit::RateLimiter};
 use glimpse_cache::{CHUNK_SIZE, Cache, ChunkName, ChunkRef};
 use glimpse_client::header_text;
-use glimpse_concurrency::rate_limit::RateLimiter;
 use glimpse_protocol::batch;
-use glimpse_registry::image::ImageId;
 use http::{StatusCode, request::Parts};
 use parking_lot::Mutex;
 use tokio::{

@@ -1,7 +1,7 @@
 //! Tests of the oslo.config file format. `tests/libraries/compare_glance_conf.py` checks the same rules against the
 //! library.
 
-use crate::from_glance::{ini::DEFAULT, options::Options, substitute::Error, types};
+use crate::convert::{ini::DEFAULT, options::Options, substitute::Error, types};
 
 fn parse_options(text: &str) -> Options {
     let mut options = Options::default();

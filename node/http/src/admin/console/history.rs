@@ -6,8 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use glimpse_host::clock::SystemClock;
-use glimpse_replication::Clock as _;
+use glimpse_base::clock::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -59,7 +58,6 @@ impl History {
     }
 
     /// Like [`Self::start`], but also samples the requests and errors that `recorder` counts.
-    #[doc(hidden)]
     pub fn start_with_requests<S: Send + Sync + 'static>(
         source: &Arc<S>,
         read: fn(&S) -> Totals,

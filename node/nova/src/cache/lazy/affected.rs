@@ -4,12 +4,12 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use glimpse_http::admin::doctor::Finding;
-use glimpse_mount::layout::ImageName;
 use tokio::time::{Instant, sleep};
 
 use super::{LazyImages, error::LazyError};
-use crate::nova::{
-    Nova, base::nova_cache_file_name, blocking, disks::find_instances_by_backing_file,
+use crate::{
+    cache::{Nova, base::nova_cache_file_name, blocking, disks::find_instances_by_backing_file},
+    mount::layout::ImageName,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

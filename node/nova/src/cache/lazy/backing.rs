@@ -13,16 +13,18 @@ use std::{
 
 use bytes::Bytes;
 use glimpse_cache::{Cache, chunk_len, chunk_offset, is_zero};
-use glimpse_mount::{
-    chunk_map::{ChunkMap, ChunkState, MapState},
-    layout::{ImageName, Layout},
-};
 use rustix::{
     fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,
 };
 
-use crate::nova::base::{disk_usage, not_found_as_none, set_nova_file_mode};
+use crate::{
+    cache::base::{disk_usage, not_found_as_none, set_nova_file_mode},
+    mount::{
+        chunk_map::{ChunkMap, ChunkState, MapState},
+        layout::{ImageName, Layout},
+    },
+};
 
 /// Creates the backing file and the map of an image, or repairs them after a crash or a reboot.
 pub(super) fn prepare_backing_and_map(

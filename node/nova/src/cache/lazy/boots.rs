@@ -5,11 +5,13 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
+use glimpse_edge::clock;
+use glimpse_protocol::reports::edge::BootReport;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{clock, nova::NovaMetrics, reports::BootReport};
+use crate::cache::NovaMetrics;
 
 /// Maximum number of boots that are remembered.
 const MAX_BOOTS: usize = 64;

@@ -7,12 +7,8 @@ use std::{
 
 use futures_util::{StreamExt as _, stream};
 use glimpse_cache::chunk_len;
+use glimpse_edge::upstream::Priority;
 use glimpse_http::serve::SocketFile;
-use glimpse_mount::{
-    chunk_map::ChunkMap,
-    layout::ImageName,
-    wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
-};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, Interest},
     net::TcpStream,
@@ -25,7 +21,14 @@ use super::{
     filler::Filler,
     image::LazyImage,
 };
-use crate::{nova::blocking, upstream::Priority};
+use crate::{
+    cache::blocking,
+    mount::{
+        chunk_map::ChunkMap,
+        layout::ImageName,
+        wire::{self, Answer, MESSAGE_LEN, OPEN_LEN, Request},
+    },
+};
 
 /// How long a new connection may take to name its image.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

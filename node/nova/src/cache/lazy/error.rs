@@ -1,8 +1,9 @@
 //! The failures of a lazy image that an immediate retry would not cure.
 
+use glimpse_edge::error::EdgeError;
 use glimpse_format::qcow2::Qcow2Error;
 
-use crate::{error::EdgeError, nova::plan::NO_SPACE};
+use crate::cache::plan::NO_SPACE;
 
 /// The reason why the edge cannot supply a lazy image, or one of its chunks.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -19,9 +19,15 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
+use glimpse_base::ImageId;
 use glimpse_cache::{ChunkName, chunk_offset};
-use glimpse_mount::{chunk_map::ChunkState, layout::ImageName};
-use glimpse_registry::image::ImageId;
+use glimpse_edge::{
+    account::AccountError,
+    caller::Caller,
+    data::{Image, MISSING_CHUNK, Reader},
+    error::EdgeError,
+    upstream::Priority,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, SetOnce},
@@ -39,12 +45,8 @@ use super::{
     translation::{Translation, is_raw_chunk_zero, raw_conversion_disk_bytes},
 };
 use crate::{
-    account::AccountError,
-    caller::Caller,
-    data::{Image, MISSING_CHUNK, Reader},
-    error::EdgeError,
-    nova::{Nova, blocking, format, qcow2},
-    upstream::Priority,
+    cache::{Nova, blocking, format, qcow2},
+    mount::{chunk_map::ChunkState, layout::ImageName},
 };
 
 const DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -432,9 +434,9 @@ impl Filler {
     async fn try_fetch(&self, reader: Reader, index: u32) -> Result<Bytes, AccountError> {
         if self.login.take_needs_continuation() {
             let reader = reader.clone();
-            glimpse_concurrency::spawn(
-                async move { drop(reader.request_continuation_token().await) },
-            );
+            glimpse_base::concurrency::spawn(async move {
+                drop(reader.request_continuation_token().await)
+            });
         }
         reader.wait_until_servable().await?;
         match Box::pin(

@@ -4,27 +4,26 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_base::{ImageId, Timestamp, concurrency::spawn_blocking};
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
-use glimpse_concurrency::spawn_blocking;
-use glimpse_protocol::{
-    batch,
-    hold::{GONE, HEADER, HoldGrant},
-    tickets::boolean_header_value,
-};
-use glimpse_registry::image::{ImageId, Timestamp};
-use http::{HeaderValue, Method, StatusCode};
-use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
-
-use super::error::LazyError;
-use crate::{
+use glimpse_edge::{
     account::AccountError,
     caller::Caller,
     clock,
     data::{Reader, WRONG_CHUNK},
     error::EdgeError,
-    nova::Nova,
 };
+use glimpse_protocol::{
+    batch,
+    hold::{GONE, HEADER, HoldGrant},
+    tickets::boolean_header_value,
+};
+use http::{HeaderValue, Method, StatusCode};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::error::LazyError;
+use crate::cache::Nova;
 
 const MAX_GRANT_BYTES: usize = 1 << 10;
 const MAX_FRAME_BYTES: usize = batch::HEADER_BYTES + CHUNK_SIZE as usize;

@@ -17,7 +17,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_mount::layout::ImageName;
+use glimpse_edge::data::{FetchMethod, VerifiedBy};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -33,8 +33,8 @@ use super::{
     waits::Waits,
 };
 use crate::{
-    data::{FetchMethod, VerifiedBy},
-    nova::{Nova, blocking},
+    cache::{Nova, blocking},
+    mount::layout::ImageName,
 };
 
 /// What all lazy images share.
@@ -243,7 +243,7 @@ impl LazyImage {
         });
         if starts {
             let image = Arc::clone(self);
-            glimpse_concurrency::spawn(async move {
+            glimpse_base::concurrency::spawn(async move {
                 image
                     .stopping
                     .run_until_cancelled(image.run_fill_task())

@@ -10,18 +10,14 @@ use std::{
     time::Duration,
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
+use glimpse_edge::{account::AccountError, caller::Caller, error::EdgeError};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::error::LazyError;
-use crate::{
-    account::AccountError,
-    caller::Caller,
-    error::EdgeError,
-    nova::{LOCALHOST, Nova},
-};
+use crate::cache::{LOCALHOST, Nova};
 
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -10,10 +10,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use glimpse_mount::{
-    layout::ImageName,
-    wire::{self, LOOKUP_PROGRESS, LOOKUP_READY, OPEN_LEN},
-};
+use glimpse_edge::upstream::Priority;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -28,14 +25,17 @@ use super::{
     measure,
 };
 use crate::{
-    nova::{
+    cache::{
         Nova,
         base::Entry,
         blocking,
         catalog::{Catalog, Offer},
         links,
     },
-    upstream::Priority,
+    mount::{
+        layout::ImageName,
+        wire::{self, LOOKUP_PROGRESS, LOOKUP_READY, OPEN_LEN},
+    },
 };
 
 /// Maximum number of lookups that are answered at once, and of images that were looked up within `CHECK_TIMEOUT` but
@@ -49,11 +49,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(4);
 const OPEN_DELAY: Duration = Duration::from_secs(2);
 
 /// What lookups share with each other and with the updates.
-pub(in crate::nova) struct Lookups {
+pub(in crate::cache) struct Lookups {
     /// The images that a lookup may find. `None` until that is known.
-    pub(in crate::nova) catalog: watch::Sender<Option<Arc<Catalog>>>,
+    pub(in crate::cache) catalog: watch::Sender<Option<Arc<Catalog>>>,
     /// The refusals that the next update has to record.
-    pub(in crate::nova) refusals: Mutex<HashMap<ImageName, OfferError>>,
+    pub(in crate::cache) refusals: Mutex<HashMap<ImageName, OfferError>>,
     /// When each unopened image was last looked up, and the disk space that its open would take.
     recent: Mutex<HashMap<ImageName, (Instant, u64)>>,
 }
@@ -68,7 +68,7 @@ impl Lookups {
     }
 
     /// Returns true if Nova may be about to open the image.
-    pub(in crate::nova) fn is_recent(&self, name: ImageName) -> bool {
+    pub(in crate::cache) fn is_recent(&self, name: ImageName) -> bool {
         let recent = self.recent.lock();
         recent
             .get(&name)

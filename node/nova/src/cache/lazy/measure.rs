@@ -7,18 +7,18 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use glimpse_config::Unverified;
-
-use super::{OfferError, translation};
-use crate::{
+use glimpse_edge::{
     caller::Caller,
     data::{FetchMethod, Reader},
-    nova::{
-        Nova, blocking,
-        catalog::Offer,
-        format::{QCOW2, RAW, check_first_chunk_format},
-        qcow2,
-    },
     upstream::Priority,
+};
+
+use super::{OfferError, translation};
+use crate::cache::{
+    Nova, blocking,
+    catalog::Offer,
+    format::{QCOW2, RAW, check_first_chunk_format},
+    qcow2,
 };
 
 /// The sizes of a lazy image in bytes.

@@ -31,9 +31,11 @@ mod waits;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
+use glimpse_edge::{
+    account::AccountError, error::EdgeError, state_file::list_file_names, upstream::Priority,
+};
 use glimpse_format::qcow2::Qcow2Error;
 use glimpse_http::serve::SocketFile;
-use glimpse_mount::{chunk_map, layout::ImageName};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -46,9 +48,7 @@ use self::{
     pacing::Pacer,
 };
 use super::{Nova, blocking, catalog::Offer, inventory::has_space_for, plan::NO_SPACE};
-use crate::{
-    account::AccountError, error::EdgeError, state_file::list_file_names, upstream::Priority,
-};
+use crate::mount::{chunk_map, layout::ImageName};
 
 /// How often the links of complete images are replaced, and the files of withdrawn images are removed.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -272,7 +272,7 @@ impl LazyImages {
     }
 
     /// Returns the most recent boots, newest first.
-    pub(super) fn boots(&self) -> Vec<crate::reports::BootReport> {
+    pub(super) fn boots(&self) -> Vec<glimpse_protocol::reports::edge::BootReport> {
         self.boots.reports()
     }
 
@@ -288,7 +288,8 @@ impl LazyImages {
         loop {
             let lazy = Arc::clone(self);
             drop(
-                glimpse_concurrency::spawn_blocking(move || lazy.finalize_or_remove_images()).await,
+                glimpse_base::concurrency::spawn_blocking(move || lazy.finalize_or_remove_images())
+                    .await,
             );
             tokio::time::sleep(CLEANUP_INTERVAL).await;
         }

@@ -9,6 +9,7 @@ use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc};
 
 use bytes::Bytes;
 use glimpse_cache::{CHUNK_SIZE, ChunkName, chunk_len, chunk_offset, overlapping_chunks};
+use glimpse_edge::data::Image;
 use glimpse_format::qcow2::{Disk, Qcow2Error};
 use rustix::{
     fs::{FallocateFlags, fallocate},
@@ -16,10 +17,7 @@ use rustix::{
 };
 
 use super::{backing::BackingFile, error::LazyError};
-use crate::{
-    data::Image,
-    nova::{blocking, qcow2},
-};
+use crate::cache::{blocking, qcow2};
 
 const DIGEST_BYTES: u64 = blake3::OUT_LEN as u64;
 const BLOCK_BYTES: u64 = 4096;

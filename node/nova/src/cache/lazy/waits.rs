@@ -6,9 +6,10 @@ use std::{
     time::Duration,
 };
 
-use glimpse_mount::layout::ImageName;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+use crate::mount::layout::ImageName;
 
 /// Each wait's image and start, oldest first.
 #[derive(Default)]

@@ -6,21 +6,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
-use glimpse_mount::{
-    chunk_map::{ChunkMap, ChunkState},
-    layout::{ImageName, linked_image},
-};
-use glimpse_registry::image::ImageId;
+use glimpse_edge::state_file::read_checksummed_json;
 use serde::Deserialize;
 
 use super::Host;
 use crate::{
-    nova::{
+    cache::{
         base::{Entry, not_found_as_none, nova_cache_file_name},
         disks::find_instances_by_backing_file,
     },
-    state_file::read_checksummed_json,
+    mount::{
+        chunk_map::{ChunkMap, ChunkState},
+        layout::{ImageName, linked_image},
+    },
 };
 
 /// The part of a lazy image's state file that matters here.

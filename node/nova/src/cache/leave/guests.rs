@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_mount::layout::ImageName;
+use crate::mount::layout::ImageName;
 
 /// Returns the directory names of the instances whose process reads through the mount. Only root sees all processes.
 pub fn find_guests_on_mount(instances: &Path) -> BTreeSet<String> {

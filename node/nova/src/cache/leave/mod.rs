@@ -19,15 +19,15 @@ use std::{
 
 use anyhow::bail;
 use glimpse_config::NovaConfig;
-use glimpse_mount::{
-    chunk_map,
-    layout::{ImageName, Layout},
-};
 
 pub use self::guests::find_guests_on_mount;
 use super::{
     base::{BaseDirectory, Entry, not_found_as_none, nova_cache_file_name},
     disks::find_instances_by_backing_file,
+};
+use crate::mount::{
+    chunk_map,
+    layout::{ImageName, Layout},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,10 +7,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use glimpse_base::{ImageId, text::terminal::escape_inline, timestamp};
 use glimpse_client::{Client, PAGE_SIZE, Record};
-use glimpse_host::timestamp;
-use glimpse_registry::image::ImageId;
-use glimpse_text::terminal::escape_inline;
 
 /// Limit on the images in the catalog. The server lists the newest first.
 const MAX_IMAGES: usize = 10_000;

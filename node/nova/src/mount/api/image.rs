@@ -6,14 +6,14 @@
 use std::{io, mem, ops::Range, sync::Arc, time::Duration};
 
 use backon::{ExponentialBuilder, Retryable as _};
+use glimpse_base::ImageId;
 use glimpse_cache::{chunk_index, overlapping_chunks};
 use glimpse_client::{Client, RangedImage, transfer::TransferError};
-use glimpse_registry::image::ImageId;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore};
 
 use super::catalog::ImageVersion;
-use crate::source::OpenImage;
+use crate::mount::source::OpenImage;
 
 /// Limit on the concurrent requests of one open file.
 const MAX_REQUESTS: usize = 16;

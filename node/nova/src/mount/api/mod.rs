@@ -20,7 +20,7 @@ use self::{
     catalog::{Catalog, ImageVersion},
     image::RemoteImage,
 };
-use crate::{
+use crate::mount::{
     session::{Mount, MountOptions},
     source::{Attributes, Listing, Source},
 };
@@ -40,7 +40,7 @@ pub async fn mount_api(
     let catalog =
         catalog.map_err(|cause| io::Error::other(format!("cannot list the images: {cause}")))?;
     let catalog = Arc::new(RwLock::new(catalog));
-    glimpse_concurrency::spawn(refresh_catalog(
+    glimpse_base::concurrency::spawn(refresh_catalog(
         Arc::clone(&client),
         Arc::downgrade(&catalog),
         refresh_interval,

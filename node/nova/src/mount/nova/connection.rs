@@ -22,7 +22,7 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use crate::{
+use crate::mount::{
     layout::{ImageName, Layout},
     wire::{self, Answer, MESSAGE_LEN, Request},
 };

@@ -24,7 +24,7 @@ use glimpse_cache::CHUNK_SIZE;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rustix::fs::{Advice, Mode, OFlags, fadvise};
 
-use crate::buffer::Buffer;
+use crate::mount::buffer::Buffer;
 
 /// A read of this size is direct even if it does not continue the previous one.
 const LARGE_READ_BYTES: usize = 128 << 10;

@@ -13,9 +13,8 @@ use std::{
     time::Duration,
 };
 
+use glimpse_base::{ImageId, concurrency::spawn_blocking};
 use glimpse_cache::overlapping_chunks;
-use glimpse_concurrency::spawn_blocking;
-use glimpse_registry::image::ImageId;
 use parking_lot::MappedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,7 +25,7 @@ use super::{
     is_backing_file_unused,
     timeouts::{STALL_TIMEOUT, Timeouts},
 };
-use crate::{
+use crate::mount::{
     chunk_map::{ChunkMap, ChunkState, MapState},
     layout::ImageName,
     source::OpenImage,

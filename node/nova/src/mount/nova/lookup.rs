@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{NovaView, connection::connect_to, is_backing_file_unused, timeouts::LookupLimits};
-use crate::{
+use crate::mount::{
     layout::ImageName,
     source::Admission,
     wire::{self, LOOKUP_PROGRESS, LOOKUP_READY},
@@ -135,7 +135,7 @@ async fn read_answer(mut stream: UnixStream, stall_timeout: Duration) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use glimpse_registry::image::ImageId;
+    use glimpse_base::ImageId;
 
     use super::*;
 

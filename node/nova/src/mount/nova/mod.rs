@@ -35,7 +35,7 @@ use self::{
     standby::{InheritedFile, Standby},
     timeouts::Timeouts,
 };
-use crate::{
+use crate::mount::{
     chunk_map::ChunkMap,
     layout::{ImageName, Layout},
     source::{Admission, Attributes, Listing, OpenImage as _, Source},

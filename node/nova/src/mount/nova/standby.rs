@@ -29,7 +29,7 @@ use rustix::{
 use serde::{Deserialize, Serialize};
 
 use super::image::LazyImage;
-use crate::{layout::ImageName, session::MountPoint};
+use crate::mount::{layout::ImageName, session::MountPoint};
 
 /// How often the mount checks that its standby runs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,7 +20,7 @@ use rustix::{
 use tokio::runtime::Handle;
 
 use super::{NovaView, standby};
-use crate::{
+use crate::mount::{
     filesystem::ImageFilesystem,
     layout::{self, Layout},
     resume::{resend_pending_fuse_requests, resume_fuse_session},
@@ -41,7 +41,6 @@ pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
 }
 
 /// Like [`mount_nova`], but open files survive the death of this process. `command` must call [`run_standby`].
-#[doc(hidden)]
 pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::Result<Mount> {
     let view = prepare_nova_mount_point(instances_path)?;
     let directory = view.layout.view();
@@ -52,7 +51,6 @@ pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::R
 
 /// Like [`mount_nova_with_standby`], but mounts the view on `directory`, for containers that see no mounts below the
 /// instances directory. The usual mount point becomes a link to it, so the entries in Nova's cache stay the same.
-#[doc(hidden)]
 pub fn mount_nova_at(
     instances_path: &Path,
     directory: &Path,
@@ -90,7 +88,6 @@ fn link_view(root: &File, target: &Path) -> Result<(), Errno> {
 
 /// Blocks until the parent's mount dies, and then serves its open files. The directory is unmounted, so that the next
 /// start of the service can mount it. `command` starts this process's own standby. Call it within a runtime.
-#[doc(hidden)]
 pub fn run_standby(command: Command) -> io::Result<Mount> {
     let standby::Inherited {
         point,

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::{BackingFile, LazyImage, NovaView, timeouts::STALL_TIMEOUT};
-use crate::{
+use crate::mount::{
     chunk_map::{self, ChunkMap, ChunkState},
     layout::{ImageName, Layout},
     source::{OpenImage as _, Source as _},

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::layout::ImageName;
+use crate::mount::layout::ImageName;
 
 /// How long a lookup or a first open waits while the edge makes no progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -143,7 +143,7 @@ impl Timeouts {
 
 #[cfg(test)]
 mod tests {
-    use glimpse_registry::image::ImageId;
+    use glimpse_base::ImageId;
     use tokio::time::advance;
 
     use super::*;

@@ -8,13 +8,14 @@ use std::{
     path::Path,
 };
 
-use glimpse_data::holds;
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_data::records::holds;
 use glimpse_http::outbound::without_credentials;
-use glimpse_registry::{
-    View,
-    image::{ImageId, Location, PendingDelete, Timestamp},
-    task::STAGING,
+use glimpse_model::{
+    image::{Location, PendingDelete},
+    import::STAGING,
 };
+use glimpse_registry::View;
 
 use super::{Findings, Host, Kind, PAGE_IMAGES, describe_place};
 use crate::migration::Result;

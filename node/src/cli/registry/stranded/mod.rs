@@ -8,13 +8,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use glimpse_base::Timestamp;
 use glimpse_config::{Config, StoreConfig, glance::UNKNOWN_RETENTION_DAYS};
-use glimpse_data::{holds, key_deletion, stores::hung::find_hung_directories};
-use glimpse_registry::{
-    View,
-    image::{Image, Location, Timestamp},
+use glimpse_data::{
+    records::{holds, key_deletion},
+    stores::hung::find_hung_directories,
+};
+use glimpse_model::{
+    image::{Image, Location},
     status::Status,
 };
+use glimpse_registry::View;
 use glimpse_sql::{S3Locations, Settlement};
 
 pub(super) use self::kind::Kind;

@@ -4,7 +4,7 @@ use std::{mem, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
-use glimpse_concurrency::spawn;
+use glimpse_base::concurrency::spawn;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 
 use super::{Part, Target, UploadProtocol, UploadedPart, next_upload_part_size};
@@ -116,7 +116,7 @@ impl<S: UploadProtocol> PartWrite<S> {
             body: RequestBody::growing(size, &self.blocks),
             checksum: None,
         };
-        let request = spawn(glimpse_trace::propagate(async move {
+        let request = spawn(glimpse_base::trace::propagate(async move {
             http_client::required_etag(&target.server.put_part(&attempt, number, &part).await?)
         }));
         self.streamed = Some(StreamedPart::new(request));
@@ -141,13 +141,14 @@ impl<S: UploadProtocol> PartWrite<S> {
             Ok(_) => target.uploads.settings.parallel_parts.saturating_sub(1),
             Err(_) => 0,
         };
-        self.sending.spawn(glimpse_trace::propagate(async move {
-            let _memory = memory;
-            let etag = target
-                .store_part(&attempt, number, blocks, streamed)
-                .await?;
-            Ok(UploadedPart { number, size, etag })
-        }));
+        self.sending
+            .spawn(glimpse_base::trace::propagate(async move {
+                let _memory = memory;
+                let etag = target
+                    .store_part(&attempt, number, blocks, streamed)
+                    .await?;
+                Ok(UploadedPart { number, size, etag })
+            }));
 
         self.wait_for_parts(max_in_flight).await?;
         self.part_began = Instant::now();

@@ -1,12 +1,9 @@
 //! Container ACLs, which give other projects access to an image's container.
 
+use glimpse_config::sections::swift::{Config, is_project_id};
 use http::Method;
 
-use crate::{
-    projects::Readers,
-    remote::http_client::Request,
-    swift::{Config, location::is_project_id},
-};
+use crate::{projects::Readers, remote::http_client::Request};
 
 /// Maximum length of an ACL in bytes. Swift would reject a longer header and keep the previous ACL.
 const MAX_ACL_BYTES: usize = 8000;

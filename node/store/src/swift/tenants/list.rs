@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::TryStreamExt as _;
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 
 use super::{AccountUrls, TenantStore};
 use crate::{

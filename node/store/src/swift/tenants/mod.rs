@@ -19,12 +19,9 @@ use futures_util::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use glimpse_config::sections::swift::{Config, is_project_id};
 
-use super::{
-    Config, SwiftStore,
-    location::{Object, is_project_id},
-    trusts::Trusts,
-};
+use super::{SwiftStore, location::Object, trusts::Trusts};
 use crate::{
     Attempt, Capabilities, Listed, Located, Pieces, Result, Stat, Store, StoreError, Write,
     key::{self, is_valid_object_key},

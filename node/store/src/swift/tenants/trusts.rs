@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use glimpse_config::sections::swift::is_project_id;
+
 use super::TenantStore;
 use crate::{
     Result, StoreError,
-    swift::{SwiftStore, location::is_project_id, trusts::Project},
+    swift::{SwiftStore, trusts::Project},
 };
 
 impl TenantStore {

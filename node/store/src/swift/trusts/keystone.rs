@@ -6,7 +6,7 @@
 use std::io::{self, BufReader, Read};
 
 use bytes::{Buf as _, Bytes};
-use glimpse_concurrency::spawn_blocking;
+use glimpse_base::concurrency::spawn_blocking;
 use http::Method;
 use reqwest::Response;
 use serde::{Deserialize, de::DeserializeOwned};

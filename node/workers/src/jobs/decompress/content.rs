@@ -4,7 +4,7 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use glimpse_concurrency::blocking;
+use glimpse_base::concurrency::blocking;
 use glimpse_format::detect_compression;
 use lzma_rust2::LzmaReader;
 

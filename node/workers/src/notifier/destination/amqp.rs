@@ -11,7 +11,7 @@ use glimpse_config::NotificationsConfig;
 use glimpse_registry::events::Event;
 
 use self::session::{Confirmed, Session};
-use crate::Delivery;
+use crate::notifier::destination::Delivery;
 
 /// Why connecting or publishing to a broker failed.
 #[derive(Debug, thiserror::Error)]

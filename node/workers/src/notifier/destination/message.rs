@@ -1,7 +1,7 @@
 //! Formats an event as oslo.messaging's notification.
 
-use glimpse_host::timestamp;
-use glimpse_registry::{events::Event, image::Timestamp};
+use glimpse_base::{Timestamp, timestamp};
+use glimpse_registry::events::Event;
 use serde_json::{Value, json};
 use uuid::Uuid;
 

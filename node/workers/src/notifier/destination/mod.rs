@@ -2,9 +2,6 @@
 //!
 //! A [`Destination`] sends a list of events in order and reports how many have arrived. It neither stores nor retries
 //! events: the registry holds the queue, and the `notifier` worker decides what to send and when.
-//!
-//! Items marked `#[doc(hidden)]` are for Glimpse's own crates. They are not offered to other programs, and can change
-//! in any release.
 
 mod amqp;
 mod message;
@@ -16,7 +13,7 @@ use glimpse_registry::events::Event;
 use self::{amqp::AmqpPublisher, webhook::Webhook};
 
 /// The brokers of `[notifications.amqp]`, or one webhook. It connects when it first has something to send.
-pub struct Destination(Transport);
+pub(crate) struct Destination(Transport);
 
 enum Transport {
     Amqp(Box<AmqpPublisher>),
@@ -25,7 +22,7 @@ enum Transport {
 
 impl Destination {
     /// Returns every configured destination.
-    pub fn all(config: &Config) -> Vec<Self> {
+    pub(crate) fn all(config: &Config) -> Vec<Self> {
         let notifications = &config.notifications;
         let broker = notifications
             .amqp
@@ -38,7 +35,7 @@ impl Destination {
     }
 
     /// Returns the destination's name in the registry, the metrics and the log.
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         match &self.0 {
             Transport::Amqp(_) => AmqpConfig::NAME,
             Transport::Webhook(webhook) => webhook.name(),
@@ -47,7 +44,11 @@ impl Destination {
 
     /// Sends `events` in order, or only the first of them if the receiver is slow. `delivery` is kept up to date, so it
     /// is also correct after an error or if the future is dropped. The error contains no secret.
-    pub async fn send(&mut self, events: &[Event], delivery: &mut Delivery) -> Result<(), String> {
+    pub(crate) async fn send(
+        &mut self,
+        events: &[Event],
+        delivery: &mut Delivery,
+    ) -> Result<(), String> {
         let sent = match &mut self.0 {
             Transport::Amqp(publisher) => publisher.publish_events(events, delivery).await,
             Transport::Webhook(webhook) => webhook.post_events(events, delivery).await,
@@ -56,7 +57,7 @@ impl Destination {
     }
 
     /// Closes the connection to a broker, if there is one.
-    pub fn disconnect(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         if let Transport::Amqp(publisher) = &mut self.0 {
             publisher.disconnect();
         }
@@ -65,13 +66,12 @@ impl Destination {
 
 /// The progress of [`Destination::send`].
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Delivery {
+pub(crate) struct Delivery {
     /// The sequence number up to which all events have arrived or were skipped. 0 if there are none.
     pub position: u64,
     /// The number of events that have arrived.
     pub sent: u64,
     /// The number of events that were dropped because the destination refuses their size.
-    #[doc(hidden)]
     pub oversized: u64,
 }
 

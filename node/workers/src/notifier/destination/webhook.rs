@@ -11,7 +11,7 @@ use glimpse_registry::events::Event;
 use http::{HeaderMap, HeaderValue};
 use ring::hmac;
 
-use crate::{Delivery, message::format_event_json};
+use crate::notifier::destination::{Delivery, message::format_event_json};
 
 /// After this time, [`Webhook::post_events`] starts no further request, so that the worker can record its progress.
 const MAX_SEND_TIME: Duration = Duration::from_secs(1);

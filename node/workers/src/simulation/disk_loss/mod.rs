@@ -17,7 +17,7 @@ use std::{
     time::Instant,
 };
 
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use glimpse_replication::testing::env_number;
 
 use self::state::{Step, Victim, Violation};

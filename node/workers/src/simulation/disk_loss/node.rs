@@ -23,7 +23,8 @@ use glimpse_data::{
     testing::named_store,
     upload::pipeline::TransferError,
 };
-use glimpse_registry::{Registry, image::Image, task::STAGING};
+use glimpse_model::{image::Image, import::STAGING};
+use glimpse_registry::Registry;
 use glimpse_store::{Store, StoreError, Write};
 use rand::RngExt as _;
 use tokio::{sync::mpsc, task::JoinSet};

@@ -1,10 +1,9 @@
 //! Compares the nodes' disks with the image records and with what the clients were told.
 
 use bytes::Bytes;
-use glimpse_registry::{
-    View,
-    image::{ImageId, Location},
-};
+use glimpse_base::ImageId;
+use glimpse_model::image::Location;
+use glimpse_registry::View;
 
 use super::state::{Attempt, DiskLossState, Violation};
 

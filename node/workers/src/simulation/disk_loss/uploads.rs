@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_data::{
     copies::{
@@ -17,11 +18,13 @@ use glimpse_data::{
         pipeline::TransferError,
     },
 };
+use glimpse_model::{
+    image::{Image, ManifestRef, UploadId},
+    status::Status,
+};
 use glimpse_registry::{
     Error,
     command::UploadedData,
-    image::{Image, ImageId, ManifestRef, UploadId},
-    status::Status,
     testing::{attributes, image_id},
 };
 use glimpse_store::Write;

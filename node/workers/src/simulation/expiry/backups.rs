@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use glimpse_config::Schedule;
-use glimpse_data::snapshots::{destination::Destination, header::Head, name::SnapshotName};
+use glimpse_data::records::snapshots::{
+    destination::Destination, header::Head, name::SnapshotName,
+};
 use glimpse_registry::{View, testing};
 
 use super::{disk::Disk, node::Node};

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use glimpse_data::holds::Hold;
-use glimpse_host::timestamp;
+use glimpse_base::{ImageId, timestamp};
+use glimpse_data::records::holds::Hold;
+use glimpse_model::{
+    image::{Location, ManifestRef},
+    status::Status,
+};
 use glimpse_registry::{
     Registry,
     command::ImageData,
-    image::{ImageId, Location, ManifestRef},
-    status::Status,
     testing::{attributes, image_id},
 };
 use tokio::time::Instant;

@@ -16,34 +16,33 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use glimpse_base::{clock::Clock, metrics::Metrics};
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_cluster::Peer;
 use glimpse_config::WorkersConfig;
 use glimpse_data::{
     copies::policy::CopyPolicy,
-    holds,
     manifests::ManifestError,
     peers::peer_server::serve_store,
+    records::holds,
     stores::{
         clustered::{self, ClusteredFileStore, Peers},
         named::Stores,
     },
     testing::named_store,
 };
-use glimpse_host::metrics::Metrics;
+use glimpse_model::{image::Image, import::STAGING};
 use glimpse_registry::{
     Registry,
     clock::TrustedClock,
     command::Envelope,
     home::Home,
-    image::Image,
     outcome::Outcome,
     store::{Remember, Store as Tables},
-    task::STAGING,
     testing::single_node_config,
 };
 use glimpse_replication::{
-    Clock, Committed, LogIndex, StateMachine as _, Status, Unavailable,
+    Committed, LogIndex, StateMachine as _, Status, Unavailable,
     testing::{Random, SimDisk},
 };
 use glimpse_store::{Store, StoreError};

@@ -4,12 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ManifestBuilder};
+use glimpse_model::{
+    image::{Attributes, ManifestRef, UploadId},
+    import::TaskId,
+};
 use glimpse_registry::{
     Error, Registry,
     command::UploadedData,
-    image::{Attributes, ImageId, ManifestRef, UploadId},
-    task::{NewTask, Plan, Source, Step, Task, TaskId, TaskKind},
+    task::{NewTask, Plan, Source, Step, Task, TaskKind},
     testing::attributes,
 };
 use rand::{Rng as _, RngExt as _, rngs::StdRng, seq::IndexedRandom as _};

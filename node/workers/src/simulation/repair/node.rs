@@ -24,7 +24,8 @@ use glimpse_data::{
     upload::{dead_upload, staging},
     worker_state::SharedWorkerState,
 };
-use glimpse_registry::{Registry, image::Image, task::STAGING};
+use glimpse_model::{image::Image, import::STAGING};
+use glimpse_registry::Registry;
 use glimpse_store::{Store, StoreError};
 use http::Request;
 use percent_encoding::percent_decode_str;

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use glimpse_base::ImageId;
 use glimpse_cache::{CHUNK_SIZE, ChunkName};
 use glimpse_data::copies::roster::Roster;
-use glimpse_registry::{
-    Registry, View,
-    image::{Image, ImageId, Location, PendingDelete},
-    testing::image_id,
-};
+use glimpse_model::image::{Image, Location, PendingDelete};
+use glimpse_registry::{Registry, View, testing::image_id};
 use glimpse_store::Attempt;
 use tokio::time::Instant;
 

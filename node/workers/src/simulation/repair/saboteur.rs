@@ -3,15 +3,18 @@
 
 use std::sync::Arc;
 
+use glimpse_base::ImageId;
 use glimpse_cache::CHUNK_SIZE;
 use glimpse_config::Placement;
 use glimpse_data::copies::roster;
+use glimpse_model::{
+    copies::HOLDER,
+    image::{Image, Location},
+};
 use glimpse_registry::{
     Registry,
     cluster::{ClusterCommand, Duty},
     command::Command,
-    copies::HOLDER,
-    image::{Image, ImageId, Location},
     testing::{attributes, image_id},
     upkeep::UpkeepCommand,
 };

@@ -7,13 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_cache::{CHUNK_SIZE, ChunkName, Manifest};
 use glimpse_data::worker_state::SharedWorkerState;
-use glimpse_host::faults::{FaultKind, Faults};
-use glimpse_registry::{
-    image::{ImageId, Timestamp},
-    task::STAGING,
-};
+use glimpse_http::faults::{FaultKind, Faults};
+use glimpse_model::import::STAGING;
 use glimpse_store::Attempt;
 use parking_lot::{Mutex, MutexGuard};
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::StdRng};

@@ -9,7 +9,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use glimpse_registry::image::ImageId;
+use glimpse_base::ImageId;
 use glimpse_store::{
     Attempt, Capabilities, Listed, Pieces, Result, Stat, Store, StoreError, Stored, Write,
 };

@@ -5,9 +5,10 @@ mod store;
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use glimpse_registry::{
+use glimpse_base::Timestamp;
+use glimpse_model::{
     copies::is_internal,
-    image::{Image, Location, Member, Timestamp},
+    image::{Image, Location, Member},
     status::Status,
 };
 

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use glimpse_registry::{
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
     copies::is_internal,
-    image::{Attributes, Image, ImageId, Location, Member, MemberStatus, Timestamp, Visibility},
-    record::ImageRecord,
+    image::{Attributes, Image, Location, Member, MemberStatus, Visibility},
+    import::{Import, Progress, STAGE_HOST},
     status::Status,
-    task::{Import, Progress, STAGE_HOST},
 };
+use glimpse_registry::record::ImageRecord;
 use serde_json::Value;
 
 use super::{

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use glimpse_registry::{
-    image::{Image, ImageId, Location, Member, Timestamp},
-    record::ImageRecord,
+use glimpse_base::{ImageId, Timestamp};
+use glimpse_model::{
+    image::{Image, Location, Member},
+    import::STAGE_HOST,
     status::Status,
-    task::STAGE_HOST,
 };
+use glimpse_registry::record::ImageRecord;
 
 use super::{
     ChildRow, FAILED_PROPERTY, IMPORTING_PROPERTY, ImageRows, LOCATIONS, LOCK_PROPERTY, MEMBERS,

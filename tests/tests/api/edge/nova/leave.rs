@@ -79,7 +79,7 @@ async fn leaving_needs_incomplete_image_without_entry() {
     let nova = Instances::new();
     let edge = nova.edge_setup("http://127.0.0.1:1", SEED_ALL).prepare();
     let backing = format!(".glimpse/images/{id}.1652711e44da7e59");
-    let state = include_bytes!("../../../../../node/edge/fixtures/state-1/image.state");
+    let state = include_bytes!("../../../../../node/nova/fixtures/state-1/image.state");
     fs::write(nova.path(&format!("{backing}.state")), state).unwrap();
     let file = fs::File::create(nova.path(&backing)).unwrap();
     file.set_len(12 << 20).unwrap();

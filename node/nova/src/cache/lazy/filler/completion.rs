@@ -7,15 +7,13 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, FuturesOrdered, FuturesUnordered},
 };
-use glimpse_mount::chunk_map::ChunkState;
+use glimpse_edge::{data::ImageHasher, error::EdgeError, upstream::Priority};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{DISK_RETRY_INTERVAL, Filler};
 use crate::{
-    data::ImageHasher,
-    error::EdgeError,
-    nova::{blocking, lazy::error::LazyError},
-    upstream::Priority,
+    cache::{blocking, lazy::error::LazyError},
+    mount::chunk_map::ChunkState,
 };
 
 /// How often the background fetch checks whether it may fetch more chunks at once.
@@ -25,7 +23,7 @@ impl Filler {
     /// Fetches the boot set and then all other chunks, and returns when the file is verified and synced. A guest needs
     /// the image, so `edge.link.prefetch_window` does not apply. After a denial it keeps trying, because access may be
     /// granted again.
-    pub(in crate::nova::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
+    pub(in crate::cache::lazy) async fn fill_and_verify(self: &Arc<Self>) -> Result<(), LazyError> {
         // After a restart of the edge, the first boot is over.
         let mut rest_is_due = Instant::now();
         if !self.is_resumed {

@@ -7,14 +7,16 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use glimpse_mount::chunk_map::{self, ChunkMap, ChunkState, MapState};
+use glimpse_edge::{
+    data::{Image, SavedImage},
+    state_file,
+};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::{LazyImage, Phase, Shared};
 use crate::{
-    data::{Image, SavedImage},
-    nova::{
+    cache::{
         base::{Entry, not_found_as_none},
         catalog::Offer,
         inventory::{TRANSLATION, has_space_for, qcow2_translation_file_path},
@@ -25,14 +27,14 @@ use crate::{
             hold::Hold,
         },
     },
-    state_file,
+    mount::chunk_map::{self, ChunkMap, ChunkState, MapState},
 };
 
 const STATE_SUFFIX: &str = ".state";
 
 /// The content of an image's state file.
 #[derive(Clone, Serialize, Deserialize)]
-pub(in crate::nova::lazy) struct SavedState {
+pub(in crate::cache::lazy) struct SavedState {
     pub(super) size: u64,
     /// The format of the backing file.
     pub(super) disk_format: String,
@@ -42,10 +44,10 @@ pub(in crate::nova::lazy) struct SavedState {
     pub(super) stage: Stage,
     /// The upstream's latest hold on the image.
     #[serde(default)]
-    pub(in crate::nova::lazy) hold: Option<Hold>,
+    pub(in crate::cache::lazy) hold: Option<Hold>,
     /// The verified digests of an incomplete image. A hold is useless without them, and does not give access to them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(in crate::nova::lazy) image: Option<SavedImage>,
+    pub(in crate::cache::lazy) image: Option<SavedImage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +62,7 @@ pub(super) enum Stage {
 
 impl LazyImage {
     /// Creates the files of a new image, whose backing file has `size` bytes.
-    pub(in crate::nova::lazy) fn create(
+    pub(in crate::cache::lazy) fn create(
         shared: &Arc<Shared>,
         offer: &Offer,
         size: u64,
@@ -80,7 +82,7 @@ impl LazyImage {
     }
 
     /// Loads an image, if `file_name` is the name of a state file.
-    pub(in crate::nova::lazy) fn load(shared: &Arc<Shared>, file_name: &str) -> Option<Arc<Self>> {
+    pub(in crate::cache::lazy) fn load(shared: &Arc<Shared>, file_name: &str) -> Option<Arc<Self>> {
         let name = file_name.strip_suffix(STATE_SUFFIX)?.parse().ok()?;
         let saved = state_file::read_checksummed_json(&shared.nova.layout.images(), file_name)?;
         let image = Self::new(shared, name, saved);
@@ -91,7 +93,7 @@ impl LazyImage {
     }
 
     /// Removes `file_name` if it is a translation file without a backing file. Release a56125f0 leaves those behind.
-    pub(in crate::nova::lazy) fn remove_orphaned_translation_file(
+    pub(in crate::cache::lazy) fn remove_orphaned_translation_file(
         shared: &Shared,
         file_name: &str,
     ) {
@@ -232,7 +234,7 @@ impl LazyImage {
 
     /// Replaces the link if the image is complete. If it is withdrawn, removes the link, and the files unless they are
     /// open. Returns true if the files are gone.
-    pub(in crate::nova::lazy) fn finalize_or_remove_files(&self) -> bool {
+    pub(in crate::cache::lazy) fn finalize_or_remove_files(&self) -> bool {
         self.try_finalize_or_remove_files().unwrap_or_else(|cause| {
             let is_locked_by_nova = cause.kind() == io::ErrorKind::WouldBlock;
             if !is_locked_by_nova && !self.has_logged_cleanup_failure.swap(true, Ordering::Relaxed) {
@@ -300,7 +302,7 @@ mod tests {
         assert!(saved.stage == Stage::Reserved && saved.hold.is_some());
 
         let image = Image::from_saved_state(saved.image.unwrap()).unwrap();
-        let name = glimpse_mount::layout::ImageName::new(image.id, &image.tag);
+        let name = crate::mount::layout::ImageName::new(image.id, &image.tag);
         assert_eq!(
             name.to_string(),
             "0a1b2c3d-0000-4000-8000-00000000000f.1652711e44da7e59"

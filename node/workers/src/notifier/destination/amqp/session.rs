@@ -24,7 +24,7 @@ use super::{
     connection::{SocketGuard, connect_to_broker},
     with_timeout,
 };
-use crate::{
+use crate::notifier::destination::{
     Delivery,
     message::{format_event_json, wrap_in_oslo_envelope},
 };
