@@ -83,26 +83,6 @@ impl View {
         Ok(true)
     }
 
-    /// Returns up to `limit` image names that begin with `prefix` under the collation. The names are in byte order, and
-    /// none sorts before `from`.
-    pub fn names_with_prefix(&self, prefix: &str, from: &str, limit: usize) -> Result<Vec<String>> {
-        let length = prefix.chars().count();
-        let mut found = Vec::new();
-        let mut next = Some(from.to_owned());
-        while let Some(from) = next.filter(|_| found.len() < limit) {
-            let Some(name) = first_image_name_from(self, &from)? else {
-                break;
-            };
-            let start = name.chars().take(length).map(lowest_equivalent_char);
-            if start.eq(prefix.chars().map(lowest_equivalent_char)) {
-                next = Some(format!("{name}\0"));
-                found.push(name);
-            } else {
-                next = next_skip_scan_prefix(&name, prefix);
-            }
-        }
-        Ok(found)
-    }
 }
 
 /// Returns the lowest image name that does not sort before `from`.

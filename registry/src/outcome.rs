@@ -56,7 +56,7 @@ pub enum Remembered {
 
 impl Remembered {
     /// Reduces an outcome to its compact form.
-    pub fn from_outcome(outcome: &Outcome) -> Self {
+    pub(crate) fn from_outcome(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Image(image) => Self::Image(image.id),
             Outcome::Member(member) => Self::Member(member.image_id, member.member_id.clone()),

@@ -22,7 +22,6 @@ pub const ORDINARY: u32 = 0o666;
 
 /// What to do if a file already has the final name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum IfExists {
     /// Keep that file, and fail with [`ErrorKind::AlreadyExists`].
     Fail,

@@ -235,7 +235,7 @@ pub fn print(text: &str, code: u8) -> ExitCode {
 }
 
 /// Writes a value to standard output as JSON. Returns the exit code as [`print()`] does.
-pub fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
+pub(crate) fn print_json(value: &impl Serialize, code: u8) -> ExitCode {
     match serde_json::to_string_pretty(value) {
         Ok(text) => print(&format!("{text}\n"), code),
         Err(cause) => fail(1, &cause),

@@ -9,7 +9,6 @@ pub const UNKNOWN_RETENTION_DAYS: u64 = 36_500;
 
 /// What the conversion found. The key of each problem is the Glance option, group or file that it is about.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Report {
     /// Why a node must not start. Other commands still work, so that an operator can inspect a node or go back.
     pub refusals: Vec<Problem>,

@@ -61,7 +61,7 @@ pub(crate) fn certificate_file_has_name(files: &ClusterTls, name: &str) -> bool 
 
 /// Returns a warning if other nodes would reject the certificate of the node `name`, now or within 30 days. Only this
 /// node's own files are consulted.
-pub fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
+pub(crate) fn certificate_warning(files: &ClusterTls, name: &str) -> Option<String> {
     let (chain, _) = read_pair(&files.cert, &files.key).ok()?;
     let (own, others) = chain.split_first()?;
     if !certificate_has_name(own, name) {

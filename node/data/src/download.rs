@@ -143,7 +143,7 @@ impl ChunkBody {
     }
 
     /// Marks this body as a range request, so that read-ahead carries over between a client's consecutive ranges.
-    pub fn of_part(mut self) -> Self {
+    pub(crate) fn of_part(mut self) -> Self {
         let found = accounting::find_read_ahead_state(&self.reader, &self.range);
         if let Some((stream, is_sequential)) = found {
             (self.sequential_stream, self.is_sequential) = (stream.into(), is_sequential);
@@ -152,7 +152,7 @@ impl ChunkBody {
     }
 
     /// Continues with another range of the image. The previous range must have been sent completely.
-    pub fn go_to(&mut self, range: Range<u64>) {
+    pub(crate) fn go_to(&mut self, range: Range<u64>) {
         let chunks = overlapping_chunks(&range);
         (self.next, self.end) = (chunks.start, chunks.end);
         accounting::record_bytes_left(&self.reader.plane, &self.range, &range);

@@ -80,7 +80,7 @@ impl ImportJobs {
     }
 
     /// Interrupts all jobs of a deleted image.
-    pub fn end_image(&self, id: ImageId) {
+    pub(crate) fn end_image(&self, id: ImageId) {
         for job in self.running.lock().values() {
             if job.image == id {
                 job.lost.cancel();

@@ -163,7 +163,7 @@ impl DataState {
     }
 
     /// Cancels an upload's task. The data of a resumable upload may be kept.
-    pub fn end_upload(&self, upload: UploadId) {
+    pub(crate) fn end_upload(&self, upload: UploadId) {
         if let Some((_, lost)) = self.running_uploads.lock().get(&upload) {
             lost.cancel();
         }

@@ -51,7 +51,7 @@ pub fn if_match_holds(headers: &HeaderMap, current: Option<&str>) -> bool {
 
 /// Returns true if `Range` should be honored: either there is no `If-Range`, or it equals the current strong entity tag
 /// (RFC 9110 13.1.5).
-pub fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
+pub(crate) fn if_range_holds(headers: &HeaderMap, current: &str) -> bool {
     let mut values = headers.get_all(header::IF_RANGE).iter();
     match (values.next(), values.next()) {
         (None, _) => true,

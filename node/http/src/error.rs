@@ -98,7 +98,7 @@ impl HttpError {
     }
 
     /// Converts an invalid range request for image data of `length` bytes.
-    pub fn from_range(error: RangeError, length: u64) -> Self {
+    pub(crate) fn from_range(error: RangeError, length: u64) -> Self {
         match error {
             RangeError::Several => Self::bad_request(error.to_string()),
             RangeError::Unsatisfiable => {

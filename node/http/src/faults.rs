@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 /// The part of a node that has a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum FaultKind {
     /// A store is hung or unavailable. The subject is its name.
     Store,
@@ -69,7 +68,6 @@ impl FaultKind {
 
 /// One fault of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Fault {
     /// The part that has the fault.
     pub kind: FaultKind,

@@ -76,7 +76,7 @@ pub fn content_range(range: &Range<u64>, length: u64) -> HeaderValue {
 }
 
 /// Formats the `Content-Range` header of a 416 response.
-pub fn unsatisfied_range(length: u64) -> HeaderValue {
+pub(crate) fn unsatisfied_range(length: u64) -> HeaderValue {
     HeaderValue::try_from(format!("bytes */{length}"))
         .unwrap_or(HeaderValue::from_static("bytes */*"))
 }

@@ -9,7 +9,6 @@ pub const HISTORY_OBJECT: &str = "history";
 
 /// The result of an entry's latest syncs.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SyncStatus {
     /// The entry's name.
     pub name: String,

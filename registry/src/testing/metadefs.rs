@@ -11,7 +11,7 @@ use super::pick;
 pub const NAMESPACES: [&str; 5] = ["", "a", "a\0", "b", "\u{e9}"];
 const NAMES: [&str; 5] = ["x", "x\0", "y", "z", "w"];
 /// Limits that are low enough for random commands to reach occasionally.
-pub const BOUNDS: MetadefBounds = MetadefBounds {
+pub(crate) const BOUNDS: MetadefBounds = MetadefBounds {
     namespaces: 4,
     resource_types: 4,
     definitions: 6,
@@ -40,7 +40,7 @@ pub fn new(kind: Kind, name: &str) -> NewDefinition {
 }
 
 /// Returns a random metadata definition command that is often valid.
-pub fn random_metadef_command(rng: &mut StdRng) -> MetadefCommand {
+pub(crate) fn random_metadef_command(rng: &mut StdRng) -> MetadefCommand {
     let id = NamespaceId(rng.random_range(0..6));
     let kind = *pick(rng, &Kind::ALL);
     let name = (*pick(rng, &NAMES)).to_owned();

@@ -154,7 +154,7 @@ impl Policy {
     }
 
     /// Sets the client for remote checks.
-    pub fn with_remote_checker(self, remote: RemoteChecker) -> Self {
+    pub(crate) fn with_remote_checker(self, remote: RemoteChecker) -> Self {
         Self {
             remote: Some(remote),
             ..self

@@ -76,7 +76,7 @@ impl TokenValidator {
     }
 
     /// Returns the number of cached valid tokens.
-    pub fn cached_token_count(&self) -> usize {
+    pub(crate) fn cached_token_count(&self) -> usize {
         self.0.valid.len()
     }
 

@@ -29,7 +29,6 @@ pub struct Device {
 
 /// What a call shows about the disk.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct DiskWait {
     /// The duration of the call, without the time in which its thread ran or waited for a CPU.
     pub time: Duration,

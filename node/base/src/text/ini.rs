@@ -96,7 +96,7 @@ fn unquote_value(value: &str) -> &str {
 }
 
 /// Python's `str.isspace`.
-pub fn is_space(c: char) -> bool {
+pub(crate) fn is_space(c: char) -> bool {
     c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
 }
 

@@ -39,7 +39,7 @@ impl Config {
 }
 
 /// Allowed sizes, in bytes, of an image's RADOS objects. The size must also be a power of two.
-pub const OBJECT_SIZES: RangeInclusive<u64> = 4 << 10..=32 << 20;
+pub(crate) const OBJECT_SIZES: RangeInclusive<u64> = 4 << 10..=32 << 20;
 
 /// Glance's default RADOS object size, in bytes.
-pub const USUAL_OBJECT: u64 = 8 << 20;
+pub(crate) const USUAL_OBJECT: u64 = 8 << 20;

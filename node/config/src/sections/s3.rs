@@ -96,7 +96,7 @@ impl Config {
 }
 
 /// Minimum size in bytes of every part except the last.
-pub const LEAST_PART: u64 = 5 << 20;
+pub(crate) const LEAST_PART: u64 = 5 << 20;
 
 /// The default region, used for servers without regions. A request to create a bucket must not name it.
 pub const DEFAULT_REGION: &str = "us-east-1";

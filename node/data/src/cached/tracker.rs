@@ -150,7 +150,7 @@ impl CachedImageTracker {
     }
 
     /// Records a finished download. `hit` means that none of it was read from a store.
-    pub fn note_read(
+    pub(crate) fn note_read(
         &self,
         image: ImageId,
         manifest: Option<ManifestName>,
@@ -170,7 +170,7 @@ impl CachedImageTracker {
     }
 
     /// Returns the time of the oldest download whose statistics have not been saved.
-    pub fn unsaved_since(&self) -> Option<Timestamp> {
+    pub(crate) fn unsaved_since(&self) -> Option<Timestamp> {
         self.state.lock().unsaved_since
     }
 
@@ -200,7 +200,7 @@ impl CachedImageTracker {
     }
 
     /// Records that a location of the image returned corrupt data, so its local copy no longer counts as verified.
-    pub fn note_damaged(&self, image: ImageId) {
+    pub(crate) fn note_damaged(&self, image: ImageId) {
         let mut state = self.state.lock();
         let stats = state.stats.get_mut(&image);
         let near = stats.and_then(|stats| stats.near.take());
@@ -234,7 +234,7 @@ impl CachedImageTracker {
     }
 
     /// Returns the statistics of one image, if it is tracked.
-    pub fn stats_of(&self, image: ImageId) -> Option<AccessStats> {
+    pub(crate) fn stats_of(&self, image: ImageId) -> Option<AccessStats> {
         self.state.lock().stats.get(&image).cloned()
     }
 

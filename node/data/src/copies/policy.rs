@@ -9,7 +9,7 @@ use glimpse_model::image::Image;
 use super::{requirements::PlacementRequirement, roster::Roster};
 
 /// The number of copies, and the number that precede an acknowledgement, if the configuration gives none.
-pub const DEFAULT_COPIES: usize = 2;
+pub(crate) const DEFAULT_COPIES: usize = 2;
 
 /// The settings that determine the number of copies.
 #[derive(Debug, Clone, Default)]

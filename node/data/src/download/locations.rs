@@ -240,7 +240,7 @@ impl Locations {
     }
 
     /// Waits for a permit to read one chunk from the first location's store.
-    pub async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
+    pub(crate) async fn acquire_permit(&self) -> Option<read_limiter::ReadPermit> {
         Some(self.local_read_limiter()?.take(&self.reader).await)
     }
 

@@ -126,12 +126,12 @@ impl SequentialStream {
     }
 
     /// Records that the client has requested another range.
-    pub fn record_new_range(&self) {
+    pub(crate) fn record_new_range(&self) {
         self.0.lock().window.record_new_range(Instant::now());
     }
 
     /// Records that the client is ready for more data.
-    pub fn record_demand(&self) {
+    pub(crate) fn record_demand(&self) {
         self.0.lock().window.record_client_ready(Instant::now());
     }
 

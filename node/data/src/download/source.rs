@@ -500,7 +500,7 @@ impl ChunkSource {
     }
 
     /// Returns the name of the peer or store that supplied the last read, or `None` if nothing was read.
-    pub fn supplier_name(&self) -> Option<String> {
+    pub(crate) fn supplier_name(&self) -> Option<String> {
         if let Some(node) = &*self.supplied_by.lock() {
             return Some(format!("node {node}"));
         }

@@ -72,7 +72,7 @@ impl TrustedBody {
     }
 
     /// Makes the body hold the download permit `slot` until it is dropped, and counts the download as started.
-    pub fn holding(mut self, slot: Slot) -> Self {
+    pub(crate) fn holding(mut self, slot: Slot) -> Self {
         self.plane.data.metrics.download_begun.inc();
         self._permit = Some(slot);
         self

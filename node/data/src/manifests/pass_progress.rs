@@ -118,7 +118,7 @@ impl PassProgress {
     }
 
     /// Hands the computed manifest or the error to all waiters. Only the first call has an effect.
-    pub fn publish_outcome(&self, outcome: Result<Arc<LoadedManifest>, ManifestError>) {
+    pub(crate) fn publish_outcome(&self, outcome: Result<Arc<LoadedManifest>, ManifestError>) {
         self.state.send_modify(|state| {
             state.outcome.get_or_insert(outcome);
             state.found = Manifest::default();

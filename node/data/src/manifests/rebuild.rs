@@ -211,7 +211,7 @@ impl ManifestCache {
 
     /// Returns the image's chunk digests for a full download. They are streamed during the first read if Glance has
     /// accepted the data, or if the image has neither a manifest nor a hash that the data could fail to match.
-    pub async fn digests_for_full_download(
+    pub(crate) async fn digests_for_full_download(
         &self,
         image: &Arc<Image>,
         plane: &Arc<DataPlane>,

@@ -166,7 +166,7 @@ impl ClusteredFileStore {
     }
 
     /// Returns a view of only `node`'s directory. It is empty if that node is no longer a member.
-    pub fn part_of(&self, node: &str) -> Arc<dyn Store> {
+    pub(crate) fn part_of(&self, node: &str) -> Arc<dyn Store> {
         if node == self.node() {
             return Arc::clone(&self.local);
         }
@@ -235,7 +235,7 @@ impl ClusteredFileStore {
 
     /// Returns a view that skips the local directory, for when the local object differs from the one that `holder`
     /// wrote. Returns `None` if `holder` is this node.
-    pub fn without_local(&self, holder: &str) -> Option<Self> {
+    pub(crate) fn without_local(&self, holder: &str) -> Option<Self> {
         (holder != self.node()).then(|| Self {
             skipped_node: Some(self.node()),
             ..self.held_by(holder)
@@ -251,7 +251,7 @@ impl ClusteredFileStore {
     }
 
     /// Returns whether `node` has an object at `url`, or under `key` in any of its directories.
-    pub async fn node_has_object(&self, node: &str, url: &str, key: &str) -> Result<bool> {
+    pub(crate) async fn node_has_object(&self, node: &str, url: &str, key: &str) -> Result<bool> {
         if store_result_to_existence(self.part_of(node).stat(url).await)? {
             return Ok(true);
         }

@@ -89,7 +89,7 @@ impl NamedStore {
 
     /// Ranks a copy for reading, lowest first: 0 for this node's copy or one not tied to a node, 1 for a peer's copy,
     /// and 2 for a copy on a peer that is unreachable or has a fault.
-    pub fn distance_to(&self, copy: &Location) -> u8 {
+    pub(crate) fn distance_to(&self, copy: &Location) -> u8 {
         let holder = copy.holder().filter(|_| copy.is_exact());
         match self.elsewhere.as_ref().zip(holder) {
             Some((all, node)) if node != all.node() => {
@@ -120,14 +120,14 @@ impl NamedStore {
 
     /// Returns a driver that looks for a location's object only on other nodes. Returns `None` unless another node
     /// wrote the object and the location is not restricted to that node's disk.
-    pub fn peer_only_driver(&self, location: &Location) -> Option<Arc<dyn Store>> {
+    pub(crate) fn peer_only_driver(&self, location: &Location) -> Option<Arc<dyn Store>> {
         let (all, node) = self.elsewhere.as_ref().zip(location.holder())?;
         let away = all.without_local(node).filter(|_| !location.is_exact())?;
         Some(Arc::new(away))
     }
 
     /// Returns the cache tiers that receive the data at a location.
-    pub fn keep_of(&self, location: &Location) -> Keep {
+    pub(crate) fn keep_of(&self, location: &Location) -> Keep {
         let own = self
             .elsewhere
             .as_ref()

@@ -146,7 +146,7 @@ impl ReadLimiter {
 
     /// Returns a permit to prefetch a chunk before a client asks for it, or `None` if none is free. Hold it until the
     /// chunk has arrived.
-    pub fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn try_prefetch_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.prefetch_permits).try_acquire_owned().ok()
     }
 
@@ -160,7 +160,7 @@ impl ReadLimiter {
     }
 
     /// Adapts the concurrency limit to how long a read took. `None` means that the store was unreachable or timed out.
-    pub fn record_read_result(self: &Arc<Self>, took: Option<Duration>) {
+    pub(crate) fn record_read_result(self: &Arc<Self>, took: Option<Duration>) {
         self.permits.with_policy(|policy, in_use| match took {
             Some(took) => policy.limit.record_read(took, in_use, Instant::now()),
             None => policy.limit.record_failure(),
@@ -175,12 +175,12 @@ impl ReadLimiter {
     }
 
     /// Returns the recent average time to get a chunk, including the wait for a permit.
-    pub fn average_latency(&self) -> Option<Duration> {
+    pub(crate) fn average_latency(&self) -> Option<Duration> {
         self.permits.with_policy(|policy, _| policy.average_latency)
     }
 
     /// Adds a sample to the average time to get a chunk.
-    pub fn record_latency(&self, waited: Duration) {
+    pub(crate) fn record_latency(&self, waited: Duration) {
         self.permits.with_policy(|policy, _| {
             let average = policy.average_latency.get_or_insert(waited);
             *average = *average - *average / SMOOTHING_DIVISOR + waited / SMOOTHING_DIVISOR;

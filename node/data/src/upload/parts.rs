@@ -419,7 +419,7 @@ impl ResumableUploads {
 
     /// Closes an upload that the registry no longer lists, whether it succeeded or failed. The record `image` must have
     /// been read after `part` was looked up, so that it is not older than the upload.
-    pub async fn close_unlisted_upload(
+    pub(crate) async fn close_unlisted_upload(
         &self,
         part: &ResumableUpload,
         image: Option<&Image>,

@@ -76,7 +76,7 @@ impl RequestRecorder {
 
     /// Returns the number of requests below `/v2`, and how many of them got a 5xx status. Health checks and the edges'
     /// reports are left out, because their number would hide the errors.
-    pub fn requests_and_errors(&self) -> (u64, u64) {
+    pub(crate) fn requests_and_errors(&self) -> (u64, u64) {
         let (mut requests, mut errors) = (0, 0);
         for (labels, counter) in self.series.lock().iter() {
             if labels.route.starts_with("/v2/") && labels.route != "/v2/glimpse/v1/events" {

@@ -95,7 +95,7 @@ impl Outbound {
     }
 
     /// Creates a client that resolves host names with `dns`.
-    pub fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
+    pub(crate) fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
         Self {
             filter: Arc::new(UrlFilter::new(&config.import.uri_filter)),
             dns,

@@ -119,7 +119,7 @@ impl Client {
     /// - `slow`: the client accepted no data for `limits.slow_client_timeout`, or became unreachable.
     /// - `drained`: this node shut down.
     /// - `left`: any other case, in which the client is assumed to have disconnected.
-    pub fn disconnect_reason(&self) -> &'static str {
+    pub(crate) fn disconnect_reason(&self) -> &'static str {
         if self.0.unreadable.load(Ordering::Relaxed) {
             "broken"
         } else if self.0.slow.load(Ordering::Relaxed) {

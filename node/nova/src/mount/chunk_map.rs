@@ -134,7 +134,7 @@ impl ChunkMap {
     }
 
     /// Tells the mount that the edge is still preparing the image, so that an open goes on waiting.
-    pub fn report_progress(&self) -> io::Result<()> {
+    pub(crate) fn report_progress(&self) -> io::Result<()> {
         self.file.set_modified(std::time::SystemTime::now())
     }
 
@@ -217,7 +217,7 @@ impl ChunkMap {
     }
 
     /// Marks the image as failed, so that the mount refuses further opens and reads.
-    pub fn mark_failed(&self) -> io::Result<()> {
+    pub(crate) fn mark_failed(&self) -> io::Result<()> {
         self.file.write_all_at(&[1], FAILED_AT)?;
         self.file.write_all_at(&self.boot_id, BOOT_ID_AT)
     }
@@ -243,7 +243,7 @@ pub struct UnusedGuard {
 }
 
 /// Locks an image's map, or returns `None` if a mount has the image open. An image without a map is unused.
-pub fn lock_if_unused(layout: &Layout, name: ImageName) -> io::Result<Option<UnusedGuard>> {
+pub(crate) fn lock_if_unused(layout: &Layout, name: ImageName) -> io::Result<Option<UnusedGuard>> {
     let file = match layout.open(&layout.chunk_map(name), OFlags::RDONLY) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Ok(Some(UnusedGuard { _lock: None }));

@@ -116,7 +116,7 @@ impl Layout {
     }
 
     /// Returns the path of the Unix socket for lookups. It is no longer than the other, because such paths are limited.
-    pub fn lookup_socket(&self) -> PathBuf {
+    pub(crate) fn lookup_socket(&self) -> PathBuf {
         self.root.join("look.sock")
     }
 
@@ -137,18 +137,18 @@ impl Layout {
     }
 
     /// Returns true if a running process serves the view. This call blocks until that process answers.
-    pub fn is_view_mounted(&self) -> bool {
+    pub(crate) fn is_view_mounted(&self) -> bool {
         is_fuse_mount(&self.view()).unwrap_or(false)
     }
 
     /// Returns true if the view's open files would survive the death of the mount. This call blocks until it answers.
-    pub fn has_standby(&self) -> bool {
+    pub(crate) fn has_standby(&self) -> bool {
         rustix::fs::getxattr(self.view(), STANDBY_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
     }
 
     /// Returns true if the mount sees another boot ID than this process, and so takes its chunk maps for stale. This
     /// call blocks until the mount answers.
-    pub fn has_other_boot_id(&self) -> bool {
+    pub(crate) fn has_other_boot_id(&self) -> bool {
         let mut boot_id = [0_u8; BOOT_ID_LEN];
         rustix::fs::getxattr(self.view(), BOOT_ID_ATTRIBUTE, &mut boot_id).is_ok()
             && read_boot_id().is_ok_and(|own| own != boot_id)
@@ -156,12 +156,12 @@ impl Layout {
 }
 
 /// Returns the target for a symbolic link in a directory directly below the instances directory, such as `_base`.
-pub fn link_target(name: ImageName) -> PathBuf {
+pub(crate) fn link_target(name: ImageName) -> PathBuf {
     format!("../{ROOT}/{VIEW}/{name}").into()
 }
 
 /// Returns the image that a symbolic link points to, if [`link_target`] made its target.
-pub fn linked_image(target: &Path) -> Option<ImageName> {
+pub(crate) fn linked_image(target: &Path) -> Option<ImageName> {
     let name = target.file_name()?.to_str()?.parse().ok()?;
     (link_target(name) == target).then_some(name)
 }

@@ -14,14 +14,14 @@ use crate::mount::layout::ImageName;
 /// The version of the protocol. The edge closes a connection that has a version it does not know.
 pub const VERSION: u8 = 1;
 /// Length of the open message: `MAGIC`, the version, the image's name, and zeros.
-pub const OPEN_LEN: usize = 64;
+pub(crate) const OPEN_LEN: usize = 64;
 /// Length of a request or an answer: its kind and a chunk index, as two little-endian 32-bit numbers.
-pub const MESSAGE_LEN: usize = 8;
+pub(crate) const MESSAGE_LEN: usize = 8;
 
 /// The edge is still checking the image, and receives data from its upstream.
-pub const LOOKUP_PROGRESS: u8 = 0;
+pub(crate) const LOOKUP_PROGRESS: u8 = 0;
 /// The edge can serve the image, which now has a backing file.
-pub const LOOKUP_READY: u8 = 1;
+pub(crate) const LOOKUP_READY: u8 = 1;
 
 const MAGIC: &[u8; 4] = b"GLMT";
 
@@ -37,7 +37,7 @@ pub enum WireError {
 }
 
 /// Encodes the first message of a connection.
-pub fn encode_open(name: ImageName) -> [u8; OPEN_LEN] {
+pub(crate) fn encode_open(name: ImageName) -> [u8; OPEN_LEN] {
     let mut bytes = MAGIC
         .iter()
         .copied()
@@ -47,7 +47,7 @@ pub fn encode_open(name: ImageName) -> [u8; OPEN_LEN] {
 }
 
 /// Decodes the first message of a connection.
-pub fn decode_open(bytes: &[u8; OPEN_LEN]) -> Result<ImageName, WireError> {
+pub(crate) fn decode_open(bytes: &[u8; OPEN_LEN]) -> Result<ImageName, WireError> {
     match bytes.strip_prefix(MAGIC) {
         Some([VERSION, name @ ..]) => str::from_utf8(name)
             .ok()

@@ -45,7 +45,6 @@ const SPEED_PERIOD: Duration = Duration::from_secs(8);
 
 /// What is wrong with a directory. The messages follow the name of its store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum DirectoryFault {
     /// Calls do not return.
     #[error("is not responding: its disk or share hangs")]

@@ -163,7 +163,7 @@ impl StorageContext {
     }
 
     /// Looks up a store by name, including the staging store.
-    pub fn store_or_staging(&self, name: &str) -> Option<&NamedStore> {
+    pub(crate) fn store_or_staging(&self, name: &str) -> Option<&NamedStore> {
         if name == self.staging.name {
             Some(&self.staging)
         } else {

@@ -59,7 +59,7 @@ impl RateLimit {
     }
 
     /// Returns the minimum time that `work` must take under these limits.
-    pub fn time_for(&self, work: Work) -> Duration {
+    pub(crate) fn time_for(&self, work: Work) -> Duration {
         let time = |done: u64, bound: Option<u64>| match bound {
             None | Some(0) => 0.0,
             Some(bound) => done as f64 / bound as f64,

@@ -66,7 +66,7 @@ impl<K: Ord + Hash> RetryTable<K> {
 
     /// Makes all failed items due for a retry now, even quarantined ones. Used by
     /// [`Worker::hurry`](crate::Worker::hurry).
-    pub fn retry_all_now(&mut self) {
+    pub(crate) fn retry_all_now(&mut self) {
         let now = Instant::now();
         for failing in self.retries.failures.values_mut() {
             failing.due = now;
@@ -80,7 +80,7 @@ impl<K: Ord + Hash> RetryTable<K> {
     }
 
     /// Returns the time of the earliest retry.
-    pub fn next_due(&self) -> Option<Instant> {
+    pub(crate) fn next_due(&self) -> Option<Instant> {
         let failures = self.retries.failures.values();
         failures.map(|failing| failing.due).min()
     }
@@ -92,7 +92,7 @@ impl<K: Ord + Hash> RetryTable<K> {
     }
 
     /// Adds the quarantined items, which have failed too often in a row, to `report`. `subject` names an item in text.
-    pub fn report_quarantined(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
+    pub(crate) fn report_quarantined(&self, report: &mut Report, subject: impl Fn(&K) -> String) {
         report.quarantined += self.quarantined().count() as u64;
         let finding = |item: &K| {
             let failing = &self.retries.failures[item];

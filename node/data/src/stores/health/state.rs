@@ -108,7 +108,7 @@ impl Health {
     }
 
     /// Returns whether the store is down or was recently slow, in which case other copies should be tried first.
-    pub fn is_doubtful(&self) -> bool {
+    pub(crate) fn is_doubtful(&self) -> bool {
         let was_late = self
             .last_slow_at
             .lock()
@@ -117,7 +117,7 @@ impl Health {
     }
 
     /// Records that the store failed to deliver a chunk in time, or that another copy was faster.
-    pub fn note_late(&self) {
+    pub(crate) fn note_late(&self) {
         *self.last_slow_at.lock() = Some(Instant::now());
     }
 }

@@ -34,7 +34,7 @@ const OPTIONS: MountOptions = MountOptions {
 };
 
 /// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
-pub fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
+pub(crate) fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
     let view = prepare_nova_mount_point(instances_path)?;
     let directory = view.layout.view();
     Mount::new(view, &directory, OPTIONS)
