@@ -65,14 +65,6 @@
   no_log: true
   when: glimpse_edge_login | length > 0
 
-- name: Read the version
-  ansible.builtin.command: glimpse --version
-  register: _glimpse_version
-  changed_when: false
-  check_mode: false
-  # A dry run has not installed the package.
-  failed_when: _glimpse_version.rc != 0 and not ansible_check_mode
-
 # The edge would not start, and guests with incomplete images would wait for it.
 - name: Look for another program on the port for sharing
   ansible.builtin.shell: |

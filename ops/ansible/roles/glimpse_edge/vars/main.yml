@@ -22,12 +22,9 @@ _glimpse_settings:
   edge.nova.nova_config: "{{ '/etc/glimpse/nova.conf' if _glimpse_is_kolla else '/etc/nova/nova.conf' }}"
 
 _glimpse_sharing_port: 9394
-# Versions before 0.2.0 refuse to start with a key in `edge.sharing`.
-_glimpse_knows_sharing: "{{ not _glimpse_version.stdout | default('') is match('glimpse 0[.]1[.]') }}"
 # A site has its own listener. A table can also be given as a whole, and TOML then allows no further key in it.
 _glimpse_wants_default_sharing: >-
-  {{ _glimpse_knows_sharing
-     and 'edge.sharing.listen' not in glimpse_edge_settings
+  {{ 'edge.sharing.listen' not in glimpse_edge_settings
      and 'edge.sharing' not in glimpse_edge_settings
      and not glimpse_edge_settings.get('edge.site.listen')
      and not glimpse_edge_settings.get('edge.site', {}).get('listen') }}
