@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::sparse::is_zero;
 
 use crate::chunk_hasher::ChunkHasher;
 

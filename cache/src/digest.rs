@@ -1,7 +1,9 @@
 //! Computes an image's manifest from a stream of data, without buffering the data.
 
+use glimpse_base::sparse::is_zero;
+
 use crate::{
-    chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS, is_zero},
+    chunk::{CHUNK_SIZE, ChunkName, ChunkRef, ZEROS},
     chunk_hasher::ChunkHasher,
     manifest::Manifest,
 };

@@ -38,7 +38,7 @@ pub use cache::{
     Cache, Config, Damage, Keep, PendingChunks, Permit, Source, Stats, Whereabouts, Work,
 };
 pub use chunk::{
-    CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, fingerprint, is_zero,
+    CHUNK_SIZE, ChunkName, ChunkRef, chunk_index, chunk_len, chunk_offset, fingerprint,
     overlapping_chunks, range_in_chunk,
 };
 pub use chunk_buffer::ChunkBuffer;
@@ -46,9 +46,9 @@ pub use chunk_hasher::ChunkHasher;
 pub use digest::ManifestBuilder;
 pub use errors::Error;
 pub use errors::FillError;
-pub use manifest::{MANIFEST_FORMAT, Manifest, ManifestName};
+pub use manifest::{Manifest, ManifestName};
 pub use manifests::Manifests;
 pub use pool::LocalFile;
-pub use pool::{Mappings, POOL_FORMAT, Reach, SEGMENT_SIZE, check_pool};
+pub use pool::{Mappings, Reach, SEGMENT_SIZE, check_pool};
 pub use read::{Cause, Found, Turn};
 pub use replay::Replay;

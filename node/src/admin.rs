@@ -40,8 +40,9 @@ use glimpse_http::{
     admin::{blocking, error_response, json},
     metrics::ConnectionMetrics,
 };
-use glimpse_protocol::reports::status::{
-    CacheCounts, LoadCounts, NodeDetails, NodeStatus, RegistryState,
+use glimpse_protocol::reports::{
+    operations::SnapshotWritten,
+    status::{CacheCounts, LoadCounts, NodeDetails, NodeStatus, RegistryState},
 };
 use glimpse_workers::WorkerControl;
 use http::StatusCode;
@@ -52,7 +53,6 @@ use crate::{
     app::App,
     backup::{self, BackupError},
     readiness::{Disks, Found},
-    reports::SnapshotWritten,
 };
 
 /// How long a node reports itself as not ready after a handler panics. It is long enough to be noticed, but short

@@ -11,7 +11,6 @@ mod migration;
 mod node;
 mod readiness;
 mod reload;
-mod reports;
 mod systemd;
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 //! only one node may do at a time).
 
 use glimpse_base::Timestamp;
-use glimpse_base::formats::FEATURES;
+pub use glimpse_base::formats::FEATURES;
 use serde::{Deserialize, Serialize};
 
 /// The feature level of version 0.2.0. Nodes refuse a peer below it, so its commands need no check, even while the

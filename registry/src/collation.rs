@@ -82,7 +82,6 @@ impl View {
         }
         Ok(true)
     }
-
 }
 
 /// Returns the lowest image name that does not sort before `from`.

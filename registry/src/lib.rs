@@ -74,7 +74,6 @@ mod writer;
 use glimpse_replication::{Fault, Unavailable};
 
 pub use crate::backend::sync_file_range;
-pub use glimpse_base::formats::{RECORD_FORMAT, TABLE_FORMAT};
 
 use crate::outcome::Rejection;
 pub use crate::{

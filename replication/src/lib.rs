@@ -39,7 +39,7 @@ pub mod transport;
 
 pub use crate::{
     handle::{Handle, start},
-    log::{LOG_FORMAT, SYNC_MARKER, begin_at, stored_format as found_log_format, torn_writes},
+    log::{SYNC_MARKER, begin_at, torn_writes},
     offline::salvage,
     syncs::Syncs,
 };

@@ -10,11 +10,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use glimpse_base::sparse::is_zero;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{Cache, tiers::log_cache_write_failure};
 use crate::{
-    chunk::is_zero,
     eviction::Victims,
     manifest::Manifest,
     pool::UnnamedSlot,

@@ -44,7 +44,7 @@ use self::{
     slot_table::SlotTable,
 };
 pub use self::{
-    layout::{POOL_FORMAT, SEGMENT_SIZE, check_pool},
+    layout::{SEGMENT_SIZE, check_pool},
     local_file::LocalFile,
     mappings::Mappings,
     slot_table::Reach,

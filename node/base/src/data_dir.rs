@@ -44,16 +44,13 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
     error::path_error,
-    files::{
-        create_private_directory, not_found_as_none, read_checksummed_toml, remove_durably,
-        write_checksummed_toml,
-    },
+    files::{create_private_directory, not_found_as_none, remove_durably},
     identity::{read_data_dir_identity, supported_format_versions},
     lock::lock,
 };
 pub use self::{
     error::{DataDirError, RECOVERY_ADVICE},
-    files::replace,
+    files::{read_checksummed_toml, replace, write_checksummed_toml},
     identity::{FORMAT_VERSION, Formats, Identity, InitialIdentity, new_raft_id},
 };
 use crate::durable;

@@ -26,9 +26,19 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     if size.contains('e') || (!has_prefix && size.contains(['.', 'i'])) {
         return Err(invalid());
     }
+    // The library skips spaces and underscores between digits, and would read "1 5GiB" as 15 GiB.
+    if size
+        .trim_end_matches(char::is_alphabetic)
+        .trim_end()
+        .contains([' ', '_'])
+    {
+        return Err(invalid());
+    }
+    let is_nonzero = size.contains(|c: char| matches!(c, '1'..='9'));
     match parse_size::Config::new().with_binary().parse_size(size) {
         // Zero turns many settings off, so nothing is rounded down to it.
-        Ok(0) if size.contains(|c: char| matches!(c, '1'..='9')) => Ok(1),
+        Ok(0) if is_nonzero && size.contains('.') => Ok(1),
+        Ok(0) if is_nonzero => Err(format!("{text:?} is too large")),
         Ok(bytes) => Ok(bytes),
         Err(parse_size::Error::PosOverflow) => Err(format!("{text:?} is too large")),
         Err(_) => Err(invalid()),

@@ -59,7 +59,10 @@ impl ServerOptions {
     }
 
     /// Logs in and runs `work` with the client.
-    pub(crate) fn with_client(&self, work: impl AsyncFnOnce(&Client) -> CommandResult) -> CommandResult {
+    pub(crate) fn with_client(
+        &self,
+        work: impl AsyncFnOnce(&Client) -> CommandResult,
+    ) -> CommandResult {
         let result = block_on(async { work(&self.client_at(None).await?).await });
         self.explain_wrong_listener(&[], result)
     }

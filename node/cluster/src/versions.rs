@@ -13,7 +13,7 @@ pub(crate) fn require_supported_version(version: &str, features: u32) -> Result<
     ensure!(
         features >= MIN_FEATURES && !version.starts_with("0.1."),
         "the node runs a version before 0.2.0: upgrade every node to 0.2.0 first, or stop all nodes and upgrade them \
-         together"
+         together; if it runs 0.2.0 already, upgrade it to this node's version"
     );
     Ok(())
 }

@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep_until};
 use crate::{caller::Caller, data::EdgePlane, error::EdgeError};
 
 /// The client address of the requests that the edge makes for its own host.
-pub(crate) const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+pub const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 type ReadCredentials = Arc<dyn Fn() -> anyhow::Result<Cloud> + Send + Sync>;
 
 /// The credentials with which one part of the edge reads images.
-pub(crate) struct Account {
+pub struct Account {
     plane: Arc<EdgePlane>,
     /// Names the user of the account in the log.
     user: &'static str,
@@ -34,14 +34,14 @@ pub(crate) struct Account {
 
 /// The token from one of an account's logins, and the time of that login.
 #[derive(Clone)]
-pub(crate) struct Session {
+pub struct Session {
     pub(crate) logged_in: Instant,
-    pub(crate) caller: Arc<Caller>,
+    pub caller: Arc<Caller>,
 }
 
 /// The reason why work with an account failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AccountError {
+pub enum AccountError {
     /// The login failed. The cause is only in the log, because NBD clients get this message.
     #[error("the edge cannot log in")]
     Login,
@@ -68,7 +68,7 @@ impl Account {
     }
 
     /// Creates the account of `[edge.nova]`, which also stands for the host in its sharing group.
-    pub(crate) fn for_host(plane: &Arc<EdgePlane>) -> Self {
+    pub fn for_host(plane: &Arc<EdgePlane>) -> Self {
         let login = plane.config.edge.nova.clone();
         let credentials = move || login.cloud().map_err(anyhow::Error::msg);
         Self {
@@ -79,7 +79,7 @@ impl Account {
 
     /// Returns a session for `client` with the token of the latest login. Logs in again first if that login failed, or
     /// if the upstream has rejected its token in the session `refused`. Concurrent callers share one login.
-    pub(crate) async fn get_or_renew_session(
+    pub async fn get_or_renew_session(
         &self,
         client: IpAddr,
         refused: Option<&Session>,
@@ -130,7 +130,7 @@ impl Account {
     }
 
     /// Runs `work` for this host itself. If the token has expired, runs it once more with a new one.
-    pub(crate) async fn run_as_host<T, F: Future<Output = Result<T, EdgeError>>>(
+    pub async fn run_as_host<T, F: Future<Output = Result<T, EdgeError>>>(
         &self,
         work: impl Fn(Arc<Caller>) -> F,
     ) -> Result<T, AccountError> {

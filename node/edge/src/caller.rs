@@ -44,8 +44,8 @@ pub(crate) type Project = Arc<str>;
 
 /// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
 /// persisted and does not implement `Debug`.
-pub(crate) struct Caller {
-    pub(crate) key: CallerKey,
+pub struct Caller {
+    pub key: CallerKey,
     pub(crate) address: IpAddr,
     /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.
     pub(crate) is_oversized: bool,
@@ -143,14 +143,14 @@ impl Caller {
     }
 
     /// Builds a request with the client's credentials.
-    pub(crate) fn build_authenticated_request(&self, method: Method, path: &str) -> Request<Body> {
+    pub fn build_authenticated_request(&self, method: Method, path: &str) -> Request<Body> {
         let mut request = anonymous_request(method, path);
         request.headers_mut().extend(self.headers.iter().cloned());
         request
     }
 
     /// Builds a `HEAD` request for an image's data, with the client's credentials and the boolean header `flag` set.
-    pub(crate) fn head_request_with_flag(&self, id: ImageId, flag: HeaderName) -> Request<Body> {
+    pub fn head_request_with_flag(&self, id: ImageId, flag: HeaderName) -> Request<Body> {
         let mut request =
             self.build_authenticated_request(Method::HEAD, &format!("/v2/images/{id}/file"));
         request

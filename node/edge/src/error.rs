@@ -7,7 +7,7 @@ use http::StatusCode;
 
 /// The reason why an edge cannot answer a request itself. The messages never contain anything about a client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum EdgeError {
+pub enum EdgeError {
     /// No upstream address is reachable. The message is the same whether or not the image is cached.
     #[error(
         "The upstream is unreachable, and this request cannot be served from the cache for this \
@@ -42,12 +42,12 @@ pub(crate) enum EdgeError {
 
 impl EdgeError {
     /// Returns true if the upstream denied this client access, or reported that the image does not exist.
-    pub(crate) fn is_denial(&self) -> bool {
+    pub fn is_denial(&self) -> bool {
         matches!(self, Self::UpstreamStatus(status) if matches!(status.as_u16(), 401 | 403 | 404 | 410))
     }
 
     /// Returns true if asking the upstream again would give the same result.
-    pub(crate) fn is_permanent(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         self.is_denial() || matches!(self, Self::Uncacheable(_))
     }
 

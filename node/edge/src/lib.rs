@@ -23,17 +23,17 @@
 //! | `caller` | Client identities. |
 //! | [`nbd`] | An NBD server, which exports images as block devices. It also works without an edge. |
 
-mod account;
+pub mod account;
 mod admin;
 mod audit;
-mod authorization;
-mod caller;
-mod clock;
-mod data;
+pub mod authorization;
+pub mod caller;
+pub mod clock;
+pub mod data;
 mod doctor;
 mod documents;
 mod download;
-mod error;
+pub mod error;
 mod grants;
 mod headers;
 pub mod logins;
@@ -51,10 +51,10 @@ mod reload;
 mod reporter;
 mod run;
 mod service;
-mod state_file;
+pub mod state_file;
 mod status;
 mod temp_urls;
-mod upstream;
+pub mod upstream;
 
 use std::{ops::Deref, sync::Arc};
 

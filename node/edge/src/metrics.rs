@@ -59,7 +59,7 @@ impl EdgeMetrics {
         let bound = if is_offline {
             edge.max_authorization_age()
         } else {
-            edge.config.edge.right_ttl
+            edge.config.edge.authorization_ttl
         };
         set_gauge(&self.edge_right_bound, bound.as_millis().div_ceil(1000));
     }

@@ -122,7 +122,8 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
     let cache_control = head.headers.get(header::CACHE_CONTROL);
     let may_fetch = cache_control.is_none_or(|value| value != ONLY_IF_CACHED);
     if !head.headers.contains_key(RELAY) {
-        return send_plain_chunk(edge, head, &request, may_fetch).await;
+        // The caller would take a frame for the chunk itself.
+        return None;
     }
     if !may_fetch {
         return send::send_if_present(plane, &request).await;
@@ -150,26 +151,6 @@ async fn send_chunk_to_site(edge: &Edge, site: &Site, head: &Parts) -> Option<Re
     }));
     let fetch = AbortOnDropHandle::new(fetch);
     Some(send::send_arriving(plane, &request, follower, fetch))
-}
-
-/// Serves an edge before version 0.2.0, which expects the complete chunk without a frame.
-async fn send_plain_chunk(
-    edge: &Edge,
-    head: &Parts,
-    request: &ChunkRequest,
-    may_fetch: bool,
-) -> Option<Response> {
-    let chunk = match request.read_cached(edge).await {
-        Some(chunk) => chunk,
-        None if may_fetch => {
-            let reader = authorize_fetch(edge, head, request).await?;
-            let read = reader.read_chunk_once_with_digest(request.index, request.digest);
-            read.await.ok()?
-        }
-        None => return None,
-    };
-    edge.metrics.edge_to_site.inc_by(chunk.len() as u64);
-    Some(Response::new(chunk.into()))
 }
 
 /// Returns a reader that fetches with the token in the other edge's request.

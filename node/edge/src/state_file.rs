@@ -5,11 +5,11 @@ use std::{io, path::Path};
 use glimpse_base::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
+pub fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
     parse_checksummed_json(&std::fs::read(folder.join(name)).ok()?)
 }
 
-pub(crate) fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (hash, json) = text.split_once('\n')?;
     serde_json::from_str(json)
@@ -17,18 +17,14 @@ pub(crate) fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Optio
         .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
 }
 
-pub(crate) fn write_checksummed_json(
-    folder: &Path,
-    name: &str,
-    value: &impl Serialize,
-) -> io::Result<()> {
+pub fn write_checksummed_json(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_string(value)?;
     let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());
     data_dir::replace(folder, name, &text).map_err(io::Error::other)
 }
 
 /// Returns the names in `folder`, without those that cannot be read.
-pub(crate) fn list_file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
+pub fn list_file_names(folder: &Path) -> impl Iterator<Item = String> + use<> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
     files.filter_map(|file| file.file_name().into_string().ok())
 }

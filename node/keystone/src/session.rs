@@ -27,6 +27,9 @@ const MAX_EXPIRY_MARGIN: Duration = Duration::from_secs(15);
 /// hangs then delays only a few requests.
 const RENEWAL_PAUSE_FACTOR: u32 = 10;
 
+/// The pause after a renewal that failed at once, unless the old token is about to expire.
+const MIN_RENEWAL_PAUSE: Duration = Duration::from_secs(10);
+
 /// The result of a successful login.
 pub struct IssuedToken<T = ()> {
     /// The value for `X-Auth-Token`.
@@ -149,8 +152,12 @@ impl<T, E: Clone> Session<T, E> {
         }
         if let Some(failed) = &*failure {
             let mut pause = (self.pause_after)(&failed.error);
-            if old.is_some() {
-                pause = pause.max(failed.duration * RENEWAL_PAUSE_FACTOR);
+            if let Some(token) = &old {
+                let left = token
+                    .lifetime
+                    .map_or(Duration::ZERO, |all| token.remaining(all));
+                let least = (left / RENEWAL_PAUSE_FACTOR).min(MIN_RENEWAL_PAUSE);
+                pause = pause.max(least).max(failed.duration * RENEWAL_PAUSE_FACTOR);
             }
             if failed.ended_at + pause > requested_at {
                 return old.ok_or_else(|| failed.error.clone());
@@ -222,6 +229,17 @@ mod tests {
         old.reject();
         assert!(session.token(fail).await.is_err());
         assert!(session_with_token(101).token(fail).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn renewal_that_fails_at_once_is_not_repeated_at_once() {
+        let session = session_with_token(85);
+        session.token(fail).await.unwrap();
+        session.failure.lock().await.as_mut().unwrap().ended_at -= MIN_RENEWAL_PAUSE / 2;
+        assert_eq!(session.token(succeed).await.unwrap().value, "old");
+
+        session.failure.lock().await.as_mut().unwrap().ended_at -= MIN_RENEWAL_PAUSE;
+        assert_eq!(session.token(succeed).await.unwrap().value, "new");
     }
 
     #[tokio::test]

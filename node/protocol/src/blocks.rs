@@ -14,7 +14,8 @@
 use std::{cmp::Reverse, collections::BTreeMap, ops::Range};
 
 use bytes::{BufMut as _, Bytes};
-use glimpse_cache::{CHUNK_SIZE, ChunkName, fingerprint, is_zero};
+use glimpse_base::sparse::is_zero;
+use glimpse_cache::{CHUNK_SIZE, ChunkName, fingerprint};
 
 /// Size of a block in bytes.
 pub const BLOCK_BYTES: usize = 4 << 10;

@@ -22,7 +22,7 @@ use glimpse_cli::{
 };
 use glimpse_config::Config;
 use glimpse_http::outbound::redact_url;
-use glimpse_protocol::reports::error::ErrorBody;
+use glimpse_protocol::reports::{error::ErrorBody, operations::SnapshotWritten};
 use glimpse_registry::{restoring::UNCONFIRMED_REASON, snapshot::RescueLosses};
 use serde_json::{Value, json};
 
@@ -30,10 +30,7 @@ use super::{
     owner_output::write_as_data_owner,
     scheduled_snapshots::{fetch_scheduled_snapshot, list_scheduled_snapshots},
 };
-use crate::{
-    backup::{self, BackupError},
-    reports::SnapshotWritten,
-};
+use crate::backup::{self, BackupError};
 
 /// How long to wait for the node to write a backup.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);

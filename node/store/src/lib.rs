@@ -1,6 +1,6 @@
 //! The stores that hold image data, behind one trait: put a stream, get a range, stat, delete and list.
 //!
-//! Each driver has its own directory, with the same file names in each. All drivers share one conformance suite.
+//! Each driver has its own directory, with files named after the same jobs. All drivers share one conformance suite.
 
 mod blocking_limiter;
 pub mod buffer;

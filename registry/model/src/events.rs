@@ -4,7 +4,7 @@
 pub const IMAGE_SEND: &str = "image.send";
 
 /// The type of every event that can be recorded.
-pub const EVENT_TYPES: [&str; 33] = [
+pub const EVENT_TYPES: &[&str] = &[
     "image.create",
     "image.update",
     "image.delete",

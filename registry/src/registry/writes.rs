@@ -373,7 +373,7 @@ impl Registry {
 
     /// Fails with `NodeTooOld` unless all nodes support this feature level. Call it before proposing a command that
     /// needs more than [`crate::cluster::MIN_FEATURES`].
-    pub(crate) async fn require_feature_level(&self, level: u32) -> Result<()> {
+    pub async fn require_feature_level(&self, level: u32) -> Result<()> {
         let cluster = self.read().await?.cluster()?;
         let is_standalone = cluster.live().next().is_none() && self.status().members.len() <= 1;
         if cluster.features >= level || is_standalone {

@@ -102,7 +102,7 @@ pub fn finish(id: u128, upload: u128, size: u64, quota: Option<u64>) -> Command 
 }
 
 /// Returns random image attributes.
-pub(crate) fn random_attributes(rng: &mut StdRng) -> Attributes {
+pub fn random_attributes(rng: &mut StdRng) -> Attributes {
     let mut properties = BTreeMap::new();
     for name in ["os", "arch", "a\0"] {
         if rng.random_bool(0.5) {

@@ -51,7 +51,7 @@ pub fn cluster_node(raft_id: u64) -> cluster::Node {
         disk: String::new(),
         version: String::new(),
         removed: false,
-        features: cluster::FEATURES,
+        features: glimpse_base::formats::FEATURES,
     }
 }
 

@@ -32,12 +32,7 @@ mod torn;
 #[cfg(test)]
 mod tests;
 
-pub use self::{
-    format::{LOG_FORMAT, stored_format},
-    marker::SYNC_MARKER,
-    open::begin_at,
-    torn::torn_writes,
-};
+pub use self::{marker::SYNC_MARKER, open::begin_at, torn::torn_writes};
 pub(crate) use self::{open::Options, storage::SnapshotSlot};
 
 /// An open log.

@@ -3,9 +3,10 @@
 use std::io;
 
 use bytes::Bytes;
+use glimpse_base::formats::LOG_FORMAT;
 
 use super::{
-    format::{HEADER_BYTES, Header, LOG_FORMAT, SECTOR, parse_segment_file_name, segment_name},
+    format::{HEADER_BYTES, Header, SECTOR, parse_segment_file_name, segment_name},
     marker,
     record::Record,
     state::State,

@@ -322,7 +322,7 @@ impl SimDisk {
     }
 
     /// Returns the size in bytes of the largest single read so far.
-    pub(crate) fn largest_read(&self) -> usize {
+    pub fn largest_read(&self) -> usize {
         self.0.lock().largest_read
     }
 }

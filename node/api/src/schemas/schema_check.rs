@@ -217,6 +217,7 @@ mod tests {
         ] {
             let refused = validate_against_json_schema(&schema(), &bad)
                 .unwrap_err()
+                .0
                 .message;
             assert!(refused.contains(cause), "{bad}: {refused}");
             assert!(refused.starts_with("Provided object does not match schema 'thing': "));

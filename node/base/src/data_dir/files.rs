@@ -44,7 +44,7 @@ pub(super) fn read_optional_text_file(path: &Path) -> Result<Option<String>, Dat
 }
 
 /// Parses a TOML file in the data directory and verifies its checksum. Returns `None` if the file is missing.
-pub(super) fn read_checksummed_toml<T: DeserializeOwned>(
+pub fn read_checksummed_toml<T: DeserializeOwned>(
     root: &Path,
     name: &str,
 ) -> Result<Option<T>, DataDirError> {
@@ -62,7 +62,7 @@ pub(super) fn parse_toml<T: DeserializeOwned>(path: &Path, text: &str) -> Result
 }
 
 /// Writes a checksummed TOML file in the data directory, atomically and durably.
-pub(super) fn write_checksummed_toml(
+pub fn write_checksummed_toml(
     root: &Path,
     name: &str,
     value: &impl Serialize,

@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The version of the directory layout that this build reads and writes.
-pub(crate) const FORMAT_VERSION: u32 = 1;
+pub const FORMAT_VERSION: u32 = 1;
 
 /// The content of `FORMAT`, which identifies the cluster and node that own a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

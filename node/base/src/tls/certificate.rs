@@ -147,7 +147,7 @@ impl Certificate {
 
 #[cfg(test)]
 mod tests {
-    use crate::tls::*;
+    use super::*;
 
     /// Writes a new self-signed certificate and its key to `folder`.
     fn write_certificate(folder: &Path) -> (PathBuf, PathBuf) {

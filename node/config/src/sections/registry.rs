@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use glimpse_base::values;
+use glimpse_base::{Secret, values};
 
 glimpse_base::section! {
     /// The `[registry]` section of the configuration.
@@ -12,11 +12,11 @@ glimpse_base::section! {
         pub kind: String = "replicated".to_owned(), key "type" => common;
         /// Like Glance's `[database] connection`: `mysql://glance@db/glance?ssl_ca=/etc/ca.pem` or
         /// `sqlite:////var/glance.db`.
-        pub url: values::Secret => common;
+        pub url: Secret => common;
         /// File with the password for `url` and `read_url`.
         pub password_file: Option<PathBuf>, with "values::optional_path" => common;
         /// URL of a replica for reads, which are stale by its lag.
-        pub read_url: values::Secret;
+        pub read_url: Secret;
         /// File with Glance's `metadata_encryption_key`, if any.
         pub encryption_key_file: Option<PathBuf>, with "values::optional_path";
         /// On Galera, make reads wait for other servers' commits (`wsrep_sync_wait`).

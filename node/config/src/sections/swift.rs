@@ -2,10 +2,7 @@
 
 use glimpse_base::Secret;
 
-use crate::sections::{
-    store::{DriverProblem, is_safe_path_segment, is_valid_endpoint_url},
-    swift::is_project_id,
-};
+use crate::sections::store::{DriverProblem, is_safe_path_segment, is_valid_endpoint_url};
 
 glimpse_base::section! {
     /// The `[stores.swift]` section of the configuration.

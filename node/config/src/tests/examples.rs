@@ -29,8 +29,8 @@ fn example_config_files_are_short_and_valid() {
             .err()
             .unwrap_or_default()
         {
-            let lacks_file =
-                NEED_FILES.contains(&problem.key.as_str()) || problem.is_missing_cluster_ca();
+            let lacks_file = NEED_FILES.contains(&problem.key.as_str())
+                || crate::is_missing_cluster_ca(&problem);
             assert!(
                 lacks_file && !problem.message.contains("unknown key"),
                 "{name}: {problem}"

@@ -19,7 +19,7 @@ impl Config {
     }
 
     /// Returns true if the node proves itself to its peers with a key that it publishes in the database. Nodes on
-    /// loopback addresses do not, because earlier releases connect to them without TLS.
+    /// loopback addresses do not, because nodes of version 0.2.0 connect to them without TLS.
     pub fn uses_node_keys(&self) -> bool {
         let cluster = &self.cluster;
         let is_loopback = [cluster.listen.as_str(), cluster.advertised()]

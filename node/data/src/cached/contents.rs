@@ -154,7 +154,7 @@ fn image_with_manifest(
 }
 
 /// Returns an image's record if it is active or deactivated, the two states in which it has readable data.
-pub(crate) fn image_with_data(view: &View, id: ImageId) -> Result<Option<Arc<Image>>, Error> {
+pub fn image_with_data(view: &View, id: ImageId) -> Result<Option<Arc<Image>>, Error> {
     let image = view.image(id)?;
     Ok(image.filter(|image| matches!(image.status, Status::Active | Status::Deactivated)))
 }

@@ -41,9 +41,7 @@ pub struct UsageReport {
 /// Copies the latest report into the metrics. The caller must keep other scrapes out until it has encoded them.
 pub fn export_usage_metrics(services: &Services, may_name_projects: bool) {
     let report = services.data.last_use.latest_report.lock();
-    report
-        .usage
-        .update_metrics(&services.data.metrics, may_name_projects);
+    update_metrics(&report.usage, &services.data.metrics, may_name_projects);
 }
 
 /// Builds the report, keeps it for the metrics, and updates the history of used space from it.

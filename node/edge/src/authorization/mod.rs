@@ -32,8 +32,8 @@ const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
 
 /// A client's authorization to download an image.
 #[derive(Clone)]
-pub(crate) struct Authorization {
-    pub(crate) image: Arc<Image>,
+pub struct Authorization {
+    pub image: Arc<Image>,
     /// Time since the upstream granted the authorization.
     pub(crate) age: Duration,
     /// How many seconds the upstream has been offline, if it is itself an offline edge. `None` otherwise, and for an
@@ -48,10 +48,10 @@ pub(crate) struct Authorization {
 }
 
 /// Authorizes clients from the cache, from the upstream, or locally while the edge is offline.
-pub(crate) struct Authorizer {
+pub struct Authorizer {
     plane: Arc<EdgePlane>,
     /// Verifies tokens locally while the edge is offline. Set only if `auth.mode` is `keystone`.
-    pub(crate) offline: Option<OfflineAuthorizer>,
+    pub offline: Option<OfflineAuthorizer>,
     /// Merges concurrent identical authorization requests to the upstream. Index 0 is for clients without a cached
     /// authorization and index 1 for those with one. Each has its own limit on concurrent requests, so that a flood of
     /// invented tokens cannot keep known clients from renewing their authorizations.
@@ -73,7 +73,7 @@ impl Authorizer {
 
     /// Checks whether a client may download an image. While the cached result is fresh, this is only a table lookup.
     /// Also sets the client's project, if it is known.
-    pub(crate) async fn authorize(
+    pub async fn authorize(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
         id: ImageId,
@@ -190,7 +190,7 @@ impl Authorizer {
 
     /// Asks the upstream for an authorization. Concurrent calls for the same client and image share one request, unless
     /// the image has changed in between.
-    pub(crate) async fn authorize_upstream(
+    pub async fn authorize_upstream(
         self: &Arc<Self>,
         caller: &Arc<Caller>,
         id: ImageId,

@@ -16,7 +16,7 @@ use crate::{caller::Caller, error::EdgeError, grants::Grant};
 
 /// Authorizes clients whose tokens the site's Keystone validates (`auth.mode = "keystone"`), based on the latest cached
 /// record and this edge's policy. The edge does not know the members of shared images.
-pub(crate) struct OfflineAuthorizer {
+pub struct OfflineAuthorizer {
     pub(crate) auth: Auth,
     pub(crate) policy: Policy,
 }

@@ -26,7 +26,7 @@ const MIN_RUNNING_REQUESTS: usize = 2;
 const MAX_COLLECT_TIME: Duration = Duration::from_millis(50);
 
 /// The error for a frame that is malformed or holds another chunk.
-pub(crate) const MISSING_CHUNK: EdgeError =
+pub const MISSING_CHUNK: EdgeError =
     EdgeError::InvalidResponse("it does not contain the requested chunk");
 
 /// The frame of one chunk, as the upstream sent it.

@@ -95,7 +95,7 @@ impl BootRecorder {
 impl Reader {
     /// Records a read by a machine that may be booting. A read of the first byte starts the recording and prefetches
     /// the boot set.
-    pub(crate) fn record_boot_read(&self, bytes: Range<u64>) {
+    pub fn record_boot_read(&self, bytes: Range<u64>) {
         let key = (self.image.id, self.caller.address, self.caller.key);
         let mut recordings = self.plane.boots.recordings.lock();
         let may_record = bytes.start == 0 && self.may_start_boot_recording(recordings.values());
@@ -153,7 +153,7 @@ impl Reader {
     }
 
     /// Returns the chunks of the image's boot set: the upstream's set if it has one, otherwise this edge's own.
-    pub(crate) async fn fetch_boot_set_indexes(&self) -> Vec<u32> {
+    pub async fn fetch_boot_set_indexes(&self) -> Vec<u32> {
         self.sync_boot_set(None).await;
         self.image.boot_set.lock().chunks()
     }

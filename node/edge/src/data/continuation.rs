@@ -43,7 +43,7 @@ impl Reader {
     /// Requests a continuation token for this client's later chunk requests, and waits for it for at most
     /// `edge.health_timeout`. Fails only if the upstream denies the client access. After any other failure the download
     /// depends on the auth token alone.
-    pub(crate) async fn request_continuation_token(&self) -> Result<(), EdgeError> {
+    pub async fn request_continuation_token(&self) -> Result<(), EdgeError> {
         if self.image.fetch_method() != FetchMethod::Chunks || self.plane.upstream.is_offline() {
             return Ok(());
         }

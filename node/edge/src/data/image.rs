@@ -33,7 +33,7 @@ const UNKNOWN: ChunkRef = ChunkRef::Data(ChunkName([0; 32]));
 
 /// The fields of an image record that describe its data.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct DataAttributes {
+pub struct DataAttributes {
     pub(super) size: Option<u64>,
     pub(crate) checksum: Option<String>,
     os_hash_algo: Option<String>,
@@ -46,7 +46,7 @@ pub(crate) struct DataAttributes {
 
 impl DataAttributes {
     /// Returns the tag of an image from its record alone. Without a hash, the tag depends on a download's `ETag`.
-    pub(crate) fn identity_hash_if_checksummed(mut self, id: ImageId) -> Option<DataTag> {
+    pub fn identity_hash_if_checksummed(mut self, id: ImageId) -> Option<DataTag> {
         self.etag = None;
         self.strongest_checksum()
             .is_some()
@@ -54,7 +54,7 @@ impl DataAttributes {
     }
 
     /// Returns the record's best hash: `os_hash_value` if usable, otherwise the MD5 checksum.
-    pub(crate) fn strongest_checksum(&self) -> Option<(Algorithm, &str)> {
+    pub fn strongest_checksum(&self) -> Option<(Algorithm, &str)> {
         let algorithm = self.os_hash_algo.as_deref().and_then(Algorithm::parse);
         let md5 = Some(Algorithm::Md5).zip(self.checksum.as_deref());
         algorithm.zip(self.os_hash_value.as_deref()).or(md5)
@@ -68,7 +68,7 @@ impl DataAttributes {
 
 /// How an image's data can be fetched from the upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum FetchMethod {
+pub enum FetchMethod {
     /// By chunk index.
     Chunks,
     /// With range requests.
@@ -79,7 +79,7 @@ pub(crate) enum FetchMethod {
 
 /// What an image's chunk digests were verified against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum VerifiedBy {
+pub enum VerifiedBy {
     /// The upstream's manifest.
     Chunks,
     /// The record's `os_hash_value`.
@@ -114,10 +114,10 @@ enum ChunkDigests {
 }
 
 /// An image that the edge knows, with its chunk digests, verification state and boot set.
-pub(crate) struct Image {
-    pub(crate) id: ImageId,
-    pub(crate) tag: DataTag,
-    pub(crate) attributes: DataAttributes,
+pub struct Image {
+    pub id: ImageId,
+    pub tag: DataTag,
+    pub attributes: DataAttributes,
     fetch_method: Mutex<FetchMethod>,
     digests: RwLock<ChunkDigests>,
     /// How many times the image's data failed verification.
@@ -147,7 +147,7 @@ pub(crate) struct Image {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct SavedImage {
+pub struct SavedImage {
     id: ImageId,
     facts: DataAttributes,
     way: FetchMethod,
@@ -187,17 +187,17 @@ impl Image {
     }
 
     /// Returns the image's size in bytes.
-    pub(crate) fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.attributes.size.unwrap_or(0)
     }
 
     /// Returns the number of chunks in the image.
-    pub(crate) fn chunk_count(&self) -> u32 {
+    pub fn chunk_count(&self) -> u32 {
         u32::try_from(self.size().div_ceil(CHUNK_SIZE.into())).unwrap_or(u32::MAX)
     }
 
     /// Returns the length in bytes of the chunk at `index`.
-    pub(crate) fn chunk_len(&self, index: u32) -> u32 {
+    pub fn chunk_len(&self, index: u32) -> u32 {
         chunk_len(self.size(), index)
     }
 
@@ -211,26 +211,26 @@ impl Image {
     }
 
     /// Returns the digest of the chunk at `index`, or `None` if the chunk is unknown or all zeros.
-    pub(crate) fn chunk_digest(&self, index: u32) -> Option<ChunkName> {
+    pub fn chunk_digest(&self, index: u32) -> Option<ChunkName> {
         self.known_chunk_entry(index)?.name()
     }
 
     /// Returns true if the chunk at `index` is known to be all zeros.
-    pub(crate) fn is_zero_chunk(&self, index: u32) -> bool {
+    pub fn is_zero_chunk(&self, index: u32) -> bool {
         self.known_chunk_entry(index) == Some(ChunkRef::Zero)
     }
 
     /// Returns the disk space that a sparse copy needs, which is the size without the chunks known to be zeros.
-    pub(crate) fn nonzero_chunk_bytes(&self) -> u64 {
+    pub fn nonzero_chunk_bytes(&self) -> u64 {
         let data = (0..self.chunk_count()).filter(|index| !self.is_zero_chunk(*index));
         data.map(|index| u64::from(self.chunk_len(index))).sum()
     }
 
-    pub(crate) fn fetch_method(&self) -> FetchMethod {
+    pub fn fetch_method(&self) -> FetchMethod {
         *self.fetch_method.lock()
     }
 
-    pub(crate) fn set_fetch_method(&self, method: FetchMethod) {
+    pub fn set_fetch_method(&self, method: FetchMethod) {
         if std::mem::replace(&mut *self.fetch_method.lock(), method) != method {
             self.mark_dirty();
         }
@@ -238,7 +238,7 @@ impl Image {
 
     /// Returns what the image was verified against and its `ETag`, which is the manifest's digest. Returns `None` if it
     /// is not verified.
-    pub(crate) fn verification_and_etag(&self) -> Option<(VerifiedBy, HeaderValue)> {
+    pub fn verification_and_etag(&self) -> Option<(VerifiedBy, HeaderValue)> {
         match &*self.digests.read() {
             ChunkDigests::Verified { proof, etag, .. } => Some((*proof, etag.clone())),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
@@ -246,7 +246,7 @@ impl Image {
     }
 
     /// Returns the encoded manifest once the image is verified.
-    pub(crate) fn manifest(&self) -> Option<Bytes> {
+    pub fn manifest(&self) -> Option<Bytes> {
         match &*self.digests.read() {
             ChunkDigests::Verified { body, .. } => Some(body.clone()),
             ChunkDigests::Partial(_) | ChunkDigests::Corrupt => None,
@@ -348,7 +348,7 @@ impl Image {
         self.last_used.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn touch(&self) {
+    pub fn touch(&self) {
         self.last_used
             .store(clock::unix_seconds(), Ordering::Relaxed);
     }
@@ -363,7 +363,7 @@ impl Image {
         is_unsaved.then(|| self.to_saved_state())
     }
 
-    pub(crate) fn to_saved_state(&self) -> SavedImage {
+    pub fn to_saved_state(&self) -> SavedImage {
         // Read the verification state first. In the other order, incomplete digests could be saved as verified.
         let proof = self.verification_and_etag().map(|(proof, _)| proof);
         let (name, body) = self.partial_manifest().encode();
@@ -380,7 +380,7 @@ impl Image {
         }
     }
 
-    pub(crate) fn from_saved_state(saved: SavedImage) -> Option<Self> {
+    pub fn from_saved_state(saved: SavedImage) -> Option<Self> {
         let body = STANDARD.decode(saved.manifest).ok()?;
         let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;
         let mut image = Self::new(saved.id, saved.facts, saved.way);

@@ -37,7 +37,7 @@ pub(crate) struct DownloadHeaders {
 }
 
 /// The images that an edge knows, and the limits on concurrent fetches that they share.
-pub(crate) struct ImageTable {
+pub struct ImageTable {
     all: RwLock<HashMap<ImageId, Arc<Image>>>,
     capacity: usize,
     folder: PathBuf,
@@ -107,7 +107,7 @@ impl ImageTable {
     }
 
     /// Returns the image with this id, whatever its data.
-    pub(crate) fn get_by_id(&self, id: ImageId) -> Option<Arc<Image>> {
+    pub fn get_by_id(&self, id: ImageId) -> Option<Arc<Image>> {
         self.all.read().get(&id).cloned()
     }
 
@@ -117,7 +117,7 @@ impl ImageTable {
     }
 
     /// Returns all images, most recently used first.
-    pub(crate) fn all(&self) -> Vec<Arc<Image>> {
+    pub fn all(&self) -> Vec<Arc<Image>> {
         let mut all: Vec<_> = self.all.read().values().cloned().collect();
         all.sort_by_cached_key(|image| (std::cmp::Reverse(image.last_used()), image.id));
         all

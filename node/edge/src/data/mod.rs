@@ -25,13 +25,16 @@ mod transfer;
 pub(crate) mod use_reports;
 mod verification;
 
-pub(crate) use self::{
+pub use self::{
     batches::MISSING_CHUNK,
     image::{DataAttributes, FetchMethod, Image, SavedImage, VerifiedBy},
-    images::{DownloadHeaders, ImageTable, get_or_add_image},
     plane::EdgePlane,
     read_ahead::ChunkStream,
     reader::{Reader, WRONG_CHUNK},
+    verification::ImageHasher,
+};
+pub(crate) use self::{
+    images::{DownloadHeaders, ImageTable, get_or_add_image},
     tee::Tee,
-    verification::{DownloadVerifier, ImageHasher},
+    verification::DownloadVerifier,
 };

@@ -21,21 +21,21 @@ use crate::{
 };
 
 /// The part of an edge's state that all its modules share.
-pub(crate) struct EdgePlane {
+pub struct EdgePlane {
     /// A reference into the configuration keeps the old values after a reload, so loops must read it in each round.
-    pub(crate) config: LiveConfig,
+    pub config: LiveConfig,
     pub(crate) metrics: Arc<EdgeMetrics>,
     pub(crate) transfer_metrics: Arc<TransferMetrics>,
     /// Everything that `/metrics` exports, including the groups that an edge shares with nodes.
-    pub(crate) all_metrics: Arc<Metrics>,
+    pub all_metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
-    pub(crate) upstream: Upstream,
+    pub upstream: Upstream,
     /// An edge has a hand-made site or a sharing group, or neither.
     pub(crate) site: Option<Site>,
     pub(crate) group: Option<Group>,
     pub(crate) sharing: Sharing,
-    pub(crate) authorizations: AuthorizationCache,
-    pub(crate) images: ImageTable,
+    pub authorizations: AuthorizationCache,
+    pub images: ImageTable,
     pub(crate) boots: BootRecorder,
     pub(crate) documents: Documents,
     pub(crate) downloads: Arc<Slots>,
@@ -44,12 +44,12 @@ pub(crate) struct EdgePlane {
 
 impl EdgePlane {
     /// Identifies the client that sent `headers` from `address`.
-    pub(crate) fn identify_caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
+    pub fn identify_caller(&self, headers: &HeaderMap, address: IpAddr) -> Arc<Caller> {
         Caller::from_headers(&self.authorizations.salt, headers, address)
     }
 
     /// Returns how many bytes have come from the upstream and from other edges.
-    pub(crate) fn received_bytes(&self) -> u64 {
+    pub fn received_bytes(&self) -> u64 {
         self.metrics.edge_link.get() + self.metrics.edge_from_site.get()
     }
 

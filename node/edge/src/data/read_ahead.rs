@@ -10,7 +10,7 @@ use super::{Reader, batches::Batcher};
 use crate::{error::EdgeError, upstream::Priority};
 
 /// A sequential read of chunks with read-ahead. Dropping it cancels the read-ahead tasks.
-pub(crate) struct ChunkStream {
+pub struct ChunkStream {
     reader: Reader,
     rest: Box<dyn Iterator<Item = u32> + Send>,
     /// The indexes of the chunks being read ahead, each with whether it was already cached before the read-ahead.
@@ -21,14 +21,14 @@ pub(crate) struct ChunkStream {
 }
 
 /// One chunk returned by a sequential read.
-pub(crate) struct Chunk {
+pub struct Chunk {
     pub(crate) index: u32,
-    pub(crate) bytes: Bytes,
+    pub bytes: Bytes,
     pub(crate) was_cached: bool,
 }
 
 impl ChunkStream {
-    pub(crate) fn new(
+    pub fn new(
         reader: Reader,
         indexes: impl IntoIterator<Item = u32, IntoIter: Send + 'static>,
     ) -> Self {
@@ -42,7 +42,7 @@ impl ChunkStream {
     }
 
     /// Returns the next chunk. If the link fails, retries for up to `edge.link.retry_timeout`.
-    pub(crate) async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
+    pub async fn next(&mut self) -> Result<Option<Chunk>, EdgeError> {
         self.next_with_retry_timeout(self.reader.plane.config.edge.link.retry_timeout)
             .await
     }

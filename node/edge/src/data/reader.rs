@@ -48,16 +48,15 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
-pub(crate) const WRONG_CHUNK: EdgeError =
-    EdgeError::InvalidResponse("a chunk does not match its digest");
+pub const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk does not match its digest");
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Reader {
-    pub(crate) plane: Arc<EdgePlane>,
-    pub(crate) caller: Arc<Caller>,
-    pub(crate) image: Arc<Image>,
-    pub(crate) priority: Priority,
+pub struct Reader {
+    pub plane: Arc<EdgePlane>,
+    pub caller: Arc<Caller>,
+    pub image: Arc<Image>,
+    pub priority: Priority,
     /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
     /// Collects this reader's chunk requests into batches. Only a read-ahead has one.
@@ -70,7 +69,7 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn new(
+    pub fn new(
         plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,
         image: Arc<Image>,
@@ -98,7 +97,7 @@ impl Reader {
     }
 
     /// Waits for a permit to fetch one chunk over the link, on behalf of the client's project.
-    pub(crate) async fn acquire_upstream_permit(&self, priority: Priority) -> LinkPermit {
+    pub async fn acquire_upstream_permit(&self, priority: Priority) -> LinkPermit {
         let link = &self.plane.upstream.link;
         let acquire = || link.acquire(priority, self.caller.project.get());
 
@@ -149,7 +148,7 @@ impl Reader {
 
     /// Waits until the image's data may be served. Depending on `edge.unverified`, this may require verifying the whole
     /// image first.
-    pub(crate) async fn wait_until_servable(&self) -> Result<(), EdgeError> {
+    pub async fn wait_until_servable(&self) -> Result<(), EdgeError> {
         self.image.check_not_corrupt()?;
         match self.plane.config.edge.unverified {
             Unverified::Hold if self.image.verification_and_etag().is_none() => {
@@ -183,7 +182,7 @@ impl Reader {
     }
 
     /// Returns the chunk at `index`. If the link fails, retries for up to `retry_timeout`.
-    pub(crate) async fn read_chunk_with_retries(
+    pub async fn read_chunk_with_retries(
         &self,
         index: u32,
         retry_timeout: Duration,
@@ -481,7 +480,7 @@ impl EdgePlane {
     }
 
     /// Returns true if the chunk at `index` is cached or all zeros.
-    pub(crate) fn is_cached(&self, image: &Image, index: u32) -> bool {
+    pub fn is_cached(&self, image: &Image, index: u32) -> bool {
         self.count_cached_chunks(image, index..index + 1) == 1
     }
 

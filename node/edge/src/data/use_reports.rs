@@ -12,7 +12,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Reader {
     /// Notes that the client uses the image.
-    pub(crate) fn record_image_use(&self) {
+    pub fn record_image_use(&self) {
         *self.image.unreported_user.lock() = Some(Arc::clone(&self.caller));
     }
 }

@@ -39,7 +39,7 @@ impl VerifiedBy {
 impl Reader {
     /// Starts verifying the image, or joins the verification in progress. The task runs while the returned future or a
     /// clone of it exists.
-    pub(crate) fn start_or_join_verification(&self) -> Shared<VerificationFuture> {
+    pub fn start_or_join_verification(&self) -> Shared<VerificationFuture> {
         let mut current = self.image.verification.0.lock();
         let running = current.as_ref().filter(|(_, task)| !task.is_finished());
         if let Some(running) = running.and_then(|(work, _)| work.upgrade()) {
@@ -82,21 +82,21 @@ async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
 }
 
 /// Computes the hash of an image's chunks, together with a manifest of exactly the bytes that were hashed.
-pub(crate) struct ImageHasher(Hashers);
+pub struct ImageHasher(Hashers);
 
 impl ImageHasher {
-    pub(crate) fn start(reader: &Reader) -> Result<Self, EdgeError> {
+    pub fn start(reader: &Reader) -> Result<Self, EdgeError> {
         let hash = reader.image.attributes.strongest_checksum();
         let (algorithm, _) = hash.ok_or(EdgeError::Uncacheable("it has no hash"))?;
         let hashers = Hashers::start(None, Some(algorithm));
         hashers.map(Self).or(Err(EdgeError::Busy))
     }
 
-    pub(crate) async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
+    pub async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
         self.0.update(chunk).await.or(Err(EdgeError::Busy))
     }
 
-    pub(crate) async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
+    pub async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         let image = &reader.image;
         let digests = self.0.finish().await.or(Err(EdgeError::Busy))?;
         if let Some((algorithm, expected)) = image.attributes.strongest_checksum()

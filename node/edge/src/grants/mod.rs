@@ -24,10 +24,10 @@ pub(crate) type Ticket = Arc<str>;
 pub(crate) type Roles = Arc<BTreeSet<String>>;
 
 /// The cache of authorizations.
-pub(crate) struct AuthorizationCache {
+pub struct AuthorizationCache {
     /// Salt for the hashes that identify clients.
     pub(crate) salt: [u8; 32],
-    pub(crate) table: Mutex<GrantTable>,
+    pub table: Mutex<GrantTable>,
     pub(crate) subscriber_keys: SubscriberKeys,
     /// Notified when the set of invalidation tokens changes.
     pub(crate) tickets_changed: Notify,
@@ -66,7 +66,7 @@ impl AuthorizationCache {
 
     /// Invalidates all authorizations for an image that has changed. Each client must be checked with the upstream
     /// again.
-    pub(crate) fn invalidate_image(&self, id: ImageId) {
+    pub fn invalidate_image(&self, id: ImageId) {
         self.table.lock().invalidate_image(id);
         self.revoked.notify_one();
     }

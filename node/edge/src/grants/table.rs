@@ -80,7 +80,7 @@ struct ImageGrants {
     grants: HashMap<CallerKey, Grant>,
 }
 
-pub(crate) struct GrantTable {
+pub struct GrantTable {
     images: HashMap<ImageId, ImageGrants>,
     count: usize,
     capacity: usize,
@@ -203,7 +203,7 @@ impl GrantTable {
     }
 
     /// Returns true if the upstream's change events have confirmed the image's state within this time.
-    pub(crate) fn is_image_recently_confirmed(&self, id: ImageId, within: Duration) -> bool {
+    pub fn is_image_recently_confirmed(&self, id: ImageId, within: Duration) -> bool {
         let mut grants = self.image_grants(id);
         grants.any(|(key, grant)| key.starts_with(&CONFIRMED_PREFIX) && grant.is_valid(within))
     }

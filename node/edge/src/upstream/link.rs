@@ -45,7 +45,7 @@ const BURST: Duration = Duration::from_millis(50);
 
 /// The priority of a chunk fetch, from highest to lowest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Priority {
+pub enum Priority {
     /// A machine is reading its disk.
     Boot,
     /// A machine that is about to boot, or a person, is waiting.
@@ -89,7 +89,7 @@ pub(crate) struct Link {
 }
 
 /// The link's concurrency limit, and the fetches that wait for a permit.
-pub(crate) struct LinkPolicy {
+pub struct LinkPolicy {
     concurrency: f64,
     max_concurrency: usize,
     fastest: Duration,

@@ -15,23 +15,24 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{error::EdgeError, metrics::EdgeMetrics};
 
+pub use self::link::Priority;
 pub(crate) use self::{
     endpoint::{Endpoint, PoolKind, UploadProgress},
-    link::{Link, LinkPermit, Priority},
+    link::{Link, LinkPermit},
     response_body::{SHORT_BODY, UpstreamBody},
 };
 
 /// Whether the upstream is reachable, and when that changed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Reachability {
+pub struct Reachability {
     /// When the upstream became unreachable, or `None` if it is reachable.
     pub(crate) offline_since: Option<Instant>,
     /// When the upstream last became reachable again.
-    pub(crate) recovered_at: Option<Instant>,
+    pub recovered_at: Option<Instant>,
 }
 
 /// The upstream's addresses in order of preference, and the link that they share.
-pub(crate) struct Upstream {
+pub struct Upstream {
     pub(crate) endpoints: Vec<Arc<Endpoint>>,
     pub(crate) link: Arc<Link>,
     /// The entry that this edge adds to `Via`.
@@ -59,29 +60,29 @@ impl Upstream {
     }
 
     /// Returns the last known reachability of the upstream.
-    pub(crate) fn reachability(&self) -> Reachability {
+    pub fn reachability(&self) -> Reachability {
         *self.reachability.borrow()
     }
 
     /// Returns a receiver that is notified when the edge goes offline or online.
-    pub(crate) fn watch_reachability(&self) -> watch::Receiver<Reachability> {
+    pub fn watch_reachability(&self) -> watch::Receiver<Reachability> {
         self.reachability.subscribe()
     }
 
     /// Returns true if the edge is offline, which means that no upstream address is reachable.
-    pub(crate) fn is_offline(&self) -> bool {
+    pub fn is_offline(&self) -> bool {
         self.reachability().offline_since.is_some()
     }
 
     /// Waits until at least one upstream address is reachable.
-    pub(crate) async fn wait_until_online(&self) {
+    pub async fn wait_until_online(&self) {
         let mut changes = self.reachability.subscribe();
         drop(changes.wait_for(|now| now.offline_since.is_none()).await);
     }
 
     /// Waits for a new response from a healthy address. Unlike [`Self::wait_until_online`], this also waits if the link
     /// has only just failed.
-    pub(crate) async fn confirm_online(&self) {
+    pub async fn confirm_online(&self) {
         loop {
             for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.is_up()) {
                 let began = Instant::now();
@@ -96,7 +97,7 @@ impl Upstream {
     }
 
     /// Sends a request that the edge makes itself, as opposed to a proxied one.
-    pub(crate) async fn request(
+    pub async fn request(
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
@@ -115,7 +116,7 @@ impl Upstream {
     }
 
     /// Sends a request that the edge makes itself rather than proxies, and fails unless the status is 200.
-    pub(crate) async fn request_ok(
+    pub async fn request_ok(
         &self,
         make: impl Fn() -> Request<Body>,
     ) -> Result<Response<UpstreamBody>, EdgeError> {
@@ -127,7 +128,7 @@ impl Upstream {
     }
 
     /// Sends a request and returns the body of a 200 response, which may be at most `max_bytes` long.
-    pub(crate) async fn get(
+    pub async fn get(
         &self,
         make: impl Fn() -> Request<Body>,
         max_bytes: usize,

@@ -28,7 +28,7 @@ pub(super) fn aborted_error() -> EdgeError {
 }
 
 /// A response body from the upstream or from another edge. Trailers are dropped.
-pub(crate) struct UpstreamBody {
+pub struct UpstreamBody {
     body: Incoming,
     pub(crate) endpoint: Arc<Endpoint>,
     /// The link whose byte counter and rate limit apply to this body.
@@ -75,7 +75,7 @@ impl UpstreamBody {
     }
 
     /// Returns the next bytes of the body, or `None` at its end.
-    pub(crate) async fn next_piece(&mut self) -> Result<Option<Bytes>, EdgeError> {
+    pub async fn next_piece(&mut self) -> Result<Option<Bytes>, EdgeError> {
         if !self.unread.is_empty() {
             return Ok(Some(std::mem::take(&mut self.unread)));
         }

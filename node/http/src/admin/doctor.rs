@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use glimpse_protocol::reports::listener::CheckResult;
+use glimpse_protocol::reports::operations::NamedFinding;
 use serde::{Deserialize, Serialize};
 
 /// The name of the check that only gives configuration advice. Its findings do not mark a node or an edge as unhealthy.
@@ -62,6 +63,17 @@ impl<F> CheckReport<F> {
             findings,
         };
         Self { result }
+    }
+}
+
+impl From<Finding> for NamedFinding {
+    fn from(finding: Finding) -> Self {
+        Self {
+            subject: finding.subject,
+            wrong: finding.wrong,
+            remedy: finding.remedy,
+            named_subject: None,
+        }
     }
 }
 

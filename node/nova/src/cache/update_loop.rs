@@ -44,6 +44,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 const STOPPING: &str = "the edge is stopping";
 const NOT_MOUNTED: &str = "the view is not mounted";
+const OLD_MOUNT: &str = "the mount is too old: restart glimpse-mount";
 const OTHER_BOOT_ID: &str = "the edge and the mount see different boot IDs";
 const ON_NETWORK: &str = "the instances directory is on a network file system";
 const NO_SOCKET: &str = "the edge cannot create its socket in the instances directory; see its log";
@@ -181,6 +182,8 @@ impl NovaCache {
             let mount = check_mount(nova, &mut mount_check).await;
             let no_view = unusable
                 .or((!mount.is_mounted).then_some(NOT_MOUNTED))
+                // Packages do not restart the mount, so it can be many releases old.
+                .or((!mount.has_lookups).then_some(OLD_MOUNT))
                 .or(mount.has_other_boot_id.then_some(OTHER_BOOT_ID));
             let is_stopping = stopping.is_cancelled();
             let has_left = nova.has_left().await;
@@ -348,6 +351,7 @@ struct MountState {
     is_mounted: bool,
     has_standby: bool,
     has_other_boot_id: bool,
+    has_lookups: bool,
 }
 
 /// Checks whether the view is mounted and responds. A stopped mount blocks the check, which therefore has a thread of
@@ -364,6 +368,7 @@ async fn check_mount(
                 is_mounted: layout.is_view_mounted(),
                 has_standby: layout.has_standby(),
                 has_other_boot_id: layout.has_other_boot_id(),
+                has_lookups: layout.has_lookups(),
             })
         }));
         receiver

@@ -24,7 +24,7 @@ pub(crate) const VIEW: &str = "view";
 pub(crate) const STANDBY_ATTRIBUTE: &str = "user.glimpse.standby";
 /// The extended attribute with the boot ID that the mount sees.
 pub(crate) const BOOT_ID_ATTRIBUTE: &str = "user.glimpse.boot_id";
-/// The extended attribute from which an edge of version 0.2.0 learns that the mount asks it at lookups.
+/// The extended attribute of a mount that asks the edge at lookups.
 pub(crate) const LOOKUP_ATTRIBUTE: &str = "user.glimpse.lookup";
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
 
@@ -118,6 +118,11 @@ impl Layout {
     /// Returns the path of the Unix socket for lookups. It is no longer than the other, because such paths are limited.
     pub(crate) fn lookup_socket(&self) -> PathBuf {
         self.root.join("look.sock")
+    }
+
+    /// Returns true if the mount asks the edge for images that have no backing file. This call blocks until it answers.
+    pub(crate) fn has_lookups(&self) -> bool {
+        rustix::fs::getxattr(self.view(), LOOKUP_ATTRIBUTE, &mut [0_u8; 0]).is_ok()
     }
 
     /// Opens one of the layout's paths. Fails if it leads through a symbolic link, also if `.glimpse` itself is one. A

@@ -25,6 +25,5 @@ mod tables;
 pub mod wire;
 
 pub use api::mount_api;
-pub use nova::mount_nova;
 pub use nova::{mount_nova_at, mount_nova_with_standby, run_standby};
 pub use session::Mount;

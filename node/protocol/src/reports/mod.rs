@@ -2,6 +2,11 @@
 //!
 //! The reader can be one release ahead of the writer, so every new field must be an `Option`.
 
+#![expect(
+    missing_docs,
+    reason = "a field has a comment only if its name in the JSON does not explain it"
+)]
+
 pub mod cache;
 pub mod edge;
 pub mod edge_contact;

@@ -1,6 +1,9 @@
 //! A node's reports on workers, findings, holds and its clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -86,4 +89,11 @@ pub struct HoldStatus {
 pub struct ClockReset {
     pub from: String,
     pub to: String,
+}
+
+/// The response to `POST /snapshot`.
+#[derive(Serialize, Deserialize)]
+pub struct SnapshotWritten {
+    pub path: PathBuf,
+    pub bytes: Option<u64>,
 }

@@ -30,7 +30,7 @@ impl OpenedStore {
     pub(super) fn open_all(config: &Config, store: &StoreConfig) -> Vec<Self> {
         let store = &StoreConfig {
             // Always use a timeout, even for local disks, because the operator is waiting.
-            timeout: Some(store.settings(OWNER).timeout),
+            timeout: Some(store.remote_timeout()),
             // Upload one part at a time, so that a rejected part fails the call that wrote it rather than a later one.
             parallel_parts: 1,
             ..store.clone()

@@ -79,17 +79,17 @@ impl SimDisk {
     }
 
     /// Simulates a file system without locks.
-    pub(crate) fn remove_locks(&self) {
+    pub fn remove_locks(&self) {
         self.lock().without_locks = true;
     }
 
     /// Makes every read that includes the byte at `offset` fail.
-    pub(crate) fn break_sector(&self, offset: usize) {
+    pub fn break_sector(&self, offset: usize) {
         self.lock().bad_sector = Some(offset);
     }
 
     /// Makes the next `files` file creations fail as if the cleanup of unfinished uploads had locked the file first.
-    pub(crate) fn race_cleanup(&self, files: u32) {
+    pub fn race_cleanup(&self, files: u32) {
         self.lock().cleanup_races = files;
     }
 

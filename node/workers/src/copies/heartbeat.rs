@@ -93,6 +93,9 @@ impl HeartbeatWorker {
         }
 
         let has_torn_write = self.storage.machine.has_torn_write().await;
+
+        // A member that is too far behind to serve reads must count as down, so that others take over its work.
+        registry.confirm().await?;
         let heartbeat = Heartbeat {
             time: registry.time(),
             disks,

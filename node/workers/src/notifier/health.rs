@@ -31,7 +31,7 @@ fn read_destination_states(services: &Services) -> Vec<(String, Option<Destinati
 }
 
 /// Copies each destination's backlog into the metrics.
-pub(crate) fn observe_backlog(services: &Services) {
+pub fn observe_backlog(services: &Services) {
     let metrics = services.metrics.group::<WorkerMetrics>();
     let now = services.registry.clock();
     for (destination, status) in read_destination_states(services) {

@@ -16,7 +16,8 @@ pub(super) fn event_settings_from_config(config: &NotificationsConfig) -> EventS
         !config.amqp.is_on() && !config.webhooks.iter().any(|it| it.wants(event_type))
     };
     let unwanted = EVENT_TYPES
-        .into_iter()
+        .iter()
+        .copied()
         .filter(is_unwanted)
         .map(str::to_owned);
     EventSettings {

@@ -7,7 +7,9 @@ mod suspects;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use glimpse_config::RegistryAuditorConfig;
 use glimpse_data::services::Services;
+use glimpse_registry::audit::Terms;
 use glimpse_registry::{
     Error, View,
     audit::{Audit, Bookmark, Flaw},

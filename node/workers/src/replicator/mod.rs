@@ -25,7 +25,8 @@ use std::{
 
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_data::copies::roster::{Roster, share_of};
-use glimpse_model::{copies::KEPT_COPIES_CHANGED, image::Image};
+use glimpse_model::image::Image;
+use glimpse_registry::copies::KEPT_COPIES_CHANGED;
 use glimpse_registry::{Error, View};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::StoreError;

@@ -158,8 +158,6 @@ async fn from_8c8fe7e_single_copy_default_is_kept() {
         node.stop().await;
         node.set_binary(None);
         node.restart().await;
-        crate::operations::console::wait_for_earlier_versions(node, &images[0].0, 3 - images.len())
-            .await;
     }
     eventually("all nodes have registered their version", async || {
         let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;

@@ -314,16 +314,14 @@ impl Requests<'_> {
 
         let availability = head.headers.get(RELAY);
         match head.status {
-            StatusCode::OK => {
-                let is_stored = availability.is_none_or(|value| value == STORED);
+            StatusCode::OK if availability.is_some() => {
+                let is_stored = availability.is_some_and(|value| value == STORED);
                 sink.record_response(if is_stored {
                     Availability::Stored
                 } else {
                     Availability::Arriving
                 });
-                let chunk = self
-                    .receive_chunk(body, availability.is_some(), sink)
-                    .await?;
+                let chunk = self.receive_chunk(body, sink).await?;
                 self.is_from_peers_cache.store(is_stored, Ordering::Relaxed);
                 let history = &self.reader.plane.sharing.history;
                 history.record_completed_transfer(&peer.endpoint.url);
@@ -343,21 +341,13 @@ impl Requests<'_> {
         }
     }
 
-    /// Reads and verifies a chunk. The body is the chunk's frame if `is_frame`, and otherwise the plain chunk.
-    async fn receive_chunk(
-        &self,
-        mut body: UpstreamBody,
-        is_frame: bool,
-        sink: &Sink,
-    ) -> Result<Bytes, EdgeError> {
+    /// Reads a chunk's frame, and verifies the chunk.
+    async fn receive_chunk(&self, mut body: UpstreamBody, sink: &Sink) -> Result<Bytes, EdgeError> {
         let (image, index) = (&self.reader.image, self.index);
         let len = image.chunk_len(index);
-        let header = if is_frame {
-            body.read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
-                .await?
-        } else {
-            batch::plain_frame_header(index, len)
-        };
+        let header = body
+            .read_more(Bytes::new(), batch::HEADER_BYTES, |_| {})
+            .await?;
         let frame_len =
             batch::frame_len(&header, index, len).or(Err(crate::data::MISSING_CHUNK))?;
 

@@ -30,7 +30,7 @@ pub(crate) use self::{group::Group, relay::Sink};
 use self::{history::History, relay::Relays, send::Sender, window::Window};
 
 /// In a request, asks for the chunk as a frame that may be sent while it arrives. In a response, says that this is
-/// done, with the value [`STORED`] or [`ARRIVING`]. Edges before version 0.2.0 send and expect the complete, plain chunk.
+/// done, with the value [`STORED`] or [`ARRIVING`].
 pub(crate) const RELAY: HeaderName = HeaderName::from_static("glimpse-relay");
 const STORED: &str = "stored";
 const ARRIVING: &str = "arriving";

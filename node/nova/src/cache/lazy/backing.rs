@@ -12,7 +12,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use glimpse_cache::{Cache, chunk_len, chunk_offset, is_zero};
+use glimpse_base::sparse::is_zero;
+use glimpse_cache::{Cache, chunk_len, chunk_offset};
 use rustix::{
     fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate},
     io::Errno,

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use rustix::{fs::OFlags, io::Errno};
 use tokio::runtime::Handle;
 
-pub use self::start::{mount_nova, mount_nova_at, mount_nova_with_standby, run_standby};
+pub use self::start::{mount_nova_at, mount_nova_with_standby, run_standby};
 use self::{
     image::LazyImage,
     lookup::RecentLookups,

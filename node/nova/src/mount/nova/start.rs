@@ -33,14 +33,8 @@ const OPTIONS: MountOptions = MountOptions {
     read_only: false,
 };
 
-/// Mounts the view below Nova's instances directory. The edge need not be running. Call it within a runtime.
-pub(crate) fn mount_nova(instances_path: &Path) -> io::Result<Mount> {
-    let view = prepare_nova_mount_point(instances_path)?;
-    let directory = view.layout.view();
-    Mount::new(view, &directory, OPTIONS)
-}
-
-/// Like [`mount_nova`], but open files survive the death of this process. `command` must call [`run_standby`].
+/// Mounts the view below Nova's instances directory. The edge need not be running. Open files survive the death of this
+/// process, for which `command` must call [`run_standby`]. Call it within a runtime.
 pub fn mount_nova_with_standby(instances_path: &Path, command: Command) -> io::Result<Mount> {
     let view = prepare_nova_mount_point(instances_path)?;
     let directory = view.layout.view();

@@ -34,9 +34,10 @@ use tokio::{
 use super::{CHUNKS, COMPUTE, Image, client_in};
 use crate::edge::MIB;
 
-/// The length of a frame's header, the position of its coding, and the coding of referrals.
+/// The length of a frame's header, the position of its coding, and the codings of plain data and of referrals.
 const HEADER_BYTES: usize = 9;
 const CODING: usize = 4;
+const PLAIN: u8 = 0;
 const REFERRALS: u8 = 4;
 
 const READ_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -210,12 +211,23 @@ fn send_wrong_data(
     let mut head = String::new();
     let mut reader = BufReader::new(&mut stream);
     while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
-    let length = if head.starts_with("GET / ") { 0 } else { MIB };
+    // The path of a chunk is `/v1/chunks/IMAGE/TAG/INDEX/DIGEST`. Any other request is a health check.
+    let mut frame = Vec::new();
+    if let Some((_, path)) = head.split_once(" /v1/chunks/") {
+        let index: u32 = path.split('/').nth(2).unwrap().parse().unwrap();
+        frame.extend(index.to_le_bytes());
+        frame.push(PLAIN);
+        frame.extend((MIB as u32).to_le_bytes());
+        frame.resize(HEADER_BYTES + MIB, 1);
+    }
     requests.lock().push(head);
 
-    let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n");
+    let head = format!(
+        "HTTP/1.1 200 OK\r\nconnection: close\r\nglimpse-relay: stored\r\ncontent-length: {}\r\n\r\n",
+        frame.len()
+    );
     stream.write_all(head.as_bytes())?;
-    stream.write_all(&vec![1; length])?;
+    stream.write_all(&frame)?;
     stream.conn.send_close_notify();
     stream.flush()
 }
