@@ -173,6 +173,7 @@ OPERATOR_COMMANDS = (
     "reload",
     "reload --token-file wrong.token",
     "doctor missing",
+    "doctor sizes",
     "hold list",
     "hold end {plain}",
     "hold end {late}",

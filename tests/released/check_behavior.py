@@ -14,7 +14,7 @@ import behavior_defaults
 import behavior_edge
 import behavior_node
 import behavior_registry
-from behavior import FILES, Behavior, difference
+from behavior import DEFAULTS, EXIT_CODES, FILES, Behavior, difference
 from releases import Release, all_releases
 from results import Results, StepError
 from sandbox import Sandbox, die_with_parent
@@ -77,9 +77,10 @@ def observe(results, binary, recordings=()):
 
 def compare(results, name, recording, observed):
     for file, entries in recording.items():
+        changed = {DEFAULTS: CHANGED_DEFAULTS, EXIT_CODES: NEW_EXIT_CODES}.get(file, {})
         with results.section(f"{name} {file}"):
             for key, expected in entries.items():
-                if message := difference(file, key, (CHANGED_DEFAULTS | NEW_EXIT_CODES).get(key, expected), observed):
+                if message := difference(file, key, changed.get(key, expected), observed):
                     results.fail(f"{key}: {message}")
                 else:
                     results.passed += 1

@@ -21,6 +21,7 @@ from fixture_backups import check_restored, check_scheduled
 from fixture_catalog import check_catalog, check_catalog_history
 from fixture_checksums import check_checksums
 from fixture_clock import check_clock, check_clock_reset
+from fixture_database import check_lost_changes, check_node_keys, check_reaper_leases
 from fixture_glance_files import check_glance_files
 from fixture_joined import check_joined
 from fixture_notifications import check_notifications
@@ -34,6 +35,7 @@ from fixture_rolled_back import check_rolled_back
 from fixture_sparse import check_sparse
 from fixture_swift import check_swift
 from fixture_temp_urls import check_temp_urls
+from fixture_upload_attempts import check_upload_attempts
 from fixture_usage import check_usage
 from nodes import Node, poll, send, start_cluster, wait_until
 from queries import EDGE_QUERIES, observe
@@ -191,7 +193,7 @@ THIRD_CHECKS = SECOND_CHECKS | {
     "qcow2-rebooted": check_qcow2,
     "swift": check_swift,
 }
-CHECKS = THIRD_CHECKS | {
+FOURTH_CHECKS = THIRD_CHECKS | {
     "clock": check_clock,
     "clock-reset": check_clock_reset,
     "unconfirmed": check_unconfirmed,
@@ -204,8 +206,20 @@ CHECKS = THIRD_CHECKS | {
     "offers": check_offers,
     "left": check_left,
 }
+CHECKS = FOURTH_CHECKS | {
+    "upload-attempts": check_upload_attempts,
+    "digests": check_checksums,
+    "node-keys": check_node_keys,
+    "lost-changes": check_lost_changes,
+    "reaper-leases": check_reaper_leases,
+}
 # The fixtures of each release that is older than some of them. Any other release must have all of CHECKS.
-OLDER_RELEASES = {"8c8fe7e": FIRST_CHECKS, "a56125f0": SECOND_CHECKS, "8cb8618e": THIRD_CHECKS}
+OLDER_RELEASES = {
+    "8c8fe7e": FIRST_CHECKS,
+    "a56125f0": SECOND_CHECKS,
+    "8cb8618e": THIRD_CHECKS,
+    "ea5db749": FOURTH_CHECKS,
+}
 # The checks mostly wait, and each release has its own work directory.
 CONCURRENT_RELEASES = 4
 

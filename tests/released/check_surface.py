@@ -38,6 +38,7 @@ SHARED_COLLECTORS = {
         surface_registry.collect_migration,
         surface_edge.collect_site,
         surface_edge.collect_nova,
+        surface_edge.collect_sharing,
         surface_daily.collect_daily_commands,
         surface_daily.collect_catalog,
         surface_daily.collect_restores,

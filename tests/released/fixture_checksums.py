@@ -1,4 +1,7 @@
-"""Records and checks `checksums`: a node with one finished and two unfinished imports that expect a checksum."""
+"""Records and checks `checksums` and `digests`: nodes with one finished and two unfinished imports.
+
+An import of the first expects one checksum, and one of the second expects several.
+"""
 
 import hashlib
 
@@ -17,11 +20,21 @@ CHECKSUMS = {
     MATCHING: hashlib.sha512(DATA).hexdigest(),
     MISMATCHING: f"sha256:{sha256(b'other data')}",
 }
+MD5 = hashlib.md5(DATA).hexdigest()
+# The keys that each import adds to its method. In `digests`, only the task's list `checksums` shows the mismatch.
+METHOD_KEYS = {
+    "checksums": {name: {"checksum": checksum} for name, checksum in CHECKSUMS.items()},
+    "digests": {
+        FINISHED: {"sha256": sha256(DATA), "md5": MD5},
+        MATCHING: {"checksum": CHECKSUMS[MATCHING], "md5": MD5},
+        MISMATCHING: {"checksum": CHECKSUMS[MATCHING], "md5": MD5[::-1]},
+    },
+}
 
 
-def request_import(node, name):
+def request_import(node, fixture, name):
     dataset.add_image(node, name, upload=False)
-    method = {"name": "web-download", "uri": f"{MIRROR_URL}/{name}", "checksum": CHECKSUMS[name]}
+    method = {"name": "web-download", "uri": f"{MIRROR_URL}/{name}"} | METHOD_KEYS[fixture][name]
     node.call("POST", IMAGE[name] + "/import", {"method": method}, "alice")
 
 
@@ -33,13 +46,13 @@ def wait_for_task(node, name):
     return task()
 
 
-def record_checksums(sandbox):
-    node = Node(sandbox, "checksums", **MIRROR_SETTINGS).start()
+def record_checksums(sandbox, fixture="checksums"):
+    node = Node(sandbox, fixture, **MIRROR_SETTINGS).start()
     with mirror({FINISHED: DATA}):
-        request_import(node, FINISHED)
+        request_import(node, fixture, FINISHED)
         wait_for_task(node, FINISHED)
     queries = [f"alice GET {IMAGE[FINISHED]}{suffix}" for suffix in ("", "/tasks", "/file")]
-    sandbox.release.save("expected/checksums.json", observe_all(node, queries))
+    sandbox.release.save(f"expected/{fixture}.json", observe_all(node, queries))
 
     requested = set()
 
@@ -48,11 +61,15 @@ def record_checksums(sandbox):
         return 503, {"Retry-After": "300"}, b""
 
     with serve(throttle, ports.MIRROR_PORT):
-        request_import(node, MATCHING)
-        request_import(node, MISMATCHING)
+        request_import(node, fixture, MATCHING)
+        request_import(node, fixture, MISMATCHING)
         node.wait_for("both imports wait for the mirror", lambda: len(requested) == 2)
         node.kill()
-    sandbox.release.pack("checksums")
+    sandbox.release.pack(fixture)
+
+
+def record_digests(sandbox):
+    record_checksums(sandbox, "digests")
 
 
 def check_checksums(results, sandbox, fixture):

@@ -4,8 +4,9 @@ import dataset
 from dataset import DATA, ID
 from fixture_backups import record_restored, record_scheduled
 from fixture_catalog import record_catalog, record_catalog_history
-from fixture_checksums import record_checksums
+from fixture_checksums import record_checksums, record_digests
 from fixture_clock import record_clock, record_clock_reset
+from fixture_database import record_lost_changes, record_node_keys, record_reaper_leases
 from fixture_glance_files import record_glance_files
 from fixture_joined import record_joined
 from fixture_notifications import record_notifications
@@ -19,6 +20,7 @@ from fixture_rolled_back import record_rolled_back
 from fixture_sparse import record_sparse
 from fixture_swift import record_swift
 from fixture_temp_urls import record_temp_urls
+from fixture_upload_attempts import record_upload_attempts
 from fixture_usage import record_usage
 from nodes import Node, start_cluster, wait_until
 from ports import UPSTREAM_PORT
@@ -133,6 +135,11 @@ RECORDERS = (
     record_catalog_history,
     record_sparse,
     record_glance_files,
+    record_upload_attempts,
+    record_digests,
+    record_node_keys,
+    record_lost_changes,
+    record_reaper_leases,
 )
 
 

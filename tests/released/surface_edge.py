@@ -73,10 +73,16 @@ def nova_settings(sandbox):
     }
 
 
-def start_nova_edge(sandbox):
-    edge = Node(sandbox, "edge", "edge.toml", AUTH__MODE="none", **nova_settings(sandbox)).start()
+def start_nova_edge(sandbox, **settings):
+    edge = Node(sandbox, "edge", "edge.toml", AUTH__MODE="none", **nova_settings(sandbox), **settings).start()
     seeded = b'edge_nova_images{state="seeded"} 1'
     return edge.wait_for("an image is seeded", lambda: seeded in edge.admin("/metrics").body)
+
+
+def collect_sharing(sandbox, inventory):
+    start_upstream(sandbox)
+    edge = start_nova_edge(sandbox, EDGE__SHARING__LISTEN=f"127.0.0.1:{sandbox.reserve_port()}")
+    add_output(inventory, edge, "edge status --config {config}", "with a sharing group ")
 
 
 def collect_nova(sandbox, inventory):

@@ -72,6 +72,8 @@ def add_api_routes(inventory, node):
                 facts |= {f"body {kind}" for kind in resolve(operation.get("requestBody", {})).get("content", {})}
                 facts |= {f"status {code}" for code in operation["responses"] if code.startswith("2")}
                 inventory.add(f"route {method.upper()} {path}", facts)
+    for path in ("/", "/healthcheck"):
+        inventory.add(f"health check OPTIONS {path}", [f"status {send(node.port, 'OPTIONS', path).status}"])
     inventory.add("api versions", (version["id"] for version in node.request("GET", "/versions").body["versions"]))
 
 

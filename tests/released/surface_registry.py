@@ -24,7 +24,7 @@ def collect_migration(sandbox, inventory):
     target.call("POST", "/v2/images", {})
     add(target, "compare this {file}")
     add(target, "export --to {url} --dry-run", "export --to {url}", "export --to {url} --cut-over", "reopen --yes")
-    add(source, "unmigrate --yes")
+    add(source, "unmigrate", "unmigrate --yes")
     add(Node(sandbox, "restored"), "restore {file}")
 
 
@@ -32,5 +32,6 @@ def collect_glance_files(sandbox, inventory):
     node = write_glance_files(glance_node(sandbox))
     (node.folder / "metadefs").mkdir()
     (node.folder / "metadefs/test.json").write_text('{"namespace": "Test"}')
-    for command in ("glance-manage db sync", "glance-manage db check", "glance-manage db load_metadefs", "check"):
+    names = ("sync", "check", "load_metadefs", "version", "purge", "purge_images_table")
+    for command in (*(f"glance-manage db {name}" for name in names), "check"):
         add_output(inventory, node, command + " --config {config}", "with Glance's files ")
