@@ -23,7 +23,6 @@ mod nova;
 mod openapi;
 mod package;
 mod pgo;
-mod public_api;
 mod release;
 mod released;
 mod runner;
@@ -123,8 +122,6 @@ enum Task {
     /// `RUSTFLAGS`, but not the `rustflags` in cargo's configuration. `rustup component add llvm-tools` provides the
     /// matching `llvm-profdata`. Otherwise the command installs Debian's, which needs root.
     Pgo(pgo::Pgo),
-    /// Rewrite the lists of each crate's public items
-    PublicApi(public_api::PublicApi),
 }
 
 #[derive(Args)]
@@ -210,7 +207,6 @@ fn main() -> ExitCode {
         Task::Package(options) => package::build(&options).map(|()| true),
         Task::Release(options) => release::build(&options).map(|()| true),
         Task::Pgo(options) => pgo::build(&options).map(|()| true),
-        Task::PublicApi(options) => public_api::write(&options).map(|()| true),
     };
     match done {
         Ok(true) => ExitCode::SUCCESS,

@@ -116,7 +116,6 @@ mod tests {
             root: folder.path().to_owned(),
             target: folder.path().to_owned(),
             tests: Vec::new(),
-            product_crates: Vec::new(),
         };
         let failing = Stage {
             name: "failing",

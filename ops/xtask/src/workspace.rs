@@ -18,8 +18,6 @@ pub(crate) struct Workspace {
     pub(crate) target: PathBuf,
     /// Names of the integration test binaries of all crates except those in [`BLACK_BOX`].
     pub(crate) tests: Vec<String>,
-    /// The packages that make up the product: all except those in [`DEVELOPMENT`].
-    pub(crate) product_crates: Vec<String>,
 }
 
 /// Cargo arguments for a debug build. There are no examples, but asking for them makes cargo enable the same features
@@ -34,15 +32,6 @@ pub(crate) const SHIPPED_HARNESS: &str = "glimpse-harness";
 
 /// The crates whose tests exercise a node from the outside.
 const BLACK_BOX: [&str; 3] = ["glimpse-tests", SUITES, SHIPPED_HARNESS];
-
-/// The crates that are not part of the `glimpse` binary, and that offer no Rust API.
-const DEVELOPMENT: [&str; 5] = [
-    SUITES,
-    SHIPPED_HARNESS,
-    "glimpse-released",
-    "glimpse-tests",
-    "glimpse-xtask",
-];
 
 impl Workspace {
     /// Locates the workspace with `cargo metadata`.
@@ -62,7 +51,6 @@ impl Workspace {
             root: path("workspace_root")?,
             target: path("target_directory")?,
             tests: test_targets(&metadata),
-            product_crates: product_crates(&metadata),
         })
     }
 
@@ -224,15 +212,6 @@ fn test_targets(metadata: &serde_json::Value) -> Vec<String> {
         .collect()
 }
 
-fn product_crates(metadata: &serde_json::Value) -> Vec<String> {
-    let packages = metadata["packages"].as_array().into_iter().flatten();
-    let names = packages.filter_map(|package| package["name"].as_str());
-    names
-        .filter(|name| !DEVELOPMENT.contains(name))
-        .map(str::to_owned)
-        .collect()
-}
-
 /// Returns a command for the same cargo that runs xtask, so that the selected toolchain is kept.
 fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -269,7 +248,6 @@ mod tests {
             root,
             target: folder.join("target"),
             tests: Vec::new(),
-            product_crates: Vec::new(),
         }
     }
 
