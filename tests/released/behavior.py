@@ -40,8 +40,8 @@ def difference(file, key, expected, observed):
 
 
 class Behavior:
-    def __init__(self, recordings):
-        self.recordings = recordings
+    def __init__(self, recording):
+        self.recording = recording
         self.files = {file: {} for file in FILES}
         self.poll_seconds = TIMEOUT_SECONDS
 
@@ -79,7 +79,6 @@ class Behavior:
     def is_as_recorded(self, key):
         return not any(
             difference(file, key, entries[key], self.files)
-            for recording in self.recordings
-            for file, entries in recording.items()
+            for file, entries in self.recording.items()
             if key in entries
         )

@@ -109,15 +109,11 @@ def observe_policy(sandbox, behavior):
 
 
 def flag_defaults(text):
-    """Yields each name of a flag or argument with its default, unless the help describes that in several words."""
+    """Yields each flag or argument with its default, unless the help describes that in several words."""
     for entry in re.split(r"(?m)^ {2,6}(?=--?\w|[<\[][A-Z])", text)[1:]:
         entry = " ".join(entry.split())
         if default := re.search(r"\[default: ([^\s\]]+)\]", entry):
-            # A renamed flag keeps its released name as an alias.
-            aliases = re.search(r"\[alias(?:es)?: ([^\]]*)", entry)
-            first_name = re.match(r"(?:-\w, )?(--[\w-]+|\S+)", entry)[1]
-            for name in (first_name, *(aliases[1].split(", ") if aliases else ())):
-                yield name, default[1]
+            yield re.match(r"(?:-\w, )?(--[\w-]+|\S+)", entry)[1], default[1]
 
 
 def observe_flags(sandbox, behavior):

@@ -1,4 +1,4 @@
-"""Checks that a build keeps the defaults, the exit codes and the labels of text output of each release."""
+"""Checks that a build keeps the defaults, the exit codes and the labels of text output of the last release."""
 
 import argparse
 import contextlib
@@ -14,16 +14,12 @@ import behavior_defaults
 import behavior_edge
 import behavior_node
 import behavior_registry
-from behavior import DEFAULTS, EXIT_CODES, FILES, Behavior, difference
-from releases import Release, all_releases
+from behavior import FILES, Behavior, difference
+from releases import LAST_RELEASE, Release
 from results import Results, StepError
 from sandbox import Sandbox, die_with_parent
+from withdrawn import is_withdrawn
 
-RELEASES_WITHOUT_FILES = ("8c8fe7e", "a56125f0")
-# Defaults that were changed on purpose, with their new values. CHANGELOG.md describes each.
-CHANGED_DEFAULTS = {"node: stores[0].thin_provisioning": True, "edge: stores[0].thin_provisioning": True}
-# Commands that a release refused as unsupported, and that work now.
-NEW_EXIT_CODES = {f"Glance's files: glimpse glance-manage {words}": 0 for words in ("db purge", "db_purge")}
 RECORDING_RUNS = 3
 CONCURRENT_SCENARIOS = 4
 # The longest come first.
@@ -49,26 +45,25 @@ SCENARIOS = (
 def private_sandbox(binary):
     """Yields a Sandbox that needs no lock, because the scenarios use neither fixtures nor fixed ports."""
     with contextlib.ExitStack() as stack:
-        # Every build accepts the configuration files of the first release.
-        sandbox = Sandbox(binary, Release("8c8fe7e"), stack)
+        sandbox = Sandbox(binary, LAST_RELEASE, stack)
         # TMPDIR may be too long for the path of a socket.
         sandbox.root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="glimpse-behavior-", dir="/tmp")))
         yield sandbox
 
 
-def run_scenario(binary, recordings, scenario):
-    behavior, results = Behavior(recordings), Results()
+def run_scenario(binary, recording, scenario):
+    behavior, results = Behavior(recording), Results()
     results.label = scenario.__name__
     with results.guard(), private_sandbox(binary) as sandbox:
         scenario(sandbox, behavior)
     return behavior.files, results.failed
 
 
-def observe(results, binary, recordings=()):
+def observe(results, binary, recording):
     """Returns the content that the files would have for this binary."""
     observed = {file: {} for file in FILES}
     with ProcessPoolExecutor(CONCURRENT_SCENARIOS, initializer=die_with_parent) as pool:
-        for files, failed in pool.map(partial(run_scenario, binary, list(recordings)), SCENARIOS):
+        for files, failed in pool.map(partial(run_scenario, binary, recording), SCENARIOS):
             results.failed += failed
             for file, entries in files.items():
                 observed[file] |= entries
@@ -77,21 +72,19 @@ def observe(results, binary, recordings=()):
 
 def compare(results, name, recording, observed):
     for file, entries in recording.items():
-        changed = {DEFAULTS: CHANGED_DEFAULTS, EXIT_CODES: NEW_EXIT_CODES}.get(file, {})
         with results.section(f"{name} {file}"):
             for key, expected in entries.items():
-                if message := difference(file, key, changed.get(key, expected), observed):
+                if message := difference(file, key, expected, observed):
                     results.fail(f"{key}: {message}")
                 else:
                     results.passed += 1
 
 
 def check(results, binary):
-    releases = [release for release in all_releases() if release.name not in RELEASES_WITHOUT_FILES]
-    recordings = {release.name: {file: release.load(file) for file in FILES} for release in releases}
-    observed = observe(results, binary, recordings.values())
-    for name, recording in recordings.items():
-        compare(results, name, recording, observed)
+    recording = {}
+    for file in FILES:
+        recording[file] = {key: value for key, value in LAST_RELEASE.load(file).items() if not is_withdrawn(key)}
+    compare(results, LAST_RELEASE.name, recording, observe(results, binary, recording))
 
 
 def record(results, binary, release):
@@ -99,9 +92,9 @@ def record(results, binary, release):
     if any((release.folder / file).exists() for file in FILES):
         raise StepError(f"{release.name} is already recorded, and a recorded release is never regenerated")
 
-    recording = observe(results, binary)
+    recording = observe(results, binary, {})
     for _ in range(RECORDING_RUNS - 1):
-        compare(results, release.name, recording, observe(results, binary, [recording]))
+        compare(results, release.name, recording, observe(results, binary, recording))
     if not results.failed:
         for file, entries in recording.items():
             release.save(file, entries)

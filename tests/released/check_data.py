@@ -126,6 +126,47 @@ def check_cluster(results, sandbox, fixture):
     expect_data(results, third, *expect_new_image(results, second))
 
 
+def count_copies_of_new_image(results, nodes):
+    nodes[0].wait_for("the disks are announced", lambda: all(map(has_announced_disks, nodes)))
+    image_id = expect_new_image(results, nodes[0])[0].rpartition("/")[2]
+    return sum((node.folder / "data/images" / image_id).exists() for node in nodes)
+
+
+def has_announced_disks(node):
+    return node.admin("/workers/presence").body[0]["report"]["details"].get("announced")
+
+
+def warnings_about_single_copies(node):
+    """Returns whether the metric, the log, `status` and `doctor` report images with one copy."""
+    node.admin("/workers/replicator/run", "POST")
+    reports = [node.run(command, "--config", node.config, check=False).stdout for command in ("status", "doctor")]
+    texts = [node.log.read_text(), *reports]
+    warns = ["only one copy" in text and "cluster.copies = 2" in text for text in texts]
+    return [node.metric("images_with_one_copy") > 0, *warns]
+
+
+def check_default_copies(results, sandbox, _):
+    """Without a rule, a cluster of the first release keeps one copy and warns, until `cluster.copies` is set."""
+    sandbox.release.unpack("cluster")
+    nodes = start_cluster(sandbox, PLACEMENT="[]")
+    if sandbox.release.name != "8c8fe7e":
+        results.expect("the copies of a new image", 2, count_copies_of_new_image(results, nodes))
+        return
+
+    results.expect("the copies of a new image", 1, count_copies_of_new_image(results, nodes))
+    for node in nodes:
+        results.expect("each report warns", True, poll(lambda node=node: all(warnings_about_single_copies(node))))
+    results.expect("the copies of a later image", 1, count_copies_of_new_image(results, nodes))
+    for node in nodes:
+        node.stop()
+        node.log.unlink()
+
+    nodes = start_cluster(sandbox, PLACEMENT="[]", CLUSTER__COPIES="2")
+    results.expect("the copies with cluster.copies = 2", 2, count_copies_of_new_image(results, nodes))
+    for node in nodes:
+        results.expect("no report warns", True, poll(lambda node=node: not any(warnings_about_single_copies(node))))
+
+
 def expect_offline_service(results, edge):
     edge.wait_for("the edge reports that it is offline", lambda: b"\nedge_offline 1" in edge.admin("/metrics").body)
     expect_responses(results, edge, "edge")
@@ -168,6 +209,7 @@ FIRST_CHECKS = {
     "snapshot": check_snapshot,
     "sqlite": check_node,
     "cluster": check_cluster,
+    "default-copies": check_default_copies,
     "edge": check_edge,
     "dump": check_dump,
 }
@@ -221,7 +263,7 @@ OLDER_RELEASES = {
     "ea5db749": FOURTH_CHECKS,
 }
 # The checks mostly wait, and each release has its own work directory.
-CONCURRENT_RELEASES = 4
+CONCURRENT_RELEASES = 5
 
 
 def check_release(binary, fixtures, release):

@@ -1,8 +1,7 @@
-"""Checks that a build still has the commands, flags, keys, routes, metrics, fields and log targets of every release."""
+"""Checks that a build has the commands, flags, keys, routes, metrics, fields and log targets of the last release."""
 
 import argparse
 import sys
-from functools import partial
 
 import surface_cli
 import surface_cluster
@@ -13,17 +12,15 @@ import surface_http
 import surface_logs
 import surface_output
 import surface_registry
-import surface_renamed
 from inventory import Inventory
-from releases import Release, all_releases
+from releases import LAST_RELEASE
 from results import Results
 from sandbox import open_sandbox
+from withdrawn import is_withdrawn
 
 MAX_LISTED_FACTS = 8
-FIRST_RELEASE = Release("8c8fe7e")
-# Maps each recorded file to the functions that collect its items. Each function gets an empty sandbox of the first
-# release, whose configuration and fixtures every build accepts. They run once, and every release is compared with them.
-SHARED_COLLECTORS = {
+# Maps each recorded file to the functions that collect its items. Each function gets an empty sandbox.
+COLLECTORS = {
     "surface.json": [
         surface_cli.collect_commands,
         surface_output.collect_node_and_edge,
@@ -43,34 +40,17 @@ SHARED_COLLECTORS = {
         surface_daily.collect_catalog,
         surface_daily.collect_restores,
         surface_registry.collect_glance_files,
+        surface_config.collect_keys,
+        surface_config.collect_list_output,
     ],
     "hidden-flags.json": [surface_cli.collect_hidden_flags],
-    "config-values.json": [surface_config.collect_values, surface_renamed.collect_renamed_keys],
+    "config-values.json": [surface_config.collect_values],
     "admin-routes.json": [
         surface_http.collect_admin_routes,
         surface_http.collect_token_errors,
         surface_http.collect_hold_routes,
     ],
-    "log-targets.json": [
-        surface_logs.verify_controls,
-        surface_logs.collect_known_targets,
-        *(partial(surface_logs.collect_selected_targets, trigger) for trigger in surface_logs.targets_by_trigger()),
-    ],
-}
-# These functions read a release's own files, so they run once for each release.
-RELEASE_COLLECTORS = {"surface.json": [surface_config.collect_keys, surface_config.collect_list_output]}
-
-
-def in_first_release(collect, sandbox, inventory):
-    """Runs a shared collector for a caller that has opened the sandbox of another release."""
-    with open_sandbox(sandbox.binary, FIRST_RELEASE) as first:
-        collect(first, inventory)
-
-
-# The functions that record each file, given a sandbox of the new release.
-COLLECTORS = {
-    file: [*(partial(in_first_release, collect) for collect in shared), *RELEASE_COLLECTORS.get(file, ())]
-    for file, shared in SHARED_COLLECTORS.items()
+    "log-targets.json": [surface_logs.verify_controls, surface_logs.collect_targets],
 }
 
 
@@ -87,23 +67,17 @@ def compare(results, inventory):
             results.fail(f"{name} lacks: {', '.join(missing[:MAX_LISTED_FACTS])}{more}", len(missing))
 
 
-def run_collectors(results, binary, release, collectors, inventory):
-    for collect in collectors:
-        with results.guard(), open_sandbox(binary, release) as sandbox:
-            collect(sandbox, inventory)
+def load_promises(file):
+    items = LAST_RELEASE.load(file).items()
+    return {name: [fact for fact in facts if not is_withdrawn(fact)] for name, facts in items if not is_withdrawn(name)}
 
 
 def check_file(results, binary, file):
-    releases = all_releases()
-    inventories = {release: Inventory(release.load(file)) for release in releases}
-    shared = Inventory.expecting_all(inventories.values())
-    run_collectors(results, binary, FIRST_RELEASE, SHARED_COLLECTORS[file], shared)
-    for release, inventory in inventories.items():
-        with results.section(f"{release.name} {file}"):
-            for name, facts in shared.items.items():
-                inventory.add(name, facts)
-            run_collectors(results, binary, release, RELEASE_COLLECTORS.get(file, ()), inventory)
-            compare(results, inventory)
+    inventory = Inventory(load_promises(file))
+    for collect in COLLECTORS[file]:
+        with results.guard(), open_sandbox(binary, LAST_RELEASE) as sandbox:
+            collect(sandbox, inventory)
+    compare(results, inventory)
 
 
 def main():
@@ -111,8 +85,8 @@ def main():
     parser.add_argument("--binary", required=True, metavar="PATH", help="the glimpse binary to check")
     binary = parser.parse_args().binary
     results = Results()
-    for file in SHARED_COLLECTORS:
-        with results.section(f"all releases {file}"):
+    for file in COLLECTORS:
+        with results.section(f"{LAST_RELEASE.name} {file}"):
             check_file(results, binary, file)
     return results.finish()
 

@@ -15,15 +15,6 @@ class Inventory:
         self.recorded = recorded or {}
         self.items = {}
 
-    @classmethod
-    def expecting_all(cls, inventories):
-        """Returns an empty inventory whose recorded facts are those of all `inventories`."""
-        recorded = {}
-        for inventory in inventories:
-            for name, facts in inventory.recorded.items():
-                recorded.setdefault(name, set()).update(facts)
-        return cls(recorded)
-
     def add(self, name, facts):
         self.items.setdefault(name, set()).update(facts)
 

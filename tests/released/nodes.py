@@ -18,8 +18,8 @@ POLL_SECONDS = 0.1
 ROLES = {"admin": "admin,member,reader", "alice": "member,reader", "bob": "member,reader", "carol": "member,reader"}
 # With the defaults, a slow node sheds load, times out or loses its leader, and answers 503.
 SLOW_MACHINE_SETTINGS = {
-    "LIMITS__MAX_LATENESS": "0s",
-    "LIMITS__TURN_TIMEOUT": "60s",
+    "LIMITS__MAX_SCHEDULING_DELAY": "0s",
+    "LIMITS__QUEUE_TIMEOUT": "60s",
     "REGISTRY__TIMEOUT": "60s",
     "CLUSTER__TIMEOUT": "60s",
     "EDGE__HEALTH_TIMEOUT": "60s",
@@ -171,8 +171,8 @@ def cluster_node(sandbox, number, **settings):
     )
 
 
-def start_cluster(sandbox):
-    nodes = [cluster_node(sandbox, number).spawn() for number in (1, 2, 3)]
+def start_cluster(sandbox, **settings):
+    nodes = [cluster_node(sandbox, number, **settings).spawn() for number in (1, 2, 3)]
     return [node.wait_ready() for node in nodes]
 
 

@@ -8,12 +8,10 @@ import sys
 from check_surface import COLLECTORS
 from inventory import Inventory
 from record_data import record_fixtures
-from releases import HERE, OTHER_FOLDERS, Release
+from releases import HERE, LAST_RELEASE, OTHER_FOLDERS, Release
 from results import StepError
 from sandbox import open_sandbox
 
-# Every later build must accept the test configuration of a release, so a new release starts from one with all fixtures.
-CONFIG_TEMPLATE = HERE / "a56125f0/config"
 EXAMPLE_CONFIG = HERE / "all_keys.toml"
 INVENTORY_RUNS = 3
 
@@ -41,7 +39,7 @@ def record_inventory(binary, release, file):
 
 
 def record(binary, release):
-    shutil.copytree(CONFIG_TEMPLATE, release.folder / "config")
+    shutil.copytree(LAST_RELEASE.folder / "config", release.folder / "config")
     shutil.copyfile(EXAMPLE_CONFIG, release.folder / "config/example.toml")
     record_fixtures(binary, release)
     for file in COLLECTORS:

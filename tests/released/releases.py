@@ -63,3 +63,7 @@ class Release:
 
     def unpack(self, fixture):
         run_tar("--no-same-owner", "-xJf", self.folder / "fixtures" / f"{fixture}.tar.xz", "-C", self.work_dir)
+
+
+# The only release whose interface and behaviour are checked.
+LAST_RELEASE = Release("c7a68fe4")

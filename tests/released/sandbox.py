@@ -13,8 +13,6 @@ import ports
 from results import StepError
 
 PR_SET_PDEATHSIG = 1
-# Older checkouts have no lock for each folder and port, and take this one exclusively instead.
-OLD_LOCK_FILE = "/tmp/glimpse-released-8c8fe7e.lock"
 LIBC = ctypes.CDLL(None)
 
 
@@ -38,7 +36,6 @@ def open_sandbox(binary, release):
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     with contextlib.ExitStack() as stack:
-        fcntl.flock(stack.enter_context(open(OLD_LOCK_FILE, "a")), fcntl.LOCK_SH)
         fcntl.flock(stack.enter_context(open(f"{release.work_dir}-folder.lock", "a")), fcntl.LOCK_EX)
         # The stack unwinds in reverse, so the children are dead before another scenario gets their ports.
         stack.callback(ports.release_claims)

@@ -28,7 +28,6 @@ def parse_help(text):
             relation = "=" if listed[1] == "possible values" else "also"
             facts |= {f"{flag} {relation} {item}" for item in listed[2].split(", ") if item}
             if relation == "also":
-                # A renamed flag keeps its released name as an alias.
                 facts |= {f"{name} VALUE" if takes_value else name for name in listed[2].split(", ") if name}
         elif value := flag and re.match(r" {8,}- ([\w-]+)(:|$)", line):
             facts.add(f"{flag} = {value[1]}")

@@ -138,14 +138,12 @@ def example_files(sandbox):
     yield "example", example
     yield "placement and sites", uncomment("placement") + uncomment("sites", endpoint=url)
     yield "edge.nbd", f'[edge]\nupstream = "{url}"\n' + uncomment("edge.nbd", socket="nbd.socket")
-    if "[[edge.nova.images]]" in example:
-        edge = f'[edge]\nupstream = "{url}"\n[edge.nova]\ninstances_path = "{sandbox.root}"\n'
-        yield "edge.nova.images", edge + uncomment("edge.nova.images")
-    if "[[notifications.webhooks]]" in example:
-        port = url.rpartition(":")[2]
-        allowed = f'[notifications.uri_filter]\nallowed_hosts = ["127.0.0.1"]\nallowed_ports = [{port}]\n'
-        webhook = uncomment("notifications.webhooks", url=url, secret=WEBHOOK_SECRET, secret_file="")
-        yield "notifications.webhooks", allowed + webhook
+    edge = f'[edge]\nupstream = "{url}"\n[edge.nova]\ninstances_path = "{sandbox.root}"\n'
+    yield "edge.nova.images", edge + uncomment("edge.nova.images")
+    port = url.rpartition(":")[2]
+    allowed = f'[notifications.uri_filter]\nallowed_hosts = ["127.0.0.1"]\nallowed_ports = [{port}]\n'
+    webhook = uncomment("notifications.webhooks", url=url, secret=WEBHOOK_SECRET, secret_file="")
+    yield "notifications.webhooks", allowed + webhook
 
 
 def list_keys(text):

@@ -151,19 +151,23 @@ def start_stopped_fixture(sandbox):
     # Otherwise the first audit would be due once the fixture is 30 days old.
     no_audit = {"WORKERS__STORE_AUDITOR__INTERVAL": "36500d"}
     node = Node(sandbox, "stopped", port=UPSTREAM_PORT, AUTH__MODE="none", **no_audit).start()
+    # The auditor has some fields only after a pass.
+    node.admin("/workers/store-auditor/run", "POST")
+    node.wait_for("the audit has ended", lambda: has_finished_pass(node, "store-auditor"))
     # This gives `doctor audit` a finding.
     node.admin("/workers/store-auditor/pause", "POST")
     return node
 
 
-def has_scanned_stores(node):
-    return node.admin("/workers/store-scanner").body[0]["report"]["details"].get("last_pass")
+def has_finished_pass(node, worker):
+    return node.admin(f"/workers/{worker}").body[0]["report"]["details"].get("last_pass")
 
 
 def collect_admin_routes(sandbox, inventory):
     node = start_stopped_fixture(sandbox)
+    node.admin("/workers/store-scanner/run", "POST")
     # A running pass has other fields, which a later run might never see.
-    node.wait_for("the first scan of the stores has ended", lambda: has_scanned_stores(node))
+    node.wait_for("a scan of the stores has ended", lambda: has_finished_pass(node, "store-scanner"))
     doctor_requests = [f"POST /doctor/{check}" for check in node.admin("/doctor").body]
     for request in (*doctor_requests, *NODE_ADMIN_REQUESTS):
         if request == "POST /workers/cleaner/pause":

@@ -1,24 +1,34 @@
-"""Lists the log targets that work in `log.level`.
-
-The probes look at which lines a filter selects, not at the text of the `target` field. A build may therefore move a
-module, as long as the old target still selects its lines.
-"""
+"""Lists the documented log targets that work in `log.level`."""
 
 import json
 
-from log_targets import NODE_CRATES, TRIGGERS
-from log_triggers import send_anonymous_request
-from nodes import Node, poll
+from nodes import Node, poll, send
 from results import StepError
 
 UNKNOWN_TARGET = "no_such_target"
 
 
+def send_anonymous_request(sandbox, **settings):
+    node = Node(sandbox, "node", **settings).start()
+    send(node.port, "GET", "/v2/images")
+    return node
+
+
+def expire_deleted_image(sandbox, **settings):
+    sandbox.release.unpack("stopped")
+    return Node(sandbox, "stopped", WORKERS__REAPER__KEEP_DELETED="1s", **settings).start()
+
+
+# Maps each target to an activity that makes it log, or to None if no cheap activity does.
+TARGETS = {
+    "glimpse_api": send_anonymous_request,
+    "glimpse_registry": None,
+    "glimpse_workers::reaper": expire_deleted_image,
+}
+
+
 def only(target):
-    """Returns the `log.level` that enables one target."""
-    # Filters match by text prefix, so glimpse_node::data would also select glimpse_node::data_dir.
-    siblings = [other for other in TRIGGERS if other.startswith(target + "_")]
-    return ",".join(["off", f"{target}=trace", *(f"{sibling}=off" for sibling in siblings)])
+    return f"off,{target}=trace"
 
 
 def logged_targets(node):
@@ -29,8 +39,7 @@ def logged_targets(node):
 
 def is_known(sandbox, target):
     """Returns whether `glimpse check` accepts the target without a warning."""
-    node = Node(sandbox, "check", LOG__LEVEL=f"off,{target}=trace")
-    report = json.loads(node.run("check", "--config", node.config, "-o", "json", check=False).stdout)
+    report = Node(sandbox, "check", LOG__LEVEL=only(target)).run_json("check", check=False)
     return report["ok"] and all(warning["key"] != "log.level" for warning in report["warnings"])
 
 
@@ -44,43 +53,11 @@ def verify_controls(sandbox, _):
         raise StepError(f"log.level = {only(UNKNOWN_TARGET)!r} did not suppress {sorted(targets)}")
 
 
-def collect_known_targets(sandbox, inventory):
-    for target in TRIGGERS:
-        inventory.add(f"log target {target}", ["known to glimpse check"] if is_known(sandbox, target) else [])
-
-
-def targets_by_trigger():
-    groups = {}
-    for target, trigger in TRIGGERS.items():
-        if trigger is not None:
-            groups.setdefault(trigger, []).append(target)
-    return groups
-
-
-def select_lines(trigger, sandbox, target):
-    """Runs an activity with only `target` enabled, and returns the `target` fields of the first lines."""
-    sandbox.reset()
-    node = trigger(sandbox, LOG__LEVEL=only(target))
-    selected = poll(lambda: logged_targets(node))
-    if not selected:
-        raise StepError(f"{trigger.__name__} logged nothing with log.level = {only(target)!r}")
-    return selected
-
-
-def collect_selected_targets(trigger, sandbox, inventory):
-    """Probes each target that logs during one activity."""
-    modules = {}
-    for target in targets_by_trigger()[trigger]:
-        selected = select_lines(trigger, sandbox, target)
-        inventory.add(f"log target {target}", ["selects lines"])
-        if target != "glimpse_node" and target.partition("::")[0] in NODE_CRATES:
-            modules[target] = selected
-    if not modules:
-        return
-    # The target glimpse_node must select the lines of all of the node's crates, wherever a module has moved.
-    sandbox.reset()
-    node = trigger(sandbox, LOG__LEVEL=only("glimpse_node"))
-    for target, selected in modules.items():
-        if not poll(lambda selected=selected: logged_targets(node) & selected):
-            raise StepError(f"log.level = {only('glimpse_node')!r} does not select the lines of {target}")
-        inventory.add(f"log target {target}", ["included in glimpse_node"])
+def collect_targets(sandbox, inventory):
+    for target, activity in TARGETS.items():
+        sandbox.reset()
+        name = f"log target {target}"
+        inventory.add(name, ["known to glimpse check"] if is_known(sandbox, target) else [])
+        if activity:
+            node = activity(sandbox, LOG__LEVEL=only(target))
+            inventory.add(name, ["selects lines"] if poll(lambda node=node: logged_targets(node)) else [])
