@@ -33,7 +33,7 @@ jobs:
       - &checkout
         uses: actions/checkout@v5
         with:
-          # The upgrade stages build earlier releases.
+          # The stages upgrade and package build the last release.
           fetch-depth: 0
           persist-credentials: false
       - &micromamba

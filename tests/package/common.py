@@ -49,6 +49,8 @@ class Packages:
         run("git", "archive", "--output", archive, commit, cwd=ROOT)
         run("tar", "-xf", archive, cwd=source)
         options = ["--fast", "--format", "deb", "--binary", binary, "--output", self.directory / "release"]
+        # Only the release's node is built, so its deb gets the load harness of this checkout.
+        options += ["--harness", self.binary.with_name("glimpse-harness")]
         run(sys.executable, source / "ops/package/build.py", *options)
 
     def find(self, pattern: str, output: str = "packages") -> Path:

@@ -107,24 +107,22 @@ def boot(packages: Packages, name: str) -> Iterator[Debian]:
             nspawn.wait(TIMEOUT)
 
 
-def install(debian: Debian, is_current: bool) -> None:
+def install(debian: Debian) -> None:
     commands = INSTALL.block("Install a package").text.splitlines()
     expect(len(commands) == 3 and not set("&;|") & set("".join(commands)), "the first image takes three commands")
     # The test's apt installs no recommended packages, so this also shows that the dependencies are enough.
     debian.run(f"{commands[0]} -y")
     state = debian.show("glimpse", "ActiveState"), debian.show("glimpse", "UnitFileState")
     expect(state == ("inactive", "disabled"), "a new node waits, so that it can still join a cluster")
-    if is_current:
-        data = "/var/lib/glimpse/glimpse-data"
-        report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}; rmdir {data}")
-        expect("cannot be written" in report, "check finds a data directory that belongs to root")
+    data = "/var/lib/glimpse/glimpse-data"
+    report = debian.run(f"mkdir {data}; glimpse check --config {CONFIG}; rmdir {data}")
+    expect("cannot be written" in report, "check finds a data directory that belongs to root")
     debian.run("\n".join(commands[1:]))
     wait_until(lambda: debian.show("glimpse", "StatusText") == "Serving", "the node has reported its status")
     expect(debian.run(f"ps -o user= {debian.show('glimpse', 'MainPID')}") == "glimpse", "the node runs as its user")
     debian.expect_image("first", "disk.qcow2")
     debian.run("systemctl reload glimpse; systemd-analyze verify --man=no /lib/systemd/system/glimpse*.service")
-    if is_current:
-        report_problems(debian)
+    report_problems(debian)
 
 
 def report_problems(debian: Debian) -> None:
@@ -258,12 +256,12 @@ def remove(debian: Debian) -> None:
     debian.expect_image("converted", "disk.raw")
 
 
-def install_and_use(debian: Debian, deb: Path, is_current: bool = True) -> None:
+def install_and_use(debian: Debian, deb: Path) -> None:
     files = debian.root / "srv"
     shutil.copy(deb, files)
     (files / "disk.raw").write_bytes(b"glimpse\n" * 2**18)
     run("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "disk.raw", "disk.qcow2", cwd=files)
-    install(debian, is_current)
+    install(debian)
     convert(debian)
     start_edge_and_mount(debian)
 
@@ -283,6 +281,6 @@ def the_deb_installs_serves_upgrades_and_keeps_its_data(packages: Packages) -> N
 
 def the_deb_upgrades_the_last_release(packages: Packages) -> None:
     with boot(packages, "upgraded-machine") as debian:
-        install_and_use(debian, packages.find("*.deb", "release"), is_current=False)
+        install_and_use(debian, packages.find("*.deb", "release"))
         upgrade(debian, packages.find("*.deb"))
         report_problems(debian)

@@ -151,13 +151,13 @@ pub(crate) fn run(workspace: &Workspace, _budget: Budget) -> Result<Outcome> {
     tests.env("PATH", tools::ensure_qemu(workspace)?);
 
     // Without the release's commit, only the upgrade is left out.
-    let outcome = match upgrade::build_earlier(workspace, upgrade::LAST_RELEASE)? {
+    let outcome = match upgrade::last_release_binary(workspace)? {
         Some(before) => {
             tests.args(["--release", upgrade::LAST_RELEASE]);
             tests.arg("--release-binary").arg(before);
             Outcome::Passed
         }
-        None => upgrade::missing_commit(upgrade::LAST_RELEASE),
+        None => upgrade::missing_release(),
     };
     command::run_capturing_stderr(&mut tests)?;
     Ok(outcome)

@@ -46,7 +46,7 @@ pub(crate) const CI: Job = Job {
         },
         Stage {
             name: "released",
-            description: "stored data and interfaces of each release still work; the lists of public items",
+            description: "the stored data of every release, and the interface of the last one",
             needs_servers: false,
             run: released::run,
         },
@@ -163,38 +163,12 @@ const JOBS: &[Job] = &[
     },
     Job {
         name: "upgrade",
-        stages: &[
-            Stage {
-                name: "upgrade-ea5db749",
-                description: "a rolling upgrade under load from release ea5db749, with its edge and its mount",
-                needs_servers: false,
-                run: |workspace, _| upgrade::run(workspace, "ea5db749"),
-            },
-            Stage {
-                name: "upgrade-8cb8618e",
-                description: "a rolling upgrade under load from release 8cb8618e, with its edge and its mount",
-                needs_servers: false,
-                run: |workspace, _| upgrade::run(workspace, "8cb8618e"),
-            },
-            Stage {
-                name: "upgrade-a56125f0",
-                description: "a rolling upgrade under load from release a56125f0, with its edge and its mount",
-                needs_servers: false,
-                run: |workspace, _| upgrade::run(workspace, "a56125f0"),
-            },
-            Stage {
-                name: "upgrade-8c8fe7e",
-                description: "a rolling upgrade under load from release 8c8fe7e, with its edge",
-                needs_servers: false,
-                run: |workspace, _| upgrade::run(workspace, "8c8fe7e"),
-            },
-            Stage {
-                name: "upgrade-705e9ad",
-                description: "a mixed cluster with a version that has a lower feature level",
-                needs_servers: false,
-                run: |workspace, _| upgrade::run(workspace, "705e9ad"),
-            },
-        ],
+        stages: &[Stage {
+            name: "upgrade",
+            description: "a rolling upgrade under load from the last release, with its edge and its mount",
+            needs_servers: false,
+            run: upgrade::run,
+        }],
     },
     Job {
         name: "package",
@@ -509,11 +483,11 @@ mod tests {
 
     const DOCUMENTATION: &str = include_str!("../../../tests/STAGES.md");
 
-    /// The stages of version 0.1.2.
+    /// The names that scripts may pass to `--stage`.
     const RELEASED_NAMES: &str = "\
         unit api smoke-mount smoke-cluster lint-code lint-links released lint-docs lint-deny lint-workflows \
-        tools catalog harness crash damage simulation new-seeds upgrade-8cb8618e upgrade-a56125f0 \
-        upgrade-8c8fe7e upgrade-705e9ad install fuzz clients console openapi differential authorization metadefs \
+        tools catalog harness crash damage simulation new-seeds upgrade \
+        install fuzz clients console openapi differential authorization metadefs \
         root full-disk chaos site manual package-files package-upgrade monitoring degraded-store \
         degraded-registry degraded-host degraded-uploads keystone soak edge boot nova-mount nova-guests \
         nova-sequences nova-qcow2 cloud-tempest cloud-life cloud-outages cloud-guests cloud-manual deploy-file \

@@ -145,7 +145,7 @@ async fn upgrade(node: &mut Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE, Linux 6.9 and an earlier binary: cargo xtask test --stage upgrade"]
-async fn since_a56125f0_old_mounts_serve_open_disks_through_upgrade() {
+async fn old_mounts_serve_open_disks_through_upgrade() {
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let member = |number| {
         let member = old_setup(Setup::new()).member(&ports, number);
@@ -155,7 +155,6 @@ async fn since_a56125f0_old_mounts_serve_open_disks_through_upgrade() {
 
     let nova = Compute::new(true);
     let (mut edge, mut nova_mount) = start_old_host(&nova, &nodes).await;
-    let release = edge.admin().get("/status").await.expect(200).json();
     let directory = edge.folder().join("mnt");
     fs::create_dir(&directory).unwrap();
     let arguments = ["mount", "mnt", "--refresh", "1", "--endpoint", &url(&edge)];
@@ -187,8 +186,7 @@ async fn since_a56125f0_old_mounts_serve_open_disks_through_upgrade() {
     let (id, data) = upload_lazy_qcow2(&nodes[2], 4).await;
     Disk::open(&nova.entry(&id), data).await.read(0).await;
     let doctor = edge.command(&["doctor"]).await.stdout;
-    let lacks_standby = release["version"] == "0.1.0";
-    assert_eq!(doctor.contains("has no standby"), lacks_standby, "{doctor}");
+    assert!(!doctor.contains("has no standby"), "{doctor}");
     edge.stop().await;
     edge.configure("edge.nova.completion_delay", "0s");
     edge.restart().await;
@@ -201,7 +199,7 @@ async fn since_a56125f0_old_mounts_serve_open_disks_through_upgrade() {
 /// Each version completes the raw and the qcow2 image that the other began. Only the edge's binary changes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs FUSE and an earlier binary: cargo xtask test --stage upgrade"]
-async fn since_8cb8618e_half_filled_images_survive_upgrade_and_rollback() {
+async fn half_filled_images_survive_upgrade_and_rollback() {
     let before = earlier_binary();
     let nodes = [old_setup(Setup::new()).start().await];
     let nova = Compute::new(true);

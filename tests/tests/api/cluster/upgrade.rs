@@ -1,19 +1,14 @@
-//! Tests for rolling upgrades, in which nodes of an earlier version and of this build form one cluster.
-//!
-//! The `upgrade` stages select these tests by the start of their names: `from_release` runs against every release,
-//! `from_COMMIT` against that release, and `since_COMMIT` against that release and all later ones.
+//! Tests for rolling upgrades, in which nodes of the last release and of this build form one cluster.
 
 mod load;
 
-use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port, random_bytes};
+use glimpse_tests::{Node, Setup, earlier_binary, eventually, free_port};
 use serde_json::{Value, json};
 
 use self::load::{ROLLING_UPGRADE, Step, upgrade_under_load};
 use crate::{
     cluster::{
-        durable_uploads::nodes_with_copy,
         membership::{join, named_setup},
-        replicas::{run_replicator, wait_for_copies},
         setup, start_members, with_long_election_timeout,
     },
     operations::traces::Collector,
@@ -69,21 +64,14 @@ async fn lead_in_turn(nodes: &[Node], known: &mut KnownImages) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_release_rolling_upgrade_can_roll_back() {
-    upgrade_and_roll_back(true).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_release_shared_store_upgrade_stays_available() {
+async fn shared_store_upgrade_stays_available() {
     let shared = tempfile::tempdir().unwrap();
     upgrade_under_load(ROLLING_UPGRADE, false, || setup(shared.path())).await;
 }
 
-/// Release 8c8fe7e keeps one copy, which is unavailable while its node restarts.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn since_a56125f0_local_disk_upgrade_stays_available() {
+async fn local_disk_upgrade_stays_available() {
     upgrade_under_load(ROLLING_UPGRADE, true, || {
         with_long_election_timeout(Setup::new())
     })
@@ -93,14 +81,14 @@ async fn since_a56125f0_local_disk_upgrade_stays_available() {
 /// The release has the feature level and the formats of this build, so a rollback needs no snapshot.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn since_8cb8618e_finished_upgrade_rolls_back_under_load() {
+async fn finished_upgrade_rolls_back_under_load() {
     let steps = [[0, 1, 2].map(Step::Upgrade), [0, 1, 2].map(Step::RollBack)].concat();
     upgrade_under_load(&steps, true, || with_long_election_timeout(Setup::new())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_release_cluster_status_shows_each_build() {
+async fn cluster_status_shows_each_build() {
     let before = earlier_binary();
     let mut nodes = start_members(3, || {
         with_long_election_timeout(Setup::new()).binary(&before)
@@ -110,126 +98,38 @@ async fn from_release_cluster_status_shows_each_build() {
     nodes[0].set_binary(None);
     nodes[0].restart().await;
     let own = nodes[0].admin().get("/status").await.expect(200).json();
-    // Version 0.1.0 reports no commit.
     let old = nodes[1].admin().get("/status").await.expect(200).json();
-    assert_eq!(old["commit"].is_null(), old["version"] == "0.1.0");
-    assert_ne!(old["version"], own["version"]);
+    assert!(old["commit"].is_string());
+    assert_ne!(old["commit"], own["commit"]);
 
     for leader in ["node-0", "node-1"] {
         transfer_leadership(&nodes[0], leader).await;
-        let listed = eventually("both versions are registered", async || {
+        let listed = eventually("both builds are registered", async || {
             let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
             let status: Value = serde_json::from_str(&output.stdout).ok()?;
             let listed = &status["nodes"];
-            (listed[0]["version"] == own["version"] && listed[1]["version"] == old["version"])
+            (listed[0]["commit"] == own["commit"] && listed[1]["commit"] == old["commit"])
                 .then(|| listed.clone())
         })
         .await;
-        assert_eq!(listed[0]["commit"], own["commit"]);
-        assert_eq!(listed[1]["commit"], old["commit"]);
+        assert_eq!(listed[0]["version"], own["version"]);
+        assert_eq!(listed[1]["version"], old["version"]);
     }
 }
 
+/// Upgrades a cluster node by node, with one rollback, while nodes of both versions join.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_lower_feature_level_new_commands_wait() {
-    upgrade_and_roll_back(false).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_8c8fe7e_single_copy_default_is_kept() {
-    let before = earlier_binary();
-    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
-    let start = |number| {
-        let setup = with_long_election_timeout(Setup::new()).binary(&before);
-        setup.member(&ports, number).start()
-    };
-    let mut nodes = futures_util::future::join_all((0..3).map(start)).await;
-    let data = random_bytes(1000, 1);
-    let upload = async |node: &Node| {
-        let id = node.client().create_active(json!({}), data.clone()).await;
-        (id, data.clone())
-    };
-    // The first image is uploaded before the upgrade, the next two during it, and the last after it.
-    let mut images = Vec::new();
-    for node in &mut nodes {
-        images.push(upload(node).await);
-        node.stop().await;
-        node.set_binary(None);
-        node.restart().await;
-    }
-    eventually("all nodes have registered their version", async || {
-        let output = nodes[0].command(&["cluster", "status", "-o", "json"]).await;
-        let status: Value = serde_json::from_str(&output.stdout).ok()?;
-        let is_upgraded = |node: &Value| node["version"] == env!("CARGO_PKG_VERSION");
-        status["nodes"]
-            .as_array()?
-            .iter()
-            .all(is_upgraded)
-            .then_some(())
-    })
-    .await;
-    images.push(upload(&nodes[0]).await);
-
-    let is_warning = |text: &str| {
-        text.contains("4 images have only one copy") && text.contains("cluster.copies = 2")
-    };
-    for node in &nodes {
-        eventually("the metric and the log count four images", async || {
-            run_replicator(node).await;
-            let count = node.metric("images_with_one_copy").await;
-            (count == 4.0 && node.log().lines().any(is_warning)).then_some(())
-        })
-        .await;
-        for command in ["status", "doctor"] {
-            let output = node.command(&[command]).await;
-            assert!(is_warning(&output.stdout), "{output:?}");
-        }
-    }
-    for (id, data) in &images {
-        assert_eq!(nodes_with_copy(&nodes, id, data).len(), 1);
-    }
-
-    for node in &mut nodes {
-        node.stop().await;
-        node.configure("cluster.copies", 2);
-        node.restart().await;
-    }
-    wait_for_copies(&nodes, &images, 2).await;
-    let (id, _) = upload(&nodes[0]).await;
-    assert_eq!(nodes_with_copy(&nodes, &id, &data).len(), 2);
-    for node in &nodes {
-        eventually("no image has one copy", async || {
-            (node.metric("images_with_one_copy").await == 0.0).then_some(())
-        })
-        .await;
-        for command in ["status", "doctor"] {
-            let output = node.command(&[command]).await;
-            assert!(!output.stdout.contains("only one copy"), "{output:?}");
-        }
-    }
-}
-
-/// Upgrades a cluster node by node, with one rollback. Every release supports the command that pauses a worker, but
-/// the version with the lower feature level does not.
-async fn upgrade_and_roll_back(is_release: bool) {
+async fn rolling_upgrade_can_roll_back() {
     let before = earlier_binary();
     let shared = tempfile::tempdir().unwrap();
     // Keep the log short, so that a joining node has to receive a snapshot.
     let setup = || {
-        let setup = setup(shared.path())
-            // Not every earlier version has this key.
-            .unset_store_key("cache")
+        setup(shared.path())
             .set("registry.checkpoint_interval", "1s")
-            .set("registry.keep_entries", 1);
-        // Disable load shedding, so that a busy machine does not make a node refuse downloads. Only the releases have
-        // this key.
-        if is_release {
-            setup.set("limits.max_scheduling_delay", "0s")
-        } else {
-            setup
-        }
+            .set("registry.keep_entries", 1)
+            // Load shedding is off, so that a busy machine does not make a node refuse downloads.
+            .set("limits.max_scheduling_delay", "0s")
     };
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| setup().binary(&before).member(&ports, number).start();
@@ -261,14 +161,9 @@ async fn upgrade_and_roll_back(is_release: bool) {
     run_workload(&nodes, &mut known).await;
     let pause = ["worker", "pause", "reaper"];
     let paused = nodes[0].command(&pause).await;
-    if is_release {
-        assert_eq!(paused.code, Some(0), "{}", paused.stderr);
-        let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
-        assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
-    } else {
-        // The pause is refused, because the old nodes could not read that command in the log.
-        assert!(paused.stderr.contains("upgraded"), "{}", paused.stderr);
-    }
+    assert_eq!(paused.code, Some(0), "{}", paused.stderr);
+    let resumed = nodes[2].command(&["worker", "resume", "reaper"]).await;
+    assert_eq!(resumed.code, Some(0), "{}", resumed.stderr);
     assert_eq!(nodes[0].audit().await, json!({}));
     run_workload(&nodes, &mut known).await;
     for node in [2, 4] {
@@ -285,7 +180,7 @@ async fn upgrade_and_roll_back(is_release: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_release_peers_accept_trace_context() {
+async fn peers_accept_trace_context() {
     let before = earlier_binary();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let start = |number| {

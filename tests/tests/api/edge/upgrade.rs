@@ -13,7 +13,7 @@ use super::{
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn from_release_edge_works_in_mixed_site() {
+async fn edge_works_in_mixed_site() {
     let before = earlier_binary();
     let upstream = UpstreamNode::start().await;
     let ca = TestAuthority::generate();
@@ -43,7 +43,7 @@ async fn from_release_edge_works_in_mixed_site() {
 /// Upgrades an edge and its single upstream node, rolls both back and upgrades them again. Only the binaries change.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an earlier binary: cargo xtask test --stage upgrade"]
-async fn since_8cb8618e_edge_keeps_cache_through_upgrade_and_rollback() {
+async fn edge_keeps_cache_through_upgrade_and_rollback() {
     let before = earlier_binary();
     let setup = |setup: Setup| {
         setup

@@ -2,12 +2,9 @@
 //!
 //! The manual promises that the cluster keeps serving, so any failed request fails the test.
 
-use std::{
-    process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 use bytes::Bytes;
@@ -28,10 +25,6 @@ const WRITERS: usize = 3;
 
 /// How many images the writers must finish in each state of the cluster.
 const IMAGES_PER_STEP: usize = 8;
-
-/// The key of the workers' CPU throttle, which is off in version 0.1.0. That version keeps throttling its reaper
-/// after SIGTERM and waits for a whole batch of removals, so on a busy machine it times out and exits with an error.
-const CPU_THROTTLE: &str = "workers.cpu_throttle_factor";
 
 /// Restarts the node with this number.
 #[derive(Clone, Copy, Debug)]
@@ -142,25 +135,18 @@ async fn start_edge(nodes: &[Node]) -> Node {
         .await
 }
 
-/// Takes three nodes of the earlier binary through `steps`. Their configuration changes only for version 0.1.0.
+/// Takes three nodes of the earlier binary through `steps`. Their configuration does not change.
 pub(super) async fn upgrade_under_load(
     steps: &[Step],
     has_local_disks: bool,
     setup: impl Fn() -> Setup,
 ) {
     let before = earlier_binary();
-    let version = Command::new(&before).arg("-V").output().unwrap().stdout;
-    let has_throttle_bug = version.ends_with(b" 0.1.0\n");
     // Load shedding is off, so that a busy machine does not make a node refuse downloads.
     let mut nodes = start_members(3, || {
-        let setup = setup()
+        setup()
             .binary(&before)
-            .set("limits.max_scheduling_delay", "0s");
-        if has_throttle_bug {
-            setup.set(CPU_THROTTLE, 0)
-        } else {
-            setup
-        }
+            .set("limits.max_scheduling_delay", "0s")
     })
     .await;
     if has_local_disks {
@@ -195,9 +181,6 @@ pub(super) async fn upgrade_under_load(
         let step = format!("while node {number} is down");
         load.wait_for_progress(&mut clients, &step).await;
         nodes[number].set_binary(binary);
-        if has_throttle_bug {
-            nodes[number].configure(CPU_THROTTLE, if binary.is_some() { 0 } else { 1000 });
-        }
         nodes[number].restart().await;
         drop(out_of_balancer);
         let step = format!("after node {number} has started with {binary:?}");
