@@ -1,6 +1,6 @@
 """The procedures of docs/upgrade.md, on a cluster that was started from `cluster.bootstrap`.
 
-The old and the new binary are copies of one build. The `upgrade` stages test clusters of different versions.
+The old and the new binary are copies of one build. Stage `upgrade` tests clusters of different versions.
 """
 
 from images import expect_served, upload

@@ -18,7 +18,7 @@ pub(crate) fn binary() -> PathBuf {
     path
 }
 
-/// Returns the binary of an earlier commit, which the `upgrade` stages build and name in `GLIMPSE_BEFORE`.
+/// Returns the binary of the last release, which stage `upgrade` builds and names in `GLIMPSE_BEFORE`.
 pub fn earlier_binary() -> PathBuf {
     let path = std::env::var_os("GLIMPSE_BEFORE");
     path.expect("GLIMPSE_BEFORE is not set: run `cargo xtask test --stage upgrade`")

@@ -52,14 +52,8 @@ fn assert_rejected(result: Result<Config, ConfigError>, key: &str, words: &str) 
 
 #[test]
 fn serialized_defaults_match_last_release() {
-    let released = include_str!("../../../tests/released/a56125f0/config/example.toml");
-    let mut expected: toml::Table = released.parse().unwrap();
-    // These defaults were raised on purpose.
-    expected["limits"]["upload_drain_size"] = "1TiB".into();
-    expected["limits"]["upload_drain_timeout"] = "1h".into();
-    expected["limits"]["upload_window"] = "16MiB".into();
-    // The built-in store was made thin on purpose.
-    expected["stores"][0]["thin_provisioning"] = true.into();
+    let released = include_str!("../../../tests/released/c7a68fe4/config/example.toml");
+    let expected: toml::Table = released.parse().unwrap();
     let defaults = sorted_assignments(&schema::default_config_table());
     for line in sorted_assignments(&expected) {
         assert!(defaults.contains(&line), "{line} is not the default");

@@ -50,7 +50,7 @@ pub(crate) async fn start_each(count: usize, setup: impl Fn() -> Setup) -> Vec<N
     nodes
 }
 
-/// Starts a new cluster, also of release 8c8fe7e, which does not report whether a node has announced its disks.
+/// Starts a new cluster, without waiting until its nodes have announced their disks.
 pub(crate) async fn start_members(count: usize, setup: impl Fn() -> Setup) -> Vec<Node> {
     let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
     join_all((0..count).map(|number| setup().member(&ports, number).start())).await
