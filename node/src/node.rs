@@ -26,7 +26,7 @@ use std::{
 
 use glimpse_base::{
     build,
-    clock::{self, Clock as _, SystemClock},
+    clock::{Clock as _, SystemClock},
     data_dir::DataDir,
     tls::Certificate,
 };

@@ -4,11 +4,7 @@
 //! them: it seeks to the lowest spelling that could match, reads the name that is there, and
 //! computes the next spelling to seek to. Each seek skips all names in between.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    ops::Bound,
-    sync::LazyLock,
-};
+use std::{collections::BTreeSet, ops::Bound};
 
 use glimpse_model::collation::{equivalent_chars, fold_case_and_accents, names_equal};
 use glimpse_model::query::{Direction, TextColumn};

@@ -5,7 +5,6 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use glimpse_base::formats::TABLE_FORMAT;
 use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::{
     image::{Image, Member, PendingDelete, Upload},
@@ -51,7 +50,7 @@ impl TableSpec {
 }
 
 /// Holds miscellaneous state:
-/// - [`FORMAT_KEY`] → [`TABLE_FORMAT`], 4 bytes
+/// - [`FORMAT_KEY`] → [`glimpse_base::formats::TABLE_FORMAT`], 4 bytes
 /// - [`META_KEY`] → [`Meta`]
 /// - [`CLUSTER_KEY`] → [`Cluster`]
 /// - [`note_key`] → text

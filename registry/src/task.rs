@@ -4,12 +4,11 @@
 //! the task; it repeats any work done after the last recorded step. The final command either commits the task or
 //! declares that its work has been rolled back.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::collections::BTreeMap;
 
-use glimpse_base::{ImageId, InvalidImageId, Timestamp};
-use glimpse_model::image::{Location, ManifestRef};
+use glimpse_base::{ImageId, Timestamp};
 use glimpse_model::{
-    image::Signed,
+    image::{Location, Signed},
     import::{Staged, TaskId},
 };
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Errors and warnings about a configuration, and the checks that many keys share.
 
-use std::{fmt, fs::File, path::Path};
+use std::{fs::File, path::Path};
 
 use glimpse_base::Problem;
 

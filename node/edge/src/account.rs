@@ -36,6 +36,7 @@ pub struct Account {
 #[derive(Clone)]
 pub struct Session {
     pub(crate) logged_in: Instant,
+    /// The credentials for requests to the upstream.
     pub caller: Arc<Caller>,
 }
 

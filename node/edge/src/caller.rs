@@ -45,6 +45,7 @@ pub(crate) type Project = Arc<str>;
 /// A client's credential headers, their hash and its address. The credentials are secret, so this type is never
 /// persisted and does not implement `Debug`.
 pub struct Caller {
+    /// The hash of the credentials.
     pub key: CallerKey,
     pub(crate) address: IpAddr,
     /// True if the credential headers are too large. The edge makes no requests of its own on behalf of such a client.

@@ -5,10 +5,12 @@ use std::{io, path::Path};
 use glimpse_base::data_dir;
 use serde::{Serialize, de::DeserializeOwned};
 
+/// Reads a state file. Returns `None` if it is missing or damaged.
 pub fn read_checksummed_json<T: DeserializeOwned>(folder: &Path, name: &str) -> Option<T> {
     parse_checksummed_json(&std::fs::read(folder.join(name)).ok()?)
 }
 
+/// Parses a state file's contents. Returns `None` if they are damaged.
 pub fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (hash, json) = text.split_once('\n')?;
@@ -17,6 +19,7 @@ pub fn parse_checksummed_json<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
         .filter(|_| blake3::hash(json.as_bytes()).to_hex().as_str() == hash)
 }
 
+/// Replaces a state file durably.
 pub fn write_checksummed_json(folder: &Path, name: &str, value: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_string(value)?;
     let text = format!("{}\n{json}", blake3::hash(json.as_bytes()).to_hex());

@@ -16,7 +16,7 @@ use crate::{migration, reload, systemd};
 
 /// Serves until SIGTERM or SIGINT. A signal during startup takes effect once startup is complete, and a second signal
 /// exits immediately. SIGHUP reloads the configuration.
-pub async fn serve(
+pub(crate) async fn serve(
     mut config: Config,
     log: Arc<telemetry::FlushGuard>,
 ) -> Result<(), Box<dyn std::error::Error>> {

@@ -8,14 +8,14 @@ use glimpse_http::cache_audit::{Audited, CacheAudit, MIN_BATCH_INTERVAL};
 use crate::{Progress, RateLimit, Report, StepError, Work, Worker, framework::cpu_throttle};
 
 /// The worker that verifies cached chunks.
-pub struct CacheAuditor {
+pub(crate) struct CacheAuditor {
     services: Arc<Services>,
     audit: CacheAudit,
 }
 
 impl CacheAuditor {
     /// Creates the auditor for this node's cache. Returns `None` if auditing is disabled.
-    pub fn from_services(services: Arc<Services>) -> Option<Self> {
+    pub(crate) fn from_services(services: Arc<Services>) -> Option<Self> {
         let cache = Arc::clone(&services.cache);
         let audit = CacheAudit::new(cache, &services.config.cache, services.registry.clock())?;
         Some(Self { services, audit })

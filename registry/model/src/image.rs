@@ -3,8 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    str::FromStr,
-    time::Duration,
 };
 
 use glimpse_base::{ImageId, Timestamp};

@@ -34,7 +34,7 @@
 
 use glimpse_base::formats::LOG_FORMAT;
 pub(crate) use glimpse_base::log_header::{
-    HEADER_BYTES, Header, MAGIC, SECTOR, parse_segment_file_name, segment_name,
+    HEADER_BYTES, Header, SECTOR, parse_segment_file_name, segment_name,
 };
 
 /// Starts a frame by clearing `buffer` and reserving space for the header. The caller then appends the payload and

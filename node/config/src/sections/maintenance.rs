@@ -1,7 +1,7 @@
 //! `[workers.registry_auditor]`, `[workers.updater]`, `[workers.purger]` and `[workers.snapshotter]`: the workers that
 //! maintain and back up registry records.
 
-use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use glimpse_base::values;
 

@@ -33,6 +33,7 @@ const MAX_CONCURRENT_REVALIDATIONS: usize = 4;
 /// A client's authorization to download an image.
 #[derive(Clone)]
 pub struct Authorization {
+    /// The image that the client may read.
     pub image: Arc<Image>,
     /// Time since the upstream granted the authorization.
     pub(crate) age: Duration,

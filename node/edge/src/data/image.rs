@@ -115,8 +115,11 @@ enum ChunkDigests {
 
 /// An image that the edge knows, with its chunk digests, verification state and boot set.
 pub struct Image {
+    /// The upstream's ID of the image.
     pub id: ImageId,
+    /// Tells this data from other data that had the same ID.
     pub tag: DataTag,
+    /// What the upstream's record says about the data.
     pub attributes: DataAttributes,
     fetch_method: Mutex<FetchMethod>,
     digests: RwLock<ChunkDigests>,
@@ -146,6 +149,7 @@ pub struct Image {
     unsaved: AtomicBool,
 }
 
+/// What is kept of an [`Image`] across restarts.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct SavedImage {
     id: ImageId,
@@ -226,10 +230,12 @@ impl Image {
         data.map(|index| u64::from(self.chunk_len(index))).sum()
     }
 
+    /// Returns how chunks are fetched from the upstream.
     pub fn fetch_method(&self) -> FetchMethod {
         *self.fetch_method.lock()
     }
 
+    /// Changes how chunks are fetched from the upstream.
     pub fn set_fetch_method(&self, method: FetchMethod) {
         if std::mem::replace(&mut *self.fetch_method.lock(), method) != method {
             self.mark_dirty();
@@ -348,6 +354,7 @@ impl Image {
         self.last_used.load(Ordering::Relaxed)
     }
 
+    /// Records that the image was used just now.
     pub fn touch(&self) {
         self.last_used
             .store(clock::unix_seconds(), Ordering::Relaxed);
@@ -363,6 +370,7 @@ impl Image {
         is_unsaved.then(|| self.to_saved_state())
     }
 
+    /// Returns what is kept across restarts.
     pub fn to_saved_state(&self) -> SavedImage {
         // Read the verification state first. In the other order, incomplete digests could be saved as verified.
         let proof = self.verification_and_etag().map(|(proof, _)| proof);
@@ -380,6 +388,7 @@ impl Image {
         }
     }
 
+    /// Restores a saved image, or returns `None` if its manifest is damaged.
     pub fn from_saved_state(saved: SavedImage) -> Option<Self> {
         let body = STANDARD.decode(saved.manifest).ok()?;
         let manifest = Manifest::decode(ManifestName(saved.name), &body).ok()?;

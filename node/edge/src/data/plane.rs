@@ -29,12 +29,15 @@ pub struct EdgePlane {
     /// Everything that `/metrics` exports, including the groups that an edge shares with nodes.
     pub all_metrics: Arc<Metrics>,
     pub(crate) cache: Arc<Cache>,
+    /// The Image API behind this edge.
     pub upstream: Upstream,
     /// An edge has a hand-made site or a sharing group, or neither.
     pub(crate) site: Option<Site>,
     pub(crate) group: Option<Group>,
     pub(crate) sharing: Sharing,
+    /// The upstream's recent decisions on who may download what.
     pub authorizations: AuthorizationCache,
+    /// The images that this edge knows.
     pub images: ImageTable,
     pub(crate) boots: BootRecorder,
     pub(crate) documents: Documents,

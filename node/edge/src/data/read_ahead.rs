@@ -28,6 +28,7 @@ pub struct Chunk {
 }
 
 impl ChunkStream {
+    /// Returns a stream of the chunks with these indexes, in that order.
     pub fn new(
         reader: Reader,
         indexes: impl IntoIterator<Item = u32, IntoIter: Send + 'static>,

@@ -48,14 +48,19 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
+/// The error for a chunk that fails verification.
 pub const WRONG_CHUNK: EdgeError = EdgeError::InvalidResponse("a chunk does not match its digest");
 
 /// Reads one image on behalf of one authorized client. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
+    /// The cache and the sources of chunks.
     pub plane: Arc<EdgePlane>,
+    /// The client whose credentials are sent to the upstream.
     pub caller: Arc<Caller>,
+    /// The image to read.
     pub image: Arc<Image>,
+    /// The rank of this reader's fetches on a busy link.
     pub priority: Priority,
     /// True if the request came from another edge of the site. This edge then asks no third edge to fetch the chunk.
     pub(crate) for_peer: bool,
@@ -69,6 +74,7 @@ pub struct Reader {
 }
 
 impl Reader {
+    /// Returns a reader of `image` for `caller`.
     pub fn new(
         plane: &Arc<EdgePlane>,
         caller: &Arc<Caller>,

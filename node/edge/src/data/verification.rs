@@ -85,6 +85,7 @@ async fn verify_image(reader: Reader) -> Result<(), EdgeError> {
 pub struct ImageHasher(Hashers);
 
 impl ImageHasher {
+    /// Starts to compute the strongest hash that the image's record has.
     pub fn start(reader: &Reader) -> Result<Self, EdgeError> {
         let hash = reader.image.attributes.strongest_checksum();
         let (algorithm, _) = hash.ok_or(EdgeError::Uncacheable("it has no hash"))?;
@@ -92,10 +93,12 @@ impl ImageHasher {
         hashers.map(Self).or(Err(EdgeError::Busy))
     }
 
+    /// Adds the next chunk.
     pub async fn update(&self, chunk: &Bytes) -> Result<(), EdgeError> {
         self.0.update(chunk).await.or(Err(EdgeError::Busy))
     }
 
+    /// Compares the hash with the record's, and marks the image as verified if they are equal.
     pub async fn finish(self, reader: &Reader) -> Result<(), EdgeError> {
         let image = &reader.image;
         let digests = self.0.finish().await.or(Err(EdgeError::Busy))?;

@@ -12,11 +12,7 @@ mod read;
 mod tests;
 mod write;
 
-use std::{
-    io,
-    ops::{Range, RangeInclusive},
-    sync::Arc,
-};
+use std::{io, ops::Range, sync::Arc};
 
 use async_trait::async_trait;
 use futures_util::{

@@ -11,7 +11,7 @@ use glimpse_base::{
 };
 use http::{Method, StatusCode, request::Parts};
 use parking_lot::Mutex;
-use reqwest::{Body, Client, Proxy, Response, Url};
+use reqwest::{Body, Client, Proxy, Response};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{

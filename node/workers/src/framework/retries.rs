@@ -79,12 +79,6 @@ impl<K: Ord + Hash> RetryTable<K> {
         items.filter(|item| self.is_due(item))
     }
 
-    /// Returns the time of the earliest retry.
-    pub(crate) fn next_due(&self) -> Option<Instant> {
-        let failures = self.retries.failures.values();
-        failures.map(|failing| failing.due).min()
-    }
-
     /// Returns the items that have failed too many times in a row.
     pub fn quarantined(&self) -> impl Iterator<Item = &K> {
         let items = self.retries.failures.keys();
@@ -151,7 +145,8 @@ mod tests {
         retries.retry_all_now();
         assert!(retries.is_due(&7));
         retries.forget(&7);
-        assert_eq!((quarantined(&retries), retries.next_due()), ((0, 0), None));
+        assert_eq!(quarantined(&retries), (0, 0));
+        assert!(retries.retries.failures.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
