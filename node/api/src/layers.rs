@@ -269,6 +269,8 @@ async fn authenticate_and_route_request(
         return Ok(response);
     }
 
+    let is_upload = matches!(*request.method(), Method::PUT | Method::PATCH)
+        && resource.is_some_and(Resource::accepts_image_data);
     let guarded_upload =
         resource.and_then(|resource| GuardedUpload::from_request(resource, &request));
     let cluster = app.cluster.as_ref();
@@ -277,10 +279,10 @@ async fn authenticate_and_route_request(
                      its former cluster still contacts it. Use another node until this one has \
                      rejoined the cluster.";
         let error = ApiError::unavailable(error);
-        return match guarded_upload {
-            Some(upload) => reject_upload(app, request, upload.unrecorded_error(error)),
-            None => Err(error),
-        };
+        if is_upload {
+            return reject_upload(app, request, guarded_upload.as_ref(), error);
+        }
+        return Err(error);
     }
 
     match negotiated {
@@ -310,19 +312,13 @@ async fn authenticate_and_route_request(
         path: &path,
         headers: request.headers(),
     };
-    let is_upload = matches!(*call.method, Method::PUT | Method::PATCH)
-        && resource.is_some_and(Resource::accepts_image_data);
     let authenticated = match temp_url {
         Some(_) => Ok(Arc::new(temp_urls::context(temp_url_config, &app.policy))),
         None => caller::authenticate_caller(app, resource, &call).await,
     };
     let context = match authenticated {
         Err(error) if is_upload => {
-            let error = match guarded_upload {
-                Some(upload) => upload.unrecorded_error(error),
-                None => error,
-            };
-            return reject_upload(app, request, error);
+            return reject_upload(app, request, guarded_upload.as_ref(), error);
         }
         other => other?,
     };
@@ -356,7 +352,16 @@ async fn authenticate_and_route_request(
 }
 
 /// Rejects an upload whose caller is not known.
-fn reject_upload(app: &ApiState, request: Request<Body>, error: ApiError) -> ApiResult {
+fn reject_upload(
+    app: &ApiState,
+    request: Request<Body>,
+    guarded_upload: Option<&GuardedUpload>,
+    error: ApiError,
+) -> ApiResult {
+    let error = match guarded_upload {
+        Some(upload) => upload.final_error(error),
+        None => error,
+    };
     let expects_continue = request.headers().contains_key(header::EXPECT);
     let anonymous = Context::default();
     drain_body_and_reject(

@@ -116,7 +116,7 @@ impl Service for Api {
             response
         });
 
-        // The edge cannot know whether its upstream has recorded a failed upload, and would check its repetition.
+        // This also covers the upstream's responses, because Glance does not keep a client from repeating an upload.
         if let Some(status) = upload.map(|upload| upload.final_status(response.status()))
             && status != response.status()
         {

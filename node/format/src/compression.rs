@@ -1,8 +1,5 @@
 //! Recognizes compressed files and archives, which are not disks until they are expanded.
 
-/// The number of bytes that [`detect_compression`] needs to see every magic number.
-pub(crate) const MAGIC_BYTES: usize = 512;
-
 /// The offset, magic number and name of each format whose magic number is a fixed text.
 const MAGIC_NUMBERS: [(usize, &[u8], &str); 17] = [
     (0, b"\x1f\x8b\x08", "gzip"),

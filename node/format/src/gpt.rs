@@ -55,6 +55,11 @@ impl Detector for BootSector {
     }
 }
 
+/// Returns true if data that begins with `head` has a partition table that passes the safety check.
+pub(crate) fn has_valid_partition_table(head: &[u8]) -> bool {
+    parse_boot_sector(head).is_some_and(|found| found.violation.is_none())
+}
+
 fn parse_boot_sector(head: &[u8]) -> Option<Detection> {
     let [fats] = bytes_at(head, FAT_COUNT)?;
     let [media] = bytes_at(head, FAT_MEDIA)?;

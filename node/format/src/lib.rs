@@ -9,8 +9,9 @@
 //! how a later reader interprets the data. There are two deliberate differences from Glance: data is rejected as soon
 //! as the result is certain, and a file that ends within a format's header is rejected instead of being treated as raw.
 //!
-//! Data that enters an image must also be as long as its own tables say (`length`). Stored data is not held to that, so
-//! that it stays readable.
+//! Data that enters an image must also be as long as its own tables say (`length`), and must not be a web page or a
+//! similar mistake (`not_a_disk`). Stored data is not held to that, so that it stays readable. An upload without a
+//! declared size must not have lost its start either (`lost_start`).
 //!
 //! A guest may write anything to a raw disk. [`Inspector::allow_guest_data`] therefore limits the checks of such a disk
 //! to those that keep a reader from opening another file.
@@ -23,7 +24,9 @@ mod gpt;
 mod header;
 mod iso;
 mod length;
+mod lost_start;
 mod luks;
+mod not_a_disk;
 pub mod qcow2;
 mod qed;
 pub mod qemu_img;
@@ -34,6 +37,9 @@ mod vmdk;
 
 pub use compression::{detect_compression, is_plain_disk};
 pub use length::LengthCheck;
+pub use lost_start::ExpectedDisk;
+
+use self::{capture::Region, lost_start::StartCheck};
 
 /// The rules for one inspection: the `[image_format]` settings and the formats that the image declares.
 #[derive(Debug, Clone)]
@@ -248,7 +254,9 @@ pub struct Inspector {
     /// Present only for new data.
     length: Option<LengthCheck>,
     /// The first bytes of the stream. Present only for new data.
-    head: Option<Vec<u8>>,
+    head: Option<Region>,
+    /// Present only for an upload without a declared size.
+    start: Option<StartCheck>,
     allows_empty: bool,
     has_waivers: bool,
     allows_guest_data: bool,
@@ -268,7 +276,7 @@ impl Inspector {
     }
 
     /// Creates an inspector for data that enters an image. Unlike [`Self::new`], it applies the safety checks in every
-    /// container format, and rejects data that is truncated, or empty in a format that cannot be.
+    /// container format, and rejects data that is truncated, plainly no disk, or empty in a format that cannot be.
     pub fn for_new_data(mut rules: InspectionRules) -> Self {
         if !matches!(&*rules.container_format, "bare" | "ovf") {
             // Kernels, file systems and compressed data can look like a broken partition table.
@@ -277,7 +285,7 @@ impl Inspector {
         let has_header = rules.disk_format != RAW && INSPECTABLE.contains(&&*rules.disk_format);
         let mut inspector = Self::for_any_container(rules);
         inspector.length = Some(LengthCheck::default());
-        inspector.head = Some(Vec::new());
+        inspector.head = Some(Region::new(0, not_a_disk::HEAD_BYTES));
         inspector.allows_empty = !(inspector.rules.require_match && has_header);
         inspector
     }
@@ -288,8 +296,15 @@ impl Inspector {
         self
     }
 
-    /// Accepts truncated data, and any LUKS header or partition table in a container. A disk that could refer to
-    /// another file is still rejected.
+    /// Rejects data that has lost its start. If it `will_be_imported`, the data may be a compressed file, whose size
+    /// says nothing about the disk in it.
+    pub fn require_start(mut self, expected: ExpectedDisk, will_be_imported: bool) -> Self {
+        self.start = Some(StartCheck::new(expected, will_be_imported));
+        self
+    }
+
+    /// Accepts data that is truncated or plainly no disk, and any LUKS header or partition table in a container. A disk
+    /// that could refer to another file is still rejected.
     pub fn with_waivers(mut self) -> Self {
         self.length = None;
         self.has_waivers = true;
@@ -320,6 +335,7 @@ impl Inspector {
             rejection: None,
             length: None,
             head: None,
+            start: None,
             allows_empty: true,
             has_waivers: false,
             allows_guest_data: false,
@@ -351,8 +367,10 @@ impl Inspector {
             length.update(at, data);
         }
         if let Some(head) = &mut self.head {
-            let missing = compression::MAGIC_BYTES.saturating_sub(head.len());
-            head.extend(data.iter().take(missing));
+            head.capture(at, data);
+        }
+        if let Some(start) = &mut self.start {
+            start.update(at, data);
         }
         if self.undecided.is_empty() {
             return Ok(());
@@ -380,6 +398,9 @@ impl Inspector {
         if let Some(refused) = self.rejection {
             return Err(refused);
         }
+        if let Some(start) = &self.start {
+            start.finish(self.position)?;
+        }
         if self.position == 0 {
             if self.allows_empty {
                 return Ok(self.build_result());
@@ -403,6 +424,13 @@ impl Inspector {
         if let Some(length) = &self.length
             && !self.may_be_whole_disk()
         {
+            let head = self.head.as_ref().map(Region::data).unwrap_or_default();
+            if let Some(mistake) = not_a_disk::describe_mistake(head) {
+                return Err(FormatError(format!(
+                    "Image data is not a disk, but {mistake}{NEW_DATA_WAIVER_HINT}"
+                )));
+            }
+
             let is_partitioned =
                 matches!(&*self.detections, [("gpt", found)] if found.violation.is_none());
             length.finish(
@@ -544,8 +572,8 @@ impl Inspector {
     fn is_stream_the_disk(&self, detected: &str) -> bool {
         let container = &*self.rules.container_format;
         container == "bare"
-            || self.head.as_deref().is_some_and(|head| {
-                detect_compression(head).is_none()
+            || self.head.as_ref().is_some_and(|head| {
+                detect_compression(head.data()).is_none()
                     && (detected != RAW || is_plain_disk(RAW, container))
             })
     }

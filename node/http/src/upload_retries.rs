@@ -1,25 +1,32 @@
 //! Recognizes the uploads that a client may repeat without rewinding its file, and the responses that make it do so.
 //!
-//! Nova and Cinder repeat an upload after a 503 or a broken connection, openstacksdk after a 503, and keystoneauth after
-//! a 401. The new attempt continues wherever the last one stopped reading, so it lacks the start of the file. If the
-//! attempts carry a request ID, a node records the first and checks the later ones against that record. Where there is
-//! no record, the only protection is a status that these clients do not retry.
+//! Nova and Cinder repeat an upload after a 503 or a broken connection, openstacksdk and curl after a 503, and
+//! keystoneauth and gophercloud after a 401. The new attempt continues wherever the last one stopped reading, so it lacks
+//! the start of the file. Such an upload therefore never gets one of those statuses. A proxy or a broken connection can
+//! still cause a repetition, so a node also compares it with the first attempt, and inspects the data that arrives.
 
 use http::{HeaderMap, Method, StatusCode, header};
 
 use crate::request_id::REQUEST_ID;
 
+/// The libraries that repeat uploads, as `User-Agent` names them. Their `Content-Length` does not show that a file is
+/// whole, because they compute it for each attempt, or a proxy that buffers the request has added it.
+const REPEATING_CLIENTS: [&str; 3] = ["glanceclient", "keystoneauth", "gophercloud"];
+
 /// A request with an image's data in which nothing would show that the start of the file is missing.
 #[derive(Debug, Clone)]
 pub struct UnsizedUpload {
     request_id: Option<String>,
-    retries_after_503: bool,
-    retries_after_401: bool,
+    uses_glanceclient: bool,
+    has_token: bool,
+    /// Whether the client is still waiting for `100 Continue`, and so has read none of its file.
+    waits_for_continue: bool,
 }
 
 impl UnsizedUpload {
     /// Examines a request to `/file` or `/stage`. Returns `None` if it declares the image's size, which a client
-    /// computes only once, unlike `Content-Length`. Also returns `None` for a resumable upload, which states its offsets.
+    /// computes only once, or if it has the `Content-Length` of a client that is not known to repeat uploads. Also returns
+    /// `None` for a resumable upload, which states its offsets.
     pub fn from_request(method: &Method, headers: &HeaderMap) -> Option<Self> {
         if method != Method::PUT
             || headers.contains_key("x-openstack-image-size")
@@ -27,22 +34,18 @@ impl UnsizedUpload {
         {
             return None;
         }
+
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let request_id = text(REQUEST_ID).map(str::trim).filter(|id| !id.is_empty());
         let agent = text(header::USER_AGENT).unwrap_or_default();
-        let is_openstack_client = request_id.is_some()
-            || agent.contains("keystoneauth")
-            || agent.contains("glanceclient");
-
-        // A client that waits for `100 Continue` has read none of its file when it is refused.
-        let has_sent_data = !headers.contains_key(header::EXPECT);
-        let is_stream = headers.contains_key(header::TRANSFER_ENCODING);
-        Some(Self {
+        let may_repeat = request_id.is_some()
+            || headers.contains_key(header::TRANSFER_ENCODING)
+            || REPEATING_CLIENTS.iter().any(|name| agent.contains(name));
+        may_repeat.then(|| Self {
             request_id: request_id.map(str::to_owned),
-            retries_after_503: has_sent_data && (is_openstack_client || is_stream),
-            retries_after_401: has_sent_data
-                && is_openstack_client
-                && headers.contains_key("x-auth-token"),
+            uses_glanceclient: agent.contains("glanceclient"),
+            has_token: headers.contains_key("x-auth-token"),
+            waits_for_continue: headers.contains_key(header::EXPECT),
         })
     }
 
@@ -51,13 +54,23 @@ impl UnsizedUpload {
         self.request_id.as_deref()
     }
 
-    /// Returns the status to send in place of `status` if this attempt has not been recorded.
+    /// Returns true if the request looks like Nova's or Cinder's. Horizon and the `glance` command use the same library,
+    /// but send no request ID.
+    pub const fn is_from_nova_or_cinder(&self) -> bool {
+        self.uses_glanceclient && self.request_id.is_some()
+    }
+
+    /// Notes that the server has asked for the body, so that the client has begun to read its file.
+    pub const fn note_body_requested(&mut self) {
+        self.waits_for_continue = false;
+    }
+
+    /// Returns the status to send in place of `status`, so that the client does not repeat the upload.
     pub fn final_status(&self, status: StatusCode) -> StatusCode {
         match status {
-            StatusCode::SERVICE_UNAVAILABLE if self.retries_after_503 => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            StatusCode::UNAUTHORIZED if self.retries_after_401 => StatusCode::FORBIDDEN,
+            _ if self.waits_for_continue => status,
+            StatusCode::SERVICE_UNAVAILABLE => StatusCode::INTERNAL_SERVER_ERROR,
+            StatusCode::UNAUTHORIZED if self.has_token => StatusCode::FORBIDDEN,
             other => other,
         }
     }

@@ -219,6 +219,7 @@ impl SavedImage {
             registry: services.registry.clone(),
             store: store.clone(),
             declared: Some(self.size),
+            unsized_upload: None,
             // The hash proves that this is the data which the image had before.
             signature: None,
             expected: Some(expected.context("the recorded hash is malformed")?),

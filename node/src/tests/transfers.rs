@@ -335,6 +335,7 @@ async fn upload_checks_latest_image_record() {
                 registry: rig.app.registry.clone(),
                 store: rig.app.stores.get("local").unwrap().clone(),
                 declared,
+                unsized_upload: None,
                 signature: None,
                 expected: None,
                 body: Body::from(data.clone()),

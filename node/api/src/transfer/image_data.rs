@@ -14,7 +14,9 @@ use glimpse_data::{
     upload::{self, UploadJob, pipeline::TransferError},
     usage::last_use,
 };
-use glimpse_http::{conditional, delivery::Delivery, serve::Client, slots::Slot};
+use glimpse_http::{
+    conditional, delivery::Delivery, serve::Client, slots::Slot, upload_retries::UnsizedUpload,
+};
 use glimpse_model::{
     image::{Image, MemberStatus},
     status::Status,
@@ -120,6 +122,7 @@ pub(crate) async fn store_upload(
         registry: accepted.registry,
         store: accepted.store,
         declared: accepted.declared,
+        unsized_upload: accepted.unsized_upload,
         signature: accepted.signature,
         expected: None,
         body,
@@ -141,6 +144,7 @@ pub(crate) struct AcceptedUpload {
     pub(crate) registry: Registry,
     pub(crate) store: NamedStore,
     pub(crate) declared: Option<u64>,
+    pub(crate) unsized_upload: Option<UnsizedUpload>,
     pub(crate) signature: Option<Arc<Signature>>,
     pub(crate) slot: Slot,
 }
@@ -228,6 +232,7 @@ async fn check_upload(
         registry,
         store,
         declared,
+        unsized_upload: UnsizedUpload::from_request(&Method::PUT, headers),
         signature: signature.map(|(_, signature)| signature),
         slot,
     })

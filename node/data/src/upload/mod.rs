@@ -18,6 +18,7 @@
 mod cleanup;
 pub mod commit_outcome;
 pub mod dead_upload;
+pub mod expected_disk;
 mod inspection;
 mod lease;
 pub mod parts;
@@ -36,7 +37,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use glimpse_auth::signatures::Signature;
-use glimpse_http::{drain::DrainLimits, slots::Slot};
+use glimpse_http::{drain::DrainLimits, slots::Slot, upload_retries::UnsizedUpload};
 use glimpse_model::image::Image;
 use glimpse_protocol::expected::ExpectedHashes;
 use glimpse_registry::{Error as RegistryError, Registry};
@@ -55,6 +56,8 @@ pub struct UploadJob {
     pub store: NamedStore,
     /// The size that the client declared.
     pub declared: Option<u64>,
+    /// The request, if its body could lack the start of the file.
+    pub unsized_upload: Option<UnsizedUpload>,
     /// The signature to verify, if the image is signed.
     pub signature: Option<Arc<Signature>>,
     /// The hashes that the client expects, if it supplied any.

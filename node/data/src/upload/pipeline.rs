@@ -151,7 +151,7 @@ pub enum TransferError {
         /// The maximum image size in bytes (`limits.image_size_cap`).
         cap: u64,
     },
-    /// The data is unsafe or does not match its declared format (415).
+    /// The data is unsafe, incomplete or no disk, or does not match its declared format (415).
     #[error(transparent)]
     Refused(#[from] FormatError),
     /// The data does not match the image's signature (400).

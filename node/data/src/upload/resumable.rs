@@ -528,6 +528,7 @@ impl AppendTask {
             registry: plane.registry.clone(),
             store: named.clone(),
             declared: Some(state.offset),
+            unsized_upload: None,
             signature: self.request.signature.clone(),
             expected: self.request.expected.clone(),
             body: Body::from_stream(data.map_err(TransferError::from)?),

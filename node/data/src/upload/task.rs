@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     UploadError, UploadJob,
     commit_outcome::{CommitOutcome, classify_rejection},
-    inspection,
+    expected_disk, inspection,
     lease::UploadLease,
     warm::WarmUpload,
 };
@@ -246,11 +246,7 @@ impl UploadTask {
             signature: self.job.signature.as_ref(),
             ..UploadLimits::from_config(config, self.job.declared)
         };
-        let inspector = if staging {
-            Inspector::idle()
-        } else {
-            inspection::inspector(&self.job.image, config)
-        };
+        let inspector = self.create_inspector(staging)?;
 
         let store = &self.job.store;
         let image = &self.job.image;
@@ -307,6 +303,25 @@ impl UploadTask {
             self.plane.share_staged_file(self.lease.id).await;
         }
         finished.map_err(|failure| failure.broken)
+    }
+
+    /// Returns the inspector for the body. Staged data is only checked for a lost start, because the import no longer
+    /// knows how it was sent.
+    fn create_inspector(&self, is_staged: bool) -> Result<Inspector, RegistryError> {
+        let image = &self.job.image;
+        let mut inspector = if is_staged {
+            Inspector::idle()
+        } else {
+            inspection::inspector(image, &self.plane.config)
+        };
+
+        if let Some(upload) = &self.job.unsized_upload {
+            let view = self.plane.registry.read_local();
+            if let Some(expected) = expected_disk::from_upload(image, &view, upload)? {
+                inspector = inspector.require_start(expected, is_staged);
+            }
+        }
+        Ok(inspector)
     }
 
     /// Commits the upload (step 4), retrying until the registry reports a definite outcome.

@@ -5,6 +5,7 @@ mod declared;
 mod formats;
 mod guest_data;
 mod length;
+mod lost_start;
 mod qemu;
 mod random;
 mod vmdk;

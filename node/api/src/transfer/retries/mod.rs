@@ -4,6 +4,9 @@
 //! The first attempt of a request is recorded in the registry before its handler runs, so the record exists however that
 //! attempt ends, and every node sees it. It is completed while the body is read, also if the body is only drained. A
 //! later attempt of the same request must match it. The registry auditor removes the records of abandoned images.
+//!
+//! No node may have seen the first attempt, so the upload also inspects what arrives (`glimpse_format::ExpectedDisk`).
+//! The record catches what that cannot: a rest of the file whose size and first bytes are plausible.
 
 mod attempt;
 
@@ -62,8 +65,8 @@ impl GuardedUpload {
         })
     }
 
-    /// Adapts the error of an attempt that has not been recorded, so that the client does not repeat it.
-    pub(crate) fn unrecorded_error(&self, mut error: ApiError) -> ApiError {
+    /// Adapts the error of an attempt, so that the client does not repeat it.
+    pub(crate) fn final_error(&self, mut error: ApiError) -> ApiError {
         let status = self.upload.final_status(error.status);
         if status != error.status {
             error.status = status;
@@ -74,7 +77,7 @@ impl GuardedUpload {
 
     /// Passes the request to its handler, and records it or checks it against the record of its first attempt.
     pub(crate) async fn route(
-        &self,
+        mut self,
         app: &Arc<ApiState>,
         context: &Arc<Context>,
         resource: &Resource<'_>,
@@ -82,6 +85,7 @@ impl GuardedUpload {
     ) -> ApiResult {
         let registry = &app.registry;
         let (head, body) = request.into_parts();
+        let (body, is_requested) = note_first_read(body);
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let length = image_data::parse_byte_count_header(&head.headers, "content-length");
         let reject = |error, body| {
@@ -92,14 +96,13 @@ impl GuardedUpload {
             route_request(app, context, Some(resource), request).await
         };
 
-        match self.begin(app, context, length.ok().flatten()).await {
+        let plan = self.begin(app, context, length.ok().flatten()).await;
+        let result = match plan {
             Ok(Plan::Record(attempt)) => {
                 let (sender, updates) = watch::channel(attempt.clone());
                 let saving = save_updates(registry.clone(), self.image, updates);
                 let mut saving = glimpse_base::concurrency::spawn(saving);
-                let (body, is_requested) =
-                    note_first_read(Recorder::new(attempt, sender).observe(body));
-                let result = run_handler(body).await;
+                let result = run_handler(Recorder::new(attempt, sender).observe(body)).await;
 
                 if result.is_ok() {
                     let removal = remove(registry.clone(), self.image);
@@ -130,12 +133,15 @@ impl GuardedUpload {
                 result
             }
             Ok(Plan::Refuse) => reject(self.lost_start_error(), body),
-            Ok(Plan::Pass) => {
-                let result = run_handler(body).await;
-                result.map_err(|error| self.unrecorded_error(error))
-            }
-            Err(error) => reject(self.unrecorded_error(error), body),
+            Ok(Plan::Pass) => run_handler(body).await,
+            Err(error) => reject(error, body),
+        };
+
+        // Even a recorded attempt must not invite a repetition, because its record can be lost with the database.
+        if is_requested.load(Ordering::Relaxed) {
+            self.upload.note_body_requested();
         }
+        result.map_err(|error| self.final_error(error))
     }
 
     /// Looks for an earlier attempt of this request, and records this one if there is none.
