@@ -128,6 +128,7 @@ pub(crate) fn run_with_tools(api: &mut Command) -> Result<()> {
         ("genisoimage", "genisoimage"),
         ("xorriso", "xorriso"),
         ("sfdisk", "fdisk"),
+        ("mkfs.ext4", "e2fsprogs"),
         ("qemu-img", "qemu-utils"),
     ] {
         tools::ensure_program(name, package)?;

@@ -16,5 +16,6 @@ mod signatures;
 pub(crate) mod sparse;
 mod stage;
 mod temp_urls;
+mod unsized_uploads;
 mod upload;
 mod web_download;

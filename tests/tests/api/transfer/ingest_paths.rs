@@ -1,7 +1,8 @@
 //! Tests that the security checks on image data apply to every way in which data can enter an image.
 
 mod guest_data;
-mod with_tools;
+mod not_a_disk;
+pub(super) mod with_tools;
 
 use bytes::Bytes;
 use glimpse_tests::{Client, Node, Setup, WebPage, WebServer, eventually, random_bytes, samples};

@@ -175,7 +175,7 @@ async fn upload_that_a_stop_cuts_or_turns_away_cannot_lose_its_start() {
         node.terminate();
     };
     let (status, ()) = tokio::join!(attempt(&client, &waiting, "file", disk.clone()), stop);
-    assert_eq!(status, 503);
+    assert_eq!(status, 500);
     node.wait_for_exit().await;
     node.restart().await;
 
@@ -286,6 +286,10 @@ async fn unrecorded_attempt_gets_a_status_that_clients_do_not_retry() {
             let sdk = client.with_header("user-agent", "openstacksdk/4 keystoneauth1/5");
             assert_eq!(send_chunked(&sdk, id, "file", data.clone()).await, safe);
             sdk.upload(id, data.clone()).await.expect(safe);
+            // gophercloud sends chunks, but a proxy that buffers them adds a length.
+            let go = client.with_header("user-agent", "k-orc/v2 gophercloud/v2.8.0");
+            go.upload(id, data.clone()).await.expect(safe);
+            assert_eq!(send_chunked(&client, id, "file", data.clone()).await, safe);
 
             let sized = client.with_header("x-openstack-image-size", "1024");
             assert_eq!(attempt(&sized, id, "file", data.clone()).await, usual);
@@ -309,6 +313,36 @@ async fn node_without_quorum_does_not_invite_a_repetition() {
         client.upload(&id, data.clone())
     );
     assert_eq!((unsized_status, sized.status), (500, 503));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failure_after_the_data_does_not_invite_a_repetition() {
+    let mut nodes = cluster::durable_uploads::start_two(|_| Setup::new()).await;
+    let client = nodes[0].client();
+
+    // The first attempt is recorded, and the second is what `curl -T - --retry 1` sends.
+    let mut connections = Vec::new();
+    for fields in [&format!("x-openstack-request-id: {REQUEST}\r\n")[..], ""] {
+        let id = client.create_queued(json!({})).await;
+        let mut connection = RawConnection::connect(&nodes[0].address()).await;
+        let head = format!(
+            "PUT /v2/images/{id}/file HTTP/1.1\r\nhost: a\r\ncontent-type: application/octet-stream\r\n\
+             {fields}expect: 100-continue\r\ntransfer-encoding: chunked\r\n\r\n"
+        );
+        connection.send(head).await;
+        let head = connection.read_head().await.unwrap();
+        assert!(head.starts_with("HTTP/1.1 100"), "{head}");
+        connections.push(connection);
+    }
+
+    // The second copy is now impossible, which is a 503 for other uploads.
+    nodes[1].kill();
+    for mut connection in connections {
+        connection.send("3\r\nabc\r\n0\r\n\r\n").await;
+        let head = connection.read_head().await.unwrap();
+        assert!(head.starts_with("HTTP/1.1 500"), "{head}");
+        assert!(!head.to_lowercase().contains("retry-after"), "{head}");
+    }
 }
 
 #[tokio::test]

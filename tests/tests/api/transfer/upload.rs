@@ -65,6 +65,7 @@ async fn chunked_encoding_upload_is_accepted() {
     assert!(client.download(&id).await.expect(200).body == data);
     let empty = client.create_queued(json!({})).await;
     client
+        .with_header("x-openstack-image-size", "0")
         .upload_chunked(&empty, stream::iter([]))
         .await
         .expect(204);

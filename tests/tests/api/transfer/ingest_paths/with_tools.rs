@@ -17,7 +17,7 @@ const MIN_LENGTH: usize = 512;
 const SHORT_LENGTH: usize = 512 << 10;
 
 /// Runs a shell script in a directory that has the raw disk `disk`, and returns the file `out` that it writes.
-fn build_with_script(script: &str, disk: &[u8]) -> Bytes {
+pub(crate) fn build_with_script(script: &str, disk: &[u8]) -> Bytes {
     let folder = tempfile::tempdir().expect("a directory");
     std::fs::write(folder.path().join("disk"), disk).expect("the disk");
     let output = Command::new("sh")
