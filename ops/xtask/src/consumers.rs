@@ -99,6 +99,7 @@ pub(crate) fn run_retries_stage(workspace: &Workspace, _budget: Budget) -> Resul
     workspace.build()?;
     tools::ensure_program("ip", "iproute2")?;
     tools::ensure_program("haproxy", "haproxy")?;
+    tools::ensure_program("nginx", "nginx-light")?;
     tools::ensure_program("mariadb-install-db", "mariadb-server-core")?;
     tools::ensure_program("mariadb", "mariadb-client")?;
     let services = tools::venv_from(workspace, Path::new("python3"), SERVICES_VENV, SERVICES)?;

@@ -8,7 +8,7 @@ from pathlib import Path
 import deployment
 import pytest
 from cloud import login_section, run
-from servers import BACKENDS, BALANCER, Site
+from servers import BACKENDS, BALANCER, NGINX, Site
 from uploads import CLIENTS, Uploads
 
 
@@ -66,7 +66,7 @@ def start_uploads(site, clients):
     started = []
 
     def start(disk=site.disk, endpoint=BALANCER, token=site.user.access.auth_token):
-        started.append(Uploads(site, disk, endpoint, token))
+        started.append(Uploads(site, disk, endpoint, token, is_buffered=endpoint == NGINX))
         return started[-1]
 
     yield start

@@ -1,11 +1,10 @@
-"""Three nodes and an edge with the guide's HAProxy, on the replicated registry or on MariaDB.
+"""Three nodes and an edge with the guide's HAProxy and with nginx, on the replicated registry or on MariaDB.
 
 The addresses are fixed, because `run.sh` gives the tests a network of their own.
 """
 
 import contextlib
 import csv
-import re
 import socket
 import subprocess
 from pathlib import Path
@@ -16,7 +15,7 @@ from deployment import identities
 from uploads import MIB, write_disk
 
 GUIDE = Path(__file__).resolve().parents[3] / "docs/openstack.md"
-BALANCER, EDGE = "http://127.0.0.10:9292", "http://127.0.0.20:9292"
+BALANCER, EDGE, NGINX = "http://127.0.0.10:9292", "http://127.0.0.20:9292", "http://127.0.0.30:9292"
 HAPROXY_CONTROL = ("127.0.0.10", 9999)
 HAPROXY = """
 global
@@ -25,6 +24,30 @@ global
 {guide}
     log global
     option httplog
+"""
+# nginx keeps its defaults, so it passes a request on only when it has all of the body. It is a single process, so that
+# killing it leaves no workers behind.
+NGINX_CONFIG = """
+daemon off;
+master_process off;
+pid {work}/nginx.pid;
+events {{}}
+http {{
+    access_log {work}/nginx-access.log;
+    {temporary_paths}
+    client_max_body_size 0;
+    upstream glance_api {{
+        server 127.0.0.1:9292;
+        server 127.0.0.2:9292;
+        server 127.0.0.3:9292;
+    }}
+    server {{
+        listen 127.0.0.30:9292;
+        location / {{
+            proxy_pass http://glance_api;
+        }}
+    }}
+}}
 """
 
 COMMON = """
@@ -109,11 +132,16 @@ def create_database(work):
 def create_balancer(work):
     section = GUIDE.read_text().partition("## Add a load balancer")[2]
     block = section.partition("```haproxy\n")[2].partition("```")[0]
-
-    # The guide turns every 503 of an upload into a 500, which would hide the nodes' own statuses from these tests.
-    block = re.sub("http-after-response set-status .*", r"\g<0> !{ res.hdr(x-openstack-request-id) -m found }", block)
     (work / "haproxy.cfg").write_text(HAPROXY.format(guide=block.replace("10.0.0.", "127.0.0.")))
     return Server(work, "haproxy", ["haproxy", "-f", work / "haproxy.cfg"], lambda: accepts(HAPROXY_CONTROL))
+
+
+def create_nginx(work):
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    paths = " ".join(f"{kind}_temp_path {work}/nginx-{kind};" for kind in kinds)
+    (work / "nginx.conf").write_text(NGINX_CONFIG.format(work=work, temporary_paths=paths))
+    command = ["nginx", "-e", "stderr", "-c", work / "nginx.conf"]
+    return Server(work, "nginx", command, lambda: accepts(("127.0.0.30", 9292)))
 
 
 def tell_haproxy(command):
@@ -139,7 +167,7 @@ class Site:
         run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=1g,mode=0700", "tmpfs", self.store)
         self.nodes = [self.configure(f"node-{number}", number, NODE + BACKENDS[backend]) for number in (1, 2, 3)]
         self.edge = self.configure("edge", 20, f'[edge]\nupstream = "{BALANCER}"')
-        self.balancer = create_balancer(work)
+        self.balancer, self.nginx = create_balancer(work), create_nginx(work)
         self.database = create_database(work) if backend == "mariadb" else None
 
     def configure(self, name, number, settings):
@@ -157,7 +185,7 @@ class Site:
 
     def start(self):
         """Starts the servers that are not running, and waits until all are in service."""
-        for group in ([self.database] if self.database else [], self.nodes, [self.balancer], [self.edge]):
+        for group in ([self.database] if self.database else [], self.nodes, [self.balancer, self.nginx], [self.edge]):
             for server in group:
                 server.start()
             for server in group:
@@ -180,7 +208,7 @@ class Site:
         return len(files)
 
     def stop(self):
-        for server in (self.edge, self.balancer, *self.nodes, self.database):
+        for server in (self.edge, self.balancer, self.nginx, *self.nodes, self.database):
             if server:
                 server.kill()
         run("umount", self.store)

@@ -173,8 +173,8 @@ def test_restarted_proxy(site, start_uploads):
 
 
 def test_restarted_proxy_and_a_disk_that_repeats_its_start(site, start_uploads):
-    """Every retry begins with the same bytes as the disk, so its start cannot show that it is honest."""
-    uploads = start_uploads(disk=write_disk(site.work / "sparse.raw", zeros=MIB - 512))
+    """Every retry begins with the disk's partition table, so only the record of the first try can expose it."""
+    uploads = start_uploads(disk=write_disk(site.work / "sparse.raw", repeats_start=True))
     site.balancer.kill()
     assert all(outcome == BROKEN for outcome in uploads.end_first_tries().values())
     site.start()

@@ -1,6 +1,7 @@
 """Controls the uploads of `uploader.py`, and checks what became of their images."""
 
 import random
+import struct
 import time
 import uuid
 from multiprocessing.connection import Client
@@ -10,15 +11,25 @@ from cloud import until
 MIB = 1 << 20
 SIZE = 8 * MIB
 CLIENTS = ("nova", "cinder")
+# What the records have when the uploads begin. Cinder leaves no mark.
+RECORDS = {"nova": {"image_type": "snapshot", "instance_uuid": str(uuid.uuid4()), "min_disk": 1}, "cinder": {}}
 # Where an upload meets the fault: before its request, after its headers, in its data, and after its last byte.
 POSITIONS = {"before": -1, "start": 0, "middle": SIZE // 2, "end": SIZE}
 TIMEOUT_SECONDS = 180
 
 
-def write_disk(path, zeros=0):
-    """Writes a raw disk in which each MiB begins with so many zeros. The clients read one MiB at a time."""
+def write_disk(path, repeats_start=False):
+    """Writes a partitioned raw disk. The clients read one MiB at a time, and with `repeats_start` each begins alike.
+
+    A node accepts a saved disk that is not a whole number of GiB only with a partition table.
+    """
+    table = bytes(446) + struct.pack("<4xB3xII", 0x83, 1, 1) + bytes(48) + b"\x55\xaa"
     data = random.Random(path.name)
-    path.write_bytes(b"".join(bytes(zeros) + data.randbytes(MIB - zeros) for _ in range(SIZE // MIB)))
+    if repeats_start:
+        start = (table * (MIB // 512))[:-512]
+        path.write_bytes(b"".join(start + data.randbytes(512) for _ in range(SIZE // MIB)))
+    else:
+        path.write_bytes(table + data.randbytes(SIZE - len(table)))
     return path
 
 
@@ -76,9 +87,12 @@ class Upload:
 
 
 class Uploads:
-    """An upload by each client for each position. They all wait on the first node when the constructor returns."""
+    """An upload by each client for each position. They all wait on the first node when the constructor returns.
 
-    def __init__(self, site, disk, endpoint, token):
+    With `is_buffered`, they wait in the proxy instead.
+    """
+
+    def __init__(self, site, disk, endpoint, token, is_buffered):
         self.site, self.user, self.disk = site, site.user, disk
         # With a new service token, the other nodes have nothing in their token caches.
         for client in CLIENTS:
@@ -91,12 +105,15 @@ class Uploads:
             for position in POSITIONS:
                 context = {"user_id": self.user.access.user_id, "project_id": self.user.project}
                 context |= {"auth_token": token, "request_id": new_request_id()}
-                image = self.user.create(f"{client} {position}")
+                image = self.user.create(f"{client} {position}", **RECORDS[client])
                 job = {"image": image, "disk": disk, "endpoint": endpoint, "context": context}
                 self.all.append(Upload(client, job, position))
 
         for upload in self.all:
             upload.wait_for_pause()
+        if is_buffered:
+            assert not self.saving(), "the proxy has passed an unfinished request on"
+            return
 
         # The clients have only sent their data. The fault must wait until the node has taken it in, and has stored
         # what it notes about it, which a later write to the registry shows.
