@@ -94,21 +94,6 @@ def render_kolla(release, address):
     return directories
 
 
-def render_kolla_haproxy(release, address, overrides):
-    """Renders Glance's section for HAProxy. Returns the files without and with `overrides`."""
-    work = STATE / "kolla-haproxy" / release
-    settings = kolla_settings("rocky", tls=False)
-    hosts = {"default": settings, "changed": settings | overrides}
-
-    template = kolla_roles(release) / "haproxy-config/templates/haproxy_single_service_split.cfg.j2"
-    task = {
-        "template": {"src": str(template), "dest": f"{work}/{{{{ inventory_hostname }}}}.cfg"},
-        "vars": {"service": "{{ glance_services['glance-api'] }}"},
-    }
-    run_kolla_tasks(release, work, address, hosts, [task])
-    return work / "default.cfg", work / "changed.cfg"
-
-
 def helm_template(chart, *values):
     """Returns the objects of a chart by kind and name."""
     arguments = ""

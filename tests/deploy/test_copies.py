@@ -6,9 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import requests
 import services
-import yaml
 from hosts import run, wait_until
 from kolla_cloud import REGISTERED, Kolla
 from markdown import read_page
@@ -23,7 +21,6 @@ ALL_CONTROLLERS = GUIDE.block(ADD, language="yaml").text
 CHECK_COPIES = GUIDE.block(ADD, 1).text.replace("docker", "podman")
 REMOVE_CONTAINER = GUIDE.block(GO_BACK).text.replace("docker", "podman")
 CHECK_DOWNLOADS = GUIDE.block(GO_BACK, 1).text
-PROTECT_UPLOADS = GUIDE.block("Restart without failing uploads", language="yaml").text
 # The pause in seconds before each download, which leaves CPU time for the playbook.
 PAUSE = 0.4
 
@@ -74,7 +71,7 @@ class Images:
 @pytest.fixture(scope="module")
 def kolla(cloud):
     services.register_glance()
-    return Kolla(REGISTERED | yaml.safe_load(PROTECT_UPLOADS), controllers=3)
+    return Kolla(REGISTERED, controllers=3)
 
 
 @pytest.fixture(scope="module")
@@ -187,13 +184,3 @@ def test_the_download_check_notices_a_missing_file_of_a_hidden_and_deactivated_i
     kolla.hosts[0].run(f"podman exec glance_api rm /var/lib/glance/images/{image}")
     # This is the exit code of xargs when a command has failed.
     assert "all images are served" not in check_downloads(code=123).splitlines()
-
-
-def test_haproxy_answers_only_uploads_with_500_when_no_controller_serves(kolla, images):
-    def status(method, path):
-        return requests.request(method, f"{services.ENDPOINT}/v2/{path}", data=b"data", timeout=120).status_code
-
-    image = images.tenant.create()
-    kolla.hosts[0].run("systemctl stop kolla-glance_api-container")
-    wait_until(lambda: status("GET", f"images/{image}/file") == 503, "HAProxy reaches no controller")
-    assert [status("PUT", f"images/{image}/{target}") for target in ("file", "stage", "tags/new")] == [500, 500, 503]

@@ -12,13 +12,10 @@ from types import SimpleNamespace
 
 import hosts
 import pytest
-import requests
 import services
 import templates
 import yaml
 from hosts import GLIMPSE_IMAGE, HERE, SHARED, STATE, VIP, Host, run, start, wait_until
-from kolla_cloud import HAPROXY
-from markdown import read_page
 from pods import run_pod
 
 CERTIFICATES = STATE / "certificates"
@@ -105,28 +102,6 @@ def test_node_starts_on_kollas_files(host, release, distribution, tls):
     options += " -e KOLLA_CONFIG_STRATEGY=COPY_ALWAYS -e http_proxy= -e https_proxy= -e no_proxy=localhost"
     host.run(f"podman run {options} {GLIMPSE_IMAGE}")
     expect_serving(host, f"{scheme}://{config['DEFAULT']['bind_host']}:{config['DEFAULT']['bind_port']}")
-
-
-@pytest.mark.parametrize("release", templates.KOLLA_RELEASES)
-def test_the_guides_lines_make_haproxy_answer_only_uploads_with_500(host, release):
-    # Version 22 is release 2026.1. The guide's second form is for the earlier ones.
-    form = 0 if int(release.split(".")[0]) >= 22 else 1
-    block = read_page("docs/deploy.md").block("Restart without failing uploads", form, "yaml")
-    default, changed = templates.render_kolla_haproxy(release, host.address, yaml.safe_load(block.text))
-    assert set(default.read_text().splitlines()) < set(changed.read_text().splitlines())
-
-    def status(method, path):
-        return requests.request(method, f"{services.ENDPOINT}/v2/images/1/{path}", data=b"data", timeout=60).status_code
-
-    (STATE / "kolla-haproxy.cfg").write_text(HAPROXY)
-    haproxy = start(f"haproxy-{release}", f"exec haproxy -db -f {STATE}/kolla-haproxy.cfg -f {changed}")
-    try:
-        wait_until(lambda: run(f"curl -s -w ok {services.ENDPOINT}"), "HAProxy starts")
-        assert status("GET", "file") == 503
-        assert [status("PUT", target) for target in ("file", "stage", "tags/new")] == [500, 500, 503]
-    finally:
-        haproxy.terminate()
-        haproxy.wait(60)
 
 
 def passes_probe(host, probe):
