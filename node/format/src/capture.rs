@@ -45,6 +45,11 @@ impl Region {
         self.data.len() == self.length
     }
 
+    /// Returns the offset of the first byte that is still missing, if there is one.
+    pub(crate) fn next_offset(&self) -> Option<u64> {
+        (!self.is_complete()).then(|| self.start.saturating_add(self.data.len() as u64))
+    }
+
     /// Returns the bytes captured so far.
     pub(crate) fn data(&self) -> &[u8] {
         &self.data

@@ -30,6 +30,7 @@ mod not_a_disk;
 pub mod qcow2;
 mod qed;
 pub mod qemu_img;
+mod ranges;
 mod vdi;
 mod vhd;
 mod vhdx;
@@ -158,6 +159,11 @@ trait Detector: Send {
     fn finish(&mut self) -> Option<Detection>;
     /// Returns the number of bytes that the detector has buffered.
     fn buffered_bytes(&self) -> usize;
+    /// Returns the offset of the next byte that the detector needs, given that the stream is at `position`. A detector
+    /// that needs only a header and a footer returns `None`, because those are always read (`ranges`).
+    fn next_offset(&self, _position: u64) -> Option<u64> {
+        None
+    }
 }
 
 /// A detector's conclusion about the stream so far.

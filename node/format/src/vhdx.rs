@@ -90,6 +90,19 @@ impl Detector for Vhdx {
             Self::Items { parameters, size } => parameters.data().len() + size.data().len(),
         }
     }
+
+    fn next_offset(&self, _position: u64) -> Option<u64> {
+        match self {
+            Self::Magic(region)
+            | Self::RegionTable(region)
+            | Self::SecondTable { table: region, .. }
+            | Self::Metadata { table: region, .. } => region.next_offset(),
+            Self::Items { parameters, size } => {
+                let offsets = [parameters.next_offset(), size.next_offset()];
+                offsets.into_iter().flatten().min()
+            }
+        }
+    }
 }
 
 impl Vhdx {

@@ -153,6 +153,11 @@ impl Detector for Vmdk {
             }
         }
     }
+
+    fn next_offset(&self, position: u64) -> Option<u64> {
+        let needs_only_footer = matches!(self, Self::Sparse(sparse) if sparse.descriptor_is_safe);
+        (!needs_only_footer).then_some(position)
+    }
 }
 
 fn vmdk_descriptor_rejection(reason: &'static str) -> Detection {
