@@ -520,10 +520,9 @@ async fn authorize_and_apply_patch(
     let limits = &app.config.limits;
     attribute::check_quotas(Some(&image.attributes), &attributes, limits)?;
     attribute::check_locations(image.locations.len(), data.locations.len(), limits)?;
-    if data.status != image.status {
-        let disk_format = attributes.disk_format.as_deref();
+    if changes.iter().any(is_location) {
         patcher
-            .reject_truncated_image_file(disk_format, &data)
+            .inspect_added_locations(image, &attributes, &data)
             .await?;
     }
 

@@ -5,6 +5,7 @@ pub mod backfill;
 pub(crate) mod checks;
 mod early;
 pub mod external;
+pub mod inspection;
 mod loaded;
 pub(crate) mod pass;
 pub mod pass_progress;

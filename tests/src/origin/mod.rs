@@ -10,7 +10,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use self::faulty::FaultyServer;
+use self::faulty::{Counters, FaultyServer};
 use crate::free_port;
 
 /// The origin servers for one directory. They stop when this value is dropped.
@@ -67,6 +67,11 @@ impl Origin {
     /// Returns the number of body bytes that the faulty server has sent.
     pub fn bytes_sent(&self) -> usize {
         self.faulty.counters().sent_bytes
+    }
+
+    /// Makes the faulty server forget all requests so far, such as those that inspected a new location.
+    pub fn reset_counters(&self) {
+        *self.faulty.counters() = Counters::default();
     }
 
     /// The highest number of downloads that were in a `delay` at once.

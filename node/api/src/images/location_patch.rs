@@ -13,13 +13,13 @@ use std::{
 use glimpse_auth::Context;
 use glimpse_data::{
     copies::proof::{self, Unproven},
-    manifests::external,
+    manifests::{external, inspection::inspect_location},
     stores::{named::NamedStore, objects, references},
 };
 use glimpse_http::outbound::without_credentials;
 use glimpse_model::{
     copies::is_internal,
-    image::{Image, Location},
+    image::{Attributes, Image, Location},
     status::Status,
 };
 use glimpse_protocol::{attribute, hashes::Algorithm};
@@ -301,42 +301,63 @@ impl<'a> LocationPatcher<'a> {
         Ok(())
     }
 
-    /// Fails if the file with which an image becomes active is truncated. All locations have the same size, so the
-    /// first one stands for the others. The reads count as a name lookup, as in [`Self::query_size`].
-    pub(crate) async fn reject_truncated_image_file(
+    /// Inspects the data at each location that the patch adds to `image`, whose new state is `attributes` and `data`.
+    pub(crate) async fn inspect_added_locations(
         &self,
-        disk_format: Option<&str>,
+        image: &Image,
+        attributes: &Attributes,
         data: &ImageData,
     ) -> ApiResult<()> {
-        if external::format_needs_truncation_check(disk_format)
-            && !glimpse_data::upload::waives_new_data_checks(&self.app.config)
-            && let Some(size) = data.size
-            && let Some(location) = data.locations.first()
-            && let Some(store) = self.app.stores.get(&location.store).cloned()
-        {
+        // Once an image has a manifest, no location can give it other data.
+        let (None, Some(size)) = (data.manifest, data.size) else {
+            return Ok(());
+        };
+        let before = ImageData::from_image(image).locations;
+        for location in &data.locations {
+            if before.iter().any(|known| known.url == location.url) {
+                continue;
+            }
+            let store = self.app.stores.get(&location.store);
+            let store = store.ok_or(BadLocation::Invalid)?;
+
+            // The same patch may set the formats.
+            let mut patched = image.clone();
+            patched.attributes.clone_from(attributes);
+            let plane = Arc::clone(&self.app.plane);
+            let driver = Arc::clone(&store.store);
             let url = location.url.clone();
-            let check =
-                async move { external::check_location_not_truncated(&store, &url, size).await };
-            shares::run_url_check_with_permit(self.app, self.context, check)
+            let inspection = async move {
+                inspect_location(&plane.config, &patched, driver.as_ref(), &url, size).await
+            };
+            self.run_store_query(store, inspection)
                 .await?
                 .map_err(|refused| ApiError::bad_request(refused.to_string()))?;
         }
         Ok(())
     }
 
-    /// Asks a store for the size of the data at `url`. If the caller chooses the host, the whole query counts as one of
-    /// the project's name lookups, because each redirect needs another.
+    /// Asks a store for the size of the data at `url`.
     async fn query_size(&self, store: &NamedStore, url: &str) -> ApiResult<u64> {
-        let size = if store.store.capabilities().one_server {
-            external::size_at(self.app, store, url).await
-        } else {
-            let plane = Arc::clone(&self.app.plane);
-            let store = store.clone();
-            let url = url.to_owned();
-            let query = async move { external::size_at(&plane, &store, &url).await };
-            shares::run_url_check_with_permit(self.app, self.context, query).await?
-        };
+        let plane = Arc::clone(&self.app.plane);
+        let named = store.clone();
+        let url = url.to_owned();
+        let query = async move { external::size_at(&plane, &named, &url).await };
+        let size = self.run_store_query(store, query).await?;
         Ok(size.ok_or(BadLocation::Invalid)?)
+    }
+
+    /// Runs a query of a new location in `store`. If the caller chooses the host, the whole query counts as one of the
+    /// project's name lookups, because each redirect needs another.
+    async fn run_store_query<T: Send + 'static>(
+        &self,
+        store: &NamedStore,
+        query: impl Future<Output = T> + Send + 'static,
+    ) -> ApiResult<T> {
+        if store.store.capabilities().one_server {
+            Ok(query.await)
+        } else {
+            shares::run_url_check_with_permit(self.app, self.context, query).await
+        }
     }
 
     /// Validates a new location. It must not be a duplicate or in use, and its data must match the image's size.

@@ -10,7 +10,6 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use glimpse_format::Inspector;
 use glimpse_model::image::Image;
 use glimpse_protocol::hashes::{Algorithm, Hashers};
 use glimpse_registry::command::ImageData;
@@ -18,13 +17,13 @@ use glimpse_store::StoreError;
 
 use super::{
     checks::{is_new_data, recorded_length, strongest_hash},
+    inspection::LocationInspector,
     loaded::compute_manifest_reference,
-    pass::{choose_hash_algorithm, digests_match_record, external_inspection_rules, save_manifest},
+    pass::{choose_hash_algorithm, digests_match_record, save_manifest},
 };
 use crate::{
     download::locations::{Locations, ReadLocation},
     plane::DataPlane,
-    upload,
 };
 
 /// Why the hashes and manifest could not be recorded.
@@ -56,7 +55,7 @@ pub struct HashBackfill {
     algorithm: Algorithm,
     hashers: Hashers,
     /// Checks the disk format for safety. `None` if the image has a manifest or Glance has accepted the data.
-    inspector: Option<Inspector>,
+    inspector: Option<LocationInspector>,
 }
 
 /// Returns how many bytes of the object at `url` are the image's data, or `None` if its size rules it out.
@@ -93,10 +92,8 @@ impl HashBackfill {
             let algorithm = choose_hash_algorithm(&image, plane.config.api.hashing_algorithm);
             let needs_inspection =
                 image.manifest.is_none() && is_new_data(plane, &image, &candidate.url);
-            let inspector = needs_inspection.then(|| {
-                let rules = external_inspection_rules(&image, plane);
-                upload::allow_guest_data(Inspector::new(rules), &image)
-            });
+            let inspector =
+                needs_inspection.then(|| LocationInspector::for_full_read(&image, &plane.config));
             return Ok(Self {
                 location: candidate.clone(),
                 pieces,

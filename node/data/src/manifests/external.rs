@@ -4,30 +4,18 @@
 //! then on every chunk is verified against the manifest, so a later change at the origin is detected (OSSN-0065,
 //! OSSN-0090). If a task added the location (`jobs/locate.rs`), the hashes are recorded as well.
 
-use std::time::Duration;
-
-use futures_util::TryStreamExt as _;
-use glimpse_format::{FormatError, LengthCheck, VIRTUAL_DISK_FORMATS};
 use glimpse_http::outbound::{UrlRejected, redact_url};
 use glimpse_model::image::Image;
 use glimpse_protocol::hashes::{Algorithm, Digests};
 use glimpse_registry::{
     Error as RegistryError, View, command::ImageData, outcome::Rejection, task::Source,
 };
-use glimpse_store::StoreError;
 
 use super::loaded::{ManifestError, compute_manifest_reference};
 use crate::{plane::DataPlane, stores::named::NamedStore};
 
 /// Maximum number of attempts to update a record that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 16;
-
-/// Maximum number of ranges that are read to find out whether a file is truncated.
-const MAX_TABLE_READS: usize = 64;
-/// The size of each such range. The first one covers the header of every format.
-const TABLE_READ_BYTES: u64 = 256 << 10;
-/// The time limit for all such ranges together.
-const TABLE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that the URL filter for outgoing requests allows `url`. Stores bound to one configured server are exempt,
 /// because their URLs cannot lead anywhere else.
@@ -63,50 +51,6 @@ pub async fn size_at(plane: &DataPlane, store: &NamedStore, url: &str) -> Option
         "rejected a location"
     );
     None
-}
-
-/// Returns true if a new location of an image with this `disk_format` must pass [`check_location_not_truncated`]. A raw disk need not,
-/// because Nova adds its snapshots as locations, and a guest may write anything to its disk.
-pub fn format_needs_truncation_check(disk_format: Option<&str>) -> bool {
-    disk_format.is_some_and(|format| {
-        VIRTUAL_DISK_FORMATS.contains(&format) || matches!(format, "iso" | "ploop")
-    })
-}
-
-/// Fails if the tables of the file at `url` refer to bytes beyond its `size`. Tables that cannot be read within the
-/// limits prove nothing, so a slow or failing store causes no error.
-pub async fn check_location_not_truncated(
-    store: &NamedStore,
-    url: &str,
-    size: u64,
-) -> Result<(), FormatError> {
-    let mut check = LengthCheck::default();
-    let reading = inspect_disk_image_tables(store, url, size, &mut check);
-    drop(tokio::time::timeout(TABLE_READ_TIMEOUT, reading).await);
-    check.finish(size, false)
-}
-
-/// Passes the ranges of a file that contain its tables to `check`.
-async fn inspect_disk_image_tables(
-    store: &NamedStore,
-    url: &str,
-    size: u64,
-    check: &mut LengthCheck,
-) -> Result<(), StoreError> {
-    let mut offset = 0_u64;
-    for _ in 0..MAX_TABLE_READS {
-        let end = offset.saturating_add(TABLE_READ_BYTES).min(size);
-        let mut pieces = store.store.get(url, offset..end).await?;
-        while let Some(piece) = pieces.try_next().await? {
-            check.update(offset, &piece);
-            offset += piece.len() as u64;
-        }
-        let Some(next) = check.next_offset().filter(|next| *next < size) else {
-            break;
-        };
-        offset = next;
-    }
-    Ok(())
 }
 
 /// Writes the manifest computed from `url` to the image's record, with the hashes if a task is adding that location.

@@ -1,7 +1,7 @@
 //! Computes an image's manifest in one pass over its data. If a client will read the data, the chunks are cached along
 //! the way, so that it does not cause a second read.
 //!
-//! New data (`checks`) must match the length and all hashes in the record, and is inspected for safety like an upload.
+//! New data (`checks`) must match the length and all hashes in the record, and is inspected (`inspection`).
 //! Any other data must match the strongest digest in the record: the manifest's, or else the secure hash, or else MD5.
 //! `external` records the result.
 
@@ -15,7 +15,7 @@ use futures_util::{
     stream::{self, BoxStream, FuturesOrdered},
 };
 use glimpse_cache::{CHUNK_SIZE, ChunkBuffer, ChunkRef, Keep, Manifest, ManifestName};
-use glimpse_format::{FormatError, InspectionRules, Inspector};
+use glimpse_format::FormatError;
 use glimpse_http::outbound::redact_url;
 use glimpse_model::{
     image::{Image, ManifestRef},
@@ -29,6 +29,7 @@ use super::{
     LoadedManifest, ManifestError,
     checks::{is_new_data, strongest_hash},
     external,
+    inspection::LocationInspector,
     pass_progress::{Demand, PassProgress},
 };
 use crate::{
@@ -357,16 +358,9 @@ impl ManifestPass {
         algorithm: Algorithm,
     ) -> anyhow::Result<Result<Digests, FormatError>> {
         let image = &self.image;
-        let mut inspector = self.needs_new_data_checks(location).then(|| {
-            let rules = external_inspection_rules(image, &self.plane);
-            // The stricter checks apply only before an image is active, so that stored images stay readable.
-            let inspector = if image.status == Status::Importing {
-                upload::inspector_with_rules(rules, &self.plane.config)
-            } else {
-                Inspector::new(rules)
-            };
-            upload::allow_guest_data(inspector, image)
-        });
+        let mut inspector = self
+            .needs_new_data_checks(location)
+            .then(|| LocationInspector::for_full_read(image, &self.plane.config));
 
         let hashes = self.start_hashes(location, algorithm)?;
 
@@ -414,7 +408,7 @@ impl ManifestPass {
             }
         }
 
-        match inspector.map(Inspector::finish) {
+        match inspector.map(LocationInspector::finish) {
             Some(Ok(inspection)) => upload::warn_if_mislabeled(image, &inspection),
             Some(Err(refused)) => return Ok(Err(refused)),
             None => {}
@@ -472,15 +466,6 @@ impl ManifestPass {
             }
             Err(_) => true,
         }
-    }
-}
-
-/// Returns the inspection rules for data that was added by URL. These are an upload's safety checks, except that the
-/// data need not match its declared disk format, because Glance does not require that either.
-pub(crate) fn external_inspection_rules(image: &Image, plane: &DataPlane) -> InspectionRules {
-    InspectionRules {
-        require_match: false,
-        ..upload::rules(image, &plane.config)
     }
 }
 

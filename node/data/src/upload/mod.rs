@@ -28,7 +28,6 @@ pub mod staging;
 mod task;
 mod warm;
 
-pub(crate) use inspection::inspector_with_rules;
 pub use inspection::rules;
 pub use inspection::{
     allow_guest_data, inspector, is_whole_disk, waives_new_data_checks, warn_if_mislabeled,

@@ -1,11 +1,11 @@
 //! Runs `location_import` tasks, which attach existing external data to an image without moving it.
 //!
 //! If the request includes a hash and `locations.do_secure_hash` is set, the image becomes active once the data matches
-//! that hash. Otherwise it becomes active immediately, and any hashes are computed afterwards. The hashes are computed
-//! while the data is read to build its manifest (`node/data/src/manifests/pass.rs`), and a concurrent download shares
-//! that read.
+//! that hash. Otherwise it becomes active once the format is inspected, and any hashes are computed afterwards. The hashes
+//! are computed while the data is read to build its manifest (`node/data/src/manifests/pass.rs`), and a concurrent
+//! download shares that read.
 
-use glimpse_data::manifests::{ManifestError, external};
+use glimpse_data::manifests::{ManifestError, external, inspection::inspect_location};
 use glimpse_model::{image::Location, status::Status};
 use glimpse_registry::{
     command::ImageData,
@@ -53,20 +53,17 @@ impl ImportJob {
             .await
             .ok_or_else(invalid)?;
 
-        // An image that stays `importing` is inspected in full before it becomes active.
-        let image = self.image()?;
-        if status == Status::Active
-            && external::format_needs_truncation_check(image.attributes.disk_format.as_deref())
-            && !glimpse_data::upload::waives_new_data_checks(&self.services.config)
-        {
-            external::check_location_not_truncated(store, &location.url, size)
+        // The data of an image that stays `importing` is inspected while it is hashed.
+        let config = &self.services.config;
+        if status == Status::Active {
+            let image = self.image()?;
+            inspect_location(config, &image, store.store.as_ref(), &location.url, size)
                 .await
                 .map_err(job_failure)?;
         }
 
         let (algorithm, os_hash_value) = hash.cloned().unzip();
         // An algorithm without a value tells clients that the hash is still being computed.
-        let config = &self.services.config;
         let configured = config.api.hashing_algorithm.as_str().to_owned();
         let os_hash_algo = algorithm.or(config.locations.do_secure_hash.then_some(configured));
         let data = Box::new(ImageData {

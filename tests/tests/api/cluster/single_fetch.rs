@@ -89,6 +89,7 @@ async fn cluster_reads_origin_once() {
         &origin.faulty_url("close:2500000", "image"),
     )
     .await;
+    origin.reset_counters();
     download_whole(&nodes, &id, &data, CLIENTS).await;
     assert_eq!(origin.bytes_sent(), data.len());
     // This time the manifest is known, but no node has any chunk cached.
@@ -118,6 +119,7 @@ async fn both_cache_tiers_serve_peers_over_tls() {
         let origin = Origin::start().await;
         origin.put("image", &data);
         let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+        origin.reset_counters();
         download_whole(&nodes, &id, &data, 6).await;
         // A node that received a damaged or incomplete chunk would have read it from the origin.
         assert_eq!(origin.bytes_sent(), data.len(), "cache.memory = {memory}");
@@ -132,6 +134,7 @@ async fn chunks_cached_on_peer_are_not_read_from_store() {
     let data = random_bytes(8 * MIB, 4);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+    origin.reset_counters();
     download_whole(&nodes[..1], &id, &data, 1).await;
     // Leave the chunks on only one node, and restart the others so that they forget what their peers have cached.
     clear_caches(&nodes[1..]).await;
@@ -150,6 +153,7 @@ async fn peers_share_serving_of_popular_chunk() {
     let data = random_bytes(MIB, 5);
     origin.put("image", &data);
     let id = create_with_location(&nodes[0].client(), &origin.faulty_url("ok", "image")).await;
+    origin.reset_counters();
     for node in &nodes {
         download_whole(std::slice::from_ref(node), &id, &data, 1).await;
     }

@@ -131,6 +131,7 @@ async fn shared_origin_read_survives_client_disconnects() {
     let data = random_bytes(3 * MIB + 77, 13);
     origin.put("image", &data);
     let id = create_with_location(&client, &origin.faulty_url("mixed:600000", "image")).await;
+    origin.reset_counters();
     for round in ["unknown", "known"] {
         let before = origin.bytes_sent();
         join_clients(spawn_clients(&node, &id, &data, 0..CLIENTS)).await;
@@ -169,6 +170,7 @@ async fn killing_fetching_node_causes_bounded_rereads() {
         let origin = Origin::start().await;
         origin.put("image", &data);
         let id = create_with_location(&nodes[0].client(), &origin.faulty_url(fault, "image")).await;
+        origin.reset_counters();
         if is_known {
             let all = async || read(&nodes[0].client(), &id, &data, &(0..data.len())).await;
             eventually("a first download", all).await;

@@ -319,7 +319,11 @@ async fn one_project_cannot_exhaust_manifest_builds() {
         );
         stalled.push(download);
     }
-    let refused = add(&greedy_client(&node), origin.faulty_url("stall:1", "image")).await;
+    let refused = add(
+        &greedy_client(&node),
+        origin.faulty_url("stall:500000", "image"),
+    )
+    .await;
     greedy_client(&node).download(&refused).await.expect(503);
     for (number, other) in other_clients(&node).iter().enumerate() {
         origin.put(&number.to_string(), "data");

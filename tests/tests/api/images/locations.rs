@@ -680,8 +680,8 @@ async fn unsafe_data_at_location_is_never_served() {
             FAILED
         );
         assert_eq!(client.show(&id).await.field("status"), "queued");
-        post_and_wait(&client, &id, &url, None).await;
-        client.download(&id).await.expect(503);
+        assert_eq!(post_and_wait(&client, &id, &url, None).await, FAILED);
+        client.download(&id).await.expect(204);
     }
 }
 
@@ -735,18 +735,24 @@ async fn both_waivers_admit_truncated_location() {
 }
 
 #[tokio::test]
-async fn truncated_raw_location_stays_readable() {
-    let (node, origin) = start().await;
-    let client = node.client();
+async fn accepted_location_stays_readable_under_stricter_rules() {
+    let mut node = setup().with_both_waivers().start().await;
+    let origin = Origin::start().await;
     let cut = samples::iso()[..60_000].to_vec();
     origin.put("cut", &cut);
-    let id = client.create_queued(json!({})).await;
-    post_and_wait(&client, &id, &origin.url("cut"), None).await;
-    assert!(client.download(&id).await.expect(200).body == cut);
+    let id = node.client().create_queued(json!({})).await;
+    add_location(&node.client(), &id, location_json(&origin.url("cut")))
+        .await
+        .expect(200);
+
+    node.stop().await;
+    node.configure("image_format.require_image_format_match", true);
+    node.restart().await;
+    assert!(node.client().download(&id).await.expect(200).body == cut);
 }
 
 #[tokio::test]
-async fn location_is_accepted_when_truncation_check_stalls() {
+async fn location_is_accepted_when_its_inspection_stalls() {
     let (node, origin) = start().await;
     let client = node.client();
     origin.put("image", samples::iso());

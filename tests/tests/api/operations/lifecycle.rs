@@ -224,7 +224,7 @@ async fn stalled_prefetch_does_not_delay_shutdown() {
         .await;
     let client = node.client();
     let id = client.create_queued(json!({})).await;
-    let location = json!({"url": origin.faulty_url("stall:1", "image"), "metadata": {}});
+    let location = json!({"url": origin.faulty_url("stall:500000", "image"), "metadata": {}});
     let change = json!([{"op": "add", "path": "/locations/-", "value": location}]);
     client.patch(&id, change).await.expect(200);
     let before = origin.request_targets().len();

@@ -1,6 +1,7 @@
 //! Tests that the security checks on image data apply to every way in which data can enter an image.
 
 mod guest_data;
+mod locations;
 mod not_a_disk;
 pub(super) mod with_tools;
 

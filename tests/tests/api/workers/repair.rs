@@ -451,7 +451,8 @@ async fn slow_source_does_not_block_replicating_other_images() {
     let node = start_with_long_timeout(setup.set("workers.replicator.timeout", "2s")).await;
     let origin = Origin::start().await;
     origin.put("image", "slow");
-    let slow = create_with_location(&node.client(), &origin.faulty_url("held:0", "image")).await;
+    // The first request inspects the location.
+    let slow = create_with_location(&node.client(), &origin.faulty_url("held:1", "image")).await;
     let other = node.client().create_active(json!({}), "data").await;
     wait_for_field(&node, &other, "stores", json!("local,second")).await;
     node.wait_for_log("slower than workers.replicator.min_rate")

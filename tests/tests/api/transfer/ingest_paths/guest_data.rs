@@ -185,7 +185,7 @@ async fn plugins_keep_a_snapshot_and_expand_its_compressed_file() {
     }
 }
 
-/// Nova adds a snapshot on Ceph as a location, and its data is inspected when it is first read.
+/// Nova adds a snapshot on Ceph as a location.
 #[tokio::test]
 async fn location_with_guest_data_is_served() {
     let node = start(|setup| {

@@ -111,14 +111,11 @@ async fn assert_cuts_are_refused(format: &str, script: &str, padding: usize) {
     for (&length, (status, message)) in lengths.iter().zip(&outcomes[1..]) {
         assert_refused("glance-download", length, status, message);
     }
-    if format == "raw" {
-        return;
-    }
     let origin = Origin::start().await;
     let client = plain.client();
     let (status, message) = add_location(&client, &origin, format, file).await;
     assert_eq!(status, "active", "{script}: {message}");
-    for &length in lengths.iter().filter(|length| !is_unrecognizable(**length)) {
+    for &length in lengths {
         let (status, message) = add_location(&client, &origin, format, &file[..length]).await;
         assert_refused("location", length, &status, &message);
     }
