@@ -18,6 +18,7 @@ mod node_keys;
 pub(crate) mod node_local_stores;
 mod replicas;
 mod restored_names;
+mod resumed_imports;
 mod rolling_restart;
 mod single_fetch;
 mod sparse_copies;

@@ -11,8 +11,10 @@
 //! 4. The upload records all copies with the one command that makes the image active.
 //!
 //! If the upload fails, each peer sees that in the registry and removes its own copy. `writer` connects these steps to
-//! a real node; the simulation has its own connection.
+//! a real node; the simulation has its own connection. `handover` confirms the copies of an import that another process
+//! began.
 
+pub mod handover;
 pub mod locks;
 pub mod plan;
 pub mod policy;

@@ -5,8 +5,8 @@
 //! connection tells it to discard the data. The response body is a [`CopyReply`] in JSON. If both nodes agree, the
 //! request body leaves out runs of zeros (`sparse_body`).
 //!
-//! An upload may repeat the request, because a reply was lost or because it is resumable. If the peer has the copy by
-//! then, it sends the status 208 and the same reply at once.
+//! An upload may repeat the request, because a reply was lost or because it is resumable. A resumed import repeats it
+//! for each copy that its task has recorded. If the peer has the copy, it sends the status 208 and its reply at once.
 
 use axum::body::Body;
 use glimpse_base::ImageId;

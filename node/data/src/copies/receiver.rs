@@ -3,6 +3,9 @@
 //! A delayed request to remove the copy could hit the copy of a later upload. This node therefore decides by itself: it
 //! holds a lock on the image's key until the registry shows the outcome. Uploads and imports on this node take the same
 //! lock. Only the cleanup of a dead upload or a failed import sends such a request, which `peer_server` checks first.
+//!
+//! A copy that an import task has recorded stays when the task changes hands. Its next process confirms it, and then
+//! commits it or rolls it back.
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
@@ -11,7 +14,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use glimpse_registry::{Error as RegistryError, Registry, View};
+use glimpse_base::ImageId;
+use glimpse_registry::{Error as RegistryError, Registry, View, task::Task};
 use glimpse_replication::planted::is_planted;
 use glimpse_store::{StoreError, Write};
 use tokio::{
@@ -35,13 +39,23 @@ use crate::{
 const OUTCOME_POLL: Duration = Duration::from_millis(50);
 
 /// The state of the upload or import that a copy belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum UploadState {
-    Running,
+    /// The sender's upload owns the image. If it is an import, it may have recorded a copy on this node already.
+    Running(Option<StoredCopy>),
+    /// Another process has taken over the import, which has recorded this copy on this node.
+    HandedOver(StoredCopy),
     /// The image has its data in the store.
     Recorded,
     /// The upload has ended, and the image has no data in the store.
     Failed,
+}
+
+/// How this node accepts a request.
+enum Admission {
+    /// It has the copy already.
+    Stored(StoredCopy),
+    /// It has locked the key and opened the object.
+    Opened(OwnedMutexGuard<()>, Box<dyn Write>),
 }
 
 /// One copy that this node receives.
@@ -74,13 +88,12 @@ impl IncomingCopy {
         let request = &self.request;
         let finished = &self.locks.finished;
         let key = (request.store.clone(), request.image, request.writer);
-        if let Some(stored) = finished.lock().get(&key) {
-            let reply = serde_json::to_vec(&CopyReply::Ok(stored.clone())).unwrap_or_default();
-            return drop(respond.send((ALREADY_STORED, reply).into_response()));
-        }
-
-        let (_lock, writer) = match self.lock_and_open_object().await {
-            Ok(opened) => opened,
+        let (_lock, writer) = match self.admit(&key).await {
+            Ok(Admission::Opened(lock, writer)) => (lock, writer),
+            Ok(Admission::Stored(stored)) => {
+                let reply = serde_json::to_vec(&CopyReply::Ok(stored)).unwrap_or_default();
+                return drop(respond.send((ALREADY_STORED, reply).into_response()));
+            }
             Err(error) => {
                 let failure = self.log_and_classify_failure(&error.into());
                 return drop(respond.send(failure.http_status().into_response()));
@@ -111,7 +124,8 @@ impl IncomingCopy {
                 let is_unwanted = match outcome {
                     Some(UploadState::Failed) => true,
                     Some(UploadState::Recorded) => self.is_superseded(manifest),
-                    Some(UploadState::Running) | None => false,
+                    Some(UploadState::HandedOver(recorded)) => recorded.manifest != manifest,
+                    Some(UploadState::Running(_)) | None => false,
                 };
                 if is_unwanted && !is_planted("a peer keeps the copy of a failed upload") {
                     self.remove_copy().await;
@@ -126,29 +140,52 @@ impl IncomingCopy {
         }
     }
 
-    /// Locks the key, checks that the sender's upload owns it, and opens the object.
-    async fn lock_and_open_object(
-        &self,
-    ) -> Result<(OwnedMutexGuard<()>, Box<dyn Write>), StoreError> {
+    /// Finds the copy if this node has it. Otherwise locks the key, checks that the sender's upload owns it, and opens
+    /// the object. `request_key` identifies the request among the finished copies.
+    async fn admit(&self, request_key: &(String, ImageId, u128)) -> Result<Admission, StoreError> {
         let store = &self.store;
         let image = self.request.image;
-        // Catch up first, so that the holder of the lock sees at once if its upload has ended.
+        // Catch up first, so that the holder of the lock sees at once if its upload has ended. It could otherwise
+        // remove a copy after this request has reported it.
         self.registry
             .read()
             .await
             .map_err(StoreError::unavailable)?;
+        let finished = self.locks.finished.lock().get(request_key).cloned();
+        if let Some(stored) = finished
+            && self.has_object(&stored).await?
+        {
+            return Ok(Admission::Stored(stored));
+        }
+
         let lock = lock_key(&self.locks, &store.name, image).await?;
         let state = self.read_upload_state(&self.registry.read_local());
-        if state.map_err(StoreError::unavailable)? != UploadState::Running {
+        let UploadState::Running(recorded) = state.map_err(StoreError::unavailable)? else {
             return Err(StoreError::unavailable("the upload has ended"));
+        };
+        if let Some(stored) = recorded
+            && self.has_object(&stored).await?
+        {
+            return Ok(Admission::Stored(stored));
         }
+
         // An earlier upload may have left an object, if this node was killed before it saw the outcome.
         if !quarantine_object(&self.registry, self.quarantine, store, image).await? {
             return Err(StoreError::Exists);
         }
         let key = image.to_string();
         objects::remove_key(store, &key).await?;
-        Ok((lock, store.own().put(&key, self.request.size).await?))
+        let writer = store.own().put(&key, self.request.size).await?;
+        Ok(Admission::Opened(lock, writer))
+    }
+
+    /// Returns true if the copy's object exists and has the size that the request names, if it names one.
+    async fn has_object(&self, copy: &StoredCopy) -> Result<bool, StoreError> {
+        match self.store.own().stat(&copy.url).await {
+            Ok(stat) => Ok(self.request.size.is_none_or(|size| size == stat.size)),
+            Err(StoreError::NotFound | StoreError::BadLocation) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     fn read_upload_state(&self, view: &View) -> Result<UploadState, RegistryError> {
@@ -158,16 +195,36 @@ impl IncomingCopy {
         if image.is_in(&self.store.name) {
             return Ok(UploadState::Recorded);
         }
-        let writer = match image.import.as_ref().and_then(|import| import.task) {
-            Some(task) => view
-                .task(task)?
-                .map(|task| CopyRequest::import_writer(task.id, task.run.incarnation)),
-            None => image.upload.as_ref().map(|upload| upload.id.0),
+        let (writer, recorded) = match image.import.as_ref().and_then(|import| import.task) {
+            Some(id) => {
+                let Some(task) = view.task(id)? else {
+                    return Ok(UploadState::Failed);
+                };
+                let writer = CopyRequest::import_writer(id, task.run.incarnation);
+                (Some(writer), self.copy_recorded_by(&task))
+            }
+            None => (image.upload.as_ref().map(|upload| upload.id.0), None),
         };
-        Ok(if writer == Some(self.request.writer) {
-            UploadState::Running
-        } else {
-            UploadState::Failed
+
+        if writer == Some(self.request.writer) {
+            return Ok(UploadState::Running(recorded));
+        }
+        if is_planted("a peer removes a recorded copy when its task changes hands") {
+            return Ok(UploadState::Failed);
+        }
+        Ok(recorded.map_or(UploadState::Failed, UploadState::HandedOver))
+    }
+
+    /// Returns the copy on this node that the task has recorded, but has not added to its image yet.
+    fn copy_recorded_by(&self, task: &Task) -> Option<StoredCopy> {
+        let me = self.store.elsewhere.as_ref()?.node();
+        let mut held = task.run.held.iter();
+        let data = held.find(|data| data.location.store == self.store.name)?;
+        let mut copies = data.location.copies().into_iter();
+        let copy = copies.find(|copy| copy.holder() == Some(me.as_str()))?;
+        Some(StoredCopy {
+            url: copy.url,
+            manifest: data.manifest.name,
         })
     }
 
@@ -176,8 +233,10 @@ impl IncomingCopy {
     async fn wait_for_upload_end(&self) -> Option<UploadState> {
         while self.registry.status().stopped.is_none() {
             match self.read_upload_state(&self.registry.read_local()).ok()? {
-                UploadState::Running => {}
-                ended @ (UploadState::Recorded | UploadState::Failed) => return Some(ended),
+                UploadState::Running(_) => {}
+                ended @ (UploadState::HandedOver(_)
+                | UploadState::Recorded
+                | UploadState::Failed) => return Some(ended),
             }
             sleep(OUTCOME_POLL).await;
         }

@@ -56,6 +56,18 @@ struct PendingReply {
 }
 
 impl PeerCopies {
+    /// Prepares to send copies, without choosing any peer.
+    pub(super) fn new(store: Arc<ClusteredFileStore>, request: CopyRequest) -> Self {
+        Self {
+            store,
+            request,
+            needed: 0,
+            receiving: Vec::new(),
+            spare: VecDeque::new(),
+            failures: Vec::new(),
+        }
+    }
+
     /// Opens streams to as many peers as the plan needs, and returns a writer that writes to those and to `local`.
     /// Fails if too few peers accept.
     pub async fn start(
@@ -65,12 +77,9 @@ impl PeerCopies {
         local: Box<dyn Write>,
     ) -> Result<(Box<dyn Write>, Self), TransferError> {
         let mut copies = Self {
-            store,
-            request,
             needed: plan.needed,
-            receiving: Vec::new(),
             spare: plan.peers.into(),
-            failures: Vec::new(),
+            ..Self::new(store, request)
         };
         let mut streams = Vec::new();
         while streams.len() < copies.needed {
@@ -110,7 +119,8 @@ impl PeerCopies {
                 .spare
                 .pop_front()
                 .ok_or_else(|| self.too_few_copies_error())?;
-            match self.send_stored_object_to_peer(&peer, data).await? {
+            let own = Some(&data.location);
+            match self.send_stored_object_to_peer(&peer, data, own).await? {
                 Ok(copy) => copies.push(copy),
                 Err(failure) => self.record_failure(&peer, failure),
             }
@@ -119,19 +129,27 @@ impl PeerCopies {
         location.ok_or_else(|| TransferError::Fault("a copy names no node".to_owned()))
     }
 
-    /// Sends this node's finished object to a peer. The outer error is a failure to read that object.
-    async fn send_stored_object_to_peer(
+    /// Sends `own`, this node's finished copy of `data`, to a peer that does not have one yet. The outer error is a
+    /// failure to read `own`.
+    pub(super) async fn send_stored_object_to_peer(
         &self,
         peer: &Peer,
         data: &UploadedData,
+        own: Option<&Location>,
     ) -> Result<Result<Location, CopyFailure>, StoreError> {
         let (stream, reply) = match self.open_peer_stream(peer).await {
             Ok(opened) => opened,
             Err(failure) => return Ok(Err(failure)),
         };
+        if stream.is_unneeded {
+            // Keep the stream until the reply has been read, because dropping it breaks the connection.
+            reply.is_sent.store(true, Ordering::Relaxed);
+            return Ok(self.await_verified_peer_copy(peer, reply, data).await);
+        }
+
         if data.size > 0 {
-            let local = self.store.local();
-            let mut pieces = local.get(&data.location.url, 0..data.size).await?;
+            let own = own.ok_or(StoreError::NotFound)?;
+            let mut pieces = self.store.local().get(&own.url, 0..data.size).await?;
             while let Some(piece) = pieces.try_next().await? {
                 if !stream.send(Some(piece)).await {
                     return Ok(Err(CopyFailure::Unreachable));

@@ -4,7 +4,8 @@
 //! registry task, resumes from its last recorded step, and records each further step. A killed process therefore leaves
 //! only a task that can be resumed. A crash may leave an object that was written to a store but not recorded in the
 //! task. It is under the image's key, which nothing else may use while the task holds the image, and is removed before
-//! the write is repeated, or during rollback.
+//! the write is repeated, or during rollback. The objects that an earlier process has recorded are confirmed before the
+//! commit (`glimpse_data::copies::handover`).
 //!
 //! - `work` runs the steps in order.
 //! - `fetch` downloads external data into staging, and `region` does so from another image service.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use glimpse_auth::signatures::Signature;
 use glimpse_data::{
-    copies::{protocol::CopyRequest, sender::PeerCopies, writer},
+    copies::{handover::require_task, protocol::CopyRequest, sender::PeerCopies, writer},
     stores::{named::NamedStore, objects},
     upload::{
         pipeline::{self, QuotaReservation, Received, TransferError, UploadLimits},
@@ -58,8 +58,13 @@ impl ImportJob {
         let WriteSpec { to, key, size, .. } = spec;
         let _lock = writer::lock(&self.services, to, self.image).await?;
         // Quarantine and remove any object that an earlier attempt wrote under this key but did not record.
-        if to.name != STAGING && !self.services.quarantine(to, self.image).await? {
-            return Err(StoreError::Exists.into());
+        if to.name != STAGING {
+            if !self.services.quarantine(to, self.image).await? {
+                return Err(StoreError::Exists.into());
+            }
+            // If another node has taken over the task, the object may be one that it has recorded.
+            let check = || require_task(&self.services.registry, self.id);
+            self.retry_while_registry_unavailable(check).await?;
         }
         objects::remove_key(to, key).await?;
 

@@ -3,7 +3,10 @@
 //! The task stays open until the cleanup is complete, so the rollback is resumed if the process dies.
 
 use backon::Retryable as _;
-use glimpse_data::stores::{named::NamedStore, objects};
+use glimpse_data::{
+    copies::{handover::require_task, writer},
+    stores::{named::NamedStore, objects},
+};
 use glimpse_registry::Error as RegistryError;
 use glimpse_store::StoreError;
 use tokio::time::{Instant, timeout_at};
@@ -75,11 +78,12 @@ impl ImportJob {
                 }
             } else {
                 // The directory may have hung for so long that another node has taken over and written the object.
-                let view = self.services.registry.read().await.map_err(unavailable)?;
-                let current = view.task(self.id).map_err(unavailable)?;
-                drop(view);
-                if !current.is_some_and(|task| self.owns_task(&task)) {
-                    return Ok(());
+                // If it takes over after this check, the lock keeps its copy out until the removal is over.
+                let _lock = writer::lock(&self.services, named, self.image).await?;
+                match require_task(&self.services.registry, self.id).await {
+                    Ok(_) => {}
+                    Err(RegistryError::Rejected(_)) => return Ok(()),
+                    Err(error) => return Err(unavailable(error)),
                 }
                 objects::remove_key_everywhere(named, &key).await?;
             }
@@ -125,8 +129,14 @@ impl ImportJob {
 mod tests {
     use std::time::Duration;
 
+    use bytes::Bytes;
+    use futures_util::stream;
     use glimpse_base::Timestamp;
-    use glimpse_data::testing::Fixture;
+    use glimpse_data::{
+        testing::Fixture,
+        upload::pipeline::{PreReservedQuota, TransferError},
+    };
+    use glimpse_format::Inspector;
     use glimpse_model::import::TaskId;
     use glimpse_registry::{
         command::Command,
@@ -135,41 +145,76 @@ mod tests {
     use glimpse_store::testing::put;
 
     use super::*;
+    use crate::jobs::put::WriteSpec;
+
+    /// Returns the job for a new import into the store `local`, whose task another process on `node` has claimed.
+    async fn job_with_claimed_task(rig: &Fixture, node: u64) -> ImportJob {
+        let registry = &rig.services.registry;
+        let id = TaskId::from_random(rand::random());
+        let image = rig.image().await;
+        let task = NewTask {
+            kind: TaskKind::ApiImageImport,
+            owner: None,
+            user: None,
+            request: None,
+            input: String::new(),
+            plan: Plan {
+                source: Source::Web { uri: String::new() },
+                stores: vec!["local".to_owned()],
+                must_succeed: true,
+                inject: false,
+                keep: 0,
+            },
+        };
+        let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
+        let job = ImportJob::new(&rig.services, &task.await.unwrap()).unwrap();
+        let command = TaskCommand::Claim {
+            node,
+            incarnation: 99,
+            lease_until: Timestamp(u64::MAX),
+        };
+        registry
+            .propose(Command::Task { id, command })
+            .await
+            .unwrap();
+        job
+    }
+
+    #[tokio::test]
+    async fn write_keeps_data_after_task_takeover() {
+        let rig = Fixture::open();
+        let named = rig.services.stores.get("local").unwrap();
+        let job = job_with_claimed_task(&rig, 2).await;
+        let key = job.image.to_string();
+        let stored = put(&*named.store, &key, None, &"data".into(), 4).await;
+
+        let spec = WriteSpec {
+            to: named,
+            key: &key,
+            size: None,
+            max_size: 100,
+            idle_timeout: Duration::from_secs(60),
+            inspector: Inspector::idle(),
+            algorithm: None,
+            signature: None,
+        };
+        let data = stream::iter([Ok::<_, String>(Bytes::from("other data"))]);
+        let written = job.write_object(spec, data, &PreReservedQuota, |_| Ok(()));
+        assert!(matches!(
+            written.await,
+            Err(TransferError::Registry(RegistryError::Rejected(_)))
+        ));
+        let found = named.store.stat(&stored.unwrap().url).await;
+        assert_eq!(found.unwrap().size, 4);
+    }
 
     #[tokio::test]
     async fn rollback_keeps_data_after_task_takeover() {
         let rig = Fixture::open();
-        let registry = &rig.services.registry;
         let named = rig.services.stores.get("local").unwrap();
         for (node, stays) in [(1, false), (2, true)] {
-            let id = TaskId::from_random(rand::random());
-            let image = rig.image().await;
-            let task = NewTask {
-                kind: TaskKind::ApiImageImport,
-                owner: None,
-                user: None,
-                request: None,
-                input: String::new(),
-                plan: Plan {
-                    source: Source::Web { uri: String::new() },
-                    stores: vec![named.name.clone()],
-                    must_succeed: true,
-                    inject: false,
-                    keep: 0,
-                },
-            };
-            let task = registry.begin_task(id, image, task, None, Duration::ZERO, 9);
-            let job = ImportJob::new(&rig.services, &task.await.unwrap()).unwrap();
-            let command = TaskCommand::Claim {
-                node,
-                incarnation: 99,
-                lease_until: Timestamp(u64::MAX),
-            };
-            registry
-                .propose(Command::Task { id, command })
-                .await
-                .unwrap();
-            let key = image.to_string();
+            let job = job_with_claimed_task(&rig, node).await;
+            let key = job.image.to_string();
             let stored = put(&*named.store, &key, None, &"data".into(), 4).await;
             assert_eq!(
                 job.remove_from_shared_store(named, &key).await.is_err(),

@@ -9,12 +9,14 @@ use futures_util::{StreamExt, stream};
 use glimpse_auth::signatures::Signature;
 use glimpse_base::ImageId;
 use glimpse_data::{
+    copies::handover::confirm_copies,
     manifests::recorded_length,
     stores::{named::NamedStore, objects},
 };
 use glimpse_model::image::Image;
 use glimpse_registry::{
     Error as RegistryError,
+    command::UploadedData,
     outcome::Rejection,
     task::{ImageChange, Source, Step, Task},
 };
@@ -42,6 +44,8 @@ impl ImportJob {
                 "The import into store {store} failed."
             )));
         }
+
+        let inherited = task.run.held.clone();
         let task = if task.remaining().next().is_none() {
             task
         } else if let Some((store, uri)) = self.target_if_staging_unneeded(&task)? {
@@ -55,6 +59,11 @@ impl ImportJob {
             return Err(job_failure(format!(
                 "The import failed in all stores: {stores}"
             )));
+        }
+
+        // This comes last, because the other stores may have taken hours.
+        for data in &inherited {
+            self.confirm_inherited_data(&task, data).await?;
         }
         self.remove_staged_data().await;
         let message = format!(
@@ -220,6 +229,26 @@ impl ImportJob {
             };
         }
         Ok(task)
+    }
+
+    /// Fails unless all copies exist that an earlier process has written to one store and recorded in the task.
+    async fn confirm_inherited_data(
+        &self,
+        task: &Task,
+        data: &UploadedData,
+    ) -> Result<(), JobFailure> {
+        let store = self.require_store(&data.location.store)?;
+        let timeout = self.services.config.limits.upload_lease;
+        let confirming = confirm_copies(store, task, data, timeout);
+        let Err(error) = self.unless_cancelled(confirming).await? else {
+            return Ok(());
+        };
+        // Record the failure, so that a later process finishes the rollback instead of the import.
+        let step = Step::StoreFailed {
+            store: store.name.clone(),
+        };
+        self.record_step(step).await?;
+        Err(job_failure(format!("Store {}: {error}", store.name)))
     }
 
     /// Removes the staged data. This runs before the task ends, while the image cannot be staged again. If it fails,

@@ -17,13 +17,13 @@ use crate::cluster::{
 
 /// Makes every read of a directory's marker hang, by replacing it with a FIFO. A store with one thread then completes
 /// no call at all.
-struct Hang {
+pub(super) struct Hang {
     marker: PathBuf,
     saved: PathBuf,
 }
 
 impl Hang {
-    fn begin(directory: &Path) -> Self {
+    pub(super) fn begin(directory: &Path) -> Self {
         let marker = directory.join(MARKER);
         let saved = directory.with_extension("marker");
         let fifo = directory.with_extension("fifo");
@@ -33,7 +33,7 @@ impl Hang {
         Self { marker, saved }
     }
 
-    fn end(self) {
+    pub(super) fn end(self) {
         // The waiting readers return when the last writer closes the FIFO.
         let _writer = fs::File::options()
             .read(true)
