@@ -17,7 +17,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     base_indexes::table::BaseIndexes,
     cached::tracker::CachedImageTracker,
-    copies::locks::CopyLocks,
+    copies::{directories::SharingProofs, locks::CopyLocks},
     download::{
         local_files::table::LocalFiles, outages::Outages, recents::RecentDownloads,
         runs::MultiChunkReads, sequential::SequentialReadDetector,
@@ -90,6 +90,8 @@ pub struct DataState {
     /// Locks by store and image, held while this node receives a copy from a peer and until that copy is recorded or
     /// removed.
     pub(crate) copy_locks: Arc<CopyLocks>,
+    /// Which of this node's directories are known to be shared with a peer.
+    pub(crate) sharing_proofs: SharingProofs,
     /// The upload tasks, which finish their cleanup even if the client disconnects.
     pub(crate) tasks: TaskTracker,
     /// The uploads from clients and the copies from peers that a shutdown waits for.
@@ -126,6 +128,7 @@ impl DataState {
             running_uploads: Mutex::default(),
             cleanup_locks: KeyedLocks::default(),
             copy_locks: Arc::default(),
+            sharing_proofs: SharingProofs::default(),
             tasks: TaskTracker::default(),
             incoming: RunningUploads::default(),
         }

@@ -3,6 +3,7 @@
 mod backup;
 mod build_identity;
 mod clocks;
+mod copied_directories;
 mod data_loss;
 pub(crate) mod durable_uploads;
 mod erased_disks;

@@ -2,6 +2,7 @@
 //!
 //! `roster` describes the nodes, and `policy` and `requirements` say how many of them must hold an image. The
 //! replicator uses the same three modules to restore missing copies later. `proof` guards every removal of a copy.
+//! `directories` finds out which nodes share a directory.
 //!
 //! The other modules make the first copies while an upload or import arrives:
 //!
@@ -14,6 +15,7 @@
 //! a real node; the simulation has its own connection. `handover` confirms the copies of an import that another process
 //! began.
 
+pub mod directories;
 pub mod handover;
 pub mod locks;
 pub mod plan;

@@ -258,6 +258,11 @@ impl ClusteredFileStore {
         if node == self.node() {
             return store_has_key(self.local.as_ref(), key).await;
         }
+        self.peer_has_key(node, key).await
+    }
+
+    /// Returns whether the peer `node` has an object under `key` in any of its directories.
+    pub(crate) async fn peer_has_key(&self, node: &str, key: &str) -> Result<bool> {
         let peers = self.cluster.peers(None);
         let peer = peers.iter().find(|peer| peer.name == node);
         let peer = peer.ok_or_else(|| StoreError::unavailable("the node is not a member"))?;

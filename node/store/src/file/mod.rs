@@ -10,6 +10,7 @@ mod free_space;
 mod health;
 mod location;
 mod owner;
+mod probe;
 mod spread;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,7 @@ use self::{
     disk::{Disk, Entries, File, Lock, RealDisk},
     free_space::{FreeSpace, LOG_INTERVAL},
     location::Locations,
+    probe::PROBE_PREFIX,
     write::FileWrite,
 };
 use crate::{
@@ -47,6 +49,7 @@ use crate::{
 pub use free_space::{reclaim_space, set_space_reclaimer};
 pub use health::{DirectoryFault, DirectoryHealth};
 pub use owner::{MARKER, NotOurs, Owner};
+pub use probe::Probe;
 pub use spread::SpreadStore;
 
 /// Maximum size in bytes of each piece of a download stream.
@@ -368,6 +371,7 @@ fn read_directory_listing_batch(
         };
         let entry = entry?;
         let key = match entry.name.as_str() {
+            name if name.starts_with(PROBE_PREFIX) => continue,
             name if is_valid_object_key(name) => name,
             name if name.starts_with(TEMP_PREFIX) => "",
             _ => continue,
@@ -387,7 +391,7 @@ fn remove_abandoned_uploads(disk: &dyn Disk) -> io::Result<u64> {
     let mut removed = 0;
     for entry in disk.list()? {
         let name = entry?.name;
-        if !name.starts_with(TEMP_PREFIX) {
+        if !name.starts_with(TEMP_PREFIX) && !name.starts_with(PROBE_PREFIX) {
             continue;
         }
         match remove_if_unlocked(disk, &name) {

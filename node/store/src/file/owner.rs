@@ -126,8 +126,8 @@ impl Owner {
         }
     }
 
-    /// Returns an ID that is unique to a marked directory and the same on every node that mounts it. For an older
-    /// marker without an ID, its modification time is used. Blocks.
+    /// Returns the ID of a marked directory. It is the same on every node that mounts the directory, but also in a copy
+    /// of it. For an older marker without an ID, its modification time is used. Blocks.
     pub fn directory_id(dir: &Path) -> io::Result<String> {
         let path = dir.join(MARKER);
         if let Some(id) = marker_file_field(&fs::read_to_string(&path)?, "id") {
@@ -136,6 +136,15 @@ impl Owner {
         let age = fs::metadata(&path)?.modified()?.duration_since(UNIX_EPOCH);
         // Use whole seconds, because some network file system clients see no finer timestamps.
         Ok(age.unwrap_or_default().as_secs().to_string())
+    }
+
+    /// Gives a marked directory a new ID. Its owner stays, and so does the set of files that predate the claim. Blocks.
+    pub fn renew_directory_id(dir: &Path) -> Result<(), NotOurs> {
+        let path = dir.join(MARKER);
+        let text = fs::read_to_string(&path).map_err(io_error_mapper_for_path(&path))?;
+        let owner = Self::parse_marker(&text).ok_or(NotOurs::Unknown { path })?;
+        let since = owner.check(dir)?.duration_since(UNIX_EPOCH);
+        owner.write_marker_with_cutoff(dir, since.unwrap_or_default())
     }
 
     /// Claims the directory at startup, writing the marker if needed. `known` means that the store has had a directory
@@ -185,6 +194,10 @@ impl Owner {
 
     fn write_marker(&self, dir: &Path) -> Result<(), NotOurs> {
         let since = newest_mtime(dir).map_err(io_error_mapper_for_path(dir))?;
+        self.write_marker_with_cutoff(dir, since)
+    }
+
+    fn write_marker_with_cutoff(&self, dir: &Path, since: Duration) -> Result<(), NotOurs> {
         // The time and process ID keep the temporary marker's name and the directory's ID distinct from another node's.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let nanos = now.unwrap_or_default().as_nanos();
@@ -320,6 +333,20 @@ mod tests {
         assert!(!temp.path().join("not").exists());
         owner("c").claim(&deep, false).unwrap();
         owner("c").check(&deep).unwrap();
+    }
+
+    #[test]
+    fn directory_with_new_id_keeps_its_owner_and_its_files() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path();
+        owner("a").claim(dir, false).unwrap();
+        fs::write(dir.join("put"), "").unwrap();
+        let id = Owner::directory_id(dir).unwrap();
+
+        Owner::renew_directory_id(dir).unwrap();
+        assert_ne!(Owner::directory_id(dir).unwrap(), id);
+        let since = owner("a").check(dir).unwrap();
+        assert!(!Owner::file_predates_claim(dir, "put", since).unwrap());
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::{
     framework::member_faults::Needs,
 };
 
-/// How often to check whether a directory has returned.
+/// How often to check whether a directory has returned or has another ID.
 const DIRECTORY_POLL: Duration = Duration::from_secs(1);
 
 /// The worker that writes this node's heartbeat and tracks which other nodes are silent.
@@ -28,8 +28,8 @@ pub(crate) struct HeartbeatWorker {
     has_written: bool,
     /// The IDs of each file store's directories, and when they were last read.
     last_read: BTreeMap<String, (BTreeSet<String>, Instant)>,
-    /// The file stores whose directories were missing from the last heartbeat.
-    missing: Vec<String>,
+    /// The IDs of each file store's directories in the last heartbeat. The set is empty if they were missing.
+    reported: BTreeMap<String, BTreeSet<String>>,
     /// Whether the next heartbeat is ahead of its time, and so does not count as one that other nodes have missed.
     is_early: bool,
 }
@@ -41,15 +41,19 @@ impl HeartbeatWorker {
             storage,
             has_written: false,
             last_read: BTreeMap::new(),
-            missing: Vec::new(),
+            reported: BTreeMap::new(),
             is_early: false,
         })
     }
 
     async fn write_heartbeat(&mut self) -> Result<(), Error> {
         let registry = &self.storage.registry;
+        // A member that is too far behind to serve reads must count as down, so that others take over its work. It
+        // would also compare the IDs of its directories with outdated ones.
+        registry.confirm().await?;
+
         let roster = self.storage.roster(&registry.read_local())?;
-        let mut disks = BTreeMap::new();
+        let mut disks = BTreeMap::<String, BTreeSet<String>>::new();
         for (name, named) in &self.storage.stores.by_name {
             if named.elsewhere.is_none() {
                 continue;
@@ -65,16 +69,14 @@ impl HeartbeatWorker {
                 // The peers replace the copies of a missing directory. Give it as long to return as a stopped node.
                 ids.clone_from(known);
             } else if let Some(shared) = last_shared_directories(&roster, name) {
-                // Only the mount is lost. Without this node's report, the share would look like a peer's own disk, and
-                // uploads to it would wait for a second copy.
+                // Only the mount is lost, or the nodes that share it are down. Without this node's report, the share
+                // would look like a peer's own disk, and uploads to it would wait for a second copy.
                 ids.clone_from(shared);
             }
             disks.insert(name.clone(), ids);
         }
-        self.missing = disks
-            .extract_if(.., |_, ids| ids.is_empty())
-            .map(|(name, _)| name)
-            .collect();
+        self.reported.clone_from(&disks);
+        disks.retain(|_, ids| !ids.is_empty());
 
         let mut full: BTreeSet<String> = {
             let mut full = self.storage.worker_state.full_stores.lock();
@@ -94,8 +96,6 @@ impl HeartbeatWorker {
 
         let has_torn_write = self.storage.machine.has_torn_write().await;
 
-        // A member that is too far behind to serve reads must count as down, so that others take over its work.
-        registry.confirm().await?;
         let heartbeat = Heartbeat {
             time: registry.time(),
             disks,
@@ -109,17 +109,18 @@ impl HeartbeatWorker {
             .await
     }
 
-    /// Resolves once a missing directory has returned. Uploads to it fail until a heartbeat lists it again.
-    async fn wait_for_directory(&self) {
-        while !self.missing.is_empty() {
+    /// Resolves once a missing directory has returned, or a directory has another ID. Until the next heartbeat, uploads
+    /// to it fail, or the nodes are wrong about who shares it.
+    async fn wait_for_directory_change(&self) {
+        loop {
             tokio::time::sleep(DIRECTORY_POLL).await;
-            for name in &self.missing {
-                if !self.storage.machine.disks(name).await.is_empty() {
+            for (name, reported) in &self.reported {
+                let ids = self.storage.machine.disks(name).await;
+                if !ids.is_empty() && ids != *reported {
                     return;
                 }
             }
         }
-        std::future::pending().await
     }
 
     fn track_missed_heartbeats(&self) -> Result<(), Error> {
@@ -180,7 +181,7 @@ impl Worker for HeartbeatWorker {
         } else {
             config.first_backoff.min(interval)
         };
-        self.is_early = tokio::time::timeout(pause, self.wait_for_directory())
+        self.is_early = tokio::time::timeout(pause, self.wait_for_directory_change())
             .await
             .is_ok();
     }

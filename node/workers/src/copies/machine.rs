@@ -7,14 +7,16 @@ use futures_util::future::BoxFuture;
 use glimpse_base::concurrency::spawn_blocking;
 use glimpse_cache::{ChunkName, ChunkRef, Manifest};
 use glimpse_data::{
-    copies::policy::CopyPolicy, manifests::ManifestError, peers, services::Services,
+    copies::{directories::directory_ids, policy::CopyPolicy},
+    manifests::ManifestError,
+    peers,
+    services::Services,
 };
 use glimpse_model::image::Image;
 use glimpse_store::{
     Store, StoreError,
-    file::{self, FileStore, Owner},
+    file::{self, FileStore},
 };
-use tokio::time::timeout;
 
 use crate::{
     copies::storage_context::{Machine, StorageContext},
@@ -119,24 +121,7 @@ impl Machine for Arc<Services> {
     }
 
     fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>> {
-        Box::pin(async move {
-            // Each call would leave one more thread stuck.
-            if self.stores.get(store).is_some_and(|it| it.health.is_hung()) {
-                return BTreeSet::new();
-            }
-            let configured = self.config.stores.iter().filter(|one| one.name == store);
-            let paths = configured
-                .flat_map(|one| one.weighted_directories().map(|(path, _)| path.to_owned()));
-            let paths = Vec::from_iter(paths);
-            let reading = spawn_blocking(move || {
-                let disks = paths.iter().map(|path| Owner::directory_id(path).ok());
-                disks.collect::<Option<_>>()
-            });
-            match timeout(self.config.cluster.timeout, reading).await {
-                Ok(Ok(Some(disks))) => disks,
-                _ => BTreeSet::new(),
-            }
-        })
+        Box::pin(directory_ids(&self.plane, store))
     }
 
     fn has_torn_write(&self) -> BoxFuture<'_, bool> {

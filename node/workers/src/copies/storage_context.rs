@@ -90,7 +90,7 @@ pub(crate) trait Machine: Send + Sync {
         nodes: &'a [u64],
     ) -> BoxFuture<'a, Option<Vec<Bytes>>>;
     /// Returns the unique IDs of this node's directories for a store. The set is empty while any of them is
-    /// unavailable.
+    /// unavailable, or may or may not be shared with a peer.
     fn disks<'a>(&'a self, store: &'a str) -> BoxFuture<'a, BTreeSet<String>>;
     /// Returns true if this node has saved a partly written (torn) end of its Raft log, or cannot list the log's files.
     fn has_torn_write(&self) -> BoxFuture<'_, bool> {

@@ -417,12 +417,14 @@ async fn shared_directory_needs_no_second_copy() {
     let first = client.create_active(json!({}), "first").await;
     nodes[1].kill();
     let second = client.create_active(json!({}), "second").await;
-    let entries = fs::read_dir(shared.path().join("images")).unwrap();
-    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert_eq!(
-        BTreeSet::from_iter(names),
-        BTreeSet::from([glimpse_tests::MARKER.to_owned(), first, second])
-    );
+    let expected = BTreeSet::from([glimpse_tests::MARKER.to_owned(), first, second]);
+    // The first node may be in the middle of testing whether the directory is shared.
+    eventually("only the marker and one file for each image", async || {
+        let entries = fs::read_dir(shared.path().join("images")).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        (BTreeSet::from_iter(names) == expected).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
