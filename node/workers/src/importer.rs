@@ -210,7 +210,7 @@ impl Importer {
 
 /// Returns true if this node may try to claim the task: it is unclaimed, belongs to this node, or its lease has
 /// expired. The registry makes the final decision.
-fn may_claim_task(task: &Task, node: u64, now: u64) -> bool {
+pub(crate) fn may_claim_task(task: &Task, node: u64, now: u64) -> bool {
     let run = &task.run;
     run.incarnation == 0 || run.node == node || now > run.lease_until.0
 }

@@ -90,23 +90,7 @@ enum Task {
         dry_run: bool,
     },
     /// Run whole clusters with faults in one thread each, from seeds
-    Simulate {
-        /// How many; each is another cluster with other faults
-        #[arg(long, value_name = "N", default_value_t = 500)]
-        seeds: u64,
-        /// The first one. With `--seeds 1` it repeats one run
-        #[arg(long, value_name = "S", default_value_t = 1)]
-        seed: u64,
-        /// With stores whose copies are lost and rot, and the workers that heal them
-        #[arg(long)]
-        healing: bool,
-        /// Lose one node's disk at a step of an upload that writes two copies
-        #[arg(long, conflicts_with = "healing")]
-        disk_loss: bool,
-        /// Check retention with a wrong clock, read errors and simultaneous commands
-        #[arg(long, conflicts_with_all = ["healing", "disk_loss"])]
-        expiry: bool,
-    },
+    Simulate(simulation::Simulate),
     /// Run one table of measurements beside its peers
     Bench(Bench),
     /// Build the deb, the rpm, the tarball and the container image
@@ -192,16 +176,8 @@ fn main() -> ExitCode {
             let selected = Vec::from_iter(stages::CI.stages);
             run_stages(&selected, Budget::Standard, &allow_gap)
         }
-        Task::Simulate {
-            seeds,
-            seed,
-            healing,
-            disk_loss,
-            expiry,
-        } => Workspace::find()
-            .and_then(|workspace| {
-                simulation::simulate_clusters(&workspace, seed, seeds, healing, disk_loss, expiry)
-            })
+        Task::Simulate(options) => Workspace::find()
+            .and_then(|workspace| simulation::simulate_clusters(&workspace, &options))
             .map(|()| true),
         Task::Bench(options) => bench(&options),
         Task::Package(options) => package::build(&options).map(|()| true),

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use clap::Args;
 
 use crate::{
     command, git, nova,
@@ -26,6 +27,10 @@ const SICK_MEMBER_SEEDS: (u64, u64) = (4, 50);
 /// disk of each node of an upload at each step.
 const DISK_LOSS_SEEDS: (u64, u64) = (105, 2_100);
 
+/// Number of seeds for the simulation of interrupted imports: by default, and with `--full`. Each seed kills a node
+/// during ten imports.
+const IMPORT_SEEDS: (u64, u64) = (50, 1_000);
+
 /// Number of seeds for the simulation of wrong clocks and read errors: by default, and with `--full`.
 const EXPIRY_SEEDS: (u64, u64) = (50, 2_000);
 
@@ -37,9 +42,32 @@ const CLUSTER_TEST: &str = "cluster_invariants_hold_under_faults";
 const REPAIR_TEST: &str = "workers_repair_divergence_without_data_loss";
 const SICK_MEMBER_TEST: &str = "healthy_members_do_the_work_of_a_sick_one";
 const DISK_LOSS_TEST: &str = "acknowledged_images_survive_disk_loss";
+const IMPORT_TEST: &str = "interrupted_imports_keep_their_copies";
 
 /// Number of thread interleavings that each `shuttle` test explores: by default, and with `--full`.
 const SCHEDULES: (&str, &str) = ("1000", "50000");
+
+#[derive(Args)]
+pub(crate) struct Simulate {
+    /// How many; each is another cluster with other faults
+    #[arg(long, value_name = "N", default_value_t = 500)]
+    seeds: u64,
+    /// The first one. With `--seeds 1` it repeats one run
+    #[arg(long, value_name = "S", default_value_t = 1)]
+    seed: u64,
+    /// With stores whose copies are lost and rot, and the workers that heal them
+    #[arg(long)]
+    healing: bool,
+    /// Lose one node's disk at a step of an upload that writes two copies
+    #[arg(long, conflicts_with = "healing")]
+    disk_loss: bool,
+    /// Check retention with a wrong clock, read errors and simultaneous commands
+    #[arg(long, conflicts_with_all = ["healing", "disk_loss"])]
+    expiry: bool,
+    /// Kill, restart and partition nodes at random steps of imports
+    #[arg(long, conflicts_with_all = ["healing", "disk_loss", "expiry"])]
+    imports: bool,
+}
 
 /// Runs the interleaving tests and the cluster simulations. Then checks that the simulation finds every deliberately
 /// injected bug, and that the same seed reproduces the same run.
@@ -57,14 +85,17 @@ pub(crate) fn run(workspace: &Workspace, budget: Budget) -> Result<Outcome> {
         budget.select(DISK_LOSS_SEEDS),
         None,
     )?;
+    from_seeds(workspace, IMPORT_TEST, 1, budget.select(IMPORT_SEEDS), None)?;
     from_seeds(workspace, EXPIRY_TEST, 1, budget.select(EXPIRY_SEEDS), None)?;
     let names = [
         "planted_expiry_bugs_are_found",
         "same_seed_gives_same_expiries",
         "planted_cluster_bugs_are_found",
         "planted_copy_bugs_are_found",
+        "planted_import_bugs_are_found",
         "planted_worker_bugs_are_found",
         "same_seed_gives_same_disk_loss",
+        "same_seed_gives_same_imports",
         "same_seed_gives_same_repairs",
         "same_seed_gives_same_run",
         "acknowledging_after_one_copy_loses_an_image",
@@ -90,6 +121,7 @@ pub(crate) fn run_new_seeds(workspace: &Workspace, budget: Budget) -> Result<Out
         (CLUSTER_TEST, "", SEEDS),
         (REPAIR_TEST, " --healing", (24, 200)),
         (DISK_LOSS_TEST, " --disk-loss", (42, DISK_LOSS_SEEDS.1)),
+        (IMPORT_TEST, " --imports", (20, IMPORT_SEEDS.1)),
         (EXPIRY_TEST, " --expiry", EXPIRY_SEEDS),
     ] {
         let seeds = budget.select(seeds);
@@ -157,24 +189,20 @@ fn schedules_command(workspace: &Workspace, budget: Budget) -> Command {
     schedules
 }
 
-/// Simulates one cluster for each of `seeds` consecutive seeds, starting at `first`. With `healing`, runs the
-/// simulation in which stores and image records become inconsistent and are repaired. With `disk_loss`, runs the one in
-/// which a disk is lost during an upload. With `expiry`, runs the one with a wrong clock.
-pub(crate) fn simulate_clusters(
-    workspace: &Workspace,
-    first: u64,
-    seeds: u64,
-    healing: bool,
-    disk_loss: bool,
-    expiry: bool,
-) -> Result<()> {
-    let test = match (healing, disk_loss) {
-        (true, _) => REPAIR_TEST,
-        (false, true) => DISK_LOSS_TEST,
-        (false, false) if expiry => EXPIRY_TEST,
-        (false, false) => CLUSTER_TEST,
+/// Runs the simulation that the options select, with one cluster for each seed.
+pub(crate) fn simulate_clusters(workspace: &Workspace, options: &Simulate) -> Result<()> {
+    let test = if options.healing {
+        REPAIR_TEST
+    } else if options.disk_loss {
+        DISK_LOSS_TEST
+    } else if options.expiry {
+        EXPIRY_TEST
+    } else if options.imports {
+        IMPORT_TEST
+    } else {
+        CLUSTER_TEST
     };
-    from_seeds(workspace, test, first, seeds, None)
+    from_seeds(workspace, test, options.seed, options.seeds, None)
 }
 
 fn from_seeds(

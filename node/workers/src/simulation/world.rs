@@ -46,7 +46,7 @@ pub(super) enum Scenario {
     Registry,
     /// The nodes have their own stores, and run the workers that maintain them.
     Repair(SimStorage),
-    /// The nodes stream uploads to each other, and one of them loses its disk.
+    /// The nodes stream uploads or imports to each other. With uploads, one of them loses its disk.
     DiskLoss(SimDisks),
 }
 

@@ -3,8 +3,12 @@
 //! The code that plans, sends and receives copies (`glimpse_data::copies`) runs with its default settings. Only its
 //! `writer`, which needs threads and a real disk, is replaced by `uploads` and `node`. No worker repairs copies or
 //! removes orphans, so the checks in `oracle` see exactly what the uploads have left.
+//!
+//! `interrupted_imports` runs imports on the same nodes, and kills nodes instead of losing a disk.
 
 mod disk;
+mod imports;
+mod interrupted_imports;
 mod network;
 mod node;
 mod oracle;
@@ -20,7 +24,7 @@ use std::{
 use glimpse_base::ImageId;
 use glimpse_replication::testing::env_number;
 
-use self::state::{Step, Victim, Violation};
+use self::state::{Step, Victim, Violation, Workload};
 pub(super) use self::{node::start, state::SimDisks};
 use super::{
     Summary, detect_injected_bugs, final_checks, on_paused_time, parallel_map, seeds,
@@ -45,7 +49,7 @@ struct DiskLossSummary {
 /// Simulates one cluster. Panics if a guarantee of the registry is violated.
 fn simulate(seed: u64) -> DiskLossSummary {
     on_paused_time(async {
-        let disks = SimDisks::new(seed);
+        let disks = SimDisks::new(seed, Workload::Uploads);
         let mut world = World::start_cluster(seed, Scenario::DiskLoss(disks.clone()));
         world.faults.exclude_replacements();
         while world.now < FAULTS_MS {
@@ -97,7 +101,7 @@ fn try_simulate(seed: u64) -> Option<DiskLossSummary> {
 
 #[test]
 fn acknowledged_images_survive_disk_loss() {
-    let seeds = seeds(Step::ALL.len() as u64);
+    let seeds = seeds(Step::OF_UPLOAD.len() as u64);
     let began = Instant::now();
     let mut losses = BTreeSet::new();
     let mut acknowledged = 0;
@@ -122,7 +126,7 @@ fn acknowledged_images_survive_disk_loss() {
     );
     assert!(acknowledged > 0, "no upload was acknowledged");
     assert!(seeds.len() == 1 || !losses.is_empty(), "no disk was lost");
-    let combinations = Step::ALL.len() * Victim::ALL.len();
+    let combinations = Step::OF_UPLOAD.len() * Victim::ALL.len();
     assert!(
         seeds.len() < 3 * combinations || losses.len() == combinations,
         "not every node has lost its disk at every step"

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     disk::DiskStore,
     network::SimPeers,
-    state::{Call, SimDisks, Step},
+    state::{Call, SimDisks, Step, Workload},
 };
 use crate::{
     copies::{
@@ -61,7 +61,7 @@ pub(super) struct CopyNode {
     pub(super) locks: Arc<CopyLocks>,
 }
 
-/// Starts a node's heartbeat, its peer port, its client and the reaper that aborts dead uploads.
+/// Starts a node's heartbeat, its peer port, its client or importer, and the reaper that aborts dead uploads.
 pub(crate) fn start(
     tasks: &mut JoinSet<()>,
     shared: &Arc<Shared>,
@@ -82,7 +82,11 @@ pub(crate) fn start(
     let heartbeat = HeartbeatWorker::new(Arc::clone(&storage)).unwrap();
     tasks.spawn(crate::spawn::run_simulated_worker(heartbeat, storage));
     tasks.spawn(workers::run_reaper(registry.clone(), Arc::clone(shared)));
-    tasks.spawn(node.clone().run_client());
+    let workload = disks.lock().workload;
+    match workload {
+        Workload::Uploads => tasks.spawn(node.clone().run_client()),
+        Workload::Imports => tasks.spawn(node.clone().run_importer()),
+    };
     // All incoming copies run inside this one task, so that they stop at the moment at which the host does.
     let calls = stream::poll_fn(move |context| calls.poll_recv(context));
     tasks.spawn(calls.for_each_concurrent(None, move |call| node.clone().receive_copy(call)));
@@ -173,7 +177,7 @@ impl CopyNode {
         running.await;
     }
 
-    /// Writes a peer's copy and its manifest. Sometimes a bit flips before the data is hashed.
+    /// Writes a peer's copy and its manifest. Sometimes a bit of an upload flips before the data is hashed.
     async fn write_copy(
         self,
         upload: u128,
@@ -182,6 +186,11 @@ impl CopyNode {
         ended: CancellationToken,
     ) -> Result<StoredCopy, CommitFailure> {
         self.disks.lock().attempt(upload).peer = Some(self.registry.node());
+        // A resumed import confirms a copy by its size, and leaves its content to the scrub.
+        let flip_chance = match self.disks.lock().workload {
+            Workload::Uploads => 0.02,
+            Workload::Imports => 0.0,
+        };
         let mut pieces = body.into_data_stream();
         let mut data = Vec::<u8>::new();
         loop {
@@ -190,7 +199,7 @@ impl CopyNode {
                 Some(None) => break,
                 Some(Some(Err(_))) | None => return Err(commit_failure(TransferError::Lost)),
             };
-            piece[0] ^= u8::from(self.disks.lock().rng.random_bool(0.02));
+            piece[0] ^= u8::from(self.disks.lock().rng.random_bool(flip_chance));
             data.extend_from_slice(&piece);
             writer.write(piece.into()).await.map_err(commit_failure)?;
         }

@@ -5,7 +5,10 @@ use glimpse_base::ImageId;
 use glimpse_model::image::Location;
 use glimpse_registry::View;
 
-use super::state::{Attempt, DiskLossState, Violation};
+use super::{
+    node::STORE,
+    state::{Attempt, DiskLossState, Violation},
+};
 
 impl DiskLossState {
     /// Records that the client is told of the upload's success, and checks that two nodes have a copy. A disk that was
@@ -47,8 +50,27 @@ impl DiskLossState {
         }
     }
 
+    /// Checks, after all imports have ended, that each image has every copy that it lists in the nodes' directories,
+    /// and at least two. Returns the number of images with such copies.
+    pub(super) fn check_imported_images(&mut self, view: &View) -> usize {
+        let mut count = 0;
+        for image in view.images_from(0, usize::MAX).unwrap() {
+            let Some(location) = image.locations.iter().find(|at| at.store == STORE) else {
+                continue;
+            };
+            let manifest = image.manifest.unwrap().name;
+            let mut attempts = self.uploads.values();
+            let attempt = attempts.find(|one| one.manifest == manifest).unwrap();
+            if self.holders(attempt, location).len() < location.copies().len().max(2) {
+                self.violations.push((Violation::MissingCopy, image.id));
+            }
+            count += 1;
+        }
+        count
+    }
+
     /// Returns the nodes that `location` names and whose disks have the attempt's exact data and its manifest.
-    fn holders(&self, attempt: &Attempt, location: &Location) -> Vec<u64> {
+    pub(super) fn holders(&self, attempt: &Attempt, location: &Location) -> Vec<u64> {
         let copies = location.copies();
         let holders = self.disks.iter().filter(|(_, disk)| {
             copies

@@ -10,6 +10,7 @@ use std::{
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use glimpse_base::ImageId;
+use glimpse_model::import::TaskId;
 use http::Request;
 use parking_lot::{Mutex, MutexGuard};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -18,7 +19,17 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// A step of an upload at which a disk may be lost.
+/// The probability that a node is interrupted at one step of an import.
+const INTERRUPTION_CHANCE: f64 = 0.12;
+
+/// How images get their data in a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Workload {
+    Uploads,
+    Imports,
+}
+
+/// A step of an upload at which a disk may be lost, or of an import at which a node may be interrupted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     BeforeFirstByte,
@@ -31,10 +42,17 @@ pub(super) enum Step {
     /// The image is active, but the client has no response.
     Committed,
     Acknowledged,
+    /// A process has claimed an import's task.
+    Claimed,
+    /// An import has finished with one store, but its task does not say so yet.
+    StoreWritten,
+    StoreRecorded,
+    /// A failed import has removed its data, but its task is still open.
+    RolledBack,
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const OF_UPLOAD: [Self; 7] = [
         Self::BeforeFirstByte,
         Self::MidStream,
         Self::LocalFinished,
@@ -66,6 +84,10 @@ pub(super) enum Violation {
     TooFewCopies,
     /// A node has kept data that the image did not get.
     Leftover,
+    /// A copy that a running import had recorded was removed.
+    RemovedEarly,
+    /// An imported image lists a copy that does not exist, or lists only one.
+    MissingCopy,
 }
 
 /// The image data and the manifests of one node. All of it is durable.
@@ -79,7 +101,7 @@ pub(super) struct NodeDisk {
     pub(super) abandoned: BTreeSet<ImageId>,
 }
 
-/// One attempt to upload an image. No two attempts have the same data.
+/// One attempt to upload an image, or one process's work on an import. Only those of one import have the same data.
 pub(super) struct Attempt {
     pub(super) image: ImageId,
     pub(super) data: Bytes,
@@ -96,9 +118,10 @@ pub(super) type Call = (Request<Body>, oneshot::Sender<Response>);
 /// The contents of [`SimDisks`]. Nodes are identified by their Raft IDs.
 pub(super) struct DiskLossState {
     pub(super) rng: StdRng,
+    pub(super) workload: Workload,
     /// The disks of all nodes. The lost disk stays here as it was at the moment of its loss.
     pub(super) disks: BTreeMap<u64, NodeDisk>,
-    /// The attempts, by upload ID.
+    /// The attempts, by the number with which they write copies.
     pub(super) uploads: BTreeMap<u128, Attempt>,
     /// The peer port of each node. It is closed while the node is down.
     pub(super) ports: BTreeMap<u64, mpsc::UnboundedSender<Call>>,
@@ -110,14 +133,20 @@ pub(super) struct DiskLossState {
     pub(super) victim: Victim,
     /// No disk is lost before this time, so that earlier images are at stake too.
     not_before: Instant,
-    /// The node that is to lose its disk now.
+    /// The node that is to lose its disk now, or to be interrupted.
     pub(super) due: Option<u64>,
     /// The node that has lost its disk.
     pub(super) lost: Option<u64>,
     /// Whether clients may start new uploads.
     pub(super) is_open: bool,
-    /// Each client and each incoming copy holds a clone.
+    /// Each client, import job and incoming copy holds a clone.
     pub(super) busy: Arc<()>,
+    /// The imports for which a process has begun to confirm the copies of an earlier one.
+    pub(super) checked_tasks: BTreeSet<TaskId>,
+    /// How many such confirmations have succeeded.
+    pub(super) confirmations: usize,
+    /// The imports that may lack a recorded copy, because the simulation or a rollback has removed it.
+    pub(super) disturbed_tasks: BTreeSet<TaskId>,
     pub(super) violations: Vec<(Violation, ImageId)>,
 }
 
@@ -127,22 +156,26 @@ pub(crate) struct SimDisks(Arc<Mutex<DiskLossState>>);
 
 impl SimDisks {
     /// Creates the state. Any 21 consecutive seeds choose every combination of a step and a victim.
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64, workload: Workload) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         Self(Arc::new(Mutex::new(DiskLossState {
             not_before: Instant::now() + Duration::from_millis(rng.random_range(500..2500)),
             rng,
+            workload,
             disks: BTreeMap::new(),
             uploads: BTreeMap::new(),
             ports: BTreeMap::new(),
             cut_links: BTreeSet::new(),
             delay: 0,
-            step: Step::ALL[seed as usize % Step::ALL.len()],
+            step: Step::OF_UPLOAD[seed as usize % Step::OF_UPLOAD.len()],
             victim: Victim::ALL[seed as usize % Victim::ALL.len()],
             due: None,
             lost: None,
             is_open: true,
             busy: Arc::default(),
+            checked_tasks: BTreeSet::new(),
+            confirmations: 0,
+            disturbed_tasks: BTreeSet::new(),
             violations: Vec::new(),
         })))
     }
@@ -175,7 +208,21 @@ impl DiskLossState {
         self.uploads.get_mut(&upload).unwrap()
     }
 
+    fn choose_node_to_interrupt(&mut self, writer: u128) -> Option<u64> {
+        if !self.is_open || !self.rng.random_bool(INTERRUPTION_CHANCE) {
+            return None;
+        }
+        let Attempt { sender, peer, .. } = self.uploads[&writer];
+        match peer {
+            Some(peer) if self.rng.random_bool(0.3) => Some(peer),
+            Some(_) | None => Some(sender),
+        }
+    }
+
     fn choose_victim(&mut self, step: Step, upload: u128) -> Option<u64> {
+        if self.workload == Workload::Imports {
+            return self.choose_node_to_interrupt(upload);
+        }
         if step != self.step || self.lost.is_some() || Instant::now() < self.not_before {
             return None;
         }

@@ -19,7 +19,7 @@ use glimpse_data::{
     },
 };
 use glimpse_model::{
-    image::{Image, ManifestRef, UploadId},
+    image::{Image, Location, ManifestRef, UploadId},
     status::Status,
 };
 use glimpse_registry::{
@@ -41,6 +41,31 @@ use crate::simulation::{host::LEASE, world::pause};
 const IMAGES: u128 = 8;
 /// The number of pieces in which a client sends its data.
 const PIECES: usize = 4;
+
+/// Returns new data for an image.
+pub(super) fn random_data(rng: &mut StdRng) -> Bytes {
+    let mut bytes = vec![0; PIECES * rng.random_range(8..500_usize)];
+    rng.fill_bytes(&mut bytes);
+    bytes.into()
+}
+
+/// Returns what the registry records about `bytes` at `location`.
+pub(super) fn describe_data(bytes: &[u8], location: Location) -> UploadedData {
+    let size = bytes.len() as u64;
+    UploadedData {
+        size,
+        virtual_size: None,
+        checksum: String::new(),
+        os_hash_algo: String::new(),
+        os_hash_value: String::new(),
+        manifest: ManifestRef {
+            name: manifest_name(bytes),
+            length: size,
+            chunk_size: CHUNK_SIZE,
+        },
+        location,
+    }
+}
 
 impl CopyNode {
     /// Uploads one image after another.
@@ -100,7 +125,9 @@ impl CopyNode {
         let Ok(_lock) = lock_key(&self.locks, STORE, id).await else {
             return self.abort(id, upload, CommitLeftover::Nothing).await;
         };
-        let data = match self.store_data(image, upload.0, rng).await {
+        let bytes = random_data(rng);
+        self.begin_attempt(id, upload.0, &bytes);
+        let data = match self.store_data(image, upload.0, &bytes, rng).await {
             Ok(data) => data,
             Err(failure) => return self.abort(id, upload, failure.left).await,
         };
@@ -125,27 +152,29 @@ impl CopyNode {
         }
     }
 
-    /// Writes new data to this node and to the peers that the plan needs.
-    async fn store_data(
-        &self,
-        image: &Image,
-        upload: u128,
-        rng: &mut StdRng,
-    ) -> Result<UploadedData, CommitFailure> {
-        let mut bytes = vec![0; PIECES * rng.random_range(8..500_usize)];
-        rng.fill_bytes(&mut bytes);
-        let size = bytes.len() as u64;
-        let manifest = manifest_name(&bytes);
+    /// Tells the checks which data the upload or import with the number `writer` has.
+    pub(super) fn begin_attempt(&self, image: ImageId, writer: u128, data: &Bytes) {
         let attempt = Attempt {
-            image: image.id,
-            data: Bytes::copy_from_slice(&bytes),
-            manifest,
+            image,
+            data: data.clone(),
+            manifest: manifest_name(data),
             sender: self.registry.node(),
             peer: None,
             is_acknowledged: false,
         };
-        self.disks.lock().uploads.insert(upload, attempt);
+        self.disks.lock().uploads.insert(writer, attempt);
+    }
 
+    /// Writes `bytes` to this node and to the peers that the plan needs.
+    pub(super) async fn store_data(
+        &self,
+        image: &Image,
+        upload: u128,
+        bytes: &[u8],
+        rng: &mut StdRng,
+    ) -> Result<UploadedData, CommitFailure> {
+        let size = bytes.len() as u64;
+        let manifest = manifest_name(bytes);
         let request = CopyRequest {
             store: STORE.to_owned(),
             image: image.id,
@@ -174,19 +203,7 @@ impl CopyNode {
             .report_upload_step(Step::LocalFinished, upload)
             .await;
 
-        let mut data = UploadedData {
-            size,
-            virtual_size: None,
-            checksum: String::new(),
-            os_hash_algo: String::new(),
-            os_hash_value: String::new(),
-            manifest: ManifestRef {
-                name: manifest,
-                length: size,
-                chunk_size: CHUNK_SIZE,
-            },
-            location: self.store.location(url),
-        };
+        let mut data = describe_data(bytes, self.store.location(url));
         if let Some(copies) = copies {
             let location = copies.complete(&data).await;
             let left = CommitLeftover::Perhaps;
