@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Error, Result, ensure};
 use glimpse_base::http_client::{self, Proxies};
-use glimpse_client::{Client, Login, StallPolicy};
+use glimpse_client::{Client, Login};
 use glimpse_keystone::cloud::{self, Cloud, credentials};
 use reqwest::{ClientBuilder, header::HeaderValue};
 use tokio::sync::Mutex;
@@ -81,7 +81,7 @@ impl Address {
             Token::Fixed(token)
         } else {
             let endpoint = endpoints.first().cloned();
-            let client = Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?;
+            let client = Client::new(&cloud, login, endpoint).await?;
             if endpoints.is_empty() {
                 endpoints.push(client.base().to_owned());
             }

@@ -14,13 +14,17 @@ pub enum Proxies {
     FromEnvironment,
 }
 
-/// Starts building an HTTP client. The caller adds its own timeouts.
+/// Starts building an HTTP client. The caller adds its own timeouts. TCP keepalive closes an idle connection to a
+/// server that has vanished.
 ///
 /// The client follows no redirect, because that could send credentials to another server or bypass a URI filter.
 pub fn builder(tls: ClientConfig, proxies: Proxies) -> ClientBuilder {
     let builder = reqwest::Client::builder()
         .user_agent(concat!("glimpse/", env!("CARGO_PKG_VERSION")))
         .redirect(Policy::none())
+        // Linux applies this timeout also to a live server that does not read yet. reqwest's default of 30 s would
+        // therefore cut every longer timeout of the caller short.
+        .tcp_user_timeout(None)
         .tls_backend_preconfigured(tls);
     match proxies {
         Proxies::Explicit => builder.no_proxy(),
@@ -53,4 +57,58 @@ pub fn format_causes(error: &dyn Error) -> String {
 /// Returns the causes of an error, from the outermost to the innermost.
 pub fn causes(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     successors(error.source(), |&cause| cause.source())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs,
+        net::SocketAddr,
+        os::fd::{AsRawFd as _, OwnedFd},
+    };
+
+    use rustix::{
+        net::{getpeername, sockopt},
+        process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open},
+    };
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::tls::{Trust, client_config};
+
+    /// Returns a duplicate of this process's connection to `server`. reqwest gives no access to its sockets.
+    fn find_connection_to(server: SocketAddr, process: &OwnedFd) -> Option<OwnedFd> {
+        fs::read_dir("/proc/self/fd").unwrap().find_map(|entry| {
+            let entry = entry.ok()?;
+            // A duplicate of another test's file would keep that file locked.
+            let target = fs::read_link(entry.path()).ok()?;
+            if !target.to_str()?.starts_with("socket:") {
+                return None;
+            }
+            let number = entry.file_name().to_str()?.parse().ok()?;
+            let socket = pidfd_getfd(process, number, PidfdGetfdFlags::empty()).ok()?;
+            let peer = SocketAddr::try_from(getpeername(&socket).ok()??).ok()?;
+            (peer == server).then_some(socket)
+        })
+    }
+
+    #[tokio::test]
+    async fn kernel_sets_no_limit_for_a_server_that_does_not_read() {
+        let process = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+        if pidfd_getfd(&process, process.as_raw_fd(), PidfdGetfdFlags::empty()).is_err() {
+            println!("skipped, because this container forbids pidfd_getfd");
+            return;
+        }
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let tls = client_config(Trust::Nothing, None).unwrap();
+        let client = builder(tls, Proxies::Explicit).build().unwrap();
+        let _request = tokio::spawn(client.get(format!("http://{address}")).send());
+        let _connection = listener.accept().await.unwrap();
+
+        let socket = find_connection_to(address, &process).unwrap();
+        assert_eq!(sockopt::tcp_user_timeout(&socket).unwrap(), 0);
+        assert!(sockopt::socket_keepalive(&socket).unwrap());
+    }
 }

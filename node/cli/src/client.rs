@@ -5,7 +5,7 @@ use std::{io, path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use glimpse_client::{Client, Login, StallPolicy};
+use glimpse_client::{Client, Login};
 use glimpse_keystone::cloud;
 use tokio::runtime::{Builder, Runtime};
 
@@ -131,7 +131,7 @@ impl ServerOptions {
         };
         let _notice =
             matches!(login, Login::Keystone(_)).then(|| WaitNotice::start("the login at Keystone"));
-        let client = Client::new(&cloud, login, endpoint, StallPolicy::Disconnect).await?;
+        let client = Client::new(&cloud, login, endpoint).await?;
         Ok(client.on_slow_response(|| print_message("waiting for the Image API to respond")))
     }
 

@@ -13,8 +13,7 @@ use crate::{
     login::{Keystone, Login},
     transfer::TransferError,
     transport::{
-        BufferedResponse, HttpTransport, RESPONSE_TIMEOUT, StallPolicy, format_request_error,
-        read_response,
+        BufferedResponse, HttpTransport, RESPONSE_TIMEOUT, format_request_error, read_response,
     },
 };
 
@@ -57,7 +56,6 @@ impl Client {
         cloud: &Cloud,
         login: Login,
         endpoint: Option<String>,
-        stalls: StallPolicy,
     ) -> Result<Self, ClientSetupError> {
         let (fixed_token, keystone, endpoint) = match (login, endpoint) {
             (Login::Ready(token), Some(endpoint)) => (token, None, endpoint),
@@ -81,7 +79,7 @@ impl Client {
         // Links in the API's responses already include the version.
         let base = endpoint.strip_suffix("/v2").unwrap_or(endpoint);
         Ok(Self {
-            transport: HttpTransport::new(cloud, base, stalls)?,
+            transport: HttpTransport::new(cloud, base)?,
             base: base.to_owned(),
             fixed_token,
             keystone,

@@ -19,4 +19,4 @@ pub use pages::{PAGE_SIZE, Page, Pager};
 pub use ranged::{RangeResponse, RangedImage};
 pub use record::Record;
 pub(crate) use transport::BufferedResponse;
-pub use transport::{StallPolicy, format_request_error, header_text, read_response};
+pub use transport::{format_request_error, header_text, read_response};

@@ -15,9 +15,7 @@ use serde_json::Value;
 
 use crate::{
     api::{Client, ClientSetupError, format_error_response},
-    transport::{
-        HttpTransport, RESPONSE_TIMEOUT, StallPolicy, format_request_error, read_response,
-    },
+    transport::{HttpTransport, RESPONSE_TIMEOUT, format_request_error, read_response},
 };
 
 /// How the client authenticates.
@@ -61,8 +59,7 @@ impl Login {
         let interfaces = cloud.text(&["image_interface", "interface"]);
         let interfaces = interfaces.unwrap_or("public").split(',');
         Ok(Self::Keystone(Box::new(Keystone {
-            transport: HttpTransport::new(cloud, &url, StallPolicy::Disconnect)
-                .map_err(|error| error.to_string())?,
+            transport: HttpTransport::new(cloud, &url).map_err(|error| error.to_string())?,
             url,
             request,
             project: OnceLock::new(),
@@ -141,8 +138,7 @@ impl Login {
             }
             for url in urls {
                 let login = Self::Ready(Some(token.value.clone()));
-                let client =
-                    Client::new(cloud, login, Some(url.to_owned()), StallPolicy::Disconnect);
+                let client = Client::new(cloud, login, Some(url.to_owned()));
                 clients.push((region.to_owned(), client.await?));
             }
         }

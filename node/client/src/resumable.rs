@@ -4,7 +4,10 @@
 use http::{HeaderMap, Method, StatusCode, header};
 use reqwest::RequestBuilder;
 
-use crate::{BufferedResponse, Client, header_text, transfer::TransferError};
+use crate::{
+    BufferedResponse, Client, header_text,
+    transfer::{BUSY_SERVER_TIMEOUT, TransferError},
+};
 
 /// The resumable upload to one image.
 pub struct ResumableUpload<'a> {
@@ -53,6 +56,8 @@ impl<'a> ResumableUpload<'a> {
                 .header(header::CONTENT_TYPE, "application/octet-stream")
                 .header(header::CONTENT_LENGTH, 0)
                 .header("upload-complete", "?0")
+                // Although it is empty, the request waits for its turn like any upload.
+                .timeout(BUSY_SERVER_TIMEOUT)
         });
         response.await.map_err(TransferError::Cut)
     }

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::{
     fs::File,
     io::AsyncReadExt as _,
-    time::{Instant, error::Elapsed, timeout},
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -24,8 +24,12 @@ use crate::{
     transport::{format_request_error, read_response},
 };
 
-/// A transfer that moves no data for this long is aborted.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A response whose body delivers no data for this long is aborted.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a transfer waits for a server that neither accepts data nor responds. It is long because the transfer may
+/// be waiting for its turn, which a retry would lose, or the server may be writing the whole image to another store.
+pub const BUSY_SERVER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Number of bytes that are read, hashed and sent at a time.
 const PIECE_BYTES: usize = 1 << 20;
@@ -138,8 +142,9 @@ pub async fn open_download(
         Some(range) => request.header(header::RANGE, range),
         None => request,
     };
-    let opened = timeout(STALL_TIMEOUT, client.open(Method::GET, path, with)).await;
-    opened.map_err(stall_error)?.map_err(TransferError::Cut)
+    let opened = timeout(BUSY_SERVER_TIMEOUT, client.open(Method::GET, path, with)).await;
+    let opened = opened.map_err(|_| stall_error(BUSY_SERVER_TIMEOUT))?;
+    opened.map_err(TransferError::Cut)
 }
 
 /// Streams a response body without its first `skip` bytes. The stream fails if the body stalls.
@@ -157,18 +162,15 @@ async fn read_next_response_piece(
     (mut response, skip): (Response, u64),
 ) -> Result<Option<(Bytes, (Response, u64))>, TransferError> {
     let piece = timeout(STALL_TIMEOUT, response.chunk()).await;
-    let piece = piece.map_err(stall_error)?;
+    let piece = piece.map_err(|_| stall_error(STALL_TIMEOUT))?;
     Ok(piece.map_err(TransferError::interrupted)?.map(|piece| {
         let skipped = skip.min(piece.len() as u64);
         (piece.slice(skipped as usize..), (response, skip - skipped))
     }))
 }
 
-fn stall_error(_: Elapsed) -> TransferError {
-    TransferError::Cut(format!(
-        "no data received for {} s",
-        STALL_TIMEOUT.as_secs()
-    ))
+fn stall_error(waited: Duration) -> TransferError {
+    TransferError::Cut(format!("no data received for {} s", waited.as_secs()))
 }
 
 /// Reads the next block of the file. An empty block means end of file.
@@ -262,6 +264,56 @@ impl Hashes {
             Err(format!(
                 "hash mismatch: the {name} of the data is {actual}, but the image record has {expected}"
             ))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use glimpse_keystone::cloud::Cloud;
+    use tokio::{io::AsyncWriteExt as _, net::TcpListener, time};
+
+    use super::*;
+    use crate::{Login, resumable::ResumableUpload};
+
+    /// Runs `request` against a server that responds with 204 after `delay`, and returns whether it succeeded.
+    async fn survives_wait(delay: Duration, request: impl AsyncFnOnce(Client) -> bool) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let cloud = Cloud::default();
+        let client = Client::new(&cloud, Login::Ready(None), Some(url));
+        let client = client.await.unwrap();
+
+        let server = async {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(connection.read_u8().await.unwrap());
+            }
+            // The clock is paused only for this wait, because it would also skip ahead during network I/O.
+            time::pause();
+            time::sleep(delay).await;
+            time::resume();
+            // A client that has given up may have closed the connection.
+            let response = b"HTTP/1.1 204 No Content\r\n\r\n";
+            drop(connection.write_all(response).await);
+        };
+        tokio::join!(request(client), server).0
+    }
+
+    #[tokio::test]
+    async fn transfers_wait_ten_minutes_for_their_turn() {
+        for (minutes, succeeds) in [(9, true), (11, false)] {
+            let delay = Duration::from_secs(60 * minutes);
+            let download =
+                async |client: Client| open_download(&client, "/file", None).await.is_ok();
+            assert_eq!(survives_wait(delay, download).await, succeeds);
+
+            let upload = async |client: Client| {
+                let upload = ResumableUpload::new(&client, "/image");
+                upload.begin(|request| request).await.is_ok()
+            };
+            assert_eq!(survives_wait(delay, upload).await, succeeds);
         }
     }
 }

@@ -29,29 +29,14 @@ pub fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// What happens to a connection when the server stops accepting data.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum StallPolicy {
-    /// The connection is closed after one minute.
-    Disconnect,
-    /// The connection stays open. The caller knows how long a stall may last and enforces its own timeout.
-    CallerManaged,
-}
-
 pub(crate) struct HttpTransport(reqwest::Client);
 
 impl HttpTransport {
     /// Creates an HTTP client for requests to the server at `url`.
-    pub(crate) fn new(
-        cloud: &Cloud,
-        url: &str,
-        stalls: StallPolicy,
-    ) -> Result<Self, ClientSetupError> {
+    pub(crate) fn new(cloud: &Cloud, url: &str) -> Result<Self, ClientSetupError> {
         let tls = credentials::tls_config(cloud, url).map_err(ClientSetupError::Settings)?;
-        let builder = http_client::builder(tls, Proxies::FromEnvironment)
-            .connect_timeout(CONNECT_TIMEOUT)
-            // Detects a peer that disappeared without closing the connection.
-            .tcp_user_timeout((stalls == StallPolicy::Disconnect).then_some(RESPONSE_TIMEOUT));
+        let builder =
+            http_client::builder(tls, Proxies::FromEnvironment).connect_timeout(CONNECT_TIMEOUT);
         let client = builder.build().map_err(http_client::format_request_error);
         client.map(Self).map_err(ClientSetupError::Settings)
     }

@@ -1,10 +1,10 @@
 //! Reads, hashes and sends upload data one buffer at a time.
 
-use std::{io::SeekFrom, ops::Range, path::Path, time::Duration};
+use std::{io::SeekFrom, ops::Range, path::Path};
 
 use bytes::Bytes;
 use glimpse_base::sparse;
-use glimpse_client::transfer::{Hashes, TransferError, read_piece};
+use glimpse_client::transfer::{BUSY_SERVER_TIMEOUT, Hashes, TransferError, read_piece};
 use glimpse_format::{detect_compression, detect_virtual_disk_format};
 use glimpse_protocol::delta::DeltaEntry;
 use http::header;
@@ -19,10 +19,6 @@ use crate::{
     output::{CommandError, print_message},
     progress,
 };
-
-/// How long to wait for a server that neither accepts data nor responds. It is long because the server may have to
-/// write the whole image to another store before it responds.
-const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The length of a chunk of zeros in a delta.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -110,9 +106,9 @@ impl UploadSource {
                     pumped?;
                     pumping = false;
                 }
-                () = tokio::time::sleep(STALL_TIMEOUT) => {
+                () = tokio::time::sleep(BUSY_SERVER_TIMEOUT) => {
                     if bar.position() == before {
-                        let cause = format!("no response for {} s", STALL_TIMEOUT.as_secs());
+                        let cause = format!("no response for {} s", BUSY_SERVER_TIMEOUT.as_secs());
                         break Err(TransferError::Cut(cause));
                     }
                 }

@@ -26,7 +26,7 @@ use crate::{
     Client, Record,
     images::image_api_path,
     resumable::is_upload_resumable,
-    transfer::{Hashes, STALL_TIMEOUT, TransferError},
+    transfer::{BUSY_SERVER_TIMEOUT, Hashes, STALL_TIMEOUT, TransferError},
 };
 
 /// Maximum number of bytes of image data that pass through the rate limiter at a time.
@@ -271,7 +271,8 @@ impl Transfer<'_> {
     }
 
     fn stall_timeout(&self) -> Duration {
-        STALL_TIMEOUT + Duration::from_secs(self.image.size().unwrap_or_default() / MIN_TARGET_RATE)
+        BUSY_SERVER_TIMEOUT
+            + Duration::from_secs(self.image.size().unwrap_or_default() / MIN_TARGET_RATE)
     }
 
     fn build_put_request(&self, suffix: &str) -> RequestBuilder {

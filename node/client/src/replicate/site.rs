@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 
 use super::{DataStream, Source};
 use crate::{
-    Client, ClientSetupError, Login, NO_IMAGE_API, Page, Record, StallPolicy, header_text,
+    Client, ClientSetupError, Login, NO_IMAGE_API, Page, Record, header_text,
     images::image_api_path,
     resumable::ResumableUpload,
     transfer::{TransferError, open_download, stream_response_body},
@@ -34,7 +34,7 @@ impl Client {
     ) -> Result<Self, ClientSetupError> {
         let login = Login::from_cloud(cloud).map_err(ClientSetupError::Settings)?;
         let url = url.or_else(|| login.endpoint(cloud)).map(str::to_owned);
-        let mut client = Self::new(cloud, login, url, StallPolicy::CallerManaged).await?;
+        let mut client = Self::new(cloud, login, url).await?;
         client.counts_as_use = false;
         Ok(client)
     }

@@ -17,7 +17,7 @@ use glimpse_cli::{
     json::{items, text},
     output::{CommandError, CommandResult, print_cloud_warnings, print_message},
 };
-use glimpse_client::{Client, Login, NO_IMAGE_API, StallPolicy};
+use glimpse_client::{Client, Login, NO_IMAGE_API};
 use glimpse_config::{ClusterTls, Config, EdgeSiteConfig, Problem};
 use glimpse_keystone::cloud::{self, Cloud};
 use reqwest::Method;
@@ -188,10 +188,7 @@ impl Up {
         let login = Login::from_cloud(&cloud).map_err(CommandError::Usage)?;
         let url = match self.upstream.as_deref().or_else(|| login.endpoint(&cloud)) {
             Some(url) => url.to_owned(),
-            None => Client::new(&cloud, login, None, StallPolicy::Disconnect)
-                .await?
-                .base()
-                .to_owned(),
+            None => Client::new(&cloud, login, None).await?.base().to_owned(),
         };
         // Validate the URL before it is printed, because it might contain credentials.
         if !(url.starts_with("http://") || url.starts_with("https://")) || url.contains('@') {
@@ -207,7 +204,7 @@ impl Up {
             .transpose()?;
         trust.set("cacert", ca_file.as_deref().unwrap_or_default());
         let login = Login::Ready(None);
-        let client = Client::new(&trust, login, Some(url), StallPolicy::Disconnect).await?;
+        let client = Client::new(&trust, login, Some(url)).await?;
         Ok((client, ca_file))
     }
 
