@@ -27,9 +27,6 @@ const READ_BUFFER_BYTES: usize = 64 << 10;
 /// The socket priority that Linux queues ahead of ordinary traffic (`TC_PRIO_INTERACTIVE`).
 const CONTROL_PRIORITY: u32 = 6;
 
-/// The minimum time for which a peer may accept no data of a copy before the kernel closes the connection.
-const MIN_COPY_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// The number of keepalives that may go unanswered. A full link can lose several in a row.
 const KEEPALIVE_RETRIES: u32 = 10;
 
@@ -38,8 +35,9 @@ const KEEPALIVE_RETRIES: u32 = 10;
 pub(crate) enum Traffic {
     /// Raft messages or commands, which must not wait behind image data.
     Control,
-    /// Copies of uploads. Their sender decides from the peer's health when to give up.
-    Copies,
+    /// Copies of uploads and forwarded client requests, which a busy peer may leave unread for a long time. Their
+    /// sender decides from the peer's health when to give up.
+    Uploads,
     /// Any other requests.
     Requests,
 }
@@ -98,10 +96,9 @@ pub(crate) async fn connect_for(
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
-    socket.set_tcp_user_timeout(Some(match traffic {
-        Traffic::Copies => timeout.max(MIN_COPY_TIMEOUT),
-        Traffic::Control | Traffic::Requests => timeout,
-    }))?;
+    if traffic != Traffic::Uploads {
+        socket.set_tcp_user_timeout(Some(timeout))?;
+    }
     resend_without_backoff(&stream);
     if traffic == Traffic::Control {
         // The connection also works where a sandbox refuses this.

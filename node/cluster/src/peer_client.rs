@@ -220,7 +220,8 @@ impl Cluster {
         }
     }
 
-    /// Forwards a client's request to the node that can handle it.
+    /// Forwards a client's request to the node that can handle it. An upload may have to wait for its turn there, so
+    /// this waits for as long as that node is reachable.
     pub async fn relay(
         self: &Arc<Self>,
         node: u64,
@@ -236,7 +237,12 @@ impl Cluster {
         ] {
             headers.remove(name);
         }
-        let mut response = self.call(node, RequestPurpose::Client, request).await?;
+
+        let mut response = tokio::select! {
+            biased;
+            response = self.call(node, RequestPurpose::Client, request) => response?,
+            error = self.wait_until_unreachable(node) => return Err(error),
+        };
         for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
             response.headers_mut().remove(name);
         }
@@ -251,8 +257,8 @@ impl Cluster {
     ) -> BoxFuture<'_, io::Result<SendRequest<Body>>> {
         Box::pin(async move {
             let peer = self.members.get(node).ok_or(io::ErrorKind::NotFound)?;
-            let traffic = if purpose == RequestPurpose::Copy {
-                Traffic::Copies
+            let traffic = if matches!(purpose, RequestPurpose::Copy | RequestPurpose::Client) {
+                Traffic::Uploads
             } else {
                 Traffic::Requests
             };

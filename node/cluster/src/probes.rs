@@ -254,6 +254,22 @@ impl Cluster {
         last.is_some_and(|probe| probe.error.is_some())
     }
 
+    /// Waits until a peer fails a probe or leaves the cluster, and returns the reason.
+    pub(crate) async fn wait_until_unreachable(&self, raft_id: u64) -> io::Error {
+        let since = Instant::now();
+        while self.members.get(raft_id).is_some() {
+            // An earlier failure does not count, because the peer may just have returned.
+            if let Some(probe) = self.probes.last(raft_id)
+                && probe.sent_at > since
+                && let Some(cause) = probe.error
+            {
+                return io::Error::other(cause);
+            }
+            sleep(INTERVAL).await;
+        }
+        io::Error::other("the peer has left the cluster")
+    }
+
     /// Returns the names of the peers whose last probe failed.
     pub fn unreachable_peers(&self) -> Vec<String> {
         let mut peers = self.others(None);

@@ -1,13 +1,16 @@
 //! Tests for clusters in which each node has its own local directory for a store. Data stored on one node can be
 //! served, copied, resumed and deleted through any node. These clusters keep one copy of each image.
 
+use std::{pin::pin, time::Duration};
+
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Setup, eventually, free_port, random_bytes};
+use glimpse_tests::{Node, Setup, Signal, eventually, free_port, random_bytes};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::cluster::{
     membership::{join, member_address, named_setup},
-    start_each, with_long_election_timeout,
+    start_each, wait_for_leader, with_long_election_timeout,
 };
 
 const MIB: usize = 1 << 20;
@@ -254,4 +257,43 @@ async fn resumable_upload_continues_through_any_node() {
     assert!(second.download(&id).await.expect(200).body == data);
     let state = first.show(&id).await.expect(200).json();
     assert_eq!(state["status"], Value::from("active"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_part_waits_as_long_as_its_node_is_reachable() {
+    let setup = || {
+        with_one_copy(Setup::new())
+            .set("cluster.timeout", "2s")
+            .set("limits.concurrent_uploads", 1)
+    };
+    let nodes = start_each(3, setup).await;
+    // The node with the upload gets frozen, which must not cost the cluster its leader.
+    let leader = wait_for_leader(&nodes).await;
+    let holder = &nodes[(leader + 1) % 3];
+    let (direct, other) = (holder.client(), nodes[leader].client());
+    let id = direct.create_queued(json!({})).await;
+    let begin = direct.upload_request(&id).header("upload-complete", "?0");
+    begin.body(random_bytes(MIB, 1)).send().await.expect(201);
+    let path = format!("/v2/images/{id}/uploads/current");
+
+    // The part is larger than the socket buffers, so the holder accepts no more data while the part waits.
+    let blocker = direct.create_queued(json!({})).await;
+    let blocker = holder.stalled_upload(&blocker, MIB).await;
+    let part = other
+        .call("PATCH", &path)
+        .header("content-type", "application/partial-upload")
+        .header("upload-offset", &MIB.to_string())
+        .header("upload-complete", "?0")
+        .body(random_bytes(16 * MIB, 2));
+    let mut part = pin!(part.send());
+    let early = timeout(Duration::from_secs(5), &mut part).await;
+    assert!(early.is_err(), "{early:?}");
+    holder.wait_for_queue("upload_limit", 1).await;
+    drop(blocker);
+    part.await.expect(204);
+
+    holder.signal(Signal::STOP);
+    let response = other.call("HEAD", &path).send().await;
+    holder.signal(Signal::CONT);
+    response.expect(503);
 }
