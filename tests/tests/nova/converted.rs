@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -120,6 +120,31 @@ async fn nova_cache_entry_changes_format_only_when_unused() {
     host.wait_for_state("withdrawn").await;
     assert!(fs::read(&host.entry).unwrap() == host.qcow2);
     fs::remove_dir_all(instance).unwrap();
+    host.wait_for_state("seeded").await;
+    assert!(fs::read(&host.entry).unwrap() == sparse_disk());
+}
+
+#[tokio::test]
+#[ignore = "needs qemu-img: stage nova"]
+async fn conversion_that_failed_once_is_repeated() {
+    let mut host = Host::start(&sparse_disk(), false).await;
+    host.wait_for_state("seeded").await;
+    host.edge.kill();
+
+    // The first conversion fails, as it does on a full disk.
+    let program = host.edge.folder().join("qemu-img");
+    let script = r#"#!/bin/sh
+if [ "$1" = convert ] && mkdir "$0.failed"; then exit 1; fi
+exec qemu-img "$@"
+"#;
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    host.edge
+        .configure("import.conversion.program", program.to_str().unwrap());
+    host.edge.configure("edge.nova.force_raw_images", true);
+    host.edge.restart().await;
+
+    host.edge.wait_for_log("cannot convert it").await;
     host.wait_for_state("seeded").await;
     assert!(fs::read(&host.entry).unwrap() == sparse_disk());
 }

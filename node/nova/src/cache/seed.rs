@@ -45,9 +45,12 @@ pub(super) enum SeedError {
     /// Seeding needs this many bytes of disk space, which is more than it was given.
     #[error("it needs {0} bytes of disk space")]
     NoSpace(u64),
-    /// The image failed the format check, the hash check or the conversion. Another attempt would download it in vain.
+    /// The image failed the format check or the hash check. Another attempt would download it in vain.
     #[error("{0}")]
     Refused(String),
+    /// The conversion failed, which does not tell a damaged image from a disk that was full for a moment.
+    #[error("cannot convert it with import.conversion.program: {0}")]
+    Conversion(String),
     #[error(transparent)]
     Account(#[from] AccountError),
     #[error(transparent)]
@@ -81,12 +84,12 @@ pub(super) async fn download_image_for_nova_cache(
         let image = qemu_img
             .inspect(&source, offer.source_format, vmdk_types)
             .await;
-        let image = image.map_err(conversion_failed)?;
+        let image = image.map_err(inspection_failed)?;
 
         let needed = qemu_img
             .measure(&image)
             .await
-            .map_err(conversion_failed)?
+            .map_err(inspection_failed)?
             .saturating_add(needed);
         if needed > free_space {
             return Err(SeedError::NoSpace(needed));
@@ -96,7 +99,7 @@ pub(super) async fn download_image_for_nova_cache(
         qemu_img
             .convert(&image, offer.format, &path)
             .await
-            .map_err(conversion_failed)?;
+            .map_err(SeedError::Conversion)?;
         blocking(move || fs::remove_file(source)).await?;
         check_converted_is_raw(&nova, path.clone()).await?;
     }
@@ -113,10 +116,8 @@ fn refusal_error(cause: impl ToString) -> SeedError {
     SeedError::Refused(cause.to_string())
 }
 
-fn conversion_failed(cause: String) -> SeedError {
-    SeedError::Refused(format!(
-        "cannot convert it with import.conversion.program: {cause}"
-    ))
+fn inspection_failed(cause: String) -> SeedError {
+    refusal_error(SeedError::Conversion(cause))
 }
 
 async fn create_file(path: PathBuf) -> io::Result<Arc<File>> {

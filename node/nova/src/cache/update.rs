@@ -34,6 +34,8 @@ use crate::mount::layout::ImageName;
 
 /// The longest wait before the upstream is asked again for an image that has failed.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+/// After this many failed seeds in a row, a failed conversion is final. Each attempt may download the image again.
+const MAX_CONVERSION_ATTEMPTS: u32 = 4;
 /// The longest time that a withdrawal takes while the disk is filling up.
 const URGENT_WITHDRAWAL_DELAY: Duration = Duration::from_secs(10);
 /// How many backing files stay for images that were looked up, but never opened.
@@ -455,15 +457,18 @@ impl Updater {
         free_space: u64,
         outcome: &mut Outcome,
     ) -> (State, Option<String>) {
+        let failures = self.failed_seeds.failure_count(&offer.name);
         let failure =
             self.failed_seeds
                 .last_failure_cause(&offer.name)
                 .filter(|cause| match cause {
                     SeedError::NoSpace(_) => false,
                     SeedError::Refused(_) => true,
-                    SeedError::Account(_) | SeedError::Fetch(_) | SeedError::Disk(_) => {
-                        !self.failed_seeds.is_due(&offer.name)
-                    }
+                    SeedError::Conversion(_) if failures >= MAX_CONVERSION_ATTEMPTS => true,
+                    SeedError::Conversion(_)
+                    | SeedError::Account(_)
+                    | SeedError::Fetch(_)
+                    | SeedError::Disk(_) => !self.failed_seeds.is_due(&offer.name),
                 });
         if let Some(cause) = failure {
             return (State::Failed, Some(cause.to_string()));
