@@ -92,6 +92,14 @@ pub(crate) fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T
     }
 }
 
+/// Returns true if the disk has no space left, or none for this user.
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::NOSPC | Errno::DQUOT)
+    )
+}
+
 /// Returns true for a transient error, such as a resource shortage in the process or on the disk, which says nothing
 /// about the file itself.
 pub(crate) fn is_transient_io_error(error: &io::Error) -> bool {

@@ -1,4 +1,4 @@
-//! Recognizes the file systems that differ in how they free space. The numbers are from statfs(2).
+//! Recognizes the file systems that differ in how they free space and pages. The numbers are from statfs(2).
 
 use std::fs::File;
 
@@ -11,6 +11,10 @@ const XFS: u32 = 0x5846_5342;
 
 pub(super) fn frees_space_at_once(disk: &StatFs) -> bool {
     matches!(disk.f_type as u32, EXT4 | TMPFS | XFS)
+}
+
+pub(super) fn is_known_to_drop_pages(disk: &StatFs) -> bool {
+    matches!(disk.f_type as u32, EXT4 | XFS)
 }
 
 pub(super) fn is_btrfs(file: &File) -> bool {

@@ -4,23 +4,28 @@
 //! Correctness never depends on the index. Every chunk is verified on its first read, so an entry that is missing or
 //! stale after a crash only costs a miss. The index is therefore written lazily, with one row per group of slots, and a
 //! corrupt index is discarded.
+//!
+//! After one failed write, as on a full disk, redb refuses all further work. The file is then closed, and the next
+//! write opens it again and brings it up to date. The cache works meanwhile, because only a start needs the index.
 
 use std::{
     collections::BTreeSet,
     fs,
-    io::ErrorKind,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
+use redb::{
+    Builder, Database, ReadableDatabase as _, ReadableTable as _, StorageBackend as _,
+    TableDefinition, backends::InMemoryBackend,
+};
 
 use crate::{
     chunk::{CHUNK_SIZE, ChunkName},
-    errors::{Error, is_transient_io_error, none_if_not_found},
+    errors::{Error, is_disk_full, is_transient_io_error, none_if_not_found},
 };
 
 /// The index's rows. Each covers a group of [`SLOTS_PER_GROUP`] consecutive slots, and holds for each slot its chunk's
@@ -35,6 +40,8 @@ pub(super) const SLOTS_PER_GROUP: u32 = 64;
 const ENTRY_BYTES: usize = 32 + 4;
 /// How long changes are batched before they are written. A crash can lose this window's changes, which costs misses.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a failed write. It is longer because opening the file again reads all of it.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Size of redb's own cache, in bytes.
 const REDB_CACHE: usize = 2 << 20;
 
@@ -68,7 +75,10 @@ pub(super) const PINNED_PRIORITY: u8 = u8::MAX;
 
 /// The index file, and which of its rows (groups of slots) have changed since it was last written.
 pub(super) struct Index {
-    db: Database,
+    path: PathBuf,
+    slots: u32,
+    /// The open file, or `None` if it could not be written. The lock is held during a write.
+    db: Mutex<Option<Database>>,
     changes: Mutex<Changes>,
     changed: Condvar,
     was_clean: bool,
@@ -84,21 +94,26 @@ struct Changes {
 impl Index {
     /// Opens the index and reads all of it. Also returns the recorded contents of at most the first `slots` slots.
     pub(super) fn open(path: &Path, slots: u32) -> Result<(Self, Vec<Option<IndexEntry>>), Error> {
-        let (db, entries, was_clean) = match open_and_load_index(path, slots) {
-            Ok(opened) => opened,
+        let mut opened = open_and_load_index(path, slots);
+        match &opened {
+            Ok(_) | Err(redb::Error::PreviousIo) => {}
             Err(redb::Error::DatabaseAlreadyOpen) => return Err(Error::InUse),
-            Err(error) if is_transient_shortage(&error) => {
-                return Err(Error::Disk(error.to_string()));
+            Err(redb::Error::Io(error)) if is_transient_io_error(error) => {}
+            Err(error) => opened = replace_unreadable_index(path, slots, error),
+        }
+        let (db, entries, was_clean) = match opened {
+            Ok((db, entries, was_clean)) => (Some(db), entries, was_clean),
+            Err(error) if may_be_disk_full(&error) => {
+                let (entries, was_clean) = load_copy_of_index(path, slots).unwrap_or_default();
+                (None, entries, was_clean)
             }
-            Err(error) => {
-                tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
-                none_if_not_found(fs::remove_file(path))
-                    .map_err(|error| Error::from_disk_error("index", &error))?;
-                open_and_load_index(path, slots).map_err(|error| Error::Disk(error.to_string()))?
-            }
+            Err(redb::Error::Io(error)) => return Err(Error::from_disk_error("index", &error)),
+            Err(error) => return Err(Error::Disk(error.to_string())),
         };
         let index = Self {
-            db,
+            path: path.to_owned(),
+            slots,
+            db: Mutex::new(db),
             changes: Mutex::default(),
             changed: Condvar::new(),
             was_clean,
@@ -139,16 +154,53 @@ impl Index {
         contents: impl Fn(u32) -> Option<SlotContents>,
         priorities: Option<&[u8]>,
     ) -> Result<(), Error> {
-        let groups = std::mem::take(&mut self.changes.lock().groups);
+        let mut open = self.db.lock();
+        let mut groups = std::mem::take(&mut self.changes.lock().groups);
         if groups.is_empty() && priorities.is_none() {
             return Ok(());
         }
-        let written = self.commit_slot_groups(&groups, contents, priorities);
-        if written.is_err() {
-            self.failed_writes.fetch_add(1, Ordering::Relaxed);
-            self.changes.lock().groups.extend(groups);
+
+        let db = match open.take() {
+            Some(db) => Ok(db),
+            None => self.reopen(&contents, &mut groups),
+        };
+        let written = db.and_then(|db| {
+            commit_slot_groups(&db, &groups, &contents, priorities)?;
+            Ok(db)
+        });
+        match written {
+            Ok(db) => {
+                *open = Some(db);
+                Ok(())
+            }
+            Err(error) => {
+                self.failed_writes.fetch_add(1, Ordering::Relaxed);
+                self.changes.lock().groups.extend(groups);
+                Err(Error::Disk(error.to_string()))
+            }
         }
-        written.map_err(|error| Error::Disk(error.to_string()))
+    }
+
+    /// Opens the file again, and adds every row that differs from `contents` to `groups`. The failure may have cost the
+    /// file more than its last write.
+    fn reopen(
+        &self,
+        contents: impl Fn(u32) -> Option<SlotContents>,
+        groups: &mut BTreeSet<u32>,
+    ) -> Result<Database, redb::Error> {
+        let (db, entries, _) = match open_and_load_index(&self.path, self.slots) {
+            Err(error) if is_corruption(&error) => {
+                replace_unreadable_index(&self.path, self.slots, &error)?
+            }
+            opened => opened?,
+        };
+        for slot in 0..self.slots {
+            let stored = entries.get(slot as usize).copied().flatten();
+            if stored.map(|entry| entry.contents) != contents(slot) {
+                groups.insert(slot / SLOTS_PER_GROUP);
+            }
+        }
+        Ok(db)
     }
 
     /// Writes changes in batches until [`Index::stop`] is called. `priorities` returns the eviction priority of each
@@ -158,18 +210,27 @@ impl Index {
         contents: impl Fn(u32) -> Option<SlotContents>,
         priorities: impl Fn() -> Vec<u8>,
     ) {
+        let mut is_failing = false;
         loop {
+            let delay = if is_failing { RETRY_DELAY } else { BATCH_DELAY };
             let mut changes = self.changes.lock();
             self.changed
                 .wait_while(&mut changes, |c| c.groups.is_empty() && !c.stop);
             self.changed
-                .wait_while_for(&mut changes, |c| !c.stop, BATCH_DELAY);
+                .wait_while_for(&mut changes, |c| !c.stop, delay);
             let stop = changes.stop;
             drop(changes);
+
             let priorities = stop.then(&priorities);
-            if let Err(error) = self.write_dirty_rows(&contents, priorities.as_deref()) {
-                tracing::warn!(%error, "the cache's index could not be written");
+            let written = self.write_dirty_rows(&contents, priorities.as_deref());
+            match &written {
+                Err(error) if !is_failing => {
+                    tracing::warn!(%error, "the cache's index could not be written");
+                }
+                Ok(()) if is_failing => tracing::info!("the cache's index can be written again"),
+                Ok(()) | Err(_) => {}
             }
+            is_failing = written.is_err();
             if stop {
                 return;
             }
@@ -181,54 +242,58 @@ impl Index {
         self.changes.lock().stop = true;
         self.changed.notify_all();
     }
+}
 
-    fn commit_slot_groups(
-        &self,
-        groups: &BTreeSet<u32>,
-        contents: impl Fn(u32) -> Option<SlotContents>,
-        priorities: Option<&[u8]>,
-    ) -> Result<(), redb::Error> {
-        let mut transaction = self.db.begin_write()?;
-        transaction.set_quick_repair(true);
-        if let Some(priorities) = priorities {
-            let mut table = transaction.open_table(PRIORITIES)?;
-            let mut all = priorities.to_vec();
-            // A pool that is still shrinking has slots beyond the end of `priorities`. Keep their stored priorities.
-            if let Some(before) = table.get(())? {
-                all.extend(before.value().iter().skip(priorities.len()));
-            }
-            table.insert((), all.as_slice())?;
-            transaction.open_table(CLEAN_SHUTDOWN)?.insert((), true)?;
+fn commit_slot_groups(
+    db: &Database,
+    groups: &BTreeSet<u32>,
+    contents: impl Fn(u32) -> Option<SlotContents>,
+    priorities: Option<&[u8]>,
+) -> Result<(), redb::Error> {
+    let mut transaction = db.begin_write()?;
+    transaction.set_quick_repair(true);
+    if let Some(priorities) = priorities {
+        let mut table = transaction.open_table(PRIORITIES)?;
+        let mut all = priorities.to_vec();
+        // A pool that is still shrinking has slots beyond the end of `priorities`. Keep their stored priorities.
+        if let Some(before) = table.get(())? {
+            all.extend(before.value().iter().skip(priorities.len()));
         }
-        {
-            let mut table = transaction.open_table(GROUPS)?;
-            let mut row = Vec::with_capacity(SLOTS_PER_GROUP as usize * ENTRY_BYTES);
-            for group in groups {
-                row.clear();
-                let first = group.saturating_mul(SLOTS_PER_GROUP);
-                for slot in first..first.saturating_add(SLOTS_PER_GROUP) {
-                    let SlotContents { name, len } = contents(slot).unwrap_or(SlotContents {
-                        name: ChunkName([0; 32]),
-                        len: 0,
-                    });
-                    row.extend(name.0);
-                    row.extend(len.to_le_bytes());
-                }
-                table.insert(group, row.as_slice())?;
-            }
-        }
-        Ok(transaction.commit()?)
+        table.insert((), all.as_slice())?;
+        transaction.open_table(CLEAN_SHUTDOWN)?.insert((), true)?;
     }
+    {
+        let mut table = transaction.open_table(GROUPS)?;
+        let mut row = Vec::with_capacity(SLOTS_PER_GROUP as usize * ENTRY_BYTES);
+        for group in groups {
+            row.clear();
+            let first = group.saturating_mul(SLOTS_PER_GROUP);
+            for slot in first..first.saturating_add(SLOTS_PER_GROUP) {
+                let SlotContents { name, len } = contents(slot).unwrap_or(SlotContents {
+                    name: ChunkName([0; 32]),
+                    len: 0,
+                });
+                row.extend(name.0);
+                row.extend(len.to_le_bytes());
+            }
+            table.insert(group, row.as_slice())?;
+        }
+    }
+    Ok(transaction.commit()?)
 }
 
 type Loaded = (Database, Vec<Option<IndexEntry>>, bool);
 
+fn database_builder() -> Builder {
+    let mut builder = Database::builder();
+    builder.set_cache_size(REDB_CACHE);
+    // Report a corrupt file as an error when it is opened, instead of panicking later.
+    builder.set_check_integrity_on_open(true);
+    builder
+}
+
 fn open_and_load_index(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
-    let db = Database::builder()
-        .set_cache_size(REDB_CACHE)
-        // Report a corrupt file as an error here, instead of panicking later.
-        .set_check_integrity_on_open(true)
-        .create(path)?;
+    let db = database_builder().create(path)?;
     let (entries, was_clean) = load_index_entries(&db, slots)?;
     // Clear the clean-shutdown flag. After a crash it is already clear, so startup need not wait for a disk write.
     if was_clean {
@@ -238,6 +303,28 @@ fn open_and_load_index(path: &Path, slots: u32) -> Result<Loaded, redb::Error> {
         transaction.commit()?;
     }
     Ok((db, entries, was_clean))
+}
+
+/// Replaces an index that failed to open with `error` by an empty one.
+fn replace_unreadable_index(
+    path: &Path,
+    slots: u32,
+    error: &redb::Error,
+) -> Result<Loaded, redb::Error> {
+    tracing::warn!(%error, "the cache's index is unreadable; starting with an empty one");
+    none_if_not_found(fs::remove_file(path)).map_err(redb::Error::Io)?;
+    open_and_load_index(path, slots)
+}
+
+/// Reads an index on a full disk. redb writes to a file when it verifies it, so it gets a copy in memory.
+fn load_copy_of_index(path: &Path, slots: u32) -> Option<(Vec<Option<IndexEntry>>, bool)> {
+    let bytes = fs::read(path).ok()?;
+    let copy = InMemoryBackend::new();
+    copy.set_len(bytes.len() as u64).ok()?;
+    redb::StorageBackend::write(&copy, 0, &bytes).ok()?;
+    drop(bytes);
+    let db = database_builder().create_with_backend(copy).ok()?;
+    load_index_entries(&db, slots).ok()
 }
 
 fn load_index_entries(
@@ -290,15 +377,21 @@ fn parse_index_entry(entry: &[u8; ENTRY_BYTES]) -> Option<SlotContents> {
         .then_some(SlotContents { name, len })
 }
 
-/// Returns true for a transient resource shortage. A full disk does not count, because deleting the old index makes
-/// room for a new one.
-fn is_transient_shortage(error: &redb::Error) -> bool {
-    let redb::Error::Io(error) = error else {
-        return false;
-    };
-    let full = matches!(
-        error.kind(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded
-    );
-    is_transient_io_error(error) && !full
+/// Returns true for a full disk, and for a failed write whose cause redb no longer tells.
+fn may_be_disk_full(error: &redb::Error) -> bool {
+    if let redb::Error::Io(error) = error {
+        return is_disk_full(error);
+    }
+    matches!(error, redb::Error::PreviousIo)
+}
+
+/// Returns true if the file's content is at fault, rather than a system call.
+fn is_corruption(error: &redb::Error) -> bool {
+    if let redb::Error::Io(error) = error {
+        return error.raw_os_error().is_none();
+    }
+    !matches!(
+        error,
+        redb::Error::PreviousIo | redb::Error::DatabaseAlreadyOpen
+    )
 }

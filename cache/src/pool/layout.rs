@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     chunk::{CHUNK_SIZE, chunk_index, chunk_offset},
-    errors::{Error, none_if_not_found},
+    errors::{Error, is_disk_full, none_if_not_found},
 };
 
 const FORMAT_LINE: &str = "glimpse cache pool ";
@@ -327,9 +327,13 @@ fn remove_quarantined_segments(dir: &Path) -> io::Result<()> {
 
 /// Returns true if `sendfile` can safely be used on files in this directory. Logs a warning otherwise.
 fn supports_sendfile(segments: &Path, shared: &SegmentContext) -> bool {
+    let is_known_to_work =
+        rustix::fs::statfs(segments).is_ok_and(|disk| file_system::is_known_to_drop_pages(&disk));
     let cause = match can_drop_pages(&segments.join(PROBE_FILE), shared) {
         Ok(true) => return true,
         Ok(false) => None,
+        // The test needs space, and its result lasts for longer than the disk stays full.
+        Err(error) if is_disk_full(&error) && is_known_to_work => return true,
         Err(error) => Some(error),
     };
     tracing::warn!(

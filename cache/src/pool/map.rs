@@ -210,9 +210,9 @@ fn create_slot_handles(segment: &Arc<Segment>, first: u32, slots: u32) -> Vec<Sl
 /// Tests whether a slot's pages can be dropped from the page cache on this file system, by creating and removing the
 /// file `path`. They cannot on a file system that exists only in memory, for example.
 pub(super) fn can_drop_pages(path: &Path, shared: &SegmentContext) -> io::Result<bool> {
-    let opened = open_segment(path, true, 0, 1, shared);
+    let mut opened = open_segment(path, true, 0, 1, shared)?;
     fs::remove_file(path)?;
-    let Some(mut handle) = opened?.pop() else {
+    let Some(mut handle) = opened.pop() else {
         return Ok(false);
     };
     handle.write(&[[1; MIN_PAGE_BYTES]])?;

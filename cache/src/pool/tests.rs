@@ -39,6 +39,51 @@ fn open_pool(dir: &std::path::Path, size: u64) -> Pool {
     .unwrap()
 }
 
+/// Replaces a file with a link to a memfd that has its content. Sealing that simulates a disk that has become full.
+fn move_to_memfd(path: &std::path::Path) -> fs::File {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let mut memfd = fs::File::from(memfd_create("index", flags).unwrap());
+    io::copy(&mut fs::File::open(path).unwrap(), &mut memfd).unwrap();
+    fs::remove_file(path).unwrap();
+    let link = format!("/proc/{}/fd/{}", std::process::id(), memfd.as_raw_fd());
+    std::os::unix::fs::symlink(link, path).unwrap();
+    memfd
+}
+
+#[test]
+fn index_catches_up_after_failed_writes() {
+    let contents = |number: u32| [5, 70].contains(&number).then(|| slot_contents(number));
+    for is_damaged in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("index.redb");
+        let (index, _) = Index::open(&path, 1000).unwrap();
+        index.mark_dirty(5);
+        index.write(contents).unwrap();
+        drop(index);
+
+        let sealed = move_to_memfd(&path);
+        let (index, _) = Index::open(&path, 1000).unwrap();
+        fcntl_add_seals(&sealed, SealFlags::WRITE).unwrap();
+        index.mark_dirty(70);
+        index.write(contents).unwrap_err();
+        index.write(contents).unwrap_err();
+
+        // A seal cannot be removed, so a copy stands for the file once the disk has room again.
+        let mut bytes = fs::read(&path).unwrap();
+        if is_damaged {
+            bytes.fill(7);
+        }
+        fs::remove_file(&path).unwrap();
+        fs::write(&path, bytes).unwrap();
+        index.write(contents).unwrap();
+        drop(index);
+
+        let (_, found) = Index::open(&path, 1000).unwrap();
+        assert_eq!(found[5], Some(index_entry(5)));
+        assert_eq!(found[70], Some(index_entry(70)));
+    }
+}
+
 #[test]
 fn large_index_loads_completely() {
     const ENTRIES: u32 = 100_000;
@@ -425,14 +470,7 @@ fn pool_shrinks_despite_unwritable_index() {
     assert!(lower.iter().all(|name| pool.forget(*name).is_some()));
     pool.checkpoint().unwrap();
     drop(pool);
-    // Move the index to a memfd. Sealing it simulates a disk that has become full.
-    let path = dir.path().join("index.redb");
-    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-    let mut sealed = fs::File::from(memfd_create("index", flags).unwrap());
-    io::copy(&mut fs::File::open(&path).unwrap(), &mut sealed).unwrap();
-    fs::remove_file(&path).unwrap();
-    let link = format!("/proc/{}/fd/{}", std::process::id(), sealed.as_raw_fd());
-    std::os::unix::fs::symlink(link, &path).unwrap();
+    let sealed = move_to_memfd(&dir.path().join("index.redb"));
     let pool = open_pool(dir.path(), 4 << 20);
     fcntl_add_seals(&sealed, SealFlags::WRITE).unwrap();
     disk(&pool).index.mark_dirty(0);

@@ -61,24 +61,24 @@ pub(crate) fn prepare_state_directory(
         read => parse_checksummed_json::<String>(&read.unwrap_or_default()),
     };
 
-    let create = || {
-        if saved.as_deref() == Some(upstream) {
-            return Ok(());
-        }
-        drop(std::fs::remove_dir_all(&folder));
-        for path in [&folder, &folder.join(IMAGES)] {
-            durable::create_directory(path, 0o700)?;
-        }
-        write_checksummed_json(&folder, UPSTREAM, &upstream)
-    };
-    if let Err(cause) = create() {
-        tracing::error!(
-            cause = cause.to_string(),
-            "cannot create the edge's state directory, so its state will not survive a restart; \
-             check node.data_dir"
-        );
+    if saved.as_deref() == Some(upstream) {
+        return Ok(folder);
     }
+    drop(std::fs::remove_dir_all(&folder));
+    // Each save tries again, and reports the failure.
+    drop(create_state_directory(&folder, upstream));
     Ok(folder)
+}
+
+/// Creates the state directory and records its upstream, unless that has been done. Without that record, the next start
+/// would delete the state.
+fn create_state_directory(folder: &Path, upstream: &str) -> io::Result<()> {
+    if folder.join(UPSTREAM).exists() {
+        return Ok(());
+    }
+    durable::create_directory(folder, 0o700)?;
+    durable::create_directory(&folder.join(IMAGES), 0o700)?;
+    write_checksummed_json(folder, UPSTREAM, &upstream)
 }
 
 /// Saves the edge's state to its directory. Only one save runs at a time.
@@ -110,6 +110,9 @@ impl StateSaver {
     /// Writes whatever has changed. Blocks on disk I/O.
     pub(crate) fn save(&self, plane: &EdgePlane) {
         let mut failing = self.failing.lock();
+        // The disk may have been full at startup.
+        let created = create_state_directory(&self.folder, &plane.config.edge.upstream);
+
         let authorizations = plane
             .authorizations
             .take_unsaved_state(plane.max_authorization_age());
@@ -124,7 +127,10 @@ impl StateSaver {
         if documents.is_err() {
             plane.documents.mark_unsaved();
         }
-        let saved = authorizations.and(documents).and(plane.images.save());
+        let saved = created
+            .and(authorizations)
+            .and(documents)
+            .and(plane.images.save());
         if let (Err(cause), false) = (&saved, std::mem::replace(&mut *failing, saved.is_err())) {
             tracing::error!(
                 cause = cause.to_string(),
