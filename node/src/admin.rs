@@ -163,6 +163,10 @@ impl Admin {
         let images = self.app.registry.read_local().image_count();
         let limits = &config.limits;
         let metrics = self.app.metrics.group::<ConnectionMetrics>();
+        // The connections of waiting transfers do not count towards the limit.
+        let waiting = self.app.upload_slots.waiting()
+            + self.app.download_slots.waiting()
+            + self.app.data.overload_queue.waiting();
 
         let details = NodeDetails {
             uptime_seconds: self.started.elapsed().as_secs(),
@@ -189,7 +193,7 @@ impl Admin {
             images: Some(cluster::image_counts(&self.app)),
             cluster: cluster::membership(&self.app),
             load: LoadCounts {
-                connections: metrics.http_connections.get(),
+                connections: (metrics.http_connections.get() - waiting as i64).max(0),
                 max_connections: limits.connections,
                 uploads: self.app.upload_slots.running(),
                 max_uploads: limits.concurrent_uploads,

@@ -3,7 +3,8 @@
 //!
 //! A transfer over a limit waits. The transfers of one project start in the order of their arrival, and projects take
 //! turns. The wait has no timeout, because running transfers that stall have their own. Only the queue's length is
-//! limited.
+//! limited. A waiting transfer does not count towards the connection limits (`serve::waiting`), and leaves the queue
+//! with its client.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -18,7 +19,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::HttpError;
+use crate::{
+    error::HttpError,
+    serve::waiting::{NoPlace, Place},
+};
 
 /// Maximum number of waiting uploads of one project.
 const MAX_WAITING_UPLOADS: usize = 1024;
@@ -36,7 +40,8 @@ pub struct Slots {
     /// The limit per project, or 0 for no limit.
     per_project: usize,
     max_waiting_per_project: usize,
-    /// The number of slots in use. It changes only while `queue` is locked.
+    /// The number of slots in use, which exceeds the limit only after a pause ([`Slot::set_paused`]). It changes only
+    /// while `queue` is locked.
     running: AtomicUsize,
     queue: Mutex<Queue>,
     stopping: CancellationToken,
@@ -71,9 +76,11 @@ pub struct Slot {
     project: Option<Arc<str>>,
     /// The transfer's number in the queue, if it had to wait.
     ticket: Option<u64>,
+    /// Whether the slot is not counted for now.
+    is_paused: bool,
 }
 
-/// Why a transfer may not wait for a slot (503).
+/// Why a transfer may not wait for a slot (503), or has stopped waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WaitError {
     /// The whole queue is full.
@@ -85,11 +92,19 @@ pub enum WaitError {
     /// The server is shutting down.
     #[error("this server is stopping and has no free slot for the transfer; try again")]
     Stopping,
+    /// The client has disconnected (400).
+    #[error("the client closed its connection while the transfer was waiting")]
+    ClientLeft,
 }
 
 impl From<WaitError> for HttpError {
     fn from(error: WaitError) -> Self {
-        Self::unavailable(error.to_string())
+        match error {
+            WaitError::QueueFull | WaitError::ProjectQueueFull | WaitError::Stopping => {
+                Self::unavailable(error.to_string())
+            }
+            WaitError::ClientLeft => Self::bad_request(error.to_string()),
+        }
     }
 }
 
@@ -185,18 +200,35 @@ impl Slots {
     /// queue. See [`Slot::has_waited`] for what the caller must do after a wait.
     pub async fn wait(self: &Arc<Self>, project: Option<&str>) -> Result<Slot, WaitError> {
         let project = project.unwrap_or_default();
-        let (slot, turn) = {
+        let (place, (slot, turn)) = {
             let mut queue = self.queue.lock();
             if let Ok(slot) = self.take_free_slot(&mut queue, project) {
                 return Ok(slot);
             }
-            self.enqueue(&mut queue, project)?
+            let place = Place::take(project).map_err(|NoPlace| WaitError::QueueFull)?;
+            (place, self.enqueue(&mut queue, project)?)
         };
 
         // The wait is boxed, so that it does not enlarge the future of every request.
-        match Box::pin(self.stopping.run_until_cancelled(turn)).await {
-            Some(_) => Ok(slot),
-            None => Err(WaitError::Stopping),
+        Box::pin(self.wait_for_turn(turn, place)).await?;
+        Ok(slot)
+    }
+
+    async fn wait_for_turn(
+        &self,
+        turn: oneshot::Receiver<()>,
+        place: Option<Place>,
+    ) -> Result<(), WaitError> {
+        let left = async {
+            match &place {
+                Some(place) => place.client().wait_until_left().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            turn = self.stopping.run_until_cancelled(turn) => turn.map(drop).ok_or(WaitError::Stopping),
+            () = left => Err(WaitError::ClientLeft),
         }
     }
 
@@ -227,15 +259,20 @@ impl Slots {
         }
 
         let project = (self.per_project != 0).then(|| Arc::<str>::from(name));
-        if let Some(name) = &project {
-            queue.projects.entry(Arc::clone(name)).or_default().running += 1;
-        }
-        self.running.fetch_add(1, Ordering::Relaxed);
+        self.count_running(queue, project.as_ref());
         Ok(Slot {
             slots: Arc::clone(self),
             project,
             ticket: None,
+            is_paused: false,
         })
+    }
+
+    fn count_running(&self, queue: &mut Queue, project: Option<&Arc<str>>) {
+        if let Some(name) = project {
+            queue.projects.entry(Arc::clone(name)).or_default().running += 1;
+        }
+        self.running.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds a transfer to the queue. Its slot may be used once the receiver is ready.
@@ -270,6 +307,7 @@ impl Slots {
             slots: Arc::clone(self),
             project: Some(name),
             ticket: Some(ticket),
+            is_paused: false,
         };
         Ok((slot, turn))
     }
@@ -323,10 +361,23 @@ impl Slot {
     pub fn has_waited(&self) -> bool {
         self.ticket.is_some()
     }
-}
 
-impl Drop for Slot {
-    fn drop(&mut self) {
+    /// Lets another transfer have the slot while this one cannot proceed. The end of the pause never waits: the slot
+    /// counts again even beyond the limits, and new transfers wait until those hold again.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        if is_paused == self.is_paused {
+            return;
+        }
+        self.is_paused = is_paused;
+        if is_paused {
+            self.release();
+        } else {
+            let mut queue = self.slots.queue.lock();
+            self.slots.count_running(&mut queue, self.project.as_ref());
+        }
+    }
+
+    fn release(&self) {
         let mut queue = self.slots.queue.lock();
         if let Some(name) = &self.project
             && queue.remove(name, self.ticket)
@@ -334,8 +385,16 @@ impl Drop for Slot {
             return;
         }
         // A slot that is handed on stays counted.
-        if self.slots.hand_on(&mut queue).is_none() {
+        if self.slots.running() > self.slots.limit || self.slots.hand_on(&mut queue).is_none() {
             self.slots.running.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if !self.is_paused {
+            self.release();
         }
     }
 }
@@ -409,6 +468,27 @@ mod tests {
         drop(second);
         assert!(outcome(&mut third).unwrap().is_ok());
         assert_unused(&slots);
+    }
+
+    #[test]
+    fn paused_slot_is_handed_on_and_counts_again() {
+        for per_project in [0, 1] {
+            let slots = Slots::new(AuthMode::Keystone, 1, per_project, 8);
+            let mut stuck = slots.take(Some("p")).unwrap();
+            let [mut second, mut third] = ["p", "q"].map(|name| join_queue(&slots, name));
+            stuck.set_paused(true);
+            let second = outcome(&mut second).unwrap().unwrap();
+
+            stuck.set_paused(false);
+            assert_eq!(slots.running(), 2);
+            drop(second);
+            assert!(outcome(&mut third).is_none());
+
+            stuck.set_paused(true);
+            assert!(outcome(&mut third).unwrap().is_ok());
+            drop(stuck);
+            assert_unused(&slots);
+        }
     }
 
     #[test]

@@ -105,7 +105,7 @@ glimpse_base::section! {
         pub resumable_min_append: u64 = 0, with "values::size" => node_reloads;
         /// Maximum size of one request of a resumable upload (413).
         pub resumable_max_append: u64 = 1 << 40, with "values::size" => node_reloads;
-        /// Maximum concurrent API connections (503), including those of waiting transfers.
+        /// Maximum concurrent API connections (503). Those of waiting transfers do not count.
         pub connections: usize = 4096 => common, min(1);
         /// Maximum connections per client address or IPv6 /64 (503). Disable with 0 behind a single proxy.
         pub connections_per_peer: usize = 2048 => common;

@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use glimpse_base::{ImageId, concurrency::single_flight::SingleFlight};
-use glimpse_http::slots::Slots;
+use glimpse_http::{serve::waiting::wait_for_upstream, slots::Slots};
 
 pub(crate) use self::{
     events::listen_for_upstream_invalidations, offline_auth::OfflineAuthorizer,
@@ -213,7 +213,13 @@ impl Authorizer {
             }
         };
         let flight = self.flights[usize::from(is_known)].run(key.into(), || None, check);
-        flight.await.unwrap_or(Err(if is_known {
+        // The upstream may queue the check like a download.
+        let authorized = tokio::select! {
+            biased;
+            authorized = flight => authorized,
+            never = wait_for_upstream() => match never {},
+        };
+        authorized.unwrap_or(Err(if is_known {
             EdgeError::Busy
         } else {
             EdgeError::TooManyNewCallers

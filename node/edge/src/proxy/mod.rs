@@ -7,7 +7,7 @@ mod outgoing;
 use std::pin::pin;
 
 use axum::{body::Body, response::Response};
-use glimpse_http::serve::Client;
+use glimpse_http::serve::{Client, waiting::wait_for_upstream};
 use http::{Method, Request, StatusCode, header, request::Parts};
 use http_body::Body as _;
 use hyper::ext::on_informational;
@@ -64,6 +64,7 @@ pub(crate) async fn proxy_request(
             .upstream
             .send_with_failover(make, PoolKind::Proxied(&progress))
     );
+    let mut waiting = pin!(wait_for_upstream());
     let response = loop {
         tokio::select! {
             biased;
@@ -77,6 +78,7 @@ pub(crate) async fn proxy_request(
                 }
             }
             response = &mut sending => break response?,
+            never = &mut waiting => match never {},
         }
     };
 

@@ -1,5 +1,5 @@
 //! Per-connection information for the access log: the client's address, and why the connection was lost. Every request
-//! carries it as an extension. It also lets a handler send interim (1xx) responses.
+//! carries it as an extension. It also lets a handler send interim (1xx) responses, and learn that its client has left.
 
 use std::{
     io,
@@ -8,13 +8,16 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
+
+/// How often a waiting request checks whether its client has left.
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The client of one connection. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -36,6 +39,12 @@ struct Connection {
     interim: Mutex<Option<Interim>>,
     /// True if an interim response is pending. It is an atomic because it is checked for every write.
     has_interim: AtomicBool,
+    /// True once a request has had to wait, or was refused a place in a queue.
+    has_queued: AtomicBool,
+    /// True if the next flush must check whether the client has left.
+    needs_presence_check: AtomicBool,
+    /// The result of the last such check.
+    has_left: AtomicBool,
 }
 
 /// An interim (1xx) response that is waiting to be sent.
@@ -60,6 +69,9 @@ impl Client {
             aborted,
             interim: Mutex::default(),
             has_interim: AtomicBool::new(false),
+            has_queued: AtomicBool::new(false),
+            needs_presence_check: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
         }))
     }
 
@@ -102,6 +114,34 @@ impl Client {
     pub(super) fn requeue_interim_response(&self, left: Option<Interim>) {
         self.0.has_interim.store(left.is_some(), Ordering::Release);
         *self.0.interim.lock() = left;
+    }
+
+    pub(super) fn set_has_queued(&self) {
+        self.0.has_queued.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_queued(&self) -> bool {
+        self.0.has_queued.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the client has closed or lost its connection. hyper does not notice that while the request has a
+    /// body that is not being read. Only the connection's own task may call this.
+    pub(crate) async fn wait_until_left(&self) {
+        while !self.0.has_left.load(Ordering::Relaxed) {
+            tokio::time::sleep(PRESENCE_CHECK_INTERVAL).await;
+            // hyper owns the socket, so the check is part of its next flush, like an interim response.
+            self.0.needs_presence_check.store(true, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    pub(super) fn needs_presence_check(&self) -> bool {
+        self.0.needs_presence_check.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn finish_presence_check(&self, has_left: bool) {
+        self.0.needs_presence_check.store(false, Ordering::Relaxed);
+        self.0.has_left.store(has_left, Ordering::Relaxed);
     }
 
     /// Returns the peer's address, which is the client's own or that of a proxy in front of this node.

@@ -39,11 +39,12 @@ use super::{
     reject::ConnectionRejector,
     socket::{CountedStream, Stream},
     uploads::{RunningUploads, is_upload},
+    waiting::{CONNECTION, Connection, WaitingRoom},
 };
 
 /// Maximum number of bytes that a connection reads at once. It is below hyper's default of 408 KiB because every
-/// connection may keep a buffer of this size, and uploads are no faster with a larger one. Only `limits.connections`
-/// limits the total memory.
+/// connection may keep a buffer of this size, and uploads are no faster with a larger one. Only the number of
+/// connections limits the total memory.
 const READ_BUFFER: usize = 128 << 10;
 
 /// The request headers that carry credentials. Every listener marks them sensitive, which hides them in `Debug` output.
@@ -95,6 +96,7 @@ pub(super) struct ListenerState<S> {
     address: SocketAddr,
     proxies: Vec<Network>,
     peers: PeerLimiter,
+    pub(super) waiting_room: Arc<WaitingRoom>,
     rejector: Mutex<ConnectionRejector>,
     http: http1::Builder,
     service: S,
@@ -122,6 +124,7 @@ impl<S: Service> ListenerState<S> {
             address: server.address,
             proxies: server.proxies.clone(),
             peers: PeerLimiter::new(settings.connections_per_peer),
+            waiting_room: Arc::new(WaitingRoom::new(server.waiting_places)),
             rejector: Mutex::default(),
             http,
             service,
@@ -182,7 +185,7 @@ impl<S: Service> ListenerState<S> {
         admission: Admission,
     ) -> Result<(), ConnectionError> {
         // Only `peer` decides how the socket is treated, so a header cannot make a client pass for a Unix socket.
-        let (source, _permit) = match admission {
+        let (source, permit) = match admission {
             Admission::Direct(permit) => (peer, permit),
             Admission::Proxied => {
                 let header = self.read_proxy_header(&mut stream, peer).await;
@@ -243,7 +246,7 @@ impl<S: Service> ListenerState<S> {
 
         let mut finishing = false;
         let mut grace = None;
-        poll_fn(|context| {
+        let serve = poll_fn(|context| {
             // Poll the connection first, so that a request that has already arrived is served instead of dropped.
             let mut ended = Pin::new(&mut connection).poll(context);
             if ended.is_pending()
@@ -260,9 +263,10 @@ impl<S: Service> ListenerState<S> {
                 ended = Pin::new(&mut connection).poll(context);
             }
             ended
-        })
-        .await
-        .map_err(|cause| failed(FailureCause::Http(cause)))
+        });
+        let current = Connection::new(Arc::clone(&self.waiting_room), client.clone(), permit);
+        let served = CONNECTION.scope(Arc::new(current), serve).await;
+        served.map_err(|cause| failed(FailureCause::Http(cause)))
     }
 
     async fn respond(
@@ -281,11 +285,17 @@ impl<S: Service> ListenerState<S> {
         };
 
         let mut response = self.service.answer(request).await;
-        if self.draining.load(Ordering::Relaxed) {
+        // A long queue would otherwise turn into more idle connections than the limit allows.
+        if self.draining.load(Ordering::Relaxed) || (client.has_queued() && self.is_crowded()) {
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }
         Ok(response)
+    }
+
+    /// Returns true if the open connections, including the waiting ones, exceed half of the limit.
+    fn is_crowded(&self) -> bool {
+        usize::try_from(self.counters.open.get()).unwrap_or(0) > self.settings.connections / 2
     }
 
     /// Waits until the listener is draining.

@@ -25,6 +25,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod uploads;
+pub mod waiting;
 
 use std::{
     io,
@@ -79,7 +80,7 @@ const DRAIN_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The limits and timeouts of one listener.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Maximum number of concurrent connections.
+    /// Maximum number of concurrent connections, apart from those of [`waiting`] transfers.
     pub connections: usize,
     /// Maximum number of concurrent connections from one peer, or 0 for no separate limit.
     pub connections_per_peer: usize,
@@ -172,6 +173,8 @@ pub struct Server {
     tls: Option<Tls>,
     /// The networks whose connections begin with a PROXY protocol header.
     proxies: Vec<Network>,
+    /// How many connections may be [`waiting`] at a time.
+    waiting_places: usize,
     uploads: RunningUploads,
 }
 
@@ -201,6 +204,7 @@ impl Server {
             counters,
             tls: None,
             proxies: Vec::new(),
+            waiting_places: waiting::MAX_PLACES,
             uploads: RunningUploads::default(),
         })
     }
@@ -244,6 +248,7 @@ impl Server {
             counters: Counters::default(),
             tls: self.tls.clone(),
             proxies: self.proxies.clone(),
+            waiting_places: self.waiting_places,
             uploads: RunningUploads::default(),
         })
     }
@@ -294,7 +299,8 @@ impl Server {
                     if accepted_while_closing < BACKLOG => match accepted {
                     Ok((stream, peer)) => {
                         accepted_while_closing += u32::from(closing);
-                        let admission = (connections.count() < settings.connections)
+                        let counted = connections.count().saturating_sub(serving.waiting_room.count());
+                        let admission = (counted < settings.connections)
                             .then(|| serving.admit_connection(peer))
                             .flatten();
                         let Some(admission) = admission else {
@@ -416,6 +422,7 @@ pub fn bind_api(config: &Config, metrics: &Metrics) -> Result<Server, ListenErro
     let mut server = bind("api.listen", &config.api.listen, settings, counters)?;
     let sources = config.api.proxy_protocol_sources.iter();
     server.proxies = sources.filter_map(|text| Network::parse(text)).collect();
+    server.waiting_places = open_files::waiting_places(config);
     Ok(server)
 }
 

@@ -4,7 +4,7 @@
 use glimpse_config::Config;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::splice;
+use super::{splice, waiting::MAX_PLACES};
 
 /// File descriptors reserved for the Raft log, the tables, the disk cache, the listeners and rejected connections that
 /// are still closing, the 64 store files that can be served in place, and a margin.
@@ -26,8 +26,10 @@ pub fn fit_connection_limits(config: &mut Config) {
         Err(_) => limit.current,
     };
     let Some(max_files) = max_files else { return };
-    let capacity =
+    let all =
         max_connections_for_file_limit(config, usize::try_from(max_files).unwrap_or(usize::MAX));
+    // Waiting transfers keep a quarter, because they would otherwise all be refused.
+    let capacity = all - (all / 4).min(MAX_PLACES);
     let limits = &mut config.limits;
     if capacity >= limits.connections {
         return;
@@ -45,6 +47,16 @@ pub fn fit_connection_limits(config: &mut Config) {
         limits.connections_per_peer = share.max(1);
     }
     limits.connections = capacity;
+}
+
+/// Returns how many connections of waiting transfers fit beside `limits.connections`.
+pub(super) fn waiting_places(config: &Config) -> usize {
+    let Some(files) = getrlimit(Resource::Nofile).current else {
+        return MAX_PLACES;
+    };
+    let all = max_connections_for_file_limit(config, usize::try_from(files).unwrap_or(usize::MAX));
+    all.saturating_sub(config.limits.connections)
+        .min(MAX_PLACES)
 }
 
 /// Returns the number of connections that fit within a limit of `files` open files.

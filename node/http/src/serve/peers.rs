@@ -46,8 +46,9 @@ impl PeerLimiter {
     }
 }
 
-impl Drop for PeerPermit {
-    fn drop(&mut self) {
+impl PeerPermit {
+    /// Leaves the connection out of its peer's count. [`Self::count_again`] must follow before the permit is dropped.
+    pub(super) fn stop_counting(&self) {
         let mut open = self.open.lock();
         if let Some(count) = open.get_mut(&self.peer) {
             *count -= 1;
@@ -55,6 +56,17 @@ impl Drop for PeerPermit {
                 open.remove(&self.peer);
             }
         }
+    }
+
+    /// Counts the connection again, even if its peer has reached the limit meanwhile.
+    pub(super) fn count_again(&self) {
+        *self.open.lock().entry(self.peer).or_default() += 1;
+    }
+}
+
+impl Drop for PeerPermit {
+    fn drop(&mut self) {
+        self.stop_counting();
     }
 }
 

@@ -5,7 +5,7 @@
 use std::{
     io::{self, ErrorKind, IoSlice},
     net::SocketAddr,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
     time::{Duration, Instant},
@@ -14,6 +14,7 @@ use std::{
 use bytes::Buf;
 use glimpse_cache::Mappings;
 use prometheus_client::metrics::counter::Counter;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
     net::TcpStream,
@@ -28,6 +29,9 @@ use super::{Client, Counters, LOCAL, send};
 /// If a write has been blocked by the client for longer than this, the kernel may have evicted its memory-mapped data
 /// from the page cache, so sending it may block on disk I/O.
 pub(super) const PAGE_OUT_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// The interval between the kernel's probes of a silent client whose request has had to wait.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The transport of a connection.
 pub(super) enum Stream {
@@ -49,6 +53,7 @@ pub struct CountedStream {
     write_timeout: Option<Duration>,
     /// The timer that fails a write which has been blocked for too long.
     write_timer: Option<Pin<Box<Sleep>>>,
+    has_keepalive: bool,
 }
 
 impl CountedStream {
@@ -68,6 +73,7 @@ impl CountedStream {
             blocked_since: None,
             write_timeout,
             write_timer: None,
+            has_keepalive: false,
         }
     }
 
@@ -95,6 +101,27 @@ impl CountedStream {
             .get_or_insert_with(|| Box::pin(sleep(write_timeout)));
         ready!(timer.as_mut().poll(context));
         self.record_write_result(Err(ErrorKind::TimedOut.into()))
+    }
+
+    /// Returns true if the client has closed or lost its connection, even if some of its data is still unread.
+    fn has_client_left(&mut self, context: &mut Context<'_>) -> bool {
+        let socket = match &self.stream {
+            Stream::Plain(stream) => stream,
+            Stream::Tls(stream) => stream.get_ref().0,
+        };
+
+        // Only a probe reveals a host that has died, or a close that is stuck behind more data than the socket takes.
+        if !self.has_keepalive {
+            self.has_keepalive = true;
+            let keepalive = TcpKeepalive::new()
+                .with_time(KEEPALIVE_INTERVAL)
+                .with_interval(KEEPALIVE_INTERVAL);
+            // This fails on a Unix socket, which needs no probes.
+            let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive);
+        }
+
+        let readiness = pin!(socket.ready(Interest::READABLE));
+        matches!(readiness.poll(context), Poll::Ready(Ok(ready)) if ready.is_read_closed())
     }
 
     fn record_write_result(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
@@ -206,6 +233,10 @@ impl AsyncWrite for CountedStream {
     /// Writes any pending interim response, then flushes. hyper flushes only when it has nothing left to write, so an
     /// interim response can safely be inserted here.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.client.needs_presence_check() {
+            let has_left = self.has_client_left(context);
+            self.client.finish_presence_check(has_left);
+        }
         while let Some(mut interim) = self.client.take_interim_response() {
             let written = self.as_mut().poll_write(context, &interim.head);
             if let Poll::Ready(Ok(count)) = written {

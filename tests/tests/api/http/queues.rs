@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use glimpse_tests::{Node, Persona, RawConnection, Setup, Signal, eventually, random_bytes};
+use glimpse_tests::{
+    Node, Persona, RawConnection, Setup, Signal, eventually, exchange, random_bytes,
+};
 use rustix::process::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
@@ -208,19 +210,128 @@ async fn disconnected_clients_do_not_block_queue() {
     drop(download);
     node.wait_for_queue(DOWNLOADS, 0).await;
 
-    // The node does not read from a waiting upload, so it notices the disconnect only at the upload's turn.
+    // Uploads leave before their turn too, although the node reads nothing from them.
     let mut first = hold_upload_slot(&node, "a").await;
     let id = create_image(&node, "a").await;
-    let abandoned = announce_upload(&node, "a", &id).await;
+    let announced = announce_upload(&node, "a", &id).await;
+    let line = format!("PUT /v2/images/{id}/file");
+    let headers = "content-type: application/octet-stream\r\ncontent-length: 1000000\r\n";
+    let mut begun = send_head(&node, &request_head("a", &line, headers)).await;
+    assert!(begun.send(random_bytes(50_000, 1)).await);
+    let mut patient = announce_upload(&node, "a", &id).await;
+    node.wait_for_queue(UPLOADS, 3).await;
+    drop((announced, begun));
     node.wait_for_queue(UPLOADS, 1).await;
-    drop(abandoned);
+    assert_eq!(node.metric("upload_refused_total").await, 0.0);
+
     finish_upload(&mut first).await;
-    client.create_active(json!({}), "data").await;
-    client.wait_for_status(&id, "queued").await;
-    eventually("another upload to the image", async || {
-        (client.upload(&id, "data").await.status == 204).then_some(())
+    assert_eq!(next_status(&mut patient).await, 100);
+    finish_upload(&mut patient).await;
+    assert_eq!(client.download(&id).await.expect(200).text(), "data");
+}
+
+/// Returns the status of a health check on a new connection.
+async fn healthcheck_status(server: &Node) -> u16 {
+    let request = "GET /healthcheck HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
+    exchange(&server.address(), request).await.0
+}
+
+async fn wait_for_free_connection(server: &Node) {
+    eventually("a free connection", async || {
+        (healthcheck_status(server).await == 200).then_some(())
     })
     .await;
+}
+
+/// Allows one download, and few connections in total and from one address. Idle connections stay open.
+fn with_few_connections(setup: Setup) -> Setup {
+    setup
+        .set("limits.concurrent_downloads", 1)
+        .set("limits.connections", 16)
+        .set("limits.connections_per_peer", 16)
+        .set("limits.header_timeout", "10m")
+}
+
+/// Queues more downloads on `server` than it allows connections, and checks that it still serves others.
+async fn check_waiting_downloads_leave_connections(origin: &Node, server: &Node) {
+    let admin = origin.client_of(&Persona::admin());
+    let public = json!({"visibility": "public"});
+    // An edge needs no slot for an image of one cached chunk.
+    let data = random_bytes((1 << 20) + 1, 1);
+    let id = admin.create_active(public, data.clone()).await;
+    let (_, held) = hold_download_slot(origin, server).await;
+    let mut downloads = Vec::new();
+    for project in [["a"; 12], ["b"; 12]].concat() {
+        downloads.push(begin_get(server, project, &format!("{id}/file")).await);
+        server.wait_for_queue(DOWNLOADS, downloads.len()).await;
+    }
+
+    assert_eq!(healthcheck_status(server).await, 200);
+    let third = server.client_of(&Persona::member("c"));
+    third.list("").await.expect(200);
+    downloads.push(begin_get(server, "c", &format!("{id}/file")).await);
+    server.wait_for_queue(DOWNLOADS, downloads.len()).await;
+
+    // The clients keep their connections after their turn.
+    drop(held);
+    let data = &data;
+    join_all(downloads.iter_mut().map(|download| async move {
+        assert_eq!(next_status(download).await, 200);
+        assert!(download.read_body(data.len()).await == data[..]);
+    }))
+    .await;
+    wait_for_free_connection(server).await;
+}
+
+#[tokio::test]
+async fn waiting_downloads_leave_connections_to_others() {
+    let node = with_few_connections(Setup::trusted()).start().await;
+    check_waiting_downloads_leave_connections(&node, &node).await;
+}
+
+#[tokio::test]
+async fn waiting_downloads_on_edge_leave_connections_to_others() {
+    let upstream = Setup::trusted().start().await;
+    let edge = with_few_connections(edge_setup(&url(&upstream)));
+    check_waiting_downloads_leave_connections(&upstream, &edge.start().await).await;
+}
+
+/// Starts an edge that allows four connections.
+async fn small_edge(upstream: &Node) -> Node {
+    let edge = edge_setup(&url(upstream)).set("limits.connections", 4);
+    edge.start().await
+}
+
+#[tokio::test]
+async fn uploads_that_wait_upstream_leave_connections_of_edge_to_others() {
+    let upstream = node_with_single_slots().await;
+    let edge = small_edge(&upstream).await;
+    let id = create_image(&upstream, "a").await;
+    let _held = hold_upload_slot(&upstream, "a").await;
+    let mut uploads = Vec::new();
+    for _ in 0..4 {
+        uploads.push(announce_upload(&edge, "a", &id).await);
+    }
+    upstream.wait_for_queue(UPLOADS, 4).await;
+
+    wait_for_free_connection(&edge).await;
+    assert_eq!(upstream.waiting_transfers(UPLOADS).await, 4);
+}
+
+#[tokio::test]
+async fn downloads_that_wait_upstream_leave_connections_of_edge_to_others() {
+    let upstream = node_with_single_slots().await;
+    let edge = small_edge(&upstream).await;
+    let (id, _held) = hold_download_slot(&upstream, &upstream).await;
+    let mut downloads = Vec::new();
+    for _ in 0..4 {
+        downloads.push(begin_get(&edge, "a", &format!("{id}/file")).await);
+    }
+    // The downloads share one authorization check, which needs a download slot.
+    upstream.wait_for_queue(DOWNLOADS, 1).await;
+
+    wait_for_free_connection(&edge).await;
+    assert_eq!(upstream.waiting_transfers(DOWNLOADS).await, 1);
 }
 
 #[tokio::test]
