@@ -15,7 +15,11 @@ use glimpse_data::{
     usage::last_use,
 };
 use glimpse_http::{
-    conditional, delivery::Delivery, serve::Client, slots::Slot, upload_retries::UnsizedUpload,
+    conditional,
+    delivery::Delivery,
+    serve::Client,
+    slots::{Slot, WaitError},
+    upload_retries::UnsizedUpload,
 };
 use glimpse_model::{
     image::{Image, MemberStatus},
@@ -221,6 +225,8 @@ async fn check_upload(
         UploadTarget::Staging => None,
     };
 
+    // An upload to a store that hangs would take a permit from the uploads to other stores.
+    store.health.check_accepts_uploads()?;
     let slot = match slot {
         Some(slot) => slot,
         None => take_upload_permit(app, context).await?,
@@ -242,7 +248,9 @@ async fn check_upload(
 pub(crate) async fn take_upload_permit(app: &ApiState, context: &Context) -> ApiResult<Slot> {
     let slot = app.upload_slots.wait(context.project_id.as_deref());
     slot.await.map_err(|error| {
-        app.metrics.group::<ApiMetrics>().refuse_upload("slots");
+        if error != WaitError::ClientLeft {
+            app.metrics.group::<ApiMetrics>().refuse_upload("slots");
+        }
         ApiError::from(error)
     })
 }

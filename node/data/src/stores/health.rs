@@ -5,11 +5,12 @@
 
 mod faults;
 pub(super) mod state;
+mod uploads;
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use glimpse_store::{Store, StoreError};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::faults::{probe_servers, record_store_faults};
 pub use self::state::Health;
@@ -75,7 +76,10 @@ async fn update_health(named: &NamedStore) {
         probe(store.as_ref(), health.timeout).await?;
         fence::ensure_not_fenced(store.as_ref(), &health.cluster_id).await
     };
+    let began = Instant::now();
     let failure = check.await.err();
+    let is_hung = failure.is_some() && began.elapsed() >= health.timeout;
+    health.is_server_hung.store(is_hung, Ordering::Relaxed);
     if failure.is_none() {
         health.reached.get_or_init(|| ());
     }

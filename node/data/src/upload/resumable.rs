@@ -495,7 +495,7 @@ impl AppendTask {
         &self,
         image: Arc<Image>,
         state: &ResumableState,
-        slot: Slot,
+        mut slot: Slot,
     ) -> Result<(), UploadError> {
         let plane = &self.plane;
         let key = image.id.to_string();
@@ -515,12 +515,18 @@ impl AppendTask {
         }
 
         // A killed process may have left an object under the image's key, so quarantine and remove it first.
-        let may_remove = plane.quarantine(named, image.id).await;
-        if !may_remove.map_err(TransferError::from)? {
-            return Err(TransferError::Store(StoreError::Exists).into());
+        let remove_leftover = async {
+            named.health.check_accepts_uploads()?;
+            if !plane.quarantine(named, image.id).await? {
+                return Err(TransferError::Store(StoreError::Exists));
+            }
+            objects::remove_key(named, &key).await?;
+            Ok::<_, TransferError>(())
+        };
+        tokio::select! {
+            removed = remove_leftover => removed?,
+            never = named.health.pause_slot_while_hung(&mut slot) => match never {},
         }
-        let removed = objects::remove_key(named, &key).await;
-        removed.map_err(TransferError::from)?;
 
         let data = plane.staging.parts.read(image.id, state.offset).await;
         let job = UploadJob {

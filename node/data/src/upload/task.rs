@@ -91,15 +91,17 @@ impl UploadTask {
         Box::pin(self.upload_and_report(slot))
     }
 
-    async fn upload_and_report(mut self, slot: Slot) {
+    async fn upload_and_report(mut self, mut slot: Slot) {
         let result = match self.begin_upload_in_registry().await {
             Ok(()) => {
                 let lease = Arc::clone(&self.lease);
+                let health = Arc::clone(&self.job.store.health);
                 // Renew the lease alongside the work. Renewal never completes, so the work is never cancelled
                 // part-way.
                 tokio::select! {
                     result = self.store_and_commit() => result,
                     never = lease.keep_alive() => match never {},
+                    never = health.pause_slot_while_hung(&mut slot) => match never {},
                 }
             }
             Err(error) => Err(error),

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glimpse_tests::{MARKER, Node, Setup, eventually, random_bytes};
+use glimpse_tests::{MARKER, Node, RawConnection, Setup, eventually, random_bytes};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 
@@ -191,6 +191,41 @@ async fn hung_share_blocks_neither_stop_nor_start_nor_other_store() {
     hang.end();
     wait_for_readiness(&node, 200, "").await;
     archive().await.expect(204);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upload_to_hung_store_leaves_its_slot_to_other_stores() {
+    let node = Setup::new()
+        .add_file_store("archive")
+        .set("limits.concurrent_uploads", 1)
+        .start()
+        .await;
+    let client = node.client();
+    let archive = client.with_header("x-image-meta-store", "archive");
+    let stuck = client.create_queued(json!({})).await;
+
+    let hang = Hang::begin(&node.folder().join("archive"));
+    let mut connection = RawConnection::connect(&node.address()).await;
+    let request = format!(
+        "PUT /v2/images/{stuck}/file HTTP/1.1\r\nhost: a\r\nx-image-meta-store: archive\r\n\
+         content-type: application/octet-stream\r\ncontent-length: 4\r\n\r\ndata"
+    );
+    assert!(connection.send(request).await);
+    client.wait_for_status(&stuck, "saving").await;
+    client.create_active(json!({}), "data").await;
+    assert_eq!(client.show(&stuck).await.field("status"), "saving");
+
+    // A new upload to the hung store is refused without waiting for a slot.
+    let slow = client.create_queued(json!({})).await;
+    let holder = node.stalled_upload(&slow, 1000).await;
+    let id = client.create_queued(json!({})).await;
+    archive.upload(&id, "data").await.expect(503);
+    assert_eq!(client.show(&slow).await.field("status"), "saving");
+
+    drop(holder);
+    hang.end();
+    wait_for_readiness(&node, 200, "").await;
+    archive.upload(&id, "data").await.expect(204);
 }
 
 #[tokio::test(flavor = "multi_thread")]

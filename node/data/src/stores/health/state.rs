@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
@@ -21,6 +21,8 @@ const STALL_MEMORY: Duration = Duration::from_secs(15);
 pub struct Health {
     /// Why the last probe failed.
     pub(super) failure: Mutex<Option<StoreError>>,
+    /// Whether the last probe failed only after the store's timeout.
+    pub(super) is_server_hung: AtomicBool,
     /// Set once any probe has succeeded.
     pub(super) reached: OnceLock<()>,
     /// Set once the node's list of faults has the result of the first check.
