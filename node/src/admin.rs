@@ -74,7 +74,7 @@ pub(crate) struct Admin {
     pub data_dir: PathBuf,
     /// When the node started.
     pub started: Instant,
-    /// Cancelled when the node begins to shut down.
+    /// Cancelled when the node closes its API listener.
     pub stopping: CancellationToken,
     /// Health checks for the disks that the node writes to.
     pub disks: Disks,
@@ -89,7 +89,7 @@ pub(crate) struct Admin {
 impl Admin {
     /// Returns the reasons why the node must not receive requests, appended to the `reasons` from the disk checks.
     fn not_ready_reasons(&self, mut reasons: Vec<String>) -> Vec<String> {
-        if self.stopping.is_cancelled() {
+        if self.stopping.is_cancelled() || self.app.data.incoming.is_shutting_down() {
             reasons.push("the node is stopping".to_owned());
         }
         let registry = self.app.registry.status();

@@ -199,7 +199,6 @@ impl Node {
             stopping.clone(),
         ));
         glimpse_base::concurrency::spawn(run_overload_detector(Arc::clone(&app), stopping.clone()));
-        glimpse_base::concurrency::spawn(close_queues_at_stop(Arc::clone(&app), stopping.clone()));
         let usage = glimpse_data::usage::run(Arc::clone(&app.services));
         glimpse_base::concurrency::spawn(stopping.clone().run_until_cancelled_owned(usage));
         if let Some(certificate) = app.certificate.clone() {
@@ -269,13 +268,6 @@ async fn run_overload_detector(app: Arc<App>, stopping: CancellationToken) {
     let transfers = || app.upload_slots.running() + app.download_slots.running();
     let now = || (app.config.limits.max_scheduling_delay, transfers());
     overload::watch(&app.overload, now, stopping).await;
-}
-
-/// Refuses the transfers that are still waiting when the node stops, so that they do not prolong the stop.
-async fn close_queues_at_stop(app: Arc<App>, stopping: CancellationToken) {
-    stopping.cancelled().await;
-    app.upload_slots.close_queue();
-    app.download_slots.close_queue();
 }
 
 /// Formats a path as an absolute path, for display.

@@ -153,6 +153,14 @@ impl Cluster {
             .any(|peer| self.condition_of(peer.raft_id).is_some())
     }
 
+    /// Returns true if any peer passes its health check if its faults are ignored, and is not stopping.
+    pub fn has_serving_peer(&self) -> bool {
+        self.others(None).iter().any(|peer| {
+            self.condition_of(peer.raft_id)
+                .is_some_and(|condition| condition.can_serve)
+        })
+    }
+
     /// Returns true if a peer has the same fault.
     pub fn is_shared_fault(&self, fault: &Fault) -> bool {
         self.peer_faults()

@@ -29,7 +29,7 @@ use glimpse_http::{
 };
 use glimpse_protocol::batch::Encoder;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -67,7 +67,10 @@ const MAX_CONNECTIONS_PER_HOST: usize = 128;
 pub struct RunningEdge {
     edge: Arc<Edge>,
     state_saver: Arc<StateSaver>,
+    /// Cancelled when the shutdown begins.
     stopping: CancellationToken,
+    /// Cancelled when the listeners close. An edge without a substitute first waits for its uploads.
+    closing: CancellationToken,
     /// The HTTP listeners for clients and other edges, which are drained at shutdown.
     listeners: Vec<RunningListener>,
     uploads: RunningUploads,
@@ -109,6 +112,7 @@ impl RunningEdge {
         let config = &edge.config;
 
         let stopping = CancellationToken::new();
+        let closing = CancellationToken::new();
         let tls = &config.api.tls;
         let mut tasks = JoinSet::new();
         let peer_server = bind_peer_listener(&edge)?;
@@ -119,7 +123,7 @@ impl RunningEdge {
 
         if let Some(certificate) = edge.certificate.clone() {
             api = api.with_tls(Arc::clone(&certificate), tls.handshake_timeout);
-            tasks.spawn(certificate.watch(tls.reload_interval, stopping.clone()));
+            tasks.spawn(certificate.watch(tls.reload_interval, closing.clone()));
         }
 
         if let Some(path) = &config.edge.socket {
@@ -152,6 +156,7 @@ impl RunningEdge {
 
         let reporter = Reporter::new(data_dir.identity());
         spawn_background_tasks(&mut tasks, &edge, &state_saver, reporter, &stopping);
+        tasks.spawn(watch_load(Arc::clone(&edge), closing.clone()).boxed());
         tracing::info!(
             api = %api.address(),
             admin = admin.as_ref().map(|admin| tracing::field::display(admin.address)),
@@ -165,11 +170,12 @@ impl RunningEdge {
         }
         tasks.spawn(log_failing_logins(Arc::clone(&edge)));
 
-        let listeners = spawn_listeners(&edge, api, peer_server, &stopping);
+        let listeners = spawn_listeners(&edge, api, peer_server, &uploads, &closing);
         Ok(Self {
             edge,
             state_saver,
             stopping,
+            closing,
             listeners: listeners
                 .into_iter()
                 .map(RunningListener::abort_on_drop)
@@ -192,26 +198,33 @@ impl RunningEdge {
         &self.uploads
     }
 
-    /// Serves until `shutdown` completes, then gives running transfers `limits.drain_timeout` to finish, and uploads
-    /// that make progress `limits.upload_shutdown_timeout`.
+    /// Serves until `shutdown` completes and the running uploads have ended, then gives other transfers at most
+    /// `limits.drain_timeout` to finish.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), String> {
         shutdown.await;
         tracing::info!("stopping; waiting up to limits.drain_timeout for running transfers");
-        self.uploads.begin_shutdown(&self.edge.config);
+        let has_uploads = self.uploads.begin_shutdown(&self.edge.config);
         self.stopping.cancel();
 
-        // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too. The
-        // listeners drain meanwhile.
-        if self.uploads.count() > 0 {
+        if has_uploads {
+            // A container runtime may kill the process during the wait, so save the cache beforehand too. The second
+            // save repeats whatever this one could not write, and reports the failure.
             let edge = Arc::clone(&self.edge);
-            // The second save repeats whatever this one could not write, and reports the failure.
             drop(glimpse_base::concurrency::spawn_blocking(move || edge.cache.checkpoint()).await);
         }
-        self.uploads.wait_until_finished().await;
+        let edge = &self.edge;
+        self.uploads
+            .serve_while_alone(&edge.config, &edge.downloads, || has_substitute(edge))
+            .await;
 
+        let deadline = Instant::now() + self.uploads.drain_time(&self.edge.config.limits);
+        self.closing.cancel();
+        // Refuse the downloads that are still waiting for their turn, so that they do not prolong the stop.
+        self.edge.downloads.close_queue();
+        self.uploads.wait_until_finished().await;
         // A listener that has panicked must not keep the state from being saved.
         for listener in self.listeners {
-            drop(listener.drain().await);
+            drop(listener.drain(deadline).await);
         }
         if let Some(admin) = self.admin {
             drop(admin.stop().await);
@@ -229,6 +242,14 @@ impl RunningEdge {
         tracing::info!("stopped");
         saved
     }
+}
+
+/// Returns true if another edge of the site can take this one's clients. A compute host has only its own edge.
+fn has_substitute(edge: &Edge) -> bool {
+    let Some(site) = &edge.site else {
+        return false;
+    };
+    edge.nova.is_none() && site.other_peers().iter().any(|(_, is_up)| *is_up)
 }
 
 /// Opens the listener for the other edges of the site or the group, if the edge has one of them.
@@ -275,13 +296,18 @@ fn spawn_listeners(
     edge: &Arc<Edge>,
     api: Server,
     peer_server: Option<Server>,
-    stopping: &CancellationToken,
+    uploads: &RunningUploads,
+    closing: &CancellationToken,
 ) -> Vec<RunningListener> {
     let mappings = || edge.cache.mappings().clone();
-    let mut listeners = vec![api.spawn(Api(Arc::clone(edge)), mappings(), stopping.clone())];
+    let service = Api {
+        edge: Arc::clone(edge),
+        uploads: uploads.clone(),
+    };
+    let mut listeners = vec![api.spawn(service, mappings(), closing.clone())];
     if let Some(server) = peer_server {
         let service = PeerService(Arc::clone(edge));
-        listeners.push(server.spawn(service, mappings(), stopping.clone()));
+        listeners.push(server.spawn(service, mappings(), closing.clone()));
     }
     listeners
 }
@@ -310,24 +336,16 @@ fn spawn_background_tasks(
     if let Some(nova) = &edge.nova {
         tasks.spawn(Arc::clone(nova).run(stopping.clone()));
     }
-    tasks.spawn(watch_load(Arc::clone(edge), stopping.clone()).boxed());
-    tasks.spawn(close_queue_at_stop(Arc::clone(edge), stopping.clone()).boxed());
 }
 
-/// Refuses the downloads that are still waiting when the edge stops, so that they do not prolong the stop.
-async fn close_queue_at_stop(edge: Arc<Edge>, stopping: CancellationToken) {
-    stopping.cancelled().await;
-    edge.downloads.close_queue();
-}
-
-async fn watch_load(edge: Arc<Edge>, stopping: CancellationToken) {
+async fn watch_load(edge: Arc<Edge>, closing: CancellationToken) {
     let now = || {
         (
             edge.config.limits.max_scheduling_delay,
             edge.downloads.running(),
         )
     };
-    overload::watch(&edge.overload, now, stopping).await;
+    overload::watch(&edge.overload, now, closing).await;
 }
 
 /// Builds the edge's components. Blocks on disk I/O.

@@ -15,10 +15,11 @@ use glimpse_config::{AuthMode, Unverified};
 use glimpse_http::{
     access::AccessLogEntry,
     cors,
+    drain::DrainLimits,
     error::HttpError,
     framing, range,
     request_id::{REQUEST_ID, adopt_or_generate},
-    serve::{Client, Service},
+    serve::{Client, RunningUploads, Service, is_upload},
     upload_retries::UnsizedUpload,
 };
 use glimpse_protocol::tickets::CONTINUATION;
@@ -84,11 +85,14 @@ fn parse_image_path(head: &Parts) -> Option<(ImageId, &str)> {
 }
 
 /// The HTTP service for an edge's Image API.
-pub(crate) struct Api(pub(super) Arc<Edge>);
+pub(crate) struct Api {
+    pub(super) edge: Arc<Edge>,
+    pub(super) uploads: RunningUploads,
+}
 
 impl Service for Api {
     async fn answer(&self, request: Request<Body>) -> Response {
-        let edge = &self.0;
+        let edge = &self.edge;
         let accept = request.headers().get(header::ACCEPT).cloned();
         let limit = edge.config.limits.max_request_id_length;
         // If the client's request id is too long, generate one and leave it to the upstream to reject the request.
@@ -101,9 +105,14 @@ impl Service for Api {
         let upload =
             UnsizedUpload::from_any_request(&method, request.uri().path(), request.headers());
         let trace = line.start_span(&request);
-        let result = trace
-            .scope(pin!(handle_request(edge, request, &mut line)))
-            .await;
+        let result = if is_upload(&request) && self.uploads.refuses_new_uploads() {
+            line.route = "proxied";
+            Err(refuse_upload_while_stopping(edge, request))
+        } else {
+            trace
+                .scope(pin!(handle_request(edge, request, &mut line)))
+                .await
+        };
         let mut response = result.unwrap_or_else(|error| {
             tracing::debug!(
                 http.route = line.route,
@@ -131,6 +140,16 @@ impl Service for Api {
         line.id = headers.entry(REQUEST_ID).or_insert(id).clone();
         line.record_response(response)
     }
+}
+
+/// Returns the error for a new upload, and discards its body so that a client that is still sending sees the response.
+fn refuse_upload_while_stopping(edge: &Edge, request: Request<Body>) -> HttpError {
+    // Reading the body would send `100 Continue`.
+    if !request.headers().contains_key(header::EXPECT) {
+        let limits = DrainLimits::from_limits(&edge.config.limits);
+        glimpse_base::concurrency::spawn(limits.discard(request.into_body()));
+    }
+    RunningUploads::refusal().with_header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
 async fn handle_request(

@@ -15,39 +15,51 @@ use crate::app::App;
 /// How long a member whose registry has failed still answers probes, so that its peers learn the cause.
 const FAULT_REPORT_TIME: Duration = Duration::from_secs(2);
 
+/// The task that saves the cache.
+type CacheSave = BlockingTask<Result<(), glimpse_cache::Error>>;
+
 impl Node {
-    /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order.
+    /// Serves until `shutdown` resolves or the registry fails, and then stops all components in reverse order. A node
+    /// that has no substitute goes on serving until its uploads have ended.
     pub(crate) async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
-        let fault = tokio::select! {
-            () = shutdown => None,
-            cause = self.app.registry.faulted() => Some(cause),
+        let app = &self.app;
+        let serving = async {
+            shutdown.await;
+            serve_while_alone(app).await
+        };
+        let (fault, early_save) = tokio::select! {
+            early_save = serving => (None, early_save),
+            cause = app.registry.faulted() => {
+                // No upload can finish without the registry.
+                app.data.incoming.end_wait();
+                (Some(cause), None)
+            }
         };
         match &fault {
             None => tracing::info!(
-                seconds = self.app.config.limits.drain_timeout.as_secs(),
+                seconds = app.data.incoming.drain_time(&app.config.limits).as_secs(),
                 "stopping: waiting for running transfers to finish (limits.drain_timeout)"
             ),
             Some(cause) => tracing::error!(cause, "stopping: the registry has failed"),
         }
-        let stopped = self.stop().await;
+        let stopped = self.stop(early_save).await;
         fault.map_or(stopped, |cause| Err(RunError::Faulted(cause)))
     }
 
     /// Stops the components in reverse order: new connections, running transfers, workers, the registry and the cache.
     /// Every component is stopped even if another fails, and the first error is returned.
     ///
-    /// Transfers get `limits.drain_timeout` to finish, and uploads that make progress get
-    /// `limits.upload_shutdown_timeout`. The remaining steps share another `limits.drain_timeout`, of which the
-    /// registry gets at least half.
-    pub(super) async fn stop(self) -> Result<(), RunError> {
+    /// Transfers get at most `limits.drain_timeout` to finish, or as long as the shutdown still waits for uploads. The
+    /// remaining steps share another `limits.drain_timeout`, of which the registry gets at least half.
+    async fn stop(self, early_save: Option<CacheSave>) -> Result<(), RunError> {
         let max_wait = self.app.config.limits.drain_timeout;
         let has_failed = self.app.registry.status().stopped.is_some();
         let uploads = &self.app.data.incoming;
-        // No upload can finish without the registry.
-        if !has_failed {
-            uploads.begin_shutdown(&self.app.config);
-        }
+        let drain_deadline = Instant::now() + uploads.drain_time(&self.app.config.limits);
         self.stopping.cancel();
+        // Refuse the transfers that are still waiting for their turn, so that they do not prolong the stop.
+        self.app.upload_slots.close_queue();
+        self.app.download_slots.close_queue();
         // Abort the migration socket's task. It holds a reference to all components, which would keep them open.
         self.socket.abort();
         transfer_leadership(&self.app.registry).await;
@@ -62,11 +74,12 @@ impl Node {
             first_error.get_or_insert(RunError::Stop { part, cause });
         };
 
-        // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too.
-        let has_uploads = uploads.count() > 0;
-        let early_save = has_uploads.then(|| spawn_cache_save(&self.app));
         // The listener does not wait for the copies that peers send.
-        let (drained, ()) = tokio::join!(self.api.drain(), uploads.wait_until_finished());
+        let has_uploads = uploads.count() > 0;
+        let (drained, ()) = tokio::join!(
+            self.api.drain(drain_deadline),
+            uploads.wait_until_finished()
+        );
         if let Err(cause) = drained {
             record("the API listener", &cause);
         }
@@ -134,6 +147,32 @@ impl Node {
     }
 }
 
+/// Begins the shutdown, and waits for the running uploads and copies for as long as the node has no substitute. The
+/// listener and the workers go on meanwhile. Returns the save of the cache that has begun with the wait.
+async fn serve_while_alone(app: &Arc<App>) -> Option<CacheSave> {
+    let uploads = &app.data.incoming;
+    let has_uploads = uploads.begin_shutdown(&app.config);
+    app.upload_slots.close_queue();
+
+    // A container runtime may kill the process while it waits for uploads, so save the cache beforehand too.
+    let early_save = has_uploads.then(|| spawn_cache_save(app));
+    uploads
+        .serve_while_alone(&app.config, &app.download_slots, || has_substitute(app))
+        .await;
+    early_save
+}
+
+/// Returns true if another node can take this one's clients.
+fn has_substitute(app: &App) -> bool {
+    match &app.cluster {
+        Some(cluster) => cluster.has_serving_peer(),
+        None => {
+            app.config.registry.is_database()
+                && glimpse_workers::has_other_node_lease(&app.registry)
+        }
+    }
+}
+
 /// Transfers leadership to a reachable voter, if this node is the leader. This runs while requests are still being
 /// served, so that none has to wait for an election.
 async fn transfer_leadership(registry: &Registry) {
@@ -152,7 +191,7 @@ async fn transfer_leadership(registry: &Registry) {
 }
 
 /// Saves the usage records and the state of the cache on a blocking thread.
-fn spawn_cache_save(app: &Arc<App>) -> BlockingTask<Result<(), glimpse_cache::Error>> {
+fn spawn_cache_save(app: &Arc<App>) -> CacheSave {
     let app = Arc::clone(app);
     glimpse_base::concurrency::spawn_blocking(move || {
         app.data.last_use.save();

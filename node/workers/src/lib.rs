@@ -38,6 +38,7 @@ pub use self::unattended::diagnose_unattended_work;
 pub use self::{
     framework::{
         findings::Report,
+        member_faults::has_other_node_lease,
         notes::Settings,
         rate_limit::{RateLimit, Work},
         retries::RetryTable,

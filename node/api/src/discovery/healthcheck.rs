@@ -40,10 +40,11 @@ pub(crate) async fn unhealthy_reason(plane: &DataPlane) -> Option<&'static str> 
         .or(is_degraded.then_some("NODE DEGRADED"))
 }
 
-/// Returns true if the health check passes when the node's faults are ignored, so that a peer may leave its clients to
-/// this node.
+/// Returns true if the node is not stopping and passes the health check when its faults are ignored, so that a peer may
+/// leave its clients to this node.
 pub async fn can_serve(plane: &DataPlane) -> bool {
-    registry_failure(plane).is_none()
+    !plane.data.incoming.is_shutting_down()
+        && registry_failure(plane).is_none()
         && health_marker_file_failure(&plane.config.api)
             .await
             .is_none()

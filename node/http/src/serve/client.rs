@@ -34,7 +34,7 @@ struct Connection {
     slow: AtomicBool,
     /// True if data to be sent could not be read from disk.
     unreadable: AtomicBool,
-    /// True while the listener aborts the connections whose time to finish has ended.
+    /// True once the listener aborts the connections whose time to finish has ended.
     aborted: Arc<AtomicBool>,
     interim: Mutex<Option<Interim>>,
     /// True if an interim response is pending. It is an atomic because it is checked for every write.

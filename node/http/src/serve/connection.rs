@@ -145,9 +145,9 @@ impl<S: Service> ListenerState<S> {
         self.drain.notify_waiters();
     }
 
-    /// Sets whether the access log attributes the end of a connection to the shutdown.
-    pub(super) fn set_aborting(&self, is_aborting: bool) {
-        self.aborted.store(is_aborting, Ordering::Relaxed);
+    /// Makes the access log attribute the end of a connection to the shutdown.
+    pub(super) fn start_aborting(&self) {
+        self.aborted.store(true, Ordering::Relaxed);
     }
 
     /// Admits a connection from `peer`, or returns `None` if that client is at its limit.
@@ -276,7 +276,8 @@ impl<S: Service> ListenerState<S> {
     ) -> Result<Response, Infallible> {
         request.extensions_mut().insert(client.clone());
         let mut request = request.map(Body::new);
-        let _upload = if is_upload(&request) {
+        // The service refuses an upload that comes too late, so the shutdown must not wait for it.
+        let upload = if is_upload(&request) && !self.uploads.refuses_new_uploads() {
             let (body, guard) = self.uploads.track(std::mem::take(request.body_mut()));
             *request.body_mut() = body;
             Some(guard)
@@ -285,6 +286,9 @@ impl<S: Service> ListenerState<S> {
         };
 
         let mut response = self.service.answer(request).await;
+        if let Some(upload) = upload {
+            upload.note_response();
+        }
         // A long queue would otherwise turn into more idle connections than the limit allows.
         if self.draining.load(Ordering::Relaxed) || (client.has_queued() && self.is_crowded()) {
             let close = HeaderValue::from_static("close");

@@ -59,7 +59,7 @@ pub use send::TLS_WRITE_BYTES;
 pub use service::Service;
 pub use socket::CountedStream;
 pub use socket_file::{LOCAL, SocketFile};
-pub use uploads::{RunningUploads, UploadGuard};
+pub use uploads::{RunningUploads, UploadGuard, is_upload};
 
 /// The listen backlog, which is the number of connections that the kernel completes before they are accepted.
 const BACKLOG: u32 = 1024;
@@ -176,6 +176,8 @@ pub struct Server {
     /// How many connections may be [`waiting`] at a time.
     waiting_places: usize,
     uploads: RunningUploads,
+    /// Cancelled to end the drain before its timeout.
+    end_drain: CancellationToken,
 }
 
 /// A listener's TLS settings.
@@ -206,6 +208,7 @@ impl Server {
             proxies: Vec::new(),
             waiting_places: waiting::MAX_PLACES,
             uploads: RunningUploads::default(),
+            end_drain: CancellationToken::new(),
         })
     }
 
@@ -250,6 +253,7 @@ impl Server {
             proxies: self.proxies.clone(),
             waiting_places: self.waiting_places,
             uploads: RunningUploads::default(),
+            end_drain: CancellationToken::new(),
         })
     }
 
@@ -328,23 +332,15 @@ impl Server {
 
         drop((self.listener, self.socket));
         serving.start_draining();
-        wait_for_connections(&mut connections, settings.drain_timeout).await;
-
-        // Close the other connections first, so that only uploads get more time.
-        let uploads = self.uploads;
-        let mut cut = 0;
-        if !uploads.time_left().is_zero() {
-            serving.set_aborting(true);
-            cut += connections.abort_except(&uploads.connection_tasks()).await;
-            serving.set_aborting(false);
-        }
-        while connections.count() > 0 && !uploads.time_left().is_zero() {
+        let draining = wait_for_connections(&mut connections, settings.drain_timeout);
+        self.end_drain.run_until_cancelled(draining).await;
+        while connections.count() > 0 && self.uploads.needs_connections(0) {
             // After a timeout, check again whether the uploads have made progress.
-            let _ = timeout(uploads.time_left(), connections.join_next()).await;
+            let _ = timeout(uploads::POLL_INTERVAL, connections.join_next()).await;
         }
 
-        serving.set_aborting(true);
-        cut += connections.abort_except(&[]).await;
+        serving.start_aborting();
+        let cut = connections.abort_all().await;
         DrainOutcome { cut }
     }
 }

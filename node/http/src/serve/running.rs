@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 
 use axum::Router;
 use glimpse_cache::Mappings;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::{
+    task::{JoinError, JoinHandle},
+    time::{Instant, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{DrainOutcome, Server, Service};
@@ -14,6 +17,7 @@ pub struct RunningListener {
     /// The bound address.
     pub address: SocketAddr,
     stop: CancellationToken,
+    end_drain: CancellationToken,
     task: JoinHandle<DrainOutcome>,
     aborts_on_drop: bool,
 }
@@ -28,6 +32,7 @@ impl Server {
     ) -> RunningListener {
         RunningListener {
             address: self.address,
+            end_drain: self.end_drain.clone(),
             task: glimpse_base::concurrency::spawn(self.run(service, mappings, stop.clone())),
             stop,
             aborts_on_drop: false,
@@ -53,12 +58,23 @@ impl RunningListener {
         (&mut self.task).await
     }
 
-    /// Stops a listener that serves transfers, and warns if it had to cut any of them short.
-    pub async fn drain(self) -> Result<(), JoinError> {
-        if let DrainOutcome { cut: cut @ 1.. } = self.stop().await? {
+    /// Stops a listener that serves transfers. Cuts those that still run at `deadline`, or at the listener's own drain
+    /// timeout if that comes first, and warns about them. Uploads that the shutdown waits for postpone that.
+    pub async fn drain(mut self, deadline: Instant) -> Result<(), JoinError> {
+        self.stop.cancel();
+        let in_time = timeout_at(deadline, &mut self.task).await;
+        let outcome = match in_time {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                self.end_drain.cancel();
+                (&mut self.task).await
+            }
+        };
+        if let DrainOutcome { cut: cut @ 1.. } = outcome? {
             tracing::warn!(
                 cut,
-                "closed active connections because limits.drain_timeout or limits.upload_shutdown_timeout expired"
+                "closed active connections because their time to finish had ended (limits.drain_timeout, \
+                 limits.upload_shutdown_timeout)"
             );
         }
         Ok(())

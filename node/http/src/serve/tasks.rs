@@ -1,16 +1,14 @@
 //! The tasks of a listener's open connections, which a shutdown waits for and finally aborts.
 
-use std::{collections::HashMap, time::Instant};
+use std::time::Instant;
 
 use glimpse_base::concurrency::log_throttle::LogThrottle;
-use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+use tokio::task::{JoinError, JoinSet};
 
 use super::{BAD_REQUEST_LOG_INTERVAL, Counters, connection::ConnectionError};
 
 pub(super) struct ConnectionTasks {
     tasks: JoinSet<Result<(), ConnectionError>>,
-    /// A `JoinSet` can only abort all of its tasks.
-    handles: HashMap<Id, AbortHandle>,
     counters: Counters,
     bad_request_log: LogThrottle,
 }
@@ -19,7 +17,6 @@ impl ConnectionTasks {
     pub(super) fn new(counters: Counters) -> Self {
         Self {
             tasks: JoinSet::new(),
-            handles: HashMap::new(),
             counters,
             bad_request_log: LogThrottle::new(BAD_REQUEST_LOG_INTERVAL),
         }
@@ -35,37 +32,21 @@ impl ConnectionTasks {
     ) {
         self.counters.accepted.inc();
         self.counters.open.inc();
-        let handle = self.tasks.spawn(connection);
-        self.handles.insert(handle.id(), handle);
+        self.tasks.spawn(connection);
     }
 
-    /// Waits until a connection ends, and returns its task. Returns `None` if none is open. It is safe to cancel.
-    pub(super) async fn join_next(&mut self) -> Option<Id> {
-        let (id, ended) = match self.tasks.join_next_with_id().await? {
-            Ok((id, result)) => (id, Ok(result)),
-            Err(cause) => (cause.id(), Err(cause)),
-        };
-        self.handles.remove(&id);
+    /// Waits until a connection ends. Returns `None` if none is open. It is safe to cancel.
+    pub(super) async fn join_next(&mut self) -> Option<()> {
+        let ended = self.tasks.join_next().await?;
         self.record_connection_end(ended);
-        Some(id)
+        Some(())
     }
 
-    /// Aborts all connections except those in `kept`, waits until they have ended, and returns their number.
-    pub(super) async fn abort_except(&mut self, kept: &[Id]) -> usize {
-        let mut aborted = 0;
-        for (id, handle) in &self.handles {
-            if !kept.contains(id) {
-                handle.abort();
-                aborted += 1;
-            }
-        }
-
-        let mut left = aborted;
-        while left > 0
-            && let Some(id) = self.join_next().await
-        {
-            left -= usize::from(!kept.contains(&id));
-        }
+    /// Aborts all connections, waits until they have ended, and returns their number.
+    pub(super) async fn abort_all(&mut self) -> usize {
+        let aborted = self.count();
+        self.tasks.abort_all();
+        while self.join_next().await.is_some() {}
         aborted
     }
 

@@ -54,7 +54,7 @@ fn is_worse(own: &[Fault], peer: &[Fault], needs: Needs) -> bool {
 
 /// Returns true if another node has a valid lease. On a database, every running node has the reaper's lease or shows
 /// that it waits for it.
-fn has_other_node_lease(registry: &Registry) -> bool {
+pub fn has_other_node_lease(registry: &Registry) -> bool {
     let leases = registry.read_local().cluster().unwrap_or_default().duties;
     let now = registry.shared_clock();
     leases

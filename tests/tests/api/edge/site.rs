@@ -2,6 +2,8 @@
 
 use futures_util::future::join_all;
 use glimpse_tests::{Node, Persona, Setup, TestAuthority, eventually, free_port};
+use serde_json::json;
+use tokio::net::TcpStream;
 
 use super::{MIB, UpstreamNode, chunks_fetched, owner_client, status, wait_for_offline_state};
 
@@ -147,6 +149,34 @@ async fn site_peers_require_valid_certificate() {
 }
 
 #[tokio::test]
+async fn stopping_edge_leaves_its_clients_to_the_site_and_finishes_its_upload() {
+    let upstream = Node::start().await;
+    let authority = TestAuthority::generate();
+    let setup = || {
+        Setup::new()
+            .set("edge.upstream", super::url(&upstream))
+            .set("edge.health_interval", "50ms")
+            .set("edge.health_timeout", "1m")
+            .set("limits.drain_timeout", "10m")
+    };
+    let mut edges = start_site_with(setup, &[&authority, &authority]).await;
+    wait_for_peers(&edges[0], 1).await;
+    let id = upstream.client().create_queued(json!({})).await;
+    let mut upload = edges[0].stalled_upload(&id, 4).await;
+
+    edges[0].terminate();
+    eventually("the edge refuses connections", async || {
+        TcpStream::connect(edges[0].address()).await.err()
+    })
+    .await;
+
+    assert!(upload.send("d").await);
+    let head = upload.read_head().await.expect("a response");
+    assert!(head.starts_with("HTTP/1.1 204"), "{head}");
+    assert!(edges[0].wait_for_exit().await.success());
+}
+
+#[tokio::test]
 async fn uploaded_data_is_shared_within_site() {
     for upstream in [
         UpstreamNode::start().await,
@@ -157,7 +187,7 @@ async fn uploaded_data_is_shared_within_site() {
         join_all(edges.iter().map(|edge| wait_for_peers(edge, 3))).await;
         let data = glimpse_tests::random_bytes(12 * MIB, 4);
         let id = owner_client(&edges[0])
-            .create_active(serde_json::json!({}), data.clone())
+            .create_active(json!({}), data.clone())
             .await;
         assert!(owner_client(&edges[1]).download(&id).await.body == data);
         assert_eq!(fetched_by(&edges).await, 0);

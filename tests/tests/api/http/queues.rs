@@ -356,7 +356,20 @@ async fn full_queue_refuses_only_its_project() {
 }
 
 #[tokio::test]
-async fn stop_refuses_waiting_transfers() {
+async fn stop_refuses_waiting_downloads() {
+    let mut node = node_with_single_slots().await;
+    let (large, held) = hold_download_slot(&node, &node).await;
+    let mut download = begin_get(&node, "a", &format!("{large}/file")).await;
+    node.wait_for_queue(DOWNLOADS, 1).await;
+
+    node.terminate();
+    assert_eq!(next_status(&mut download).await, 503);
+    drop((held, download));
+    assert!(node.wait_for_exit().await.success());
+}
+
+#[tokio::test]
+async fn stop_during_an_upload_refuses_only_waiting_uploads() {
     let mut node = node_with_single_slots().await;
     let (large, held) = hold_download_slot(&node, &node).await;
     let mut running = hold_upload_slot(&node, "a").await;
@@ -368,9 +381,10 @@ async fn stop_refuses_waiting_transfers() {
 
     node.terminate();
     assert_eq!(next_status(&mut upload).await, 503);
-    assert_eq!(next_status(&mut download).await, 503);
+    drop(held);
+    assert_eq!(next_status(&mut download).await, 200);
     finish_upload(&mut running).await;
-    drop((held, upload, download, running));
+    drop((upload, download, running));
     assert!(node.wait_for_exit().await.success());
 }
 

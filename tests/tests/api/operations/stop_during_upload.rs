@@ -1,9 +1,12 @@
-//! Tests that a node or an edge that is told to stop lets uploads finish while they make progress.
+//! Tests that a node or an edge that is told to stop lets uploads finish while they make progress. Meanwhile it
+//! leaves its clients to another server, or serves them if it is alone.
 
 use std::time::Duration;
 
-use glimpse_tests::{Database, Node, RawConnection, Setup, eventually, random_bytes};
+use futures_util::stream;
+use glimpse_tests::{Database, Node, RawConnection, Setup, eventually, exchange, random_bytes};
 use serde_json::json;
+use tokio::net::TcpStream;
 
 use crate::{
     cluster::durable_uploads::{nodes_with_copy, start_two},
@@ -22,6 +25,32 @@ fn with_short_drain(setup: Setup) -> Setup {
     setup
         .set("limits.drain_timeout", "6s")
         .set("limits.upload_shutdown_timeout", "10m")
+}
+
+/// Makes a stop wait for a stalled upload, and for any other request, longer than a test may take.
+fn with_long_drain(setup: Setup) -> Setup {
+    setup
+        .set("limits.drain_timeout", "10m")
+        .set("limits.upload_idle_timeout", "10m")
+}
+
+fn edge_of(upstream: &Node) -> Setup {
+    Setup::new()
+        .set("edge.upstream", url(upstream))
+        .set("edge.health_timeout", "1m")
+}
+
+/// Begins an upload that lacks one byte, and returns its image and its connection.
+async fn begin_stalled_upload(server: &Node) -> (String, RawConnection) {
+    let id = server.client().create_queued(json!({})).await;
+    let connection = server.stalled_upload(&id, 4).await;
+    (id, connection)
+}
+
+async fn finish_stalled_upload(connection: &mut RawConnection) {
+    assert!(connection.send("d").await);
+    let head = connection.read_head().await.expect("a response");
+    assert!(head.starts_with("HTTP/1.1 204"), "{head}");
 }
 
 /// An upload in chunks without a length, as Nova and Cinder send it.
@@ -99,24 +128,163 @@ impl Upload {
     }
 }
 
-/// Stops `node`, and continues the upload until the node has closed another request at `limits.drain_timeout`.
+/// Stops `node`, and continues the upload beyond `limits.drain_timeout`.
 async fn stop_and_outlast_drain(node: &Node, upload: &mut Upload) {
+    node.terminate();
+    upload.trickle_until(wait_for_second_message(node)).await;
+}
+
+#[tokio::test]
+async fn stopping_server_serves_everything_but_new_uploads() {
+    let upstream = Node::start().await;
+    let database = Database::sqlite().migrated();
+    let on_database = Setup::new().with_database(&database);
+    for setup in [Setup::new(), on_database, edge_of(&upstream)] {
+        let mut server = with_long_drain(setup).start().await;
+        let active = server.client().create_active(json!({}), "data").await;
+        let staged = server.client().create_queued(json!({})).await;
+        server.client().stage(&staged, "data").await.expect(204);
+        let (running, mut connection) = begin_stalled_upload(&server).await;
+        server.terminate();
+        server.wait_for_log(WAITING).await;
+
+        // A load balancer must keep its only server, but a rolling restart must not take it for restarted.
+        let client = server.client();
+        client.get("/healthcheck").await.expect(200);
+        server.admin().get("/ready").await.expect(503);
+
+        assert_eq!(client.download(&active).await.expect(200).text(), "data");
+        let import = json!({"method": {"name": "glance-direct"}});
+        client.import(&staged, import).await.expect(202);
+        client.wait_for_status(&staged, "active").await;
+
+        let late = client.create_queued(json!({})).await;
+        let refused = client.upload(&late, "data").await.expect(503);
+        assert!(refused.text().contains("is stopping"));
+        client.stage(&late, "data").await.expect(503);
+        // After a 503, a client that streams its file would send only the rest of it.
+        let pieces = stream::iter([random_bytes(PIECE, 1)]);
+        let streamed = client.upload_chunked(&late, pieces).await;
+        assert!(streamed.status != 503 && streamed.text().contains("is stopping"));
+        assert_eq!(client.show(&late).await.field("status"), "queued");
+
+        // Nova reads the record after its upload, possibly on a new connection.
+        finish_stalled_upload(&mut connection).await;
+        let show =
+            format!("GET /v2/images/{running} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
+        assert_eq!(exchange(&server.address(), &show).await.0, 200);
+        assert!(server.wait_for_exit().await.success());
+    }
+}
+
+#[tokio::test]
+async fn stalled_request_does_not_delay_the_exit_after_an_upload() {
+    let setup = Setup::new().set("limits.json_timeout", "10m");
+    let mut node = with_long_drain(setup).start().await;
+    let (_, mut upload) = begin_stalled_upload(&node).await;
+    node.terminate();
+    node.wait_for_log(WAITING).await;
+
     let mut other = RawConnection::connect(&node.address()).await;
     let head = "POST /v2/images HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
                 content-length: 100\r\nexpect: 100-continue\r\n\r\n";
     assert!(other.send(head).await);
-    let mut response = None;
-    upload
-        .trickle_until(async { response = other.read_head().await })
-        .await;
-    assert!(response.unwrap().starts_with("HTTP/1.1 100"));
+    assert!(other.read_head().await.unwrap().starts_with("HTTP/1.1 100"));
 
-    node.terminate();
-    let mut rest = Vec::new();
-    upload
-        .trickle_until(async { rest = other.read_to_end().await })
-        .await;
+    finish_stalled_upload(&mut upload).await;
+    let rest = other.read_to_end().await;
     assert!(rest.is_empty(), "{}", String::from_utf8_lossy(&rest));
+    assert!(node.wait_for_exit().await.success());
+}
+
+/// Sends uploads to `stopping` until it refuses the connection, after which a load balancer would try another server.
+/// Every upload before that must succeed.
+async fn upload_until_connection_is_refused(stopping: &Node, other: &Node) {
+    let client = stopping.client();
+    eventually("the node refuses connections", async || {
+        let id = other.client().create_queued(json!({})).await;
+        let upload = client
+            .call("PUT", &format!("/v2/images/{id}/file"))
+            .header("content-type", "application/octet-stream")
+            .body("data");
+        match upload.try_send().await {
+            Ok(response) => {
+                response.expect(204);
+                None
+            }
+            Err(error) => {
+                assert!(error.is_connect(), "{error:?}");
+                Some(())
+            }
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopping_member_fails_no_new_upload() {
+    let mut nodes = start_two(|_| with_long_drain(Setup::new())).await;
+    let (running, mut connection) = begin_stalled_upload(&nodes[1]).await;
+
+    nodes[1].terminate();
+    upload_until_connection_is_refused(&nodes[1], &nodes[0]).await;
+
+    finish_stalled_upload(&mut connection).await;
+    assert!(nodes[1].wait_for_exit().await.success());
+    let download = nodes[0].client().download(&running).await;
+    assert_eq!(download.expect(200).text(), "abcd");
+}
+
+async fn wait_for_closed_listener(node: &Node) {
+    eventually("the node refuses connections", async || {
+        TcpStream::connect(node.address()).await.err()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_on_a_database_listens_until_another_node_runs() {
+    let database = Database::sqlite().migrated();
+    let store = tempfile::tempdir().unwrap();
+    let setup = || {
+        with_short_drain(Setup::new())
+            .with_database(&database)
+            .set_store_key("path", store.path().to_str().unwrap())
+    };
+    let mut first = setup().start().await;
+    let mut second = setup().prepare();
+    let mut upload = Upload::begin(&first, "file", SIZE).await;
+
+    first.terminate();
+    upload.trickle_until(first.wait_for_log(WAITING)).await;
+    first.client().get("/healthcheck").await.expect(200);
+
+    upload.trickle_until(second.restart()).await;
+    upload.trickle_until(wait_for_closed_listener(&first)).await;
+
+    // The second message comes when the listener closes, and the third after the drain timeout.
+    let outlasts_drain = eventually("a third message about the wait", async || {
+        (first.log().matches(WAITING).count() > 2).then_some(())
+    });
+    upload.trickle_until(outlasts_drain).await;
+    upload.finish().await;
+    assert!(first.wait_for_exit().await.success());
+    assert!(second.client().download(&upload.id).await.expect(200).body == upload.data);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_uses_its_fallback_while_its_upstream_stops() {
+    let nodes = start_two(|_| with_long_drain(Setup::new())).await;
+    let edge = edge_of(&nodes[1])
+        .set("edge.fallbacks", vec![url(&nodes[0])])
+        .set("edge.health_interval", "50ms")
+        .start()
+        .await;
+    let _upload = begin_stalled_upload(&nodes[1]).await;
+
+    nodes[1].terminate();
+    wait_for_closed_listener(&nodes[1]).await;
+    edge.client().create_active(json!({}), "data").await;
 }
 
 #[tokio::test]
@@ -147,13 +315,9 @@ async fn staging_finishes_on_a_stopping_node() {
 #[tokio::test]
 async fn upload_finishes_through_a_stopping_edge() {
     let node = Node::start().await;
-    let setup = Setup::new()
-        .set("edge.upstream", url(&node))
-        .set("edge.health_timeout", "1m");
-    let mut edge = with_short_drain(setup).start().await;
+    let mut edge = with_short_drain(edge_of(&node)).start().await;
     let mut upload = Upload::begin(&edge, "file", SIZE).await;
-    edge.terminate();
-    upload.trickle_until(wait_for_second_message(&edge)).await;
+    stop_and_outlast_drain(&edge, &mut upload).await;
     upload.finish().await;
     assert!(edge.wait_for_exit().await.success());
     assert!(node.client().download(&upload.id).await.expect(200).body == upload.data);
