@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{
     find::{find_and_announce, find_image_to_change, id},
     list::parse_pair,
+    members::resolve_project,
 };
 use crate::{
     json::{items, text},
@@ -25,7 +26,7 @@ pub(super) struct SetArgs {
     /// Visibility: public, community, shared or private
     #[arg(long)]
     visibility: Option<String>,
-    /// Project ID of the new owner (for admins)
+    /// Project name or ID of the new owner (for admins)
     #[arg(long, value_name = "PROJECT")]
     owner: Option<String>,
     /// Disk format of an image without data
@@ -54,6 +55,11 @@ pub(super) struct SetArgs {
 impl SetArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<Value, CommandError> {
         let image = find_image_to_change(client, &self.image).await?;
+        let owner = match &self.owner {
+            Some(project) => Some(resolve_project(client, project).await?),
+            None => None,
+        };
+
         let mut changes = Vec::new();
         for (name, value) in &self.properties {
             changes.push(json!({"op": "add", "path": json_pointer(name), "value": value}));
@@ -61,7 +67,7 @@ impl SetArgs {
         for (name, value) in [
             ("name", json!(self.name)),
             ("visibility", json!(self.visibility)),
-            ("owner", json!(self.owner)),
+            ("owner", json!(owner)),
             ("disk_format", json!(self.disk_format)),
             ("container_format", json!(self.container_format)),
             ("min_disk", json!(self.min_disk)),

@@ -41,20 +41,24 @@ impl ShareArgs {
 
     pub(super) async fn unshare(&self, client: &Client, output: Output) -> CommandResult {
         let path = members_path(&find_and_announce(client, &self.image, output).await?)?;
-        let remove = async |project: &str| -> Result<Value, CommandError> {
-            let member = member_path(client, &path, project).await?;
-            Ok(client.change(Method::DELETE, &member, None).await?)
-        };
+        let remove = async |project: &str| remove_project(client, &path, project).await;
         run_and_report_each(&self.projects, "unshared", output, remove).await
     }
 }
 
-/// Returns the ID of a project. The Image API accepts any text as a member, but only an ID grants access.
-async fn resolve_project(client: &Client, project: &str) -> Result<String, CommandError> {
-    // Keystone shows most users only their own projects, so it cannot confirm the ID of another one.
+fn looks_like_id(project: &str) -> bool {
     let is_long_hex =
         project.len() >= MIN_HEX_ID_LENGTH && project.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if is_long_hex || uuid::Uuid::try_parse(project).is_ok() {
+    is_long_hex || uuid::Uuid::try_parse(project).is_ok()
+}
+
+/// Returns the ID of a project. The Image API accepts any text as a member or an owner, but only an ID grants access.
+pub(super) async fn resolve_project(
+    client: &Client,
+    project: &str,
+) -> Result<String, CommandError> {
+    // Keystone shows most users only their own projects, so it cannot confirm the ID of another one.
+    if looks_like_id(project) {
         return Ok(project.to_owned());
     }
     let found = client.find_projects(project).await;
@@ -79,19 +83,48 @@ async fn resolve_project(client: &Client, project: &str) -> Result<String, Comma
     }
 }
 
-/// Returns the API path of a member. Keystone is asked only if `project` is not a member as it is written, because it
-/// does not know deleted projects or members that were added by mistake.
-async fn member_path(
-    client: &Client,
-    members: &str,
-    project: &str,
-) -> Result<String, CommandError> {
-    let literal = format!("{members}/{}", escape(project));
-    if !matches!(client.find(&literal).await, Ok(None)) {
-        return Ok(literal);
+/// Ends a project's membership, or fails. `path` is that of the image's members.
+async fn remove_project(client: &Client, path: &str, project: &str) -> Result<(), CommandError> {
+    let members = client.list(path, "members", usize::MAX).await?;
+    let mut members = Vec::from_iter(
+        members
+            .iter()
+            .map(|member| text(&member["member_id"]).to_owned()),
+    );
+    if looks_like_id(project) || !members.iter().any(|member| member == project) {
+        return remove_member(client, path, &resolve_project(client, project).await?).await;
     }
-    let id = resolve_project(client, project).await?;
-    Ok(format!("{members}/{}", escape(&id)))
+
+    // Another client may have added the name itself as a member. That grants nothing, and the project may also be a
+    // member under its ID.
+    remove_member(client, path, project).await?;
+    members.retain(|member| member != project);
+    let cannot_ask = |cause: String| format!("cannot ask Keystone for the project's ID: {cause}");
+    let Some(ids) = client.find_projects(project).await.map_err(cannot_ask)? else {
+        return Ok(());
+    };
+    if ids.is_empty() {
+        let names = client.project_names().await.map_err(cannot_ask)?;
+        members.retain(|member| looks_like_id(member) && !names.contains_key(member));
+    } else {
+        members.retain(|member| ids.contains(member));
+    }
+
+    match (ids.as_slice(), members.as_slice()) {
+        (_, []) => Ok(()),
+        ([id], _) => remove_member(client, path, id).await,
+        _ => Err(format!(
+            "removed the member of that name, but the project may still have access under one of these IDs: {}",
+            members.join(", ")
+        )
+        .into()),
+    }
+}
+
+async fn remove_member(client: &Client, path: &str, member: &str) -> Result<(), CommandError> {
+    let path = format!("{path}/{}", escape(member));
+    client.change(Method::DELETE, &path, None).await?;
+    Ok(())
 }
 
 #[derive(Debug, Args)]
@@ -125,7 +158,8 @@ impl MembershipArgs {
         };
         let body = json!({"status": status});
         let update = async |project: &str| -> Result<Value, CommandError> {
-            let member = member_path(client, &path, project).await?;
+            let id = resolve_project(client, project).await?;
+            let member = format!("{path}/{}", escape(&id));
             Ok(client.change(Method::PUT, &member, Some(&body)).await?)
         };
         run_and_report_each(&[project], status, output, update).await

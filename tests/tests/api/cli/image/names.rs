@@ -216,6 +216,59 @@ async fn image_is_shared_by_project_name() {
 }
 
 #[tokio::test]
+async fn member_that_is_only_a_name_does_not_hide_the_project() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client
+        .create_queued(json!({"name": "one", "owner": "operator"}))
+        .await;
+    let member = |name: &str| format!("/v2/images/{id}/members/{name}");
+    let unseen = "a1".repeat(16);
+    for name in [
+        "research",
+        "id-1",
+        "twin",
+        "id-2",
+        "foreign",
+        unseen.as_str(),
+    ] {
+        client.share(&id, name).await.expect(200);
+    }
+
+    for (verb, status) in [("accept", "accepted"), ("reject", "rejected")] {
+        let output = run_as(&cli, &PASSWORD, &format!("{verb} one --project research")).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(client.get(&member("id-1")).await.json()["status"], status);
+    }
+
+    let output = run_as(&cli, &PASSWORD, "unshare one research").await;
+    assert_eq!(output.code, Some(0), "{output:?}");
+    for name in ["research", "id-1"] {
+        client.get(&member(name)).await.expect(404);
+    }
+
+    // Keystone shows two projects for the first name, and none for the second.
+    for (name, candidate) in [("twin", "id-2"), ("foreign", unseen.as_str())] {
+        let output = run_as(&cli, &PASSWORD, &format!("unshare one {name}")).await;
+        assert_fails(&output, 1, &format!("these IDs: {candidate}"));
+        client.get(&member(name)).await.expect(404);
+        client.get(&member(candidate)).await.expect(200);
+    }
+}
+
+#[tokio::test]
+async fn new_owner_is_found_by_project_name() {
+    let cli = ImageCli::new().await;
+    let client = cli.node.client();
+    let id = client.create_queued(json!({"owner": "operator"})).await;
+    for (name, code, owner) in [("absent", 1, "operator"), ("research", 0, "id-1")] {
+        let output = run_as(&cli, &PASSWORD, &format!("set {id} --owner {name}")).await;
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert_eq!(client.show(&id).await.json()["owner"], owner);
+    }
+}
+
+#[tokio::test]
 async fn image_is_shared_with_a_project_id_that_keystone_does_not_show() {
     let cli = ImageCli::new().await;
     let client = cli.node.client();
