@@ -16,6 +16,7 @@ use crate::{id, new_image, on_both};
 on_both!(
     s3_locations_with_keys_are_served_audited_and_deleted,
     check_names_what_a_single_store_node_cannot_serve,
+    images_are_copied_and_moved_without_enabled_backends,
     site_without_the_lease_deletes_from_its_own_store,
     site_does_not_mark_another_sites_copy_as_missing,
     longer_object_is_audited_up_to_the_images_size,
@@ -232,6 +233,78 @@ async fn check_names_what_a_single_store_node_cannot_serve(database: Database) {
         (!images.join(id(2)).exists()).then_some(())
     })
     .await;
+}
+
+async fn images_are_copied_and_moved_without_enabled_backends(database: Database) {
+    let folder = tempfile::tempdir().unwrap();
+    let (images, archive) = (folder.path().join("images"), folder.path().join("archive"));
+    let (port, admin) = (free_port(), free_port());
+    let text = format!(
+        "[DEFAULT]\nbind_host = 127.0.0.1\nbind_port = {port}\n\
+         [glance_store]\nstores = file\nfilesystem_store_datadir = {}\n[database]\nconnection = {}\n\
+         [glimpse]\nnode.data_dir = data\nadmin.listen = 127.0.0.1:{admin}\ncache.size = 32MiB\n",
+        images.display(),
+        database.url()
+    );
+    fs::write(folder.path().join("glance-api.conf"), text).unwrap();
+    let stores = format!(
+        "[{{name = 'file', type = 'file', path = '{}', default = true}}, \
+         {{name = 'archive', type = 'file', path = '{}', default = false}}]",
+        images.display(),
+        archive.display()
+    );
+    let environment = [
+        ("GLIMPSE_CONFIG", "glance-api.conf"),
+        ("GLIMPSE_STORES", stores.as_str()),
+    ];
+    let sync = glimpse(folder.path(), &["glance-manage", "db_sync"], &environment).await;
+    assert_eq!(sync.code, Some(0), "{sync:?}");
+
+    // Such a Glance records no store in a location.
+    fs::create_dir(&images).unwrap();
+    for (number, name) in [(1, "copied"), (2, "moved")] {
+        let file = images.join(id(number));
+        fs::write(&file, DATA).unwrap();
+        add_image(
+            &database,
+            number,
+            &[(&format!("file://{}", file.display()), "{}")],
+        );
+        database.sql(&format!(
+            "UPDATE images SET name = '{name}' WHERE id = '{}'",
+            id(number)
+        ));
+    }
+
+    let _node = command(folder.path(), &["serve"], &environment)
+        .spawn()
+        .unwrap();
+    let url = format!("http://127.0.0.1:{port}");
+    let client = Client::new(&url);
+    eventually("the node serves", async || {
+        let response = client.call("GET", "/v2/images").try_send().await.ok()?;
+        (response.status == 200).then_some(())
+    })
+    .await;
+
+    for (number, verb, name, stores) in [
+        (1, "copy", "copied", "file,archive"),
+        (2, "move", "moved", "archive"),
+    ] {
+        let args = [
+            "image",
+            verb,
+            name,
+            "--to",
+            "archive",
+            "--endpoint",
+            url.as_str(),
+        ];
+        let output = glimpse(folder.path(), &args, &[]).await;
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert_eq!(client.show(&id(number)).await.json()["stores"], stores);
+        assert_eq!(fs::read_to_string(archive.join(id(number))).unwrap(), DATA);
+    }
 }
 
 async fn longer_object_is_audited_up_to_the_images_size(database: Database) {

@@ -229,7 +229,8 @@ fn write_visible_location_fields(
         .iter()
         .filter(|at| !is_unnamed(&at.store))
         .peekable();
-    if has_names && named.peek().is_some() {
+    // A client that copies or moves an image must see where it is, even if the replaced Glance showed no stores.
+    if (has_names || has_several_writable_stores(app)) && named.peek().is_some() {
         out.extend_from_slice(b",\"stores\":\"");
         write_comma_separated(out, named, |out, location| {
             write_json_escaped(out, &location.store);
@@ -256,6 +257,14 @@ fn write_visible_location_fields(
         });
         out.push(b']');
     }
+}
+
+fn has_several_writable_stores(app: &ApiState) -> bool {
+    let stores = app.stores.by_name.values();
+    stores
+        .filter(|named| named.store.capabilities().writable)
+        .count()
+        > 1
 }
 
 /// Sorts locations as clients see them: highest store weight first, equal weights in stored order.

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 
 use super::{
     find::{find_image_to_change, id, image_api_path},
+    stores::image_store_names,
     upload,
 };
 use crate::{
     json::text,
     output::{CommandError, CommandResult, Output, show},
+    progress::poll_until_done,
     task,
 };
 
@@ -112,6 +114,21 @@ pub(super) async fn wait_for_import(
     Ok(())
 }
 
+/// Returns the image's record once it shows no running import.
+pub(super) async fn wait_for_record_without_import(
+    client: &Client,
+    image: &Value,
+) -> Result<Value, CommandError> {
+    let path = image_api_path(image);
+    let finished = poll_until_done(async |_| {
+        let image = client.get(&path).await?;
+        let keys = ["os_glance_import_task", "os_glance_importing_to_stores"];
+        let has_ended = keys.iter().all(|key| text(&image[*key]).is_empty());
+        Ok(has_ended.then_some(image))
+    });
+    finished.await
+}
+
 fn parse_checksum(digest: &str) -> Result<Checksum, &'static str> {
     Checksum::parse(digest).ok_or("expected a SHA-256 or SHA-512 digest in hexadecimal")
 }
@@ -140,10 +157,10 @@ impl Import {
         if let Some(file) = &self.file {
             upload::stage_file_for_import(client, &image, file).await?;
         }
+        let waits = self.wait || self.checksum.is_some();
         match start_import(client, &image, &self.request_body(&image)).await? {
-            Some(new) if self.wait || self.checksum.is_some() => {
-                wait_for_import(client, &image, new).await?
-            }
+            Some(new) if waits => wait_for_import(client, &image, new).await?,
+            None if waits => self.wait_without_task(client, &image).await?,
             Some(new) if output == Output::Json => return Ok(show(&new, output)),
             _ => {}
         }
@@ -153,6 +170,24 @@ impl Import {
             confirm_checksum(&image, checksum)?;
         }
         Ok(show(&image, output))
+    }
+
+    /// Waits for an import whose task the server does not show, and takes the result from the image's record.
+    async fn wait_without_task(&self, client: &Client, image: &Value) -> Result<(), CommandError> {
+        let image = wait_for_record_without_import(client, image).await?;
+        let status = text(&image["status"]);
+        if status != "active" {
+            return Err(format!("the import has ended, but the image is {status}").into());
+        }
+
+        let stores = image_store_names(&image);
+        let mut failed = text(&image["os_glance_failed_import"]).split_terminator(',');
+        match failed.find(|store| !stores.contains(store)) {
+            Some(store) if !self.allow_failure => {
+                Err(format!("the import into store {store} failed").into())
+            }
+            _ => Ok(()),
+        }
     }
 
     fn request_body(&self, image: &Value) -> Value {

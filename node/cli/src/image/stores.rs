@@ -12,7 +12,7 @@ use super::{
     find::{find_image_to_change, image_api_path},
     import,
 };
-use crate::{json::text, output::CommandError, progress::poll_until_done};
+use crate::{json::text, output::CommandError};
 
 #[derive(Debug, Args)]
 pub(super) struct CopyArgs {
@@ -30,7 +30,9 @@ impl CopyArgs {
     }
 
     async fn find_copyable_image(&self, client: &Client) -> Result<Value, CommandError> {
-        let image = find_image_to_change(client, &self.image).await?;
+        // A name is looked up in a list, which may omit the store of a location that an old Glance wrote.
+        let listed = find_image_to_change(client, &self.image).await?;
+        let image = client.get(&image_api_path(&listed)).await?;
         let status = text(&image["status"]);
         if status != "active" {
             return Err(format!(
@@ -54,22 +56,22 @@ impl CopyArgs {
         image: &Value,
     ) -> Result<Value, CommandError> {
         let to = self.to.as_str();
-        if !image_store_names(image).contains(&to) {
+        let before = image_store_names(image);
+        let mut has_task_succeeded = false;
+        if !before.contains(&to) {
             let body = json!({"method": {"name": "copy-image"}, "stores": [to]});
             if let Some(task) = import::start_import(client, image, &body).await? {
                 import::wait_for_import(client, image, task).await?;
+                has_task_succeeded = true;
             }
         }
+
         // The task may be invisible or someone else's. Until it ends, it can still take back a listed copy.
-        let path = image_api_path(image);
-        let finished = poll_until_done(async |_| {
-            let image = client.get(&path).await?;
-            let keys = ["os_glance_import_task", "os_glance_importing_to_stores"];
-            let has_ended = keys.iter().all(|key| text(&image[*key]).is_empty());
-            Ok(has_ended.then_some(image))
-        });
-        let image = finished.await?;
-        if !image_store_names(&image).contains(&to) {
+        let image = import::wait_for_record_without_import(client, image).await?;
+        let after = image_store_names(&image);
+        // If the server shows no stores at all, only the task can confirm the copy.
+        let is_confirmed_by_task = has_task_succeeded && before.is_empty() && after.is_empty();
+        if !after.contains(&to) && !is_confirmed_by_task {
             return Err(format!(
                 "the import has ended, but the server shows no copy in store {to}"
             )
@@ -147,6 +149,6 @@ impl MoveArgs {
     }
 }
 
-fn image_store_names(image: &Value) -> Vec<&str> {
+pub(super) fn image_store_names(image: &Value) -> Vec<&str> {
     text(&image["stores"]).split_terminator(',').collect()
 }

@@ -5,6 +5,7 @@ mod daily;
 mod foreign_files;
 mod lost_response;
 mod names;
+mod other_servers;
 
 use std::fs;
 
