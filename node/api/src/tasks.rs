@@ -169,7 +169,7 @@ pub(crate) async fn create_task(
         "import_from_format": format,
         "image_properties": properties,
     });
-    let checksums = images::import_checksums::find_checksums(&[&body["input"]]);
+    let checksums = images::import_checksums::find_checksums(&[&body["input"]])?;
     images::import_checksums::add_to_task_input(&mut input, &checksums);
     let source = Source::Web {
         uri: uri.to_owned(),

@@ -286,14 +286,7 @@ fn parse_import_request(app: &ApiState, body: &Value) -> ApiResult<ImportRequest
         }
     };
 
-    if let Some(checksum) = method.get("checksum")
-        && checksum.as_str().and_then(Checksum::parse_any).is_none()
-    {
-        return bad(
-            "'checksum' must be a digest in hexadecimal, such as a SHA-256 or SHA-512 digest.",
-        );
-    }
-    let checksums = import_checksums::find_checksums(&[method, body]);
+    let checksums = import_checksums::find_checksums(&[method, body])?;
 
     let flag = |key: &str, default| match body.get(key) {
         None => Ok(default),

@@ -1,4 +1,4 @@
-//! Tests that an import verifies each digest in its request, wherever it stands, and ignores other keys.
+//! Tests that an import verifies each digest in its request, wherever it stands, and refuses a malformed one.
 
 use glimpse_tests::{
     Client, Node, Setup, WebPage, WebServer, eventually, md5_hex, random_bytes, sha512_hex,
@@ -126,12 +126,42 @@ async fn import_verifies_each_of_several_digests() {
 }
 
 #[tokio::test]
-async fn import_ignores_values_that_are_not_digests() {
+async fn malformed_digest_is_refused_wherever_it_stands() {
     let node = start_node().await;
-    let keys = json!({
-        "note": md5_hex(b"other"), "checksum": true, "md5": "", "hash": "unknown", "sha256": null,
-        "os_hash_algo": "sm3", "os_hash_value": sha256_hex(b"other"), "validation_data": {},
-    });
+    let client = node.client();
+    let web = WebServer::serve(WebPage::new("data")).await;
+    let id = client.create_queued(json!({})).await;
+    let sha256 = sha256_hex(b"data");
+    let method = json!({"name": "web-download", "uri": web.url()});
+    let input =
+        json!({"import_from": web.url(), "import_from_format": "raw", "image_properties": {}});
+    for keys in [
+        json!({"sha256": &sha256[1..]}),
+        json!({"sha256": format!("{sha256}  disk.raw")}),
+        json!({"md5": ""}),
+        json!({"checksum": true}),
+        json!({"hash": [sha256]}),
+        json!({"digest": {"algorithm": "sha256", "value": sha256}}),
+        json!({"os_hash_algo": "sm3", "os_hash_value": sha256}),
+        json!({"validation_data": {"os_hash_algo": "sha512", "os_hash_value": sha256}}),
+        json!({"sha256": sha256, "md5": "unknown"}),
+    ] {
+        let beside = merge(json!({"method": method}), &keys);
+        let inside = json!({"method": merge(method.clone(), &keys)});
+        for request in [beside, inside] {
+            client.import(&id, request).await.expect(400);
+        }
+        let task = json!({"type": "import", "input": merge(input.clone(), &keys)});
+        client.post("/v2/tasks", task).await.expect(400);
+    }
+    assert_eq!(client.show(&id).await.json()["status"], "queued");
+    assert_eq!(client.list_all("").await, [id]);
+}
+
+#[tokio::test]
+async fn import_ignores_unknown_keys_and_absent_digests() {
+    let node = start_node().await;
+    let keys = json!({"note": md5_hex(b"other"), "sha256": null, "validation_data": {}});
     let request = merge(json!({"method": {"name": "glance-direct"}}), &keys);
     let result = import(&node.client(), b"data", request).await;
     assert_imported(&result);
