@@ -79,7 +79,7 @@ def rotate_mount_log(lab: Lab) -> None:
     lab.spawn("mount", lab.binary, "mount", view, "--endpoint", API, "--config", config)
     wait_until((view / "by-id").exists, "the images are mounted")
     log.rename(log.with_suffix(".1"))
+    # A rule for logrotate may still send this signal, which must not end the mount.
     lab.processes["mount"].send_signal(signal.SIGHUP)
-    wait_until(log.exists, "the mount has reopened its log")
     lab.processes["mount"].terminate()
     wait_until(lambda: "unmounted" in log.read_text(), "the mount logs to the new file")

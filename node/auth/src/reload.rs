@@ -68,8 +68,6 @@ impl ReloadTargets<'_> {
     /// # Errors
     /// See [`ReloadError`]. The configuration is unchanged on error.
     pub fn reload(&self, warnings: impl FnOnce() -> Vec<Problem>) -> Result<Reloaded, ReloadError> {
-        // Reopen the log even if the configuration is invalid, because logrotate has already renamed the file.
-        telemetry::reopen_file();
         let result = self.try_reload(warnings);
         self.metrics.config_stale.set(result.is_err().into());
         match &result {

@@ -22,7 +22,6 @@ use std::{
 };
 
 pub use access::{Access, AccessLog, access_log};
-pub use file::reopen_file;
 use parking_lot::{Condvar, Mutex};
 use tracing::{Level, Metadata, level_filters::LevelFilter};
 use tracing_subscriber::{

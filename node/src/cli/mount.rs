@@ -81,12 +81,7 @@ impl MountCommand {
         let mut terminate = listen(SignalKind::terminate())?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         // A closed terminal must not take the disks from running guests.
-        let mut hangup = listen(SignalKind::hangup())?;
-        glimpse_base::concurrency::spawn(async move {
-            while hangup.recv().await.is_some() {
-                drop(glimpse_base::concurrency::spawn_blocking(telemetry::reopen_file).await);
-            }
-        });
+        let _hangup = listen(SignalKind::hangup())?;
 
         let mut mount = tokio::select! {
             mount = self.mount(config) => mount?,

@@ -17,7 +17,7 @@ crate::section! {
         pub access: bool = true => node_reloads, edge_reloads;
         /// Output buffered for a slow reader. Further lines are dropped and counted.
         pub buffer: usize = 4 << 20, with "values::size" => min_size(64 << 10);
-        /// Append to this file instead of standard error. A reload or SIGHUP reopens it.
+        /// Append to this file instead of standard error. It is reopened after a rotation.
         pub file: Option<PathBuf>, with "values::optional_path" => common;
         /// Log to systemd's journal, with priorities and fields, instead of standard error. Ignores `format`.
         pub journal: bool = false;

@@ -42,7 +42,7 @@ async fn receive_entry(journal: &UnixDatagram, text: &str) -> String {
 }
 
 #[tokio::test]
-async fn sighup_reopens_log_file() {
+async fn log_follows_rotation_without_a_signal() {
     let upstream = Node::start().await;
     let edge = Setup::new().set("edge.upstream", format!("http://{}", upstream.address()));
     for setup in [Setup::new(), edge] {
@@ -54,10 +54,6 @@ async fn sighup_reopens_log_file() {
         wait_for_text(&log, "req-before").await;
 
         fs::rename(&log, &rotated).unwrap();
-        // An invalid configuration must not keep the log in the rotated file.
-        fs::write(node.folder().join("glimpse.toml"), "not TOML").unwrap();
-        node.signal(Signal::HUP);
-        wait_for_text(&log, "cannot reload the configuration").await;
         send_request(&node, "req-after").await;
         wait_for_text(&log, "req-after").await;
         let old = fs::read_to_string(&rotated).unwrap();
@@ -65,6 +61,16 @@ async fn sighup_reopens_log_file() {
             old.starts_with("earlier\n{") && !old.contains("req-after"),
             "{old}"
         );
+
+        // With its option `create`, logrotate puts an empty file in the old one's place.
+        fs::write(&rotated, "").unwrap();
+        fs::rename(&rotated, &log).unwrap();
+        send_request(&node, "req-replaced").await;
+        wait_for_text(&log, "req-replaced").await;
+
+        fs::remove_file(&log).unwrap();
+        send_request(&node, "req-deleted").await;
+        wait_for_text(&log, "req-deleted").await;
         assert!(!node.log().contains("req-"), "{}", node.log());
     }
 }
@@ -72,13 +78,22 @@ async fn sighup_reopens_log_file() {
 #[tokio::test]
 async fn failed_reopen_keeps_previous_log_file() {
     let setup = Setup::new();
-    let log = setup.folder().join("api.log");
-    let rotated = setup.folder().join("api.log.1");
+    let (logs, moved) = (setup.folder().join("logs"), setup.folder().join("moved"));
+    let (log, previous) = (logs.join("api.log"), moved.join("api.log"));
+    fs::create_dir(&logs).unwrap();
     let node = setup.set("log.file", log.to_str().unwrap()).start().await;
-    fs::rename(&log, &rotated).unwrap();
-    fs::create_dir(&log).unwrap();
-    assert_eq!(node.command(&["reload"]).await.code, Some(0));
-    wait_for_text(&rotated, "cannot reopen the log file").await;
+
+    fs::rename(&logs, &moved).unwrap();
+    send_request(&node, "req-first").await;
+    wait_for_text(&previous, "cannot reopen the log file").await;
+    send_request(&node, "req-second").await;
+    wait_for_text(&previous, "req-second").await;
+    let text = fs::read_to_string(&previous).unwrap();
+    assert_eq!(text.matches("cannot reopen").count(), 1, "{text}");
+
+    fs::create_dir(&logs).unwrap();
+    send_request(&node, "req-third").await;
+    wait_for_text(&log, "req-third").await;
 }
 
 #[tokio::test]
