@@ -27,6 +27,7 @@ def the_image_starts_without_kolla_and_converts(packages: Packages) -> None:
             test -s /etc/ssl/certs/ca-certificates.crt
             python3 -c 'import ctypes; ctypes.CDLL("librbd.so.1")'
             gpgv --version
+            test "$(TZ=Asia/Kolkata date +%z)" = +0530
             yes | head -c 1M > disk.raw
             qemu-img convert -O qcow2 disk.raw disk.qcow2
             glimpse image create --name converted --disk-format qcow2

@@ -9,8 +9,8 @@ set -euo pipefail
 
 SUITE=bookworm
 # qemu-utils converts images, librbd1 is for RBD stores, and gpgv verifies catalogs.
-# kolla_start needs python3 and sudo.
-PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,gpgv,python3,sudo,passwd
+# kolla_start needs python3 and sudo. Kolla-Ansible 2026.2 sets TZ to the name of a zone in tzdata.
+PACKAGES=ca-certificates,libgcc-s1,qemu-utils,librbd1,gpgv,python3,sudo,passwd,tzdata
 # The ID of the user "glance" in the images of kolla, so that this image can take over its volumes.
 USER_ID=42415
 
@@ -58,6 +58,8 @@ chroot "$tree" install -d /etc/glimpse /var/lib/kolla/config_files /var/log/koll
 # The container runtime provides these. The copies describe the build machine.
 : >"$tree/etc/hostname"
 : >"$tree/etc/resolv.conf"
+# Older Kolla-Ansible mounts the host's /etc/localtime. Through tzdata's link, that would replace the file for UTC.
+rm -f "$tree/etc/localtime" "$tree/etc/timezone"
 find "$tree/dev" -mindepth 1 -delete
 find "$tree" -xdev -type f -perm /6000 ! -name sudo -exec chmod ug-s {} +
 echo "$recipe" >"$tree.script"

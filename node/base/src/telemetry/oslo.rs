@@ -12,9 +12,8 @@ pub(super) struct OsloSink {
 
 impl OsloSink {
     pub(super) fn new(destination: Box<dyn Write + Send>) -> Self {
-        // The prefix names no zone, so its readers assume local time.
-        let rules = std::fs::read("/etc/localtime").unwrap_or_default();
-        let zone = TimeZone::tzif("local", &rules).unwrap_or(TimeZone::UTC);
+        // The prefix names no zone, so its readers assume local time: that of `TZ`, or else of /etc/localtime.
+        let zone = TimeZone::system();
         Self { destination, zone }
     }
 }

@@ -6,6 +6,7 @@ mod variables;
 use std::{fs, path::PathBuf};
 
 use glimpse_tests::{Client, MARKER, TestCertificate, command, eventually, free_port, glimpse};
+use jiff::Timestamp;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::process::Child;
@@ -215,6 +216,28 @@ async fn first_read_of_another_nodes_upload_logs_no_warning() {
     .await;
     assert!(line.contains(" INFO "), "{line}");
     assert!(line.contains("this node has no manifest"), "{line}");
+}
+
+#[tokio::test]
+async fn log_is_in_the_time_zone_of_tz() {
+    // The second zone is a rule in POSIX's syntax, which counts its offset westward.
+    for (zone, offset_minutes) in [("Asia/Kolkata", 330), ("NST3:30", -210)] {
+        let host = Host::new();
+        host.sync().await;
+        let earlier = host.log().len();
+        let started = Timestamp::now().as_second();
+        let _node = host.start_with(&[("TZ", zone)]).await;
+
+        let logged: Timestamp = eventually("the log has a line", || async {
+            let log = host.log();
+            let time = log.get(earlier..earlier + "2026-01-31 23:04:05".len())?;
+            Some(format!("{time}Z").parse::<Timestamp>().unwrap())
+        })
+        .await;
+        let seconds = logged.as_second() - offset_minutes * 60;
+        let run = started..=Timestamp::now().as_second();
+        assert!(run.contains(&seconds), "{zone}: {}", host.log());
+    }
 }
 
 #[tokio::test]
