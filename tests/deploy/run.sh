@@ -5,8 +5,8 @@
 #
 #   DEPLOY_TOOLS   the installed programs, which every user must be able to reach (default /var/cache/glimpse-deploy)
 #   DEPLOY_STATE   the data and the logs, which the tests see as /srv (default /var/tmp/glimpse-deploy)
-#   DEPLOY_SOURCES for test_templates.py: a directory with helm, and with the checkouts glance-operator, openstack-helm
-#                  and openstack-helm-2026.1 (its tag 2026.1.0)
+#   DEPLOY_SOURCES for test_templates.py: a directory with helm, and with the checkouts glance-operator, openstack-helm,
+#                  openstack-helm-2026.1 (its tag 2026.1.0) and kolla-ansible (a branch for 2026.2)
 set -euo pipefail
 umask 022
 

@@ -16,6 +16,8 @@ KOLLA_RELEASES = sorted(path.name for path in (TOOLS / "kolla-releases").iterdir
 # Where each distribution has its CA bundle, as Kolla's guide to TLS sets `openstack_cacert`.
 CA_BUNDLES = {"rocky": "/etc/pki/tls/certs/ca-bundle.crt", "ubuntu": "/etc/ssl/certs/ca-certificates.crt"}
 SOURCES = Path(os.environ["DEPLOY_SOURCES"])
+# Version 23 is release 2026.2, which PyPI does not have yet.
+KOLLA_CHECKOUT = "23.0.0"
 KEYSTONE_PORTS = {False: 5000, True: 5443}
 
 
@@ -45,8 +47,15 @@ def kolla_settings(distribution, tls):
     return settings
 
 
+def kolla_root(release):
+    """Returns the directory that has the Python package of a release."""
+    return SOURCES / "kolla-ansible" if release == KOLLA_CHECKOUT else TOOLS / "kolla-releases" / release
+
+
 def kolla_roles(release):
-    return TOOLS / "kolla-releases" / release / "share/kolla-ansible/ansible/roles"
+    if release == KOLLA_CHECKOUT:
+        return kolla_root(release) / "ansible/roles"
+    return kolla_root(release) / "share/kolla-ansible/ansible/roles"
 
 
 def run_kolla_tasks(release, work, address, hosts, tasks):
@@ -66,7 +75,7 @@ def run_kolla_tasks(release, work, address, hosts, tasks):
         ln -s {roles}/haproxy-config/defaults roles/haproxy
         ln -s {roles}/glance/defaults {roles}/glance/vars roles/render
         ln -s {roles.parent}/group_vars {roles.parent}/filter_plugins .
-        export PYTHONPATH={TOOLS}/kolla-releases/{release} ANSIBLE_ROLES_PATH={roles}
+        export PYTHONPATH={kolla_root(release)} ANSIBLE_ROLES_PATH={roles}
         ansible-playbook -i inventory.yml render.yml
     """)
 

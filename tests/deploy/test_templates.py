@@ -1,13 +1,14 @@
 """The image starts on the files that the tools' real templates produce, without `accept_lost`.
 
-Kolla-Ansible's releases come from PyPI. No package registry has the other two tools, so their tests need the checkouts
-in DEPLOY_SOURCES.
+Kolla-Ansible's releases up to 2026.1 come from PyPI. No package registry has 2026.2 or the other two tools, so their
+tests need the checkouts in DEPLOY_SOURCES.
 """
 
 import configparser
 import os
 import shlex
 import shutil
+import time
 from types import SimpleNamespace
 
 import hosts
@@ -22,6 +23,7 @@ CERTIFICATES = STATE / "certificates"
 CA = CERTIFICATES / "ca/root.crt"
 CERT = CERTIFICATES / "backend-cert.pem"
 KEY = CERTIFICATES / "backend-key.pem"
+ZONE = "Asia/Kolkata"
 TLS_PROXY = f"""
 defaults
     timeout connect 10s
@@ -43,6 +45,9 @@ HELM_VARIANTS = {
 
 with_and_without_tls = pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 needs_sources = pytest.mark.skipif(not os.environ["DEPLOY_SOURCES"], reason="DEPLOY_SOURCES is not set")
+with_each_kolla_release = pytest.mark.parametrize(
+    "release", [*templates.KOLLA_RELEASES, pytest.param(templates.KOLLA_CHECKOUT, marks=needs_sources)]
+)
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +89,7 @@ def expect_serving(host, url):
 
 @with_and_without_tls
 @pytest.mark.parametrize("distribution", templates.CA_BUNDLES)
-@pytest.mark.parametrize("release", templates.KOLLA_RELEASES)
+@with_each_kolla_release
 def test_node_starts_on_kollas_files(host, release, distribution, tls):
     files = SHARED / f"{release}-{distribution}-{tls}"
     shutil.copytree(templates.render_kolla(release, host.address)[distribution, tls] / "glance-api", files)
@@ -100,9 +105,18 @@ def test_node_starts_on_kollas_files(host, release, distribution, tls):
 
     options = f"--detach --name glance-api --network host -v {files}:/var/lib/kolla/config_files:ro"
     options += " -e KOLLA_CONFIG_STRATEGY=COPY_ALWAYS -e http_proxy= -e https_proxy= -e no_proxy=localhost"
+    # Release 2026.2 passes the host's time zone in TZ. The earlier ones mount its file.
+    if release == templates.KOLLA_CHECKOUT:
+        options += f" -e TZ={ZONE}"
+    else:
+        options += f" -v /usr/share/zoneinfo/{ZONE}:/etc/localtime:ro"
+    started = time.time()
     host.run(f"podman run {options} {GLIMPSE_IMAGE}")
     expect_serving(host, f"{scheme}://{config['DEFAULT']['bind_host']}:{config['DEFAULT']['bind_port']}")
 
+    first_line = host.run(f"podman exec glance-api head -n 1 {config['DEFAULT']['log_file']}")
+    logged = host.run(f"TZ={ZONE} date +%s --date='{first_line[:19]}'")
+    assert int(started) <= int(logged) <= time.time(), first_line
 
 def passes_probe(host, probe):
     """Runs a probe of the pod as Kubernetes does, which refuses one with several actions."""
