@@ -111,11 +111,7 @@ pub fn s3_keys(config: &Config) -> S3Keys {
         "never" => Some(false),
         _ => None,
     };
-    // Every release of Glance reads a location with keys. Glance 33 would not write them, so without a sign of an
-    // earlier release they are added only if it shows no locations to its users.
-    let shows_locations = config.api.show_image_direct_url || config.api.show_multiple_locations;
-    let mut keys = S3Keys::new(choice, config.glance.is_some() && !shows_locations);
-
+    let mut keys = S3Keys::new(choice);
     for store in config.stores.iter().filter(|store| store.kind == "s3") {
         let s3 = &store.s3;
         let (access_key, secret_key) = (s3.access_key.reveal(), s3.secret_key.reveal());

@@ -28,8 +28,6 @@ pub struct S3Keys {
     buckets: Vec<(String, String)>,
     /// The operator's choice, which overrides what the rows show.
     choice: Option<bool>,
-    /// Whether locations get keys if the rows show nothing.
-    fallback: bool,
 }
 
 /// What a scan of the S3 locations found. The sets hold image IDs.
@@ -76,13 +74,12 @@ fn is_written_by_node(metadata: &str) -> bool {
 }
 
 impl S3Keys {
-    /// Creates a value without stores. Locations get keys if `choice` says so, or else if the rows show that Glance
-    /// needs them. `fallback` applies if they show nothing.
-    pub fn new(choice: Option<bool>, fallback: bool) -> Self {
+    /// Creates a value without stores. Locations get keys if `choice` says so, or else if Glance's own rows show
+    /// that it needs them.
+    pub fn new(choice: Option<bool>) -> Self {
         Self {
             buckets: Vec::new(),
             choice,
-            fallback,
         }
     }
 
@@ -124,8 +121,8 @@ impl S3Keys {
              WHERE id > ? ORDER BY id LIMIT {PAGE_LOCATIONS}"
         );
 
-        // The newest row that shows a form decides, because the cloud may have upgraded Glance. A node's row without
-        // keys shows nothing: release 0.1.2 wrote no others.
+        // Glance's newest row decides, because the cloud may have upgraded Glance. A node's row shows nothing: release
+        // 0.1.2 never wrote keys, and 0.2.0 also wrote them without a sign that Glance needs them.
         let mut needs_keys = None;
         let mut has_keys_in_use = false;
         let mut with_other_keys = BTreeSet::new();
@@ -145,8 +142,13 @@ impl S3Keys {
                     continue;
                 }
 
-                if let Some(plain) = without_keys(&url) {
-                    needs_keys = Some(true);
+                let is_own = is_written_by_node(&metadata);
+                let plain = without_keys(&url);
+                if !is_own {
+                    needs_keys = Some(plain.is_some());
+                }
+
+                if let Some(plain) = plain {
                     has_keys_in_use |= is_in_use;
                     if is_in_use && self.add_to(&plain).is_some_and(|current| current != url) {
                         with_other_keys.insert(image_id);
@@ -154,10 +156,6 @@ impl S3Keys {
                     continue;
                 }
 
-                let is_own = is_written_by_node(&metadata);
-                if !is_own {
-                    needs_keys = Some(false);
-                }
                 if is_in_use && (is_own || self.choice == Some(true)) {
                     candidates.push(LocationRow {
                         id: last_id,
@@ -174,7 +172,7 @@ impl S3Keys {
 
         let mut found = S3Locations::default();
         let wanted = self.choice.or(needs_keys);
-        if wanted.unwrap_or(self.fallback) {
+        if wanted == Some(true) {
             found.keys = self.clone();
             found.with_other_keys = with_other_keys;
         }

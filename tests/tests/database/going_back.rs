@@ -10,6 +10,7 @@ use crate::{
 on_both!(
     s3_locations_get_keys_only_if_glance_writes_them,
     earlier_s3_locations_get_their_keys,
+    keys_that_a_node_wrote_are_no_reason_to_write_more,
     queued_deletions_are_left_to_the_scrubber,
     scrubber_gets_no_data_that_an_image_uses,
     unfinished_work_is_reported_and_uploads_are_reset,
@@ -157,6 +158,22 @@ async fn earlier_s3_locations_get_their_keys(database: Database) {
     node.stop().await;
     unmigrate(&node).await;
     assert_eq!(urls(&database, &image, "pending_delete"), keyed);
+}
+
+async fn keys_that_a_node_wrote_are_no_reason_to_write_more(database: Database) {
+    let database = database.migrated();
+    let (setup, place) = with_bucket(&database).await;
+    let setup = setup.set("registry.s3_keys_in_locations", "always");
+    let mut node = setup.start().await;
+    let first = upload_to_bucket(&node).await;
+    assert!(urls(&database, &first, "active").contains(KEYS));
+
+    node.stop().await;
+    node.configure("registry.s3_keys_in_locations", "auto");
+    node.restart().await;
+    let second = upload_to_bucket(&node).await;
+    let plain = format!("s3://{place}/{second}");
+    assert_eq!(urls(&database, &second, "active"), plain);
 }
 
 async fn queued_deletions_are_left_to_the_scrubber(database: Database) {

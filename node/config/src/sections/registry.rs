@@ -66,7 +66,7 @@ glimpse_base::section! {
         /// slow disk slows writes and can add half again.
         pub table_cache: usize = 160 << 20, with "values::size" => min_size(1 << 20);
         /// Whether S3 locations in a database get their store's keys, which Glance up to 32 needs: "always", "never",
-        /// or "auto" to follow the locations that are there (docs/reference/going-back.md).
+        /// or "auto" to follow the locations that Glance wrote (docs/reference/going-back.md).
         pub s3_keys_in_locations: String = "auto".to_owned()
             => require(|when| matches!(when.as_str(), "auto" | "always" | "never"), "must be auto, always or never");
     }

@@ -5,7 +5,9 @@ mod variables;
 
 use std::{fs, path::PathBuf};
 
-use glimpse_tests::{Client, MARKER, TestCertificate, command, eventually, free_port, glimpse};
+use glimpse_tests::{
+    Client, MARKER, TestCertificate, command, eventually, free_port, glimpse, mock_s3,
+};
 use jiff::Timestamp;
 use serde_json::json;
 use tempfile::TempDir;
@@ -118,6 +120,25 @@ impl Host {
         fs::remove_dir_all(self.path("staging")).unwrap();
         id
     }
+}
+
+#[tokio::test]
+async fn first_s3_location_gets_no_keys() {
+    let (url, _) = mock_s3().await;
+    let host = Host::new();
+    host.set_overrides(&format!(
+        "[DEFAULT]\nenabled_backends = file:file, s3:s3\n[s3]\ns3_store_host = {url}\ns3_store_bucket = b\n\
+         s3_store_bucket_url_format = path\ns3_store_access_key = access\ns3_store_secret_key = secret\n"
+    ));
+    host.sync().await;
+    let _node = host.start().await;
+
+    let client = host.client.with_header("x-image-meta-store", "s3");
+    client.create_active(json!({}), "data").await;
+
+    // The rows are encrypted, so only the report can tell what they hold.
+    host.expect("registry unmigrate -o json", 2, "s3_keys_unknown")
+        .await;
 }
 
 #[tokio::test]
