@@ -30,6 +30,7 @@ glimpse_base::section! {
         /// RabbitMQ, with the messages, exchange and queues of oslo.messaging.
         pub amqp: AmqpConfig => table;
         /// Allowed webhook URLs, by the rules of `[import.uri_filter]`, but without letting users fetch from them.
+        /// This machine's networks need no entry.
         pub uri_filter: UriFilter => table;
         /// HTTP receivers of events, at most 16. Each request is signed.
         pub webhooks: Vec<WebhookConfig> => list;

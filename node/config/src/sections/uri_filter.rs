@@ -14,6 +14,8 @@ glimpse_base::section! {
         pub allowed_hosts: Vec<String>;
         /// Denied hosts.
         pub disallowed_hosts: Vec<String>;
+        /// Hosts that are allowed whatever their addresses. Unlike `allowed_hosts`, this list excludes no other host.
+        pub internal_hosts: Vec<String>;
         /// Allowed ports.
         pub allowed_ports: Vec<u16> = vec![80, 443];
         /// Denied ports.

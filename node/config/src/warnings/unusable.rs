@@ -166,6 +166,7 @@ fn warn_ineffective_url_filter(section: &str, filter: &UriFilter, found: &mut Pr
     for (key, hosts) in [
         ("allowed_hosts", &filter.allowed_hosts),
         ("disallowed_hosts", &filter.disallowed_hosts),
+        ("internal_hosts", &filter.internal_hosts),
     ] {
         for host in hosts.iter().filter(|host| !is_bare_hostname_or_ip(host)) {
             let advice = "give one name or address, without a scheme, port, wildcard or mask";

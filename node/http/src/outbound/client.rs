@@ -24,6 +24,7 @@ use super::{
     error::FetchError,
     fetch::{Fetch, FetchSource},
     filter::{UrlFilter, UrlRejected},
+    networks::own_networks,
     retry_delays::RetryAfterTable,
 };
 
@@ -61,8 +62,6 @@ pub struct Outbound {
     dns: Arc<dyn Dns>,
     pub(super) config: OutboundConfig,
     tls: TlsVerification,
-    /// Whether a host name is also resolved and filtered before it is given to a proxy.
-    filters_proxied_names: bool,
     /// The lazily built clients for direct connections, for the `http` proxy and for the `https` proxy.
     clients: [OnceLock<Result<Client, BoxError>>; 3],
     retry_after: RetryAfterTable,
@@ -96,20 +95,20 @@ impl Outbound {
 
     /// Creates a client that resolves host names with `dns`.
     pub(crate) fn with_dns(config: &Config, tls: TlsVerification, dns: Arc<dyn Dns>) -> Self {
+        let filter = UrlFilter::new(&config.import.uri_filter).with_closed_networks(own_networks);
         Self {
-            filter: Arc::new(UrlFilter::new(&config.import.uri_filter)),
+            filter: Arc::new(filter),
             dns,
             config: config.outbound.clone(),
             tls,
-            // Glance filters these names itself, so its operator had no reason to make the proxy do that.
-            filters_proxied_names: config.glance.is_some(),
             clients: Default::default(),
             retry_after: RetryAfterTable::default(),
             max_import_wait: config.import.max_retry_after,
         }
     }
 
-    /// Replaces `[import.uri_filter]` with other rules. Call it before the first request.
+    /// Replaces `[import.uri_filter]` with rules for URLs that the operator chooses, which may lead into this machine's
+    /// networks. Call it before the first request.
     pub fn with_filter(mut self, filter: &UriFilter) -> Self {
         self.filter = Arc::new(UrlFilter::new(filter));
         self
@@ -158,10 +157,12 @@ impl Outbound {
     /// Rejects a URL that would go to a proxy, if the filter rejects any address of its host, since the proxy may
     /// choose any. A name that cannot be resolved here passes, because often only the proxy can resolve external names.
     async fn check_proxied_name(&self, url: &Url) -> Result<(), UrlRejected> {
-        let applies = self.filters_proxied_names && !self.proxy_for(url).is_empty();
-        let Some(host) = url.domain().filter(|_| applies) else {
+        let Some(host) = url.domain() else {
             return Ok(());
         };
+        if self.proxy_for(url).is_empty() || self.filter.is_listed(host) {
+            return Ok(());
+        }
 
         let lookup = timeout(self.config.connect_timeout, self.dns.lookup(host));
         if let Ok(Ok(found)) = lookup.await {

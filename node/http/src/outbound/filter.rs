@@ -1,14 +1,20 @@
-//! Decides which URLs may be fetched. The checks are pure functions of a URL and of the addresses that its host
-//! resolves to.
+//! Decides which URLs may be fetched. The checks depend only on a URL, the addresses that its host resolves to, and
+//! the networks that this machine is on.
 //!
 //! Each URL is parsed twice: by the `url` crate, whose result is used to connect, and literally as it is written. If
 //! the crate reads the host as an IP address, the host must be written in the standard form. Otherwise spellings such
 //! as `2130706433`, `0x7f.1` or full-width digits, which the crate accepts, could evade the lists of hosts.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+};
 
 use glimpse_config::UriFilter;
+use ipnet::IpNet;
 use url::{Host, Url};
+
+use super::networks::Networks;
 
 /// The error for a URL that may not be fetched. A client sees only the generic message, and the reason is for the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -20,13 +26,21 @@ pub struct UrlRejected(
 
 /// The rules of `[import.uri_filter]`.
 #[derive(Debug, Clone)]
-pub struct UrlFilter(UriFilter);
+pub struct UrlFilter {
+    rules: UriFilter,
+    /// Lists the networks in which only a listed host may be reached.
+    closed_networks: Option<fn() -> Networks>,
+}
 
 impl UrlFilter {
     /// Builds the filter from its configuration. Host names are compared ignoring case and a trailing dot.
     pub fn new(config: &UriFilter) -> Self {
         let mut config = config.clone();
-        for hosts in [&mut config.allowed_hosts, &mut config.disallowed_hosts] {
+        for hosts in [
+            &mut config.allowed_hosts,
+            &mut config.disallowed_hosts,
+            &mut config.internal_hosts,
+        ] {
             for host in hosts {
                 *host = normalize_host(host);
             }
@@ -36,7 +50,22 @@ impl UrlFilter {
                 .iter_mut()
                 .for_each(|name| name.make_ascii_lowercase());
         }
-        Self(config)
+        Self {
+            rules: config,
+            closed_networks: None,
+        }
+    }
+
+    /// Also rejects the addresses in the networks that `list` returns at the time of a check.
+    pub(super) fn with_closed_networks(mut self, list: fn() -> Networks) -> Self {
+        self.closed_networks = Some(list);
+        self
+    }
+
+    /// Returns true if the operator has listed `host`, which may then have any address.
+    pub(super) fn is_listed(&self, host: &str) -> bool {
+        let host = normalize_host(host);
+        self.rules.allowed_hosts.contains(&host) || self.rules.internal_hosts.contains(&host)
     }
 
     /// Parses a URL and applies every check that needs no DNS lookup.
@@ -44,7 +73,7 @@ impl UrlFilter {
         let url = Url::parse(text).map_err(|_| UrlRejected("the URL is invalid"))?;
         let raw = RawAuthority::parse(text).ok_or(UrlRejected("the URL has no valid host part"))?;
 
-        let rules = &self.0;
+        let rules = &self.rules;
         let scheme = url.scheme();
         let is_allowed =
             passes_allow_and_deny_lists(&rules.allowed_schemes, &rules.disallowed_schemes, scheme);
@@ -81,7 +110,9 @@ impl UrlFilter {
         let address = host_ip_address(&host);
         let name = address.map_or_else(|| host.to_string(), |address| address.to_string());
         let plain = normalize_host(&name);
-        if !passes_allow_and_deny_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain) {
+        if !self.is_listed(&name)
+            && !passes_allow_and_deny_lists(&rules.allowed_hosts, &rules.disallowed_hosts, &plain)
+        {
             return Err(UrlRejected("host"));
         }
         if let Some(address) = address {
@@ -92,15 +123,19 @@ impl UrlFilter {
 
     /// Returns the addresses of `host` that may be connected to. Fails if there are none.
     pub fn addresses(&self, host: &str, resolved: &[IpAddr]) -> Result<Vec<IpAddr>, UrlRejected> {
-        let host = normalize_host(host);
-        if self.0.allowed_hosts.contains(&host) {
+        if self.is_listed(host) {
             return Some(resolved.to_vec())
                 .filter(|all| !all.is_empty())
                 .ok_or(UrlRejected("the host has no address"));
         }
+
+        let closed = match self.closed_networks {
+            Some(list) => list().ok_or(UrlRejected("this machine's networks are unknown"))?,
+            None => Arc::from(Vec::new()),
+        };
         let denied = |address: IpAddr| {
-            let denied = self.0.disallowed_hosts.iter();
-            self.0.allowed_hosts.is_empty()
+            let denied = self.rules.disallowed_hosts.iter();
+            self.rules.allowed_hosts.is_empty()
                 && denied
                     .filter_map(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok())
                     .any(|host| host.to_canonical() == address.to_canonical())
@@ -109,9 +144,12 @@ impl UrlFilter {
             .iter()
             .copied()
             .filter(|address| !is_local_or_special_ip(*address) && !denied(*address))
+            .filter(|address| !is_in_networks(*address, &closed))
             .collect();
         if passed.is_empty() {
-            return Err(UrlRejected("the host has no allowed address"));
+            return Err(UrlRejected(
+                "the host's addresses are internal or denied; see internal_hosts",
+            ));
         }
         Ok(passed)
     }
@@ -163,6 +201,17 @@ fn is_local_or_special_v4(address: Ipv4Addr) -> bool {
         || address.is_broadcast()
         || address.is_multicast()
         || address.octets()[0] == 0
+}
+
+/// Returns true if one of `networks` contains `address`, or the IPv4 address that is embedded in it.
+fn is_in_networks(address: IpAddr, networks: &[IpNet]) -> bool {
+    let embedded = match address {
+        IpAddr::V4(_) => None,
+        IpAddr::V6(address) => embedded_ipv4(address).map(IpAddr::V4),
+    };
+    networks.iter().any(|network| {
+        network.contains(&address) || embedded.is_some_and(|inner| network.contains(&inner))
+    })
 }
 
 /// Extracts the IPv4 address from an IPv4-mapped, IPv4-compatible, NAT64 or 6to4 address.
@@ -363,6 +412,65 @@ mod tests {
         let mixed = [parse("127.0.0.1"), far, parse("::1"), parse("169.254.1.1")];
         assert_eq!(any_port().addresses("x.example", &mixed), Ok(vec![far]));
         assert!(any_port().addresses("x.example", &mixed[2..]).is_err());
+    }
+
+    fn two_interfaces() -> Networks {
+        let networks = ["198.51.100.70/26", "2001:db8:1::5/64"];
+        Some(
+            networks
+                .iter()
+                .map(|text| text.parse::<IpNet>().unwrap())
+                .collect(),
+        )
+    }
+
+    #[test]
+    fn closed_networks_are_rejected_in_every_form() {
+        let filter = any_port().with_closed_networks(two_interfaces);
+        for (host, is_allowed) in [
+            ("198.51.100.70", false),
+            ("198.51.100.64", false),
+            ("198.51.100.127", false),
+            ("[::ffff:198.51.100.71]", false),
+            ("[64:ff9b::198.51.100.71]", false),
+            ("[2001:db8:1::ffff]", false),
+            ("198.51.100.63", true),
+            ("198.51.100.128", true),
+            ("[2001:db8:2::5]", true),
+        ] {
+            let url = format!("http://{host}/");
+            assert_eq!(filter.url(&url).is_ok(), is_allowed, "{url}");
+        }
+
+        let resolved = ["198.51.100.71", "203.0.113.1"].map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(
+            filter.addresses("x.example", &resolved),
+            Ok(vec![resolved[1]])
+        );
+        assert!(filter.addresses("x.example", &resolved[..1]).is_err());
+    }
+
+    #[test]
+    fn listed_host_may_be_in_a_closed_network() {
+        let inside: [IpAddr; 1] = ["198.51.100.71".parse().unwrap()];
+        let hosts = vec!["Mirror.example".to_owned()];
+        let allowed = filter(|rules| rules.allowed_hosts.clone_from(&hosts));
+        let internal = filter(|rules| rules.internal_hosts.clone_from(&hosts));
+        for (listing, allows_others) in [(allowed, false), (internal, true)] {
+            let listing = listing.with_closed_networks(two_interfaces);
+            assert!(listing.url("http://mirror.example/").is_ok());
+            assert!(listing.addresses("mirror.example", &inside).is_ok());
+            assert!(listing.addresses("other.example", &inside).is_err());
+            assert_eq!(listing.url("http://other.example/").is_ok(), allows_others);
+        }
+    }
+
+    #[test]
+    fn only_listed_hosts_pass_if_the_networks_are_unknown() {
+        let listing = filter(|rules| rules.internal_hosts = vec!["203.0.113.1".to_owned()]);
+        let listing = listing.with_closed_networks(|| None);
+        assert!(listing.url("http://203.0.113.1/").is_ok());
+        assert!(listing.url("http://203.0.113.2/").is_err());
     }
 
     proptest! {

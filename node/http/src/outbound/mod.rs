@@ -1,5 +1,5 @@
 //! Fetches data from external URLs that users supply. Such a URL must not reach anything that the user could not reach:
-//! this machine, its link-local network, or a host, port or scheme that the operator excludes.
+//! this machine, the networks that it is on, or a host, port or scheme that the operator excludes.
 //!
 //! Each [`Outbound`] has one policy for verifying certificates, and is used for imports, `http(s)` locations or the
 //! `http` store. Its filter checks each URL as it is written ([`UrlFilter::url`]) and the addresses that are actually
@@ -11,6 +11,7 @@ mod dns;
 mod error;
 mod fetch;
 mod filter;
+mod networks;
 mod retry_delays;
 #[cfg(test)]
 mod tests;

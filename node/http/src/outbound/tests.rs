@@ -28,7 +28,11 @@ struct Server {
 
 impl Server {
     async fn start(answers: impl IntoIterator<Item = String>) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self::start_on(IpAddr::from([127, 0, 0, 1]), answers).await
+    }
+
+    async fn start_on(address: IpAddr, answers: impl IntoIterator<Item = String>) -> Self {
+        let listener = TcpListener::bind((address, 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let heads = Arc::clone(&seen);
@@ -205,12 +209,61 @@ async fn dns_rebinding_is_rejected() {
     let answers = ["192.0.2.1", "127.0.0.1"].map(|ip| ip.parse().unwrap());
     let dns = Arc::new(Rebinding(Mutex::new(answers.into())));
     let outbound = Outbound::with_dns(&config(&[]), TlsVerification::default(), dns);
-    let outbound = Arc::new(outbound);
+    // The first answer must pass, whichever networks this machine is on.
+    let outbound = Arc::new(outbound.with_filter(&config(&[]).import.uri_filter));
     let url = format!("http://rebind.example:{}/", server.port);
     outbound.check(&url).await.unwrap();
     let error = fetch_all(&outbound, &url).await.unwrap_err();
     assert!(matches!(error, FetchError::Refused(_)), "{error:?}");
     assert_eq!(server.received_requests(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn server_on_this_machines_network_must_be_listed() {
+    let own = networks::own_networks().unwrap();
+    let mut addresses = own.iter().map(ipnet::IpNet::addr);
+    let is_ordinary = |address: &IpAddr| matches!(address, IpAddr::V4(v4) if !v4.is_loopback() && !v4.is_link_local());
+    let Some(address) = addresses.find(is_ordinary) else {
+        // A machine without a network has nothing to reject.
+        return;
+    };
+    let answers = vec![ok_response("Content-Length: 2\r\n", "ok"); 2];
+    let server = Server::start_on(address, answers).await;
+    let url = format!("http://{address}:{}/", server.port);
+
+    let error = fetch_all(&outbound(&[]), &url).await.unwrap_err();
+    assert!(matches!(error, FetchError::Refused(_)), "{error:?}");
+    assert_eq!(server.received_requests(), Vec::<String>::new());
+
+    // A webhook's URL is the operator's own choice, and needs no entry.
+    let mut settings = config(&[]);
+    let webhook = Outbound::new(&settings, TlsVerification::default())
+        .with_filter(&settings.import.uri_filter);
+    assert_eq!(fetch_all(&Arc::new(webhook), &url).await.unwrap(), "ok");
+
+    settings.import.uri_filter.internal_hosts = vec![address.to_string()];
+    let listed = Arc::new(Outbound::new(&settings, TlsVerification::default()));
+    assert_eq!(fetch_all(&listed, &url).await.unwrap(), "ok");
+}
+
+#[tokio::test]
+async fn name_of_a_forbidden_address_is_not_given_to_the_proxy() {
+    let proxy = Server::start([ok_response("Content-Length: 2\r\n", "no")]).await;
+    let mut settings = config(&[]);
+    let proxy_url = format!("http://127.0.0.1:{}", proxy.port);
+    settings.outbound.http_proxy = glimpse_base::Secret::new(proxy_url.as_str());
+    let dns = Arc::new(Rebinding(Mutex::new(["127.0.0.1".parse().unwrap()].into())));
+    let outbound = Arc::new(Outbound::with_dns(
+        &settings,
+        TlsVerification::default(),
+        dns,
+    ));
+
+    let error = fetch_all(&outbound, "http://inside.example/")
+        .await
+        .unwrap_err();
+    assert!(matches!(error, FetchError::Refused(_)), "{error:?}");
+    assert_eq!(proxy.received_requests(), Vec::<String>::new());
 }
 
 #[tokio::test]
