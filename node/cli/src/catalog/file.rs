@@ -59,6 +59,7 @@ struct Settings {
     min_disk: Option<u32>,
     properties: toml::Table,
     per_build: BTreeSet<String>,
+    other_projects: BTreeSet<String>,
 }
 
 pub(super) struct Catalog {
@@ -85,6 +86,8 @@ pub(super) struct Entry {
     pub(super) properties: BTreeMap<String, String>,
     /// The names of the tags and properties that no other version inherits. They may contain `*`.
     pub(super) per_build: BTreeSet<String>,
+    /// The IDs of the projects, apart from the login's, whose images count as versions.
+    pub(super) other_projects: BTreeSet<String>,
 }
 
 /// Where the checksum of an image comes from.
@@ -271,6 +274,7 @@ impl Entry {
                 .into_iter()
                 .chain(own.per_build)
                 .collect(),
+            other_projects: &defaults.other_projects | &own.other_projects,
         })
     }
 

@@ -37,6 +37,9 @@ pub(super) struct History {
     status: SyncStatus,
     /// The projects whose images count as versions.
     pub(super) owners: BTreeSet<String>,
+    /// Those of `owners` with whose login the catalog has run. The others count only while the catalog file names them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) logins: BTreeSet<String>,
     /// The builds that were published, in the order of their first publication.
     builds: Vec<KnownBuild>,
     /// The digests of the builds that were rolled back.
@@ -98,6 +101,12 @@ impl History {
             .and_then(|date| httpdate::parse_http_date(date).ok())
             .and_then(|time| Timestamp::try_from(time).ok());
         Ok(history)
+    }
+
+    /// Records that the catalog runs with a login of `project`.
+    pub(super) fn add_login(&mut self, project: &str) {
+        self.logins.insert(project.to_owned());
+        self.owners.insert(project.to_owned());
     }
 
     /// Returns all builds. To look for one, use the methods below, which do not read the others.

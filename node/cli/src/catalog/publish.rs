@@ -44,7 +44,7 @@ impl CatalogRun<'_> {
         } else {
             build.verify_image_signature().await?;
             let candidate = import.run(versions.published.first()).await?;
-            self.reload(versions).await?;
+            self.reload(entry, versions).await?;
             if self
                 .recognize_data(entry, build, &candidate, versions)
                 .await?
@@ -224,7 +224,7 @@ impl CatalogRun<'_> {
         }
 
         let history = &mut versions.history;
-        history.owners.insert(text(&image["owner"]).to_owned());
+        history.add_login(text(&image["owner"]));
         history
             .builds_mut()
             .retain(|other| other.image != known.image);

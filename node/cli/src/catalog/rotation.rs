@@ -26,7 +26,7 @@ use crate::{image::id, json::text, output::CommandError};
 
 impl CatalogRun<'_> {
     pub(super) async fn roll_back(&mut self, name: &str) -> Result<(), CommandError> {
-        let mut versions = Versions::load(self.client, name, false).await?;
+        let mut versions = Versions::load(self.client, name, None, false).await?;
         let current = versions.current().cloned();
         self.finish_rotation(&mut versions).await?;
         // Repeating an interrupted rollback must not go back a second version.
@@ -42,6 +42,15 @@ impl CatalogRun<'_> {
 
         let previous = self.find_previous(&versions).await?;
         let previous = previous.ok_or_else(|| format!("{name} has no earlier active version"))?;
+        // Another project's image may have taken the place of the current version.
+        if current.is_none()
+            && let Some(conflict) = self
+                .find_other_image(&name_query(name), &versions, &previous)
+                .await?
+        {
+            return Err(conflict.into());
+        }
+
         let digest = current.as_ref().and_then(|image| image[CHECKSUM].as_str());
         self.restore(None, &previous, &mut versions, digest).await
     }
@@ -61,18 +70,22 @@ impl CatalogRun<'_> {
                 .is_none()
         {
             // The lists miss an image that another run makes visible between them.
-            self.reload(versions).await?;
+            self.reload(entry, versions).await?;
             self.restore(Some(entry), &previous, versions, None).await?;
         }
         Ok(())
     }
 
     /// Reads the entry's state again. Fails if it has another current version now.
-    pub(super) async fn reload(&self, versions: &mut Versions) -> Result<(), CommandError> {
+    pub(super) async fn reload(
+        &self,
+        entry: &Entry,
+        versions: &mut Versions,
+    ) -> Result<(), CommandError> {
         if self.is_dry_run {
             return Ok(());
         }
-        let mut latest = Versions::load(self.client, &versions.name, false).await?;
+        let mut latest = Versions::load(self.client, &entry.name, Some(entry), false).await?;
         if latest.current().map(id) != versions.current().map(id) {
             return Err(CONCURRENT_RUN.into());
         }
@@ -122,23 +135,36 @@ impl CatalogRun<'_> {
         versions: &Versions,
         next: &Value,
     ) -> Result<Option<String>, CommandError> {
-        let own: HashSet<&str> = versions.published.iter().chain([next]).map(id).collect();
-        let by_name = format!("name=eq:{}", escape(&entry.name));
+        let by_name = name_query(&entry.name);
         for query in [by_name].into_iter().chain(entry.same_generic_os_query()) {
-            let path = format!("/v2/images?visibility=public&{query}");
-            for image in self.client.list(&path, "images", usize::MAX).await? {
-                if !own.contains(id(&image)) {
-                    return Ok(Some(format!(
-                        "the public image {} ({}) of project {} has the same name or is the same generic system; hide \
-                         it first. If it has the data of this build, --adopt with that project's login keeps its ID",
-                        text(&image["name"]),
-                        id(&image),
-                        text(&image["owner"])
-                    )));
-                }
+            if let Some(conflict) = self.find_other_image(&query, versions, next).await? {
+                return Ok(Some(conflict));
             }
         }
         Ok(None)
+    }
+
+    /// Describes a public image that matches a list query, and is neither a version nor `next`.
+    async fn find_other_image(
+        &self,
+        query: &str,
+        versions: &Versions,
+        next: &Value,
+    ) -> Result<Option<String>, CommandError> {
+        let path = format!("/v2/images?visibility=public&{query}");
+        let images = self.client.list(&path, "images", usize::MAX).await?;
+        let own: HashSet<&str> = versions.published.iter().chain([next]).map(id).collect();
+        let Some(image) = images.iter().find(|image| !own.contains(id(image))) else {
+            return Ok(None);
+        };
+        Ok(Some(format!(
+            "the public image {} ({}) of project {} has the same name or is the same generic system; hide it first. If \
+             it has the data of this build, --adopt with that project's login keeps its ID. If you have run this \
+             catalog in that project, add the project to other_projects and sync",
+            text(&image["name"]),
+            id(image),
+            text(&image["owner"])
+        )))
     }
 
     /// Saves the history, and makes the current version the only visible one.
@@ -227,6 +253,10 @@ impl RetiredNames {
         }
         name
     }
+}
+
+fn name_query(name: &str) -> String {
+    format!("name=eq:{}", escape(name))
 }
 
 fn fields_to_retire(versions: &Versions, name: &str) -> Value {

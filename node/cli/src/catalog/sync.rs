@@ -41,7 +41,8 @@ impl CatalogRun<'_> {
         may_delete: bool,
     ) -> Result<(), CommandError> {
         let first_line = self.lines.len();
-        let mut versions = Versions::load(self.client, &entry.name, self.is_dry_run).await?;
+        let mut versions =
+            Versions::load(self.client, &entry.name, Some(entry), self.is_dry_run).await?;
         record_first_settings(entry, &mut versions);
         let followed = self.follow_upstream(entry, &mut versions).await;
         if let Err(error) = &followed {

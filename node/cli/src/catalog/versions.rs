@@ -12,7 +12,7 @@ use glimpse_client::{Client, escape};
 use serde_json::{Value, json};
 
 use super::{
-    builds::KnownBuild, file::Entry, history::History, owners::add_trusted_images,
+    builds::KnownBuild, file::Entry, history::History, owners::update_owners,
     settings::inherited_fields,
 };
 use crate::{image::id, json::text, output::CommandError};
@@ -46,10 +46,11 @@ pub(super) struct Versions {
 }
 
 impl Versions {
-    /// Reads the entry's state, and adds the versions that the history lacks to it.
+    /// Reads the entry's state, and adds the versions that the history lacks to it. A rollback has no `entry`.
     pub(super) async fn load(
         client: &Client,
         name: &str,
+        entry: Option<&Entry>,
         is_dry_run: bool,
     ) -> Result<Self, CommandError> {
         let mut history = History::load(client, name, is_dry_run).await?;
@@ -69,22 +70,19 @@ impl Versions {
         published.retain(|image| serial_number(image).is_some());
         published.sort_by(|a, b| (serial_number(b), id(b)).cmp(&(serial_number(a), id(a))));
 
+        update_owners(client, name, entry, &mut history, &published, is_dry_run).await?;
         let mut versions = Self {
             name: name.to_owned(),
             published: Vec::new(),
             history,
         };
-        add_trusted_images(client, &mut versions, published, is_dry_run).await?;
+        versions.take_owned(published);
         Ok(versions)
     }
 
     /// Takes the images of the history's projects as versions, and adds to the history what it lacks of them.
-    pub(super) fn take_owned(&mut self, found: &mut Vec<Value>) {
-        let owners = &self.history.owners;
-        let (images, foreign): (Vec<Value>, Vec<Value>) = std::mem::take(found)
-            .into_iter()
-            .partition(|image| owners.contains(text(&image["owner"])));
-        *found = foreign;
+    fn take_owned(&mut self, mut images: Vec<Value>) {
+        images.retain(|image| self.history.owners.contains(text(&image["owner"])));
 
         // Each change to the history drops its index, so all lookups come first.
         let mut unknown = Vec::new();
@@ -276,7 +274,7 @@ mod tests {
             history: History::default(),
         };
         versions.history.owners.insert("admin".to_owned());
-        versions.take_owned(&mut images);
+        versions.take_owned(images);
 
         let usable = versions
             .published

@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 
 use super::fixture::{CatalogFixture, NAME, disk, id, sha256_hex, version_record};
 
+const NAMES_OPERATORS: &str = "other_projects = ['operators']";
+
 /// Stores a build as a run without a history did, and returns its record. `None` stands for the login's project.
 async fn store(
     fixture: &CatalogFixture,
@@ -34,12 +36,12 @@ async fn assert_unchanged(fixture: &CatalogFixture, image: &Value) {
 
 #[tokio::test]
 async fn versions_of_another_admin_are_replaced_restored_and_pruned() {
-    let fixture = CatalogFixture::start("keep = 2").await;
+    let fixture = CatalogFixture::start(&format!("keep = 2\n{NAMES_OPERATORS}")).await;
     let oldest = store(&fixture, Some("operators"), 1, retired()).await;
     let listed = store(&fixture, Some("operators"), 2, json!({})).await;
     fixture.release(2);
     fixture.sync(&["--dry-run"], 0, "current").await;
-    fixture.sync(&[], 0, "project operators").await;
+    fixture.sync(&[], 0, "current").await;
     assert_unchanged(&fixture, &listed).await;
 
     fixture.publish(3).await;
@@ -56,6 +58,14 @@ async fn first_run_finds_own_versions_that_another_project_has_replaced() {
     store(&fixture, None, 1, retired()).await;
     store(&fixture, None, 2, retired()).await;
     store(&fixture, Some("operators"), 3, json!({})).await;
+    fixture
+        .run(&["rollback", NAME], 1, "of project operators")
+        .await;
+    fixture.assert_current(3).await;
+
+    fixture.edit(NAMES_OPERATORS);
+    fixture.release(3);
+    fixture.sync(&[], 0, "current").await;
     for version in [2, 1] {
         fixture.run(&["rollback", NAME], 0, "restore").await;
         fixture.assert_current(version).await;
@@ -64,7 +74,7 @@ async fn first_run_finds_own_versions_that_another_project_has_replaced() {
 
 #[tokio::test]
 async fn version_that_another_admin_published_past_the_history_is_followed() {
-    let fixture = CatalogFixture::start("").await;
+    let fixture = CatalogFixture::start(NAMES_OPERATORS).await;
     let own = fixture.publish(1).await;
     for (key, value) in retired().as_object().unwrap() {
         fixture.set(&own, key, value.clone()).await;
@@ -75,7 +85,7 @@ async fn version_that_another_admin_published_past_the_history_is_followed() {
 
 #[tokio::test]
 async fn unlisted_images_of_a_tenant_are_left_alone() {
-    let fixture = CatalogFixture::start("keep = 1").await;
+    let fixture = CatalogFixture::start(&format!("keep = 1\n{NAMES_OPERATORS}")).await;
     store(&fixture, Some("operators"), 2, json!({})).await;
     let mut forged = Vec::new();
     for visibility in ["private", "shared", "community"] {
@@ -90,6 +100,8 @@ async fn unlisted_images_of_a_tenant_are_left_alone() {
     forged.push(store(&fixture, Some("tenant"), 1, retired()).await);
     forged.push(store(&fixture, Some("another-tenant"), 1, retired()).await);
 
+    fixture.release(2);
+    fixture.sync(&[], 0, "current").await;
     fixture.run(&["rollback", NAME], 1, "no earlier").await;
     fixture.publish(3).await;
     fixture.sync(&["--prune"], 0, "current").await;
@@ -106,6 +118,38 @@ async fn listed_image_with_a_false_checksum_is_a_conflict() {
     fixture.release(1);
     fixture.sync(&[], 1, "of project tenant").await;
     assert_eq!(fixture.all_images().await, [forged]);
+}
+
+#[tokio::test]
+async fn first_sync_takes_nothing_from_a_listed_image_of_a_tenant() {
+    let fixture = CatalogFixture::start("").await;
+    let extras =
+        json!({"tags": ["managed_by_glimpse", "approved"], "os_command_line": "init=/bin/sh"});
+    let listed = store(&fixture, Some("tenant"), 1, extras).await;
+    for version in [1, 2] {
+        fixture.release(version);
+        fixture.sync(&[], 1, "of project tenant").await;
+        assert_eq!(fixture.all_images().await.len(), 1);
+        assert_unchanged(&fixture, &listed).await;
+    }
+
+    fixture.set(&listed, "os_hidden", json!(true)).await;
+    let published = fixture.publish(2).await;
+    assert_eq!(published["tags"], json!(["managed_by_glimpse"]));
+    assert_eq!(published["os_command_line"], Value::Null);
+}
+
+#[tokio::test]
+async fn project_in_the_history_counts_only_while_the_file_names_it() {
+    let fixture = CatalogFixture::start(NAMES_OPERATORS).await;
+    let listed = store(&fixture, Some("operators"), 1, json!({})).await;
+    fixture.release(1);
+    fixture.sync(&[], 0, "current").await;
+
+    fixture.edit("");
+    fixture.sync(&[], 1, "of project operators").await;
+    fixture.run(&["rollback", NAME], 1, "has no image").await;
+    assert_unchanged(&fixture, &listed).await;
 }
 
 #[tokio::test]
