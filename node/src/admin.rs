@@ -26,6 +26,7 @@ use std::{
 use axum::{
     Router,
     extract::{RawQuery, State},
+    middleware,
     response::Response,
     routing::{get, post},
 };
@@ -37,7 +38,7 @@ use glimpse_base::{
 use glimpse_cluster::membership_controller;
 use glimpse_config::Problem;
 use glimpse_http::{
-    admin::{blocking, error_response, json},
+    admin::{blocking, error_response, json, require_admin_token_for_reads},
     metrics::ConnectionMetrics,
 };
 use glimpse_protocol::reports::{
@@ -207,17 +208,20 @@ impl Admin {
 
     /// Builds the router for the admin listener.
     pub(crate) fn router(self) -> Router {
+        let naming_images = Router::new()
+            .route("/holds", get(holds::list_held_images))
+            .route("/workers", get(workers::list_workers))
+            .route("/workers/{name}", get(workers::show_worker))
+            .route_layer(middleware::from_fn(require_admin_token_for_reads));
         let routes = console::console_router(&self.app)
+            .merge(naming_images)
             .route("/reload", post(reload))
             .route("/snapshot", post(handle_registry_backup_request))
             .route("/doctor", get(doctor::list_doctor_checks))
             .route("/doctor/{check}", post(doctor::run_doctor_check))
             .route("/clock/reset", post(clock::reset_clock))
-            .route("/holds", get(holds::list_held_images))
             .route("/holds/{image}/end", post(holds::release_image_holds))
             .route("/usage", get(usage::show_storage_usage))
-            .route("/workers", get(workers::list_workers))
-            .route("/workers/{name}", get(workers::show_worker))
             .route(
                 "/workers/{name}/{order}",
                 post(workers::handle_worker_command),

@@ -27,6 +27,8 @@ pub(crate) struct App {
 impl App {
     /// Returns [`Self::advice`], [`Self::outages`] and the warnings about torn writes in the log, the cluster, the
     /// images' copies and notifications. Blocks briefly.
+    ///
+    /// `/status` shows them without the admin token, so none may name an image.
     pub(crate) fn warnings(&self) -> Vec<Problem> {
         let mut copies = Vec::from_iter(replicator::single_copy_warning(self));
         let metrics = self.metrics.group::<WorkerMetrics>();
@@ -37,7 +39,7 @@ impl App {
             copies.push(Problem::new("stores", message));
         }
         [
-            self.advice(),
+            self.advice(false),
             self.outages(),
             self.torn_write_warnings(),
             self.cluster_warnings(),
@@ -45,7 +47,7 @@ impl App {
             Vec::from_iter(self.unconfirmed_restore_warning()),
             Vec::from_iter(self.lost_changes_warning()),
             copies,
-            Vec::from_iter(crate::admin::holds::held_images_warning(self)),
+            Vec::from_iter(crate::admin::holds::held_images_warning(self, false)),
             notifier::backlog_warnings(self),
         ]
         .concat()
@@ -108,10 +110,17 @@ impl App {
     }
 
     /// Returns warnings about the configuration and the policy.
-    pub(crate) fn advice(&self) -> Vec<Problem> {
+    pub(crate) fn advice(&self, may_name_images: bool) -> Vec<Problem> {
         let mut found = self.config.warnings();
         found.extend(self.policy.warnings());
-        found.extend(reaper::unknown_retention_warning(self));
+        if let Some(mut warning) = reaper::unknown_retention_warning(self) {
+            if !may_name_images {
+                let message = "is 0s, so nodes never remove the data of images in pending_delete; see `glimpse doctor \
+                    configuration`";
+                message.clone_into(&mut warning.message);
+            }
+            found.push(warning);
+        }
         found
     }
 

@@ -129,7 +129,9 @@ class Node:
         kill(self.process)
 
     def admin(self, path, method="GET", with_token=False):
-        token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if with_token or method == "POST" else None
+        # Release 0.2.0 answered these paths without the token, although they name tenants' images.
+        with_token = with_token or method == "POST" or path.startswith(("/workers", "/holds"))
+        token = next(self.folder.glob("*/ADMIN_TOKEN"), None) if with_token else None
         headers = {"Authorization": f"Bearer {token.read_text().strip()}"} if token else None
         return send(self.admin_port, method, path, headers=headers)
 

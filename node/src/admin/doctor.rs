@@ -227,9 +227,13 @@ fn add_problems_as_findings(
 async fn diagnose_configuration(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
     let remedy = "change the setting, unless it is intentional";
-    add_problems_as_findings(&mut found, admin.app.advice(), remedy);
+    add_problems_as_findings(&mut found, admin.app.advice(true), remedy);
     let remedy = "wait until the holds expire, or run `glimpse hold end IMAGE`";
-    add_problems_as_findings(&mut found, holds::held_images_warning(&admin.app), remedy);
+    add_problems_as_findings(
+        &mut found,
+        holds::held_images_warning(&admin.app, true),
+        remedy,
+    );
     let remedy = "confirm the restore, unless this is a drill";
     add_problems_as_findings(&mut found, admin.app.unconfirmed_restore_warning(), remedy);
     let markers = super::marker_files::warnings(&admin.app).await;

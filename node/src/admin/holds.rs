@@ -82,7 +82,7 @@ pub(super) async fn release_image_holds(
 }
 
 /// Returns a warning if holds still serve images that were deleted or deactivated.
-pub(crate) fn held_images_warning(plane: &DataPlane) -> Option<Problem> {
+pub(crate) fn held_images_warning(plane: &DataPlane, may_name_images: bool) -> Option<Problem> {
     let registry = &plane.registry;
     let now = registry.expiry_clock(plane.config.api.hold_ttl);
     // The readiness checks report a registry that cannot be read.
@@ -98,9 +98,13 @@ pub(crate) fn held_images_warning(plane: &DataPlane) -> Option<Problem> {
     if images.len() > ids.len() {
         ids.push(format!("{} more", images.len() - ids.len()));
     }
+    let names = if may_name_images {
+        format!(": {}", ids.join(", "))
+    } else {
+        String::new()
+    };
     let message = format!(
-        "holds still keep and serve {bytes} of deleted or deactivated images: {}; see `glimpse hold list`",
-        ids.join(", ")
+        "holds still keep and serve {bytes} of deleted or deactivated images{names}; see `glimpse hold list`"
     );
     (!images.is_empty()).then(|| Problem::new("api.hold_ttl", message))
 }

@@ -25,8 +25,7 @@ glimpse_base::section! {
 glimpse_base::section! {
     /// The `[admin]` section of the configuration.
     pub struct AdminConfig {
-        /// IP address and port for /metrics, /live, /ready, /status and /workers, readable without a token. Empty
-        /// disables it.
+        /// IP address and port for /metrics, /live, /ready and /status, readable without a token. Empty disables it.
         pub listen: String = "127.0.0.1:9295".to_owned() => common;
         /// Maximum concurrent connections.
         pub connections: usize = 64 => min(1);

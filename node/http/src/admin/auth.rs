@@ -1,5 +1,5 @@
-//! Requires the admin token for every request to an admin listener whose method is not safe (RFC 9110 9.2.1), and marks
-//! the requests that have it, for the routes of the console that show tenants' data.
+//! Requires the admin token for every request to an admin listener whose method is not safe (RFC 9110 9.2.1), and for
+//! the reads that name tenants' images. Marks the requests that have it, for the routes of the console.
 //!
 //! The 401 response names the token's file, so that a command that knows only the listener's address can find it. It
 //! also answers the command's challenge, because a command sends the token only to a listener that already has it.
@@ -73,9 +73,10 @@ pub(super) async fn require_admin_token_for_writes(
     if has_token {
         request.extensions_mut().insert(HasToken);
     }
-    if has_token || request.method().is_safe() || !own.is_required {
+    if has_token || !own.is_required {
         return next.run(request).await;
     }
+
     let path = own.path.to_string_lossy();
     let challenge = request.headers().get(CHALLENGE_HEADER);
     let body = TokenRequired {
@@ -86,7 +87,20 @@ pub(super) async fn require_admin_token_for_writes(
         listen: listen.to_string(),
         proof: challenge.map(|challenge| own.token.proof(challenge.as_bytes(), listen)),
     };
-    unauthorized_response(&body)
+    if !request.method().is_safe() {
+        return unauthorized_response(&body);
+    }
+    // Only the route knows whether a read needs the token.
+    request.extensions_mut().insert(body);
+    next.run(request).await
+}
+
+/// The middleware for routes whose responses can name tenants' images. Reading them needs the token, as a command does.
+pub async fn require_admin_token_for_reads(request: Request, next: Next) -> Response {
+    if let Some(body) = request.extensions().get::<TokenRequired>() {
+        return unauthorized_response(body);
+    }
+    next.run(request).await
 }
 
 /// Builds a 401 response that asks for the token.

@@ -1,4 +1,5 @@
-//! Tests for the token that the admin listeners of nodes and edges require for every `POST`.
+//! Tests for the token that the admin listeners of nodes and edges require for every `POST`, and for reads that name
+//! images.
 
 use std::{
     fs,
@@ -7,12 +8,14 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use glimpse_tests::{Client, Node, Output, Setup, glimpse};
+use glimpse_tests::{Client, Node, Output, Persona, Setup, eventually, glimpse};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
 };
+
+use crate::edge::holds::acquire_hold;
 
 const PAUSE: &str = "/workers/importer/pause";
 
@@ -132,9 +135,7 @@ async fn new_node_requires_admin_token_for_post() {
         let client = anonymous.with_header("authorization", &wrong);
         client.call("POST", PAUSE).send().await.expect(401);
     }
-    for path in [
-        "/live", "/ready", "/metrics", "/status", "/workers", "/doctor",
-    ] {
+    for path in ["/live", "/ready", "/metrics", "/status", "/doctor"] {
         assert!(
             !anonymous
                 .get(path)
@@ -149,6 +150,48 @@ async fn new_node_requires_admin_token_for_post() {
     client.call("POST", PAUSE).send().await.expect(200);
     assert!(is_paused(&node).await);
     assert!(!node.log().contains(&token));
+}
+
+#[tokio::test]
+async fn no_route_of_a_node_names_an_image_without_the_token() {
+    let node = Setup::trusted().start().await;
+    let client = node.client_of(&Persona::admin());
+    let damaged = client.create_active(json!({}), "data").await;
+    fs::write(&node.stored_files()[0], "damaged").unwrap();
+    let run = node.admin().call("POST", "/workers/store-auditor/run");
+    run.send().await.expect(200);
+    eventually("the command shows the finding", async || {
+        let shown = node.command_ok(&["worker", "show", "store-auditor"]).await;
+        shown.contains(&damaged).then_some(())
+    })
+    .await;
+
+    let held = client
+        .create_active(json!({"visibility": "public"}), "held")
+        .await;
+    acquire_hold(&node.client_of(&Persona::member("alpha")), &held).await;
+    client.remove(&held).await.expect(204);
+    assert!(node.command_ok(&["hold", "list"]).await.contains(&held));
+
+    let anonymous = Client::new(&url(&node));
+    for (path, status) in [
+        ("/workers", 401),
+        ("/workers/store-auditor", 401),
+        ("/holds", 401),
+        ("/status", 200),
+        ("/ready", 200),
+        ("/metrics", 200),
+        ("/usage", 200),
+        ("/console/api/summary", 200),
+        ("/console/api/workers", 200),
+        ("/console/api/space", 200),
+    ] {
+        let text = anonymous.get(path).await.expect(status).text();
+        assert!(
+            !text.contains(&damaged) && !text.contains(&held),
+            "{path}: {text}"
+        );
+    }
 }
 
 #[tokio::test]

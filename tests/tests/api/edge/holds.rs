@@ -200,14 +200,13 @@ async fn operator_can_list_and_release_image_holds() {
     let token = acquire_hold(&node.client_of(&Persona::member("alpha")), &id).await;
     acquire_hold(&node.client_of(&Persona::member("beta")), &id).await;
     admin.remove(&id).await.expect(204);
-    for command in ["status", "doctor"] {
+    for (command, end) in [
+        ("status", "; see".to_owned()),
+        ("doctor", format!(": {id}")),
+    ] {
         let output = node.command(&[command]).await;
-        assert!(
-            output
-                .stdout
-                .contains(&format!("3.00 MiB of deleted or deactivated images: {id}")),
-            "{output:?}"
-        );
+        let warning = format!("3.00 MiB of deleted or deactivated images{end}");
+        assert!(output.stdout.contains(&warning), "{output:?}");
     }
     let listed = node.command(&["hold", "list", "-o", "json"]).await;
     let listed: serde_json::Value = serde_json::from_str(&listed.stdout).unwrap();

@@ -102,6 +102,11 @@ async fn deleted_image_stays_until_its_retention_is_known() {
     wait_for_scans(&host).await;
     assert!(file.exists());
     host.expect("doctor configuration", 0, &id).await;
+    let status = json_output(&host, &["status"]).await.to_string();
+    assert!(
+        status.contains("pending_delete") && !status.contains(&id),
+        "{status}"
+    );
 
     node.kill().await.unwrap();
     host.set_overrides(&format!(
