@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Error, Result, bail, ensure};
 use glimpse_client::escape;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -40,6 +40,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(30);
 /// An image that the harness has created.
 struct OwnImage {
     id: String,
+    /// The ID of its project, which is empty on a service without projects.
+    owner: String,
     /// The tag of its run.
     run: String,
     heartbeat: Value,
@@ -62,10 +64,15 @@ impl OwnImage {
         let id = record["id"].as_str()?;
         (is_run && has_tags && record["visibility"] == "private").then(|| Self {
             id: id.to_owned(),
+            owner: owner_of(record).to_owned(),
             run: run.to_owned(),
             heartbeat: record[HEARTBEAT_PROPERTY].clone(),
         })
     }
+}
+
+fn owner_of(record: &Value) -> &str {
+    record["owner"].as_str().unwrap_or_default()
 }
 
 /// Creates the marker of a run, and keeps changing it until the returned set is dropped.
@@ -97,12 +104,18 @@ pub(crate) async fn mark_run(target: &Arc<Target>, factory: &ImageFactory) -> Re
     Ok(heartbeat)
 }
 
-/// The `clean` command: removes the images of all runs that are not in progress.
+/// The `clean` command: removes the images of the caller's project, except those of runs that are in progress.
 pub(crate) async fn clean(target: &Arc<Target>) -> Result<()> {
     // List the images before the markers. A run creates its marker first, so no run in progress is then missed.
-    let images = list(target, &[TAG]).await?;
+    let mut images = list(target, &[TAG], None).await?;
+    // An admin's list has the images of all projects.
+    let Some(project) = find_own_project(target, &images).await? else {
+        println!("0 images removed");
+        return Ok(());
+    };
+    images.retain(|image| image.owner == project);
     let runs: BTreeSet<String> = images.into_iter().map(|image| image.run).collect();
-    let in_progress = find_runs_in_progress(target).await?;
+    let in_progress = find_runs_in_progress(target, &project).await?;
 
     let mut removed = 0;
     let mut is_complete = true;
@@ -112,7 +125,7 @@ pub(crate) async fn clean(target: &Arc<Target>) -> Result<()> {
             continue;
         }
         // An image that is protected or in use must not keep those of other runs from being removed.
-        match remove(target, &[run.as_str()]).await {
+        match remove(target, &[run.as_str()], Some(project.as_str())).await {
             Ok(count) => removed += count,
             Err(error) => {
                 progress::say(&format!("{run}: {error:#}"));
@@ -125,9 +138,43 @@ pub(crate) async fn clean(target: &Arc<Target>) -> Result<()> {
     Ok(())
 }
 
-/// Watches the markers, and returns the runs that change or delete theirs.
-async fn find_runs_in_progress(target: &Target) -> Result<BTreeSet<String>> {
-    let mut silent = read_heartbeats(target).await?;
+/// Returns the caller's project, if it owns one of `images`.
+async fn find_own_project(target: &Target, images: &[OwnImage]) -> Result<Option<String>> {
+    let owners: BTreeSet<&str> = images.iter().map(|image| image.owner.as_str()).collect();
+    if owners.is_empty() {
+        return Ok(None);
+    }
+
+    // Prefer the login, because a killed run may have left no quota for another record.
+    if let Some(client) = target.connection.keystone_client() {
+        for owner in owners {
+            if !client.is_other_project(owner).await.map_err(Error::msg)? {
+                return Ok(Some(owner.to_owned()));
+            }
+        }
+        return Ok(None);
+    }
+
+    // With a bare token, only a new record shows the project.
+    let record = json!({"name": format!("{TAG}-clean"), "visibility": "private"});
+    let created = timeout(
+        REQUEST_TIMEOUT,
+        target.call(Method::POST, "/v2/images", Some(&record)),
+    )
+    .await?;
+    let created = created.context("creating a record to learn the token's project")?;
+    let id = created["id"].as_str().context("the new record has no ID")?;
+    let path = format!("/v2/images/{}", escape(id));
+    let deleted = timeout(REQUEST_TIMEOUT, target.call(Method::DELETE, &path, None)).await?;
+    deleted.with_context(|| format!("deleting the record {id}"))?;
+
+    let project = owner_of(&created);
+    Ok(owners.contains(project).then(|| project.to_owned()))
+}
+
+/// Watches a project's markers, and returns the runs that change or delete theirs.
+async fn find_runs_in_progress(target: &Target, project: &str) -> Result<BTreeSet<String>> {
+    let mut silent = read_heartbeats(target, project).await?;
     if !silent.is_empty() {
         progress::say(&format!(
             "Waiting up to {} s to see which runs are still in progress.",
@@ -139,7 +186,7 @@ async fn find_runs_in_progress(target: &Target) -> Result<BTreeSet<String>> {
     let end = Instant::now() + MAX_SILENCE;
     while !silent.is_empty() && Instant::now() < end {
         sleep(Duration::from_secs(1)).await;
-        let current = read_heartbeats(target).await?;
+        let current = read_heartbeats(target, project).await?;
         for (run, heartbeat) in &silent {
             if current.get(run) != Some(heartbeat) {
                 in_progress.insert(run.clone());
@@ -150,8 +197,10 @@ async fn find_runs_in_progress(target: &Target) -> Result<BTreeSet<String>> {
     Ok(in_progress)
 }
 
-async fn read_heartbeats(target: &Target) -> Result<BTreeMap<String, Value>> {
-    let markers = list(target, &[MARKER_TAG]).await?.into_iter();
+async fn read_heartbeats(target: &Target, project: &str) -> Result<BTreeMap<String, Value>> {
+    let markers = list(target, &[MARKER_TAG], Some(project))
+        .await?
+        .into_iter();
     Ok(markers.map(|image| (image.run, image.heartbeat)).collect())
 }
 
@@ -160,12 +209,16 @@ pub(crate) async fn count_leftovers(target: &Target) -> Result<usize> {
     Ok(list_page(target, &[TAG], None).await?.0.len())
 }
 
-/// Removes the harness's images that have all `tags`, and returns how many were removed.
-pub(crate) async fn remove(target: &Arc<Target>, tags: &[&str]) -> Result<usize> {
+/// Removes the harness's images that [`list`] finds, and returns how many were removed.
+pub(crate) async fn remove(
+    target: &Arc<Target>,
+    tags: &[&str],
+    project: Option<&str>,
+) -> Result<usize> {
     let mut removed = BTreeSet::<String>::new();
     // List the images again after each pass, because a request of an interrupted run may have created another.
     loop {
-        let mut images = list(target, tags).await?;
+        let mut images = list(target, tags, project).await?;
         // A lagging replica may still list an image that was deleted.
         images.retain(|image| !removed.contains(&image.id));
         if images.is_empty() {
@@ -207,12 +260,15 @@ pub(crate) async fn remove(target: &Arc<Target>, tags: &[&str]) -> Result<usize>
     }
 }
 
-/// Returns the harness's images that have all `tags`.
-async fn list(target: &Target, tags: &[&str]) -> Result<Vec<OwnImage>> {
+/// Returns the harness's images that have all `tags`, and belong to `project` if one is given.
+async fn list(target: &Target, tags: &[&str], project: Option<&str>) -> Result<Vec<OwnImage>> {
     let mut all = Vec::new();
     let mut after: Option<String> = None;
     loop {
-        let (images, next) = list_page(target, tags, after.as_deref()).await?;
+        let (mut images, next) = list_page(target, tags, after.as_deref()).await?;
+        if let Some(project) = project {
+            images.retain(|image| image.owner == project);
+        }
         all.extend(images);
         if next.is_none() || next == after {
             return Ok(all);

@@ -102,7 +102,7 @@ pub enum Command {
     /// Exit codes: 1 if the stalls are not detected; 4 if this machine is too busy to measure them.
     #[command(after_help = "Example:\n  glimpse-bench self-check")]
     SelfCheck,
-    /// Delete the images that earlier runs left behind
+    /// Delete the images that earlier runs left behind in this project
     ///
     /// The images of runs that are still in progress stay, on whichever machine those run. Finding them takes up to 30
     /// seconds.

@@ -164,6 +164,14 @@ impl Connection {
         }
     }
 
+    /// Returns the client that has logged in to Keystone, unless the token was given.
+    pub(crate) fn keystone_client(&self) -> Option<&Client> {
+        match &self.token {
+            Token::Fixed(_) => None,
+            Token::Renewed(client) => Some(client.as_ref()),
+        }
+    }
+
     /// Logs in again because the service has refused a token. Returns whether there is a new one to try.
     pub(crate) async fn replace_token(&self, refused: &HeaderValue) -> bool {
         let Token::Renewed(client) = &self.token else {

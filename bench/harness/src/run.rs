@@ -145,7 +145,7 @@ impl Options {
         let left = cleanup::count_leftovers(&target).await?;
         if left > 0 {
             progress::say(&format!(
-                "{left} images tagged {TAG} already exist; `glimpse-bench clean` removes those of finished runs"
+                "{left} images tagged {TAG} already exist; `glimpse-bench clean` removes those of this project's finished runs"
             ));
         }
 
@@ -171,7 +171,7 @@ impl Options {
             wait_for_interrupt().await;
         };
         let removed = tokio::select! {
-            removed = cleanup::remove(target, &tags) => removed.map(drop),
+            removed = cleanup::remove(target, &tags, None) => removed.map(drop),
             () = again => Err(anyhow!("interrupted")),
         };
         removed.with_context(|| format!("images tagged {run} may be left"))

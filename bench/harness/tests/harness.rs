@@ -782,6 +782,66 @@ async fn image_of_a_failed_upload_is_deleted_at_once() {
 }
 
 #[tokio::test]
+async fn clean_spares_the_images_of_other_projects() {
+    let node = Node::start().await;
+    let client = node.client();
+    let record = |run: &str| json!({"name": format!("{run}-1"), "visibility": "private", "tags": ["glimpse-bench", run]});
+    let common_run = "glimpse-bench-000000000000";
+    for run in [common_run, "glimpse-bench-ffffffffffff"] {
+        let mut foreign = record(run);
+        foreign["owner"] = json!("tenant");
+        client.create(foreign).await.expect(201);
+    }
+    let to_spare = client.list_all("").await;
+    client.create(record(common_run)).await.expect(201);
+
+    for message in ["1 images removed", "0 images removed"] {
+        let cleaned = run_command(command_for(&node, "clean")).await;
+        assert_eq!(cleaned.code, Some(0), "{}", cleaned.output);
+        assert!(cleaned.output.contains(message), "{}", cleaned.output);
+        assert_eq!(client.list_all("").await, to_spare);
+    }
+}
+
+#[tokio::test]
+async fn clean_takes_its_project_from_the_login() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let run = "glimpse-bench-000000000000";
+    let images = ["load", "tenant"].map(|owner| {
+        json!({
+            "id": owner, "owner": owner, "name": format!("{run}-1"), "visibility": "private",
+            "tags": ["glimpse-bench", run],
+        })
+    });
+    // Any other write fails, and so would the command.
+    let url = mock_server("x-subject-token: token", move |method, target| {
+        match (method, target) {
+            ("POST", "/v3/auth/tokens") => (
+                201,
+                json!({"token": {"project": {"id": "load"}}}).to_string(),
+            ),
+            ("GET", _) => (200, json!({"images": images}).to_string()),
+            ("DELETE", "/v2/images/load") => (204, String::new()),
+            _ => (403, String::new()),
+        }
+    })
+    .await;
+    let cloud = json!({"auth": {
+        "auth_url": format!("{url}/v3"), "username": "tester", "password": PASSWORD, "project_name": "load",
+        "user_domain_id": "default", "project_domain_id": "default",
+    }});
+
+    let line = format!("clean --endpoint {url}");
+    let cleaned = run_command(command_for_cloud(folder.path(), &cloud, &line)).await;
+    assert_eq!(cleaned.code, Some(0), "{}", cleaned.output);
+    assert!(
+        cleaned.output.contains("1 images removed"),
+        "{}",
+        cleaned.output
+    );
+}
+
+#[tokio::test]
 async fn clean_continues_after_an_image_that_cannot_be_deleted() {
     let node = Node::start().await;
     let client = node.client();
