@@ -407,12 +407,16 @@ pub(crate) async fn delete_image(
     headers: &HeaderMap,
 ) -> ApiResult {
     let conditional = precondition::has_etag_precondition(headers);
+    let has_retention = !app.config.workers.reaper.keep_deleted.is_zero();
     for _ in 0..MAX_ATTEMPTS {
         let image = authorize::find_allowed_image(app, context, id, "delete_image").await?;
         precondition::check_write_preconditions(headers, image.version)?;
-        let expected = conditional.then_some(image.version);
+        // The registry would destroy an image that is deactivated after this check, so retention needs the version too.
+        let expected = (conditional || has_retention).then_some(image.version);
         if !image.attributes.protected {
-            deleted::refuse_deletion_without_retention(app, context, &image)?;
+            if has_retention {
+                deleted::refuse_deletion_without_retention(&image)?;
+            }
             glimpse_data::stores::objects::refuse_cloned_locations(app, image.id, &image.locations)
                 .await?;
         }
@@ -443,10 +447,10 @@ pub(crate) async fn delete_image(
         let queued = key_deletion::queue_key_deletion(app, &image, context, token);
         let key = Box::pin(queued).await?;
 
-        let deleted = if app.config.workers.reaper.keep_deleted.is_zero() {
-            app.registry.delete_image(image.id, expected).await
-        } else {
+        let deleted = if has_retention {
             app.registry.delay_delete(image.id, expected).await
+        } else {
+            app.registry.delete_image(image.id, expected).await
         };
         match deleted {
             Ok(()) => {

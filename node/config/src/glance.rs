@@ -26,8 +26,6 @@ pub struct Report {
     pub default_data_dir: PathBuf,
     /// Glance's staging directory, if an option names it.
     pub staging_dir: Option<PathBuf>,
-    /// Whether `delayed_delete` is on.
-    pub has_delayed_delete: bool,
     /// The names of the stores that only Glimpse's own keys configure.
     pub own_stores: Vec<String>,
 }

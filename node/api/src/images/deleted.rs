@@ -44,16 +44,10 @@ pub(crate) async fn list_restorable_deleted_images(
     responses::budgeted_json_value(app, &body)
 }
 
-/// Refuses an admin's deletion of a deactivated image where Glance does, which is with `delayed_delete`. Only an active
-/// image can be retained, so the admin would destroy data while expecting that it can be restored.
-pub(super) fn refuse_deletion_without_retention(
-    app: &ApiState,
-    context: &Context,
-    image: &Image,
-) -> ApiResult<()> {
-    let glance = app.config.glance.as_ref();
-    let has_delayed_delete = glance.is_some_and(|report| report.has_delayed_delete);
-    if has_delayed_delete && context.is_admin && image.status == Status::Deactivated {
+/// Refuses to delete a deactivated image, as Glance does for admins. Only an active image can be retained, so the
+/// deletion would destroy data that the operator expects to be able to restore.
+pub(super) fn refuse_deletion_without_retention(image: &Image) -> ApiResult<()> {
+    if image.status == Status::Deactivated {
         return Err(ApiError::bad_request(
             "Image status transition from deactivated to pending_delete is not allowed. Reactivate the image first.",
         ));

@@ -125,7 +125,6 @@ pub(crate) fn convert(
 
     let mut converted = Converted::default();
     converted.report.staging_dir = draft.get_string("import.staging_dir").map(PathBuf::from);
-    converted.report.has_delayed_delete = options.is_true(DEFAULT, "delayed_delete");
     converted.report.default_data_dir = choose_name_and_data_dir(&mut draft)?;
     fill_report(&mut converted.report, &options, &draft);
     converted.own_keys = own_keys(&options);

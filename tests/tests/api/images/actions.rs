@@ -139,6 +139,23 @@ async fn admin_restores_retained_deleted_image() {
 }
 
 #[tokio::test]
+async fn nobody_destroys_a_deactivated_image_despite_retention() {
+    let setup = Setup::trusted().set("workers.reaper.keep_deleted", "1h");
+    let node = setup.start().await;
+    let owner = node.client_of(&Persona::member("alpha"));
+    let admin = node.client_of(&Persona::admin());
+    let id = owner.create_active(json!({}), "data").await;
+    admin.post_action(&id, "deactivate").await.expect(204);
+
+    for client in [&owner, &admin] {
+        let refusal = client.remove(&id).await.expect(400);
+        assert!(refusal.text().contains("Reactivate the image first"));
+    }
+
+    assert_eq!(admin.download(&id).await.expect(200).text(), "data");
+}
+
+#[tokio::test]
 async fn deleted_data_is_removed_after_retention() {
     let node = Setup::new()
         .set("workers.reaper.keep_deleted", "1s")
